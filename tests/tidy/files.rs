@@ -45,7 +45,8 @@ impl File {
     /// The result of `code` with each line of a `#[cfg(test)]` module replaced by `TEST_LINE`.
     pub(crate) fn production(&self) -> String {
         let mut code = self.code();
-        while let Some(at) = code.find("#[cfg(test)]\nmod ") {
+        let openings = ["#[cfg(test)]\nmod ", "#[cfg(test)]\npub(crate) mod "];
+        while let Some(at) = openings.iter().find_map(|opening| code.find(opening)) {
             let open = code[at..].find(['{', ';']).map_or(code.len() - 1, |offset| at + offset);
             let end = if code[open..].starts_with('{') { block_end(&code, open) } else { open + 1 };
             let lines = code[at..end].lines().count();

@@ -8,6 +8,7 @@
 
 mod commands;
 mod files;
+mod habits;
 mod imports;
 mod layers;
 mod pages;
