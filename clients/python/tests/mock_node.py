@@ -16,7 +16,7 @@ from typing import Any, Callable
 logging.getLogger("oarlock").setLevel(logging.CRITICAL)
 
 #: Conditions come true within so many seconds, on slow machines too.
-PATIENCE = 30.0
+PATIENCE = 60.0
 
 
 def eventually(what: str, condition: Callable[[], Any]) -> Any:

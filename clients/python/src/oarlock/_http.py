@@ -17,6 +17,10 @@ from ._settings import Endpoint, Settings, is_loopback
 ANSWER_BYTES_MAX = 16 * 1024 * 1024
 #: Nodes close a connection that is idle for 75 s.
 IDLE_SECONDS_MAX = 60.0
+#: So many calls are under way at once, and as many renewals. Further ones would open connections
+#: that a busy machine has no time for. Fewer would hold up programs that are far from the nodes.
+#: A pool keeps as many connections: answers come in bursts, and the next calls need them again.
+CALLS_MAX = 100
 
 #: How an answer begins to a request that should have been encrypted.
 TLS_ALERT = b"\x15\x03"
@@ -267,9 +271,6 @@ class Pool:
     A name may stand for several nodes. The address that failed last is tried last.
     """
 
-    #: More are closed after use. Many locks at once need more only for a moment.
-    IDLE_MAX = 32
-
     def __init__(self) -> None:
         self._idle: list[Connection] = []
         #: Addresses that failed, the latest last.
@@ -304,7 +305,7 @@ class Pool:
         """Keeps a connection for later."""
         connection.idle_since = time.monotonic()
         self._idle.append(connection)
-        if len(self._idle) > self.IDLE_MAX:
+        if len(self._idle) > CALLS_MAX:
             with contextlib.suppress(OSError):
                 self._idle.pop(0).abort()
 

@@ -31,6 +31,7 @@ from ._errors import (
     Unreachable,
     uncertified,
 )
+from ._http import CALLS_MAX
 from ._keeper import Keeper
 from ._requests import Request
 from ._settings import Endpoint, Settings
@@ -39,9 +40,6 @@ from ._settings import Endpoint, Settings
 PATIENCE = 3.0
 #: The time grows so much with each silent node, to spare a cluster that is merely slow.
 PATIENCE_GROWTH = 1.5
-#: So many calls are under way at once, and as many renewals. Further ones would open connections
-#: that a busy machine has no time for. Fewer would hold up programs that are far from the nodes.
-CALLS_MAX = 100
 #: Proxies and nodes of earlier releases know no connections for many calls. They are asked again
 #: after so many seconds.
 MANY_PAUSE = 60.0
