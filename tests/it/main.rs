@@ -48,6 +48,7 @@ mod renewed;
 mod requires;
 mod rolling;
 mod run;
+mod run_family;
 mod secure;
 mod services;
 mod shared;

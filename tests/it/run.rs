@@ -6,7 +6,6 @@ use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::thread;
 use std::time::Duration;
 
 use oarlock_jepsen::machine;
@@ -16,7 +15,7 @@ use crate::http::ask;
 use crate::requires::{BASH, SCRIPT, SIGNALS, lacks};
 
 /// `oarlock run ARGUMENTS -- sh -c SCRIPT`, which uses only this node.
-fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
+pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("run").args(arguments).args(["--", "sh", "-c", script]);
     command.env("OARLOCK_ENDPOINTS", node).stdin(Stdio::null());
@@ -24,11 +23,11 @@ fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
     command
 }
 
-fn signal(child: &Child, signal: &str) {
+pub(crate) fn signal(child: &Child, signal: &str) {
     machine::signal(child.id(), signal).expect("it runs");
 }
 
-fn is_held(cluster: &Cluster, name: &str) -> bool {
+pub(crate) fn is_held(cluster: &Cluster, name: &str) -> bool {
     cluster.insist("GET", &format!("/v1/locks/{name}"), "").body["held"] == true
 }
 
@@ -36,27 +35,38 @@ fn queue_length(cluster: &Cluster, name: &str) -> u64 {
     cluster.insist("GET", &format!("/v1/locks/{name}"), "").number("queue_length")
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Runs a command that prints nothing, and returns its exit code and standard error.
-fn code_of(command: &mut Command) -> (Option<i32>, String) {
+pub(crate) fn code_of(command: &mut Command) -> (Option<i32>, String) {
     let Output { status, stdout, stderr } = command.output().expect("it runs");
     assert!(stdout.is_empty(), "{}", text(&stdout));
     (status.code(), text(&stderr))
 }
 
 /// Waits until a command has written its process id, and returns it.
-fn pid(file: &Path) -> String {
+pub(crate) fn pid(file: &Path) -> String {
     eventually("the command begins", || {
         fs::read_to_string(file).ok().filter(|text| text.ends_with('\n')).map(|it| it.trim().into())
     })
 }
 
-fn runs(pid: &str) -> bool {
+pub(crate) fn runs(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
+}
+
+/// The ids of the children of a process.
+pub(crate) fn children(process: u32) -> String {
+    let path = format!("/proc/{process}/task/{process}/children");
+    fs::read_to_string(path).expect("it runs").trim().to_owned()
+}
+
+/// The guard process of a wrapper.
+pub(crate) fn guard_of(wrapper: &Child) -> u32 {
+    children(wrapper.id()).parse().expect("one child")
 }
 
 /// A command that only SIGKILL ends, with a child of the same kind. Both write their process ids.
@@ -273,98 +283,6 @@ fn a_command_can_read_from_the_terminal() {
     assert!(shown.contains("got one") && shown.contains("then two"), "{shown}");
 }
 
-/// What runs a stubborn shell out of reach of signals for the process group of the command.
-const ELSEWHERE: [&str; 5] = [
-    r#"timeout 60 sh -c "$WORK""#,
-    r#"setsid --fork --wait sh -c "$WORK"; true"#,
-    r#"set -m; sh -c "$WORK" & wait"#,
-    r#"(setsid sh -c "$WORK" &); sleep 60"#,
-    r#""$OARLOCK" run "inner/$OARLOCK_TOKEN" --ttl 1m -- sh -c "$WORK""#,
-];
-
-/// Starts a command that works elsewhere, and returns the wrapper and the process that works.
-fn elsewhere(node: &str, lock: &str, number: usize, work: &str, file: &Path) -> (Child, String) {
-    let mut wrapper = oarlock_run(node, &[lock, "--ttl", "3s"], ELSEWHERE[number]);
-    wrapper.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock"));
-    wrapper.env("WORK", format!("echo $$ > {}; {work}", file.display()));
-    (wrapper.spawn().expect("it runs"), pid(file))
-}
-
-#[test]
-fn all_that_a_command_started_ends_before_its_lock_is_granted_again() {
-    let cluster = Cluster::shared();
-    thread::scope(|scope| {
-        for (number, command) in ELSEWHERE.iter().enumerate() {
-            let cluster = &cluster;
-            scope.spawn(move || {
-                for how in ["forced", "wrapper-killed", "guard-killed"] {
-                    let (works, told) = works_without_its_lock(cluster, number, how);
-                    assert!(!works, "{how}: {command} works on without its lock: {told}");
-                }
-            });
-        }
-    });
-}
-
-/// Whether the work of a command is still there when its lock is granted again, and what `oarlock run` said.
-fn works_without_its_lock(cluster: &Cluster, number: usize, how: &str) -> (bool, String) {
-    let stubborn = "trap '' TERM; while :; do sleep 0.05; done";
-    let lock = format!("{how}-{number}");
-    let file = cluster.dir.path().join(&lock);
-    let (wrapper, work) = elsewhere(cluster.api(1), &lock, number, stubborn, &file);
-    match how {
-        "forced" => drop(cluster.insist("DELETE", &format!("/v1/locks/{lock}?all=true"), "")),
-        "wrapper-killed" => signal(&wrapper, "-KILL"),
-        _ => machine::signal(guard_of(&wrapper), "KILL").expect("it runs"),
-    }
-    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
-    let path = format!("/v1/locks/{lock}");
-    let next = ask(cluster.api(1), "POST", &path, body, Duration::from_secs(90));
-    let works = runs(&work);
-    assert_eq!(next.expect("an answer").status, 200);
-    let output = wrapper.wait_with_output().expect("it ends");
-    (works, text(&output.stderr))
-}
-
-/// The ids of the children of a process.
-fn children(process: u32) -> String {
-    let path = format!("/proc/{process}/task/{process}/children");
-    fs::read_to_string(path).expect("it runs").trim().to_owned()
-}
-
-/// The guard process of a wrapper.
-fn guard_of(wrapper: &Child) -> u32 {
-    children(wrapper.id()).parse().expect("one child")
-}
-
-#[test]
-fn a_cancelled_command_is_told_once_wherever_it_works() {
-    if lacks(&[SIGNALS]) {
-        return;
-    }
-    let cluster = Cluster::shared();
-    for (number, command) in ELSEWHERE.iter().enumerate() {
-        let file = cluster.dir.path().join(number.to_string());
-        // The next client may not have the lock before the work has ended.
-        let work = format!(
-            "trap 'echo told >> {0}.told; until [ -e {0}.go ]; do sleep 0.05; done; exit' TERM; \
-             while :; do sleep 0.05; done",
-            file.display()
-        );
-        let lock = format!("cancelled-{number}");
-        let (mut wrapper, process) = elsewhere(cluster.api(1), &lock, number, &work, &file);
-        signal(&wrapper, "-TERM");
-        let told = file.with_extension("told");
-        eventually("the work is told", || told.exists().then_some(()));
-        assert!(is_held(&cluster, &lock) && runs(&process), "{command}");
-        fs::write(file.with_extension("go"), "").expect("go");
-        wrapper.wait().expect("it ends");
-        assert!(!is_held(&cluster, &lock) && !runs(&process), "{command}");
-        let times = fs::read_to_string(&told).expect("a file").lines().count();
-        assert!(times == 1 || command.starts_with("timeout"), "{command} was told {times} times");
-    }
-}
-
 #[test]
 fn signals_for_a_service_go_to_the_command_alone_and_end_nothing() {
     if lacks(&[SIGNALS]) {
@@ -396,17 +314,6 @@ fn signals_for_a_service_go_to_the_command_alone_and_end_nothing() {
     assert_eq!(waits.wait().expect("it ends").code(), Some(5), "it kept its place");
     assert!(runs(&helper), "what a command leaves behind lives on when it ends normally");
     machine::signal(helper.parse().expect("an id"), "TERM").expect("it runs");
-}
-
-#[test]
-fn what_a_crashed_command_leaves_behind_ends_before_the_lock_is_free() {
-    let cluster = Cluster::shared();
-    let file = cluster.dir.path().join("left");
-    let script = format!("setsid sleep 60 & echo $! > {}; kill -SEGV $$", file.display());
-    let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &["run/crashed"], &script));
-    assert_eq!(code, Some(139));
-    assert!(why.contains("signal 11 ended the command"), "{why}");
-    assert!(!runs(&pid(&file)) && !is_held(&cluster, "run/crashed"));
 }
 
 #[test]
