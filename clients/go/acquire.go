@@ -11,7 +11,7 @@ const (
 	// cleanupMost is how long a cancelled call waits until nothing of it is left behind. The rest
 	// goes on in the background.
 	cleanupMost = 3 * time.Second
-	// placesMost are the places in queues that a slow OnWait may leave unheard.
+	// placesMost is how many places in queues are buffered for a slow OnWait.
 	placesMost = 4 * claimsMost
 )
 
@@ -19,14 +19,14 @@ const (
 // leave the queue, or give back what is granted at this moment.
 type attempt struct {
 	client *Client
-	wish   *wish
+	spec   *lockSpec
 	// until is when the wait ends, by the clock of leases.
 	until time.Duration
 	// program is the context of the program, and the parent of that of the lock.
 	program context.Context
 	ctx     context.Context
 	stop    context.CancelFunc
-	// places are told to the program by the goroutine that asked.
+	// places are passed to OnWait by the goroutine that asked.
 	places chan place
 	done   chan struct{}
 
@@ -38,14 +38,14 @@ type attempt struct {
 	leaseIDs map[string]string
 }
 
-// acquire takes the locks, or waits for them as long as the wish says.
-func (c *Client) acquire(ctx context.Context, wish *wish) (*Lock, error) {
+// acquire takes the locks, or waits for them as long as the spec allows.
+func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := forever
-	if wish.wait < forever-sinceBoot() {
-		until = sinceBoot() + wish.wait
+	if spec.wait < forever-sinceBoot() {
+		until = sinceBoot() + spec.wait
 	}
 	for {
-		held, err := c.attempt(ctx, wish, until)
+		held, err := c.attempt(ctx, spec, until)
 		if err != nil {
 			return nil, err
 		}
@@ -59,12 +59,12 @@ func (c *Client) acquire(ctx context.Context, wish *wish) (*Lock, error) {
 
 // attempt asks for the locks until the wait is over. What it returns is renewed since the grant, and
 // may be lost: OnWait can take longer than any lock lasts.
-func (c *Client) attempt(ctx context.Context, wish *wish, until time.Duration) (*holding, error) {
+func (c *Client) attempt(ctx context.Context, spec *lockSpec, until time.Duration) (*holding, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, wish.givenUp(err)
+		return nil, spec.givenUp(err)
 	}
 	a := &attempt{
-		client: c, wish: wish, until: until, program: ctx,
+		client: c, spec: spec, until: until, program: ctx,
 		places: make(chan place, placesMost), done: make(chan struct{}),
 	}
 	a.ctx, a.stop = context.WithCancel(context.Background())
@@ -90,16 +90,16 @@ func (c *Client) attempt(ctx context.Context, wish *wish, until time.Duration) (
 		a.abandon()
 	}()
 	waitFor(cleaned, cleanupMost)
-	return nil, wish.givenUp(ctx.Err())
+	return nil, spec.givenUp(ctx.Err())
 }
 
-// follow tells the program of its places until the call is over, or the program gives up.
+// follow passes each place to OnWait until the call is over, or the program gives up.
 func (a *attempt) follow(ctx context.Context) {
 	for {
 		select {
 		case place := <-a.places:
-			if a.wish.onWait != nil {
-				a.wish.onWait(Place{
+			if a.spec.onWait != nil {
+				a.spec.onWait(Place{
 					Lock:     place.Lock,
 					Position: place.Position,
 					Estimate: time.Duration(place.EstimateMs) * time.Millisecond,
@@ -114,8 +114,8 @@ func (a *attempt) follow(ctx context.Context) {
 	}
 }
 
-func (w *wish) givenUp(err error) error {
-	return fmt.Errorf("oarlock: %s: the program gave up: %w", w.names(), err)
+func (s *lockSpec) givenUp(err error) error {
+	return fmt.Errorf("oarlock: %s: the program gave up: %w", s.names(), err)
 }
 
 func waitFor(event <-chan struct{}, limit time.Duration) {
@@ -134,12 +134,12 @@ func (a *attempt) run() {
 	// A request that does not wait may lose its grant by slow answers, and then asks anew for as
 	// long as a call may take.
 	again := a.until
-	if a.wish.wait == 0 {
+	if a.spec.wait == 0 {
 		again += a.client.timeout
 	}
 	for {
 		left := most(a.until-sinceBoot(), 0)
-		if a.wish.wait > 0 {
+		if a.spec.wait > 0 {
 			left = most(left, time.Millisecond)
 		}
 		a.held, a.err = a.ask(least(left, waitOnceMost))
@@ -153,7 +153,7 @@ func (a *attempt) run() {
 			// The program gave the place up by its lease id.
 			return
 		case refused.isEnded() && sinceBoot() < again:
-			a.client.warn("%s: the place in the queue was lost; asking anew", a.wish.names())
+			a.client.warn("%s: the place in the queue was lost; asking anew", a.spec.names())
 		default:
 			refused.placeLost = refused.isEnded()
 			return
@@ -163,7 +163,7 @@ func (a *attempt) run() {
 
 // ask sends one request for the locks, and stands in their queues for so long.
 func (a *attempt) ask(wait time.Duration) (*holding, error) {
-	a.request, a.leaseIDs = a.wish.request(wait), map[string]string{}
+	a.request, a.leaseIDs = a.spec.request(wait), map[string]string{}
 	ctx, cancel := context.WithTimeout(a.ctx, wait+a.client.timeout)
 	defer cancel()
 	answer, err := a.answered(ctx, a.request, wait)
@@ -174,7 +174,7 @@ func (a *attempt) ask(wait time.Duration) (*holding, error) {
 	if err != nil {
 		return nil, err
 	}
-	held := newHolding(a.program, a.client, a.wish, leases)
+	held := newHolding(a.program, a.client, a.spec, leases)
 	if err := held.confirm(a.ctx); err != nil {
 		held.drop()
 		a.client.giveBack(leases)
@@ -187,7 +187,7 @@ func (a *attempt) ask(wait time.Duration) (*holding, error) {
 func (a *attempt) answered(ctx context.Context, request *request, wait time.Duration) (*answer, error) {
 	nodes := a.client.nodes
 	if wait > 0 {
-		return nodes.wait(ctx, request, a.hear)
+		return nodes.wait(ctx, request, a.recordPlace)
 	}
 	answer, err := nodes.ask(ctx, request, nodes.patience, a.client.giveBackLate)
 	var refused *Refused
@@ -205,10 +205,10 @@ func (a *attempt) answered(ctx context.Context, request *request, wait time.Dura
 		return nil, refused
 	}
 	return nil, explain(ErrUnknown, "%s was held, and a node that is silent may still take it: %v",
-		a.wish.names(), err)
+		a.spec.names(), err)
 }
 
-func (a *attempt) hear(place place) {
+func (a *attempt) recordPlace(place place) {
 	a.leaseIDs[place.Lock] = place.LeaseID
 	select {
 	case a.places <- place:
@@ -226,14 +226,14 @@ func (a *attempt) abandon() {
 		a.client.giveBack(a.held.leases)
 	case !errors.Is(a.err, ErrUnknown):
 		// Nothing was sent, or the cluster refused it.
-	case len(a.leaseIDs) == len(a.wish.claims) && !a.wish.terms.Any:
+	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.terms.Any:
 		a.client.giveBack(placesOf(a.leaseIDs))
 	default:
 		a.client.giveBack(a.find())
 	}
 }
 
-// find returns what the last request holds or waits for, though its answer was lost: the cluster tells
+// find returns what the last request holds or waits for, though its answer was lost: the cluster returns
 // it to a repeat under the same id. No copy of the request takes a lock later.
 func (a *attempt) find() []*lease {
 	ctx, stop := context.WithTimeout(context.Background(), a.client.timeout)
@@ -241,7 +241,7 @@ func (a *attempt) find() []*lease {
 	leaseIDs := map[string]string{}
 	answer, err := a.client.nodes.wait(ctx, a.request.settling(), func(place place) {
 		leaseIDs[place.Lock] = place.LeaseID
-		if len(leaseIDs) == len(a.wish.claims) {
+		if len(leaseIDs) == len(a.spec.claims) {
 			stop()
 		}
 	})
@@ -251,7 +251,7 @@ func (a *attempt) find() []*lease {
 	}
 	// After a refusal nothing is left.
 	if len(leaseIDs) == 0 && !errors.As(err, new(*Refused)) {
-		a.client.warn("%s may stay closed until the TTL ends: %v", a.wish.names(), err)
+		a.client.warn("%s may stay closed until the TTL ends: %v", a.spec.names(), err)
 	}
 	return placesOf(leaseIDs)
 }
@@ -260,7 +260,7 @@ func (a *attempt) find() []*lease {
 func placesOf(leaseIDs map[string]string) []*lease {
 	var leases []*lease
 	for name, id := range leaseIDs {
-		// Nodes of the first release do not tell it.
+		// Nodes of the first release do not send it.
 		if id != "" {
 			leases = append(leases, &lease{Lock: name, LeaseID: id})
 		}
@@ -276,7 +276,7 @@ func (c *Client) giveBackLate(late *answer) {
 }
 
 // giveBack releases leases that are held, and leaves the queues of those that wait, for a program
-// that does not hear of it.
+// that does not see the result.
 func (c *Client) giveBack(leases []*lease) {
 	ctx, cancel := context.WithTimeout(context.Background(), c.timeout)
 	defer cancel()

@@ -11,10 +11,10 @@ import (
 )
 
 // hung says nothing.
-func hung(*heard) reply { return nil }
+func hung(*received) reply { return nil }
 
 // newNamed returns a client of one endpoint, whose name leads to a node for each answer.
-func newNamed(t *testing.T, answers ...func(*heard) reply) (*Client, []*node) {
+func newNamed(t *testing.T, answers ...func(*received) reply) (*Client, []*node) {
 	t.Helper()
 	if runtime.GOOS != "linux" {
 		t.Skip("this system has one loopback address")
@@ -61,7 +61,7 @@ func TestSilentTryIsFollowedByOneAtTheNextAddress(t *testing.T) {
 }
 
 func TestNodeWithoutALeaderIsFollowedByTheNextAddress(t *testing.T) {
-	client, nodes := newNamed(t, func(*heard) reply { return refuses(problem("no-leader", 503)) }, healthy)
+	client, nodes := newNamed(t, func(*received) reply { return refuses(problem("no-leader", 503)) }, healthy)
 	mustLock(t, client)
 	wantsAsked(t, nodes, 1, 1)
 }

@@ -46,15 +46,15 @@ func wants(t *testing.T, err, kind error, part string) {
 func requestIDs(nodes ...*node) map[any]int {
 	ids := map[any]int{}
 	for _, node := range nodes {
-		for _, heard := range node.asked("POST", "/locks/") {
-			ids[heard.body["request_id"]]++
+		for _, request := range node.asked("POST", "/locks/") {
+			ids[request.body["request_id"]]++
 		}
 	}
 	return ids
 }
 
 func TestHungNodeDelaysACallOnlyForAMoment(t *testing.T) {
-	hung, good := newNode(t, func(*heard) reply { return nil }), newNode(t, healthy)
+	hung, good := newNode(t, func(*received) reply { return nil }), newNode(t, healthy)
 	client := newClient(t, hung.endpoint, good.endpoint)
 	client.nodes.patience = 50 * time.Millisecond
 	lock := mustLock(t, client)
@@ -71,12 +71,12 @@ func TestHungNodeDelaysACallOnlyForAMoment(t *testing.T) {
 
 func TestSlowAnswerStillCountsAfterTheNextNodeWasAsked(t *testing.T) {
 	asked := make(chan struct{})
-	slow := newNode(t, func(heard *heard) reply {
+	slow := newNode(t, func(request *received) reply {
 		<-asked
-		return healthy(heard)
+		return healthy(request)
 	})
-	silent := newNode(t, func(heard *heard) reply {
-		if heard.method == "POST" {
+	silent := newNode(t, func(request *received) reply {
+		if request.method == "POST" {
 			close(asked)
 		}
 		return nil
@@ -90,11 +90,11 @@ func TestSlowAnswerStillCountsAfterTheNextNodeWasAsked(t *testing.T) {
 
 func TestLostAnswerIsAskedForAgainUnderTheSameRequestID(t *testing.T) {
 	var count int32
-	node := newNode(t, func(heard *heard) reply {
+	node := newNode(t, func(request *received) reply {
 		if atomic.AddInt32(&count, 1) <= 2 {
 			return cut
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	mustLock(t, newClient(t, refusing(t), node.endpoint))
 	if ids := requestIDs(node); len(ids) != 1 || len(node.asked("POST", "/locks/")) != 3 {
@@ -105,12 +105,12 @@ func TestLostAnswerIsAskedForAgainUnderTheSameRequestID(t *testing.T) {
 // A copy of a request that was refused could be carried out later.
 func TestRefusalIsFinalForAllCopies(t *testing.T) {
 	for _, granted := range []bool{true, false} {
-		torn := newNode(t, func(*heard) reply { return cut })
-		good := newNode(t, func(heard *heard) reply {
-			if heard.method == "POST" && heard.body["wait_ms"] == nil || !granted {
+		torn := newNode(t, func(*received) reply { return cut })
+		good := newNode(t, func(request *received) reply {
+			if request.method == "POST" && request.body["wait_ms"] == nil || !granted {
 				return refuses(heldByB)
 			}
-			return healthy(heard)
+			return healthy(request)
 		})
 		lock, err := newClient(t, torn.endpoint, good.endpoint).Lock(ctx, "a")
 		if granted && (err != nil || lock.Token() != 7) {
@@ -129,7 +129,7 @@ func TestRefusalIsFinalForAllCopies(t *testing.T) {
 func TestRefusalOfOneCopySaysNothingOfAnother(t *testing.T) {
 	for _, failure := range []reply{nil, cut} {
 		failure, refusal := failure, refuses(problem("no", 429))
-		bad, good := newNode(t, func(*heard) reply { return failure }), newNode(t, func(*heard) reply { return refusal })
+		bad, good := newNode(t, func(*received) reply { return failure }), newNode(t, func(*received) reply { return refusal })
 		newHasty := func() *Client {
 			client := newClient(t, bad.endpoint, good.endpoint)
 			client.nodes.patience = 50 * time.Millisecond
@@ -147,9 +147,9 @@ func TestRefusalOfOneCopySaysNothingOfAnother(t *testing.T) {
 }
 
 func TestRefusalThatWasToBeMadeFinalMayBeOfOneCopy(t *testing.T) {
-	torn := newNode(t, func(*heard) reply { return cut })
-	good := newNode(t, func(heard *heard) reply {
-		if heard.body["wait_ms"] == nil {
+	torn := newNode(t, func(*received) reply { return cut })
+	good := newNode(t, func(request *received) reply {
+		if request.body["wait_ms"] == nil {
 			return refuses(heldByB)
 		}
 		return refuses(problem("quota-exceeded", 429))
@@ -160,12 +160,12 @@ func TestRefusalThatWasToBeMadeFinalMayBeOfOneCopy(t *testing.T) {
 
 func TestRefusalMayLeaveTheOutcomeOpen(t *testing.T) {
 	unsure := problem("unauthenticated", 401).with(fields{"outcome": "unknown"})
-	_, err := newClient(t, newNode(t, func(*heard) reply { return refuses(unsure) }).endpoint).Lock(ctx, "a")
+	_, err := newClient(t, newNode(t, func(*received) reply { return refuses(unsure) }).endpoint).Lock(ctx, "a")
 	wants(t, err, ErrUnknown, "unauthenticated")
 }
 
 func TestRefusalOfTheOnlyCopyIsFinalAtOnce(t *testing.T) {
-	node := newNode(t, func(*heard) reply { return refuses(heldByB) })
+	node := newNode(t, func(*received) reply { return refuses(heldByB) })
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrHeld, "held by b; pass Wait")
 	var refused *Refused
@@ -176,7 +176,7 @@ func TestRefusalOfTheOnlyCopyIsFinalAtOnce(t *testing.T) {
 	if count := len(node.asked("POST", "")); count != 1 {
 		t.Fatalf("asked %d times", count)
 	}
-	node.set(func(*heard) reply { return refuses(problem("forbidden", 403)) })
+	node.set(func(*received) reply { return refuses(problem("forbidden", 403)) })
 	_, err = newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
 	if !errors.As(err, &refused) || refused.Type != "forbidden" || errors.Is(err, ErrHeld) {
 		t.Fatal(err)
@@ -184,8 +184,8 @@ func TestRefusalOfTheOnlyCopyIsFinalAtOnce(t *testing.T) {
 }
 
 func TestErrorWithoutAnAnswerSaysWhetherItMayHaveHappened(t *testing.T) {
-	hung := newNode(t, func(*heard) reply { return nil }).endpoint
-	lame := newNode(t, func(*heard) reply { return refuses(problem("no-leader", 503)) }).endpoint
+	hung := newNode(t, func(*received) reply { return nil }).endpoint
+	lame := newNode(t, func(*received) reply { return refuses(problem("no-leader", 503)) }).endpoint
 	for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, lame: ErrUnreachable} {
 		client := newClient(t, endpoint)
 		client.timeout = 300 * time.Millisecond
@@ -197,11 +197,11 @@ func TestErrorWithoutAnAnswerSaysWhetherItMayHaveHappened(t *testing.T) {
 }
 
 func TestRequestThatMustNotBeRepeatedIsSentOnce(t *testing.T) {
-	torn, other := newNode(t, func(*heard) reply { return cut }), newNode(t, healthy)
+	torn, other := newNode(t, func(*received) reply { return cut }), newNode(t, healthy)
 	client := newClient(t, torn.endpoint, other.endpoint)
 	_, err := client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
 	wants(t, err, ErrUnknown, "")
-	hung := newNode(t, func(*heard) reply { return nil })
+	hung := newNode(t, func(*received) reply { return nil })
 	client = newClient(t, hung.endpoint, other.endpoint)
 	client.nodes.patience, client.timeout = 10*time.Millisecond, 300*time.Millisecond
 	_, err = client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
@@ -213,7 +213,7 @@ func TestRequestThatMustNotBeRepeatedIsSentOnce(t *testing.T) {
 
 func TestPageFromSomethingElseIsNamedAtOnce(t *testing.T) {
 	page := sends(200, "text/html", "<html>Please log in</html>")
-	portal := newNode(t, func(*heard) reply { return page })
+	portal := newNode(t, func(*received) reply { return page })
 	_, err := newClient(t, portal.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrUnreachable, "no node of oarlock")
 	// One good node is enough.
@@ -222,11 +222,11 @@ func TestPageFromSomethingElseIsNamedAtOnce(t *testing.T) {
 
 func TestProxyThatReachesNoNodeYetIsAskedAgain(t *testing.T) {
 	var count int32
-	node := newNode(t, func(heard *heard) reply {
+	node := newNode(t, func(request *received) reply {
 		if atomic.AddInt32(&count, 1) <= 2 {
 			return sends(502, "text/html", "<html>Bad Gateway</html>")
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	mustLock(t, newClient(t, node.endpoint))
 }
@@ -238,7 +238,7 @@ func TestProxyThatFailsMayHavePassedTheRequestOn(t *testing.T) {
 	}
 	for _, answer := range answers {
 		answer := answer
-		client := newClient(t, newNode(t, func(*heard) reply { return answer }).endpoint)
+		client := newClient(t, newNode(t, func(*received) reply { return answer }).endpoint)
 		client.timeout = 300 * time.Millisecond
 		_, err := client.Lock(ctx, "a")
 		wants(t, err, ErrUnknown, "")
@@ -246,7 +246,7 @@ func TestProxyThatFailsMayHavePassedTheRequestOn(t *testing.T) {
 }
 
 func TestPageFromSomethingElseDoesNotAnswerForANodeThatHangs(t *testing.T) {
-	portal := newNode(t, func(*heard) reply { return sends(200, "text/html", "<html>Please log in</html>") })
+	portal := newNode(t, func(*received) reply { return sends(200, "text/html", "<html>Please log in</html>") })
 	client := newClient(t, newNode(t, hung).endpoint, portal.endpoint)
 	client.nodes.patience, client.timeout = 50*time.Millisecond, time.Second
 	_, err := client.Lock(ctx, "a")

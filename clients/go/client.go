@@ -61,21 +61,21 @@ func (c *Client) warn(format string, values ...any) {
 // When ctx ends, the client leaves the queue at once, and gives back what was granted meanwhile. The
 // context of the lock is a child of ctx; the lock itself is held until Release.
 func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
-	wish, err := newWish([]Claim{{Name: name}}, false, options)
+	spec, err := newLockSpec([]Claim{{Name: name}}, false, options)
 	if err != nil {
 		return nil, err
 	}
-	return c.acquire(ctx, wish)
+	return c.acquire(ctx, spec)
 }
 
 // Locks takes several locks together or none of them. The order of the names cannot cause a
 // deadlock.
 func (c *Client) Locks(ctx context.Context, claims []Claim, options ...LockOption) (*Lock, error) {
-	wish, err := newWish(claims, true, options)
+	spec, err := newLockSpec(claims, true, options)
 	if err != nil {
 		return nil, err
 	}
-	return c.acquire(ctx, wish)
+	return c.acquire(ctx, spec)
 }
 
 // Do works under a lock: it takes the lock, calls work, and releases it. It returns the error of

@@ -43,8 +43,8 @@ type credentials struct {
 	readAt  time.Duration
 	// reading is closed when the reading that is under way is over. It is nil without one.
 	reading chan struct{}
-	// flaw is what was wrong with the files last.
-	flaw string
+	// lastError is the message of the last failure to read the files.
+	lastError string
 }
 
 // shown returns the identity for a request.
@@ -95,8 +95,8 @@ func (c *credentials) begin() {
 func (c *credentials) take(found *identity, err error) {
 	switch {
 	case err != nil:
-		if c.flaw != err.Error() {
-			c.flaw = err.Error()
+		if c.lastError != err.Error() {
+			c.lastError = err.Error()
 			c.warn("the client goes on with the credentials that it had: %v", err)
 		}
 	case found.token == "" && c.current.token != "":
@@ -104,7 +104,7 @@ func (c *credentials) take(found *identity, err error) {
 		c.current = found
 		fallthrough
 	default:
-		c.flaw = ""
+		c.lastError = ""
 	}
 }
 

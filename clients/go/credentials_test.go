@@ -27,17 +27,17 @@ type tokens struct {
 	valid string
 }
 
-func newTokens(t *testing.T, answer func(*heard) reply) *tokens {
+func newTokens(t *testing.T, answer func(*received) reply) *tokens {
 	t.Helper()
 	known := &tokens{path: filepath.Join(t.TempDir(), "token"), valid: "Bearer old"}
 	replace(t, known.path, "old")
-	known.node = newNode(t, func(heard *heard) reply {
+	known.node = newNode(t, func(request *received) reply {
 		known.mutex.Lock()
 		defer known.mutex.Unlock()
-		if heard.header.Get("Authorization") != known.valid {
+		if request.header.Get("Authorization") != known.valid {
 			return refuses(problem(typeUnauthenticated, 401).with(fields{"detail": "this token was revoked"}))
 		}
-		return answer(heard)
+		return answer(request)
 	})
 	return known
 }
@@ -58,8 +58,8 @@ func (k *tokens) revoke() {
 // shownNew returns how often the new token was shown with such a request.
 func (k *tokens) shownNew(method, part string) int {
 	count := 0
-	for _, heard := range k.asked(method, part) {
-		if heard.header.Get("Authorization") == "Bearer new" {
+	for _, request := range k.asked(method, part) {
+		if request.header.Get("Authorization") == "Bearer new" {
 			count++
 		}
 	}
@@ -82,9 +82,9 @@ func TestRenewedTokenKeepsALock(t *testing.T) {
 // The node may end the wait before it has told the place.
 func TestRenewedTokenKeepsAPlaceThatWasNotTold(t *testing.T) {
 	var known *tokens
-	known = newTokens(t, func(heard *heard) reply {
-		if heard.header.Get("Authorization") == "Bearer new" {
-			return healthy(heard)
+	known = newTokens(t, func(request *received) reply {
+		if request.header.Get("Authorization") == "Bearer new" {
+			return healthy(request)
 		}
 		go known.revoke()
 		return refuses(problem(typeUnauthenticated, 401).with(fields{"outcome": "unknown"}))
@@ -105,9 +105,9 @@ func TestRenewedTokenKeepsAPlaceThatWasNotTold(t *testing.T) {
 func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
 	var known *tokens
 	revoked := make(chan struct{})
-	known = newTokens(t, func(heard *heard) reply {
-		if !heard.isStream() || heard.header.Get("Authorization") == "Bearer new" {
-			return healthy(heard)
+	known = newTokens(t, func(request *received) reply {
+		if !request.isStream() || request.header.Get("Authorization") == "Bearer new" {
+			return healthy(request)
 		}
 		return func(response http.ResponseWriter, request *http.Request) {
 			streams("queued", placeOne)(response, request)

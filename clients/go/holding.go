@@ -99,16 +99,16 @@ type holding struct {
 }
 
 // newHolding returns leases that were granted just now. Their context is a child of the program's.
-func newHolding(program context.Context, client *Client, wish *wish, leases []*lease) *holding {
-	held := &holding{client: client, ttl: wish.ttl, leases: leases}
+func newHolding(program context.Context, client *Client, spec *lockSpec, leases []*lease) *holding {
+	held := &holding{client: client, ttl: spec.ttl, leases: leases}
 	granted := make([]string, len(leases))
 	for i, lease := range leases {
 		granted[i] = lease.Lock
 	}
 	held.names = quoted(granted)
-	if maxHold := time.Duration(wish.terms.MaxHoldMs) * time.Millisecond; maxHold > 0 {
-		held.ttl = least(wish.ttl, maxHold)
-		held.notice, held.isLast = held.ttl/3, maxHold <= wish.ttl
+	if maxHold := time.Duration(spec.terms.MaxHoldMs) * time.Millisecond; maxHold > 0 {
+		held.ttl = least(spec.ttl, maxHold)
+		held.notice, held.isLast = held.ttl/3, maxHold <= spec.ttl
 	}
 	held.ctx, held.cancel = withCause(program)
 	held.kept, held.stop = context.WithCancel(context.Background())

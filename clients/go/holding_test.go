@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-func taken(heard *heard) reply {
+func taken(request *received) reply {
 	return refuses(problem(typeLeaseGone, 410).with(fields{"how": "forced"}))
 }
 
@@ -17,7 +17,7 @@ func TestRenewalsGoRoundANodeThatHangs(t *testing.T) {
 	first, second := newNode(t, healthy), newNode(t, healthy)
 	second.ttlMs = 3000
 	lock := mustLock(t, newClient(t, first.endpoint, second.endpoint), TTL(3*time.Second))
-	first.set(func(*heard) reply { return nil })
+	first.set(func(*received) reply { return nil })
 	eventually(t, "it is renewed elsewhere", func() bool { return len(second.asked("POST", "renew")) >= 3 })
 	if err := lock.Err(); err != nil {
 		t.Fatal(err)
@@ -27,7 +27,7 @@ func TestRenewalsGoRoundANodeThatHangs(t *testing.T) {
 func TestLockIsLostBeforeItsLeaseCanEnd(t *testing.T) {
 	node, began := newNode(t, healthy), time.Now()
 	lock := mustLock(t, newClient(t, node.endpoint), TTL(2*time.Second))
-	node.set(func(*heard) reply { return nil })
+	node.set(func(*received) reply { return nil })
 	<-lock.Context().Done()
 	ended := time.Now()
 	wants(t, lock.Err(), ErrLost, "no renewal was acknowledged")
@@ -42,9 +42,9 @@ func TestLockIsLostBeforeItsLeaseCanEnd(t *testing.T) {
 }
 
 func TestTrustIsCountedFromTheMomentOfSending(t *testing.T) {
-	node := newNode(t, func(heard *heard) reply {
+	node := newNode(t, func(request *received) reply {
 		time.Sleep(300 * time.Millisecond)
-		return healthy(heard)
+		return healthy(request)
 	})
 	lock := mustLock(t, newClient(t, node.endpoint), TTL(20*time.Second))
 	// Two thirds of 20 s, less 1 % and 50 ms, however long the answer took.
@@ -115,7 +115,7 @@ func TestLockThatIsTakenAwayIsLostWithTheReason(t *testing.T) {
 func TestRefusalThatMayPassCostsNoLock(t *testing.T) {
 	node := newNode(t, healthy)
 	lock := mustLock(t, newClient(t, node.endpoint), TTL(6*time.Second))
-	node.set(func(*heard) reply { return refuses(problem("quota-exceeded", 429)) })
+	node.set(func(*received) reply { return refuses(problem("quota-exceeded", 429)) })
 	eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
 	node.set(healthy)
 	before := lock.Remaining()
@@ -126,20 +126,20 @@ func TestRefusalThatMayPassCostsNoLock(t *testing.T) {
 }
 
 func TestRenewalThatOneNodeRefusesWhileAnotherHangsIsRepeated(t *testing.T) {
-	late := newNode(t, func(heard *heard) reply {
-		if strings.Contains(heard.path, "renew") {
+	late := newNode(t, func(request *received) reply {
+		if strings.Contains(request.path, "renew") {
 			return nil
 		}
 		return sends(200, "application/json", grant(1))
 	})
 	var count int32
-	busy := newNode(t, func(heard *heard) reply {
+	busy := newNode(t, func(request *received) reply {
 		if atomic.AddInt32(&count, 1) == 1 {
 			return refuses(problem("quota-exceeded", 429))
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
-	// The grant is heard of so late that it counts after a renewal alone.
+	// The grant arrives so late that it counts after a renewal alone.
 	lock := mustLock(t, newClient(t, late.endpoint, busy.endpoint), TTL(6*time.Second))
 	if err := lock.Err(); err != nil {
 		t.Fatal(err)
@@ -175,7 +175,7 @@ func TestReleaseWorksAfterTheContextOfTheProgramHasEnded(t *testing.T) {
 		t.Fatal(err)
 	}
 	hung := mustLock(t, newClient(t, node.endpoint))
-	node.set(func(*heard) reply { return nil })
+	node.set(func(*received) reply { return nil })
 	wants(t, hung.Release(program), ErrUnknown, "")
 }
 

@@ -99,7 +99,7 @@ func (l *Lock) release(ctx context.Context) error {
 		defer cancel()
 		result <- client.releaseAll(sending, held.leases)
 	}()
-	err := heardWithin(ctx, result)
+	err := resultWithin(ctx, result)
 	var refused *Refused
 	switch {
 	case lost != nil:
@@ -110,8 +110,8 @@ func (l *Lock) release(ctx context.Context) error {
 	return err
 }
 
-// heardWithin returns the result, or why it did not come before the context ended.
-func heardWithin(ctx context.Context, result <-chan error) error {
+// resultWithin returns the result, or why it did not come before the context ended.
+func resultWithin(ctx context.Context, result <-chan error) error {
 	least := time.NewTimer(releaseLeast)
 	defer least.Stop()
 	select {

@@ -27,8 +27,8 @@ func eventually(t *testing.T, what string, condition func() bool) {
 	t.Fatalf("waited in vain: %s", what)
 }
 
-// heard is a request that a node got.
-type heard struct {
+// received is a request that a node got.
+type received struct {
 	method, path string
 	header       http.Header
 	body         map[string]any
@@ -37,7 +37,7 @@ type heard struct {
 	at    time.Time
 }
 
-func (h *heard) isStream() bool { return h.header.Get("Accept") == "text/event-stream" }
+func (r *received) isStream() bool { return r.header.Get("Accept") == "text/event-stream" }
 
 // reply answers a request. One that returns nothing hangs.
 type reply func(http.ResponseWriter, *http.Request)
@@ -49,19 +49,19 @@ type node struct {
 	stopped  chan struct{}
 
 	mutex       sync.Mutex
-	answer      func(*heard) reply
-	all         []*heard
+	answer      func(*received) reply
+	all         []*received
 	connections int
 	ttlMs       int64
 }
 
-func newNode(t *testing.T, answer func(*heard) reply) *node {
+func newNode(t *testing.T, answer func(*received) reply) *node {
 	t.Helper()
 	return newNodeAt(t, "127.0.0.1:0", answer)
 }
 
 // newNodeAt returns a node at an address of loopback.
-func newNodeAt(t *testing.T, address string, answer func(*heard) reply) *node {
+func newNodeAt(t *testing.T, address string, answer func(*received) reply) *node {
 	t.Helper()
 	node := &node{answer: answer, stopped: make(chan struct{}), ttlMs: 30_000}
 	node.Server = httptest.NewUnstartedServer(http.HandlerFunc(node.serve))
@@ -86,7 +86,7 @@ func newNodeAt(t *testing.T, address string, answer func(*heard) reply) *node {
 }
 
 func (n *node) serve(response http.ResponseWriter, request *http.Request) {
-	found := &heard{
+	found := &received{
 		method: request.Method, path: request.URL.Path, header: request.Header, at: time.Now(),
 	}
 	// A request without a body has none to decode.
@@ -115,17 +115,17 @@ func (n *node) hang(request *http.Request) {
 }
 
 // set replaces the answers of the node.
-func (n *node) set(answer func(*heard) reply) {
+func (n *node) set(answer func(*received) reply) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	n.answer = answer
 }
 
 // asked returns the requests with this method and this part in their paths.
-func (n *node) asked(method, part string) []*heard {
+func (n *node) asked(method, part string) []*received {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
-	var found []*heard
+	var found []*received
 	for _, one := range n.all {
 		if one.method == method && strings.Contains(one.path, part) {
 			found = append(found, one)
@@ -194,14 +194,14 @@ var (
 )
 
 // healthy grants every lock at once.
-func healthy(heard *heard) reply {
-	if heard.method == "DELETE" {
+func healthy(request *received) reply {
+	if request.method == "DELETE" {
 		return sends(200, "application/json", fields{"released": true})
 	}
-	if heard.isStream() {
-		return streams("granted", grant(heard.ttlMs))
+	if request.isStream() {
+		return streams("granted", grant(request.ttlMs))
 	}
-	return sends(200, "application/json", grant(heard.ttlMs))
+	return sends(200, "application/json", grant(request.ttlMs))
 }
 
 // streams sends one event and ends the stream.

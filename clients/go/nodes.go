@@ -76,7 +76,7 @@ func (n *nodes) inOrder() []string {
 }
 
 // ask returns the answer to a request, or a *Refused, or why there is no answer before the context
-// ends. If it fails while tries are under way, late hears of one that succeeds.
+// ends. If it fails while tries are under way, late receives the answer of one that succeeds.
 func (n *nodes) ask(
 	ctx context.Context, request *request, patience time.Duration, late func(*answer),
 ) (*answer, error) {
@@ -211,7 +211,7 @@ func (s *search) judge(done *try) (*answer, error) {
 // so another one will accept the certificate, too.
 func (s *search) isAccepted() bool {
 	for _, try := range s.tries {
-		if try.isHeard.Load() || try.isInDoubt.Load() {
+		if try.isAnswered.Load() || try.isInDoubt.Load() {
 			return true
 		}
 	}

@@ -33,7 +33,7 @@ type Options struct {
 	Insecure bool
 	// Timeout bounds each call, not counting the wait that it asks for. The default is 15 s.
 	Timeout time.Duration
-	// ErrorLog hears of renewals that fail and of losses. The default is the standard logger.
+	// ErrorLog receives warnings of failed renewals and lost locks. The default is the standard logger.
 	ErrorLog *log.Logger
 }
 

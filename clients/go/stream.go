@@ -16,7 +16,7 @@ import (
 // silent for longer hangs.
 const silenceMost = 12 * time.Second
 
-// place is the event that tells of a place in a queue.
+// place is the event that reports a place in a queue.
 type place struct {
 	Lock string `json:"lock"`
 	// LeaseID leaves the queue, or gives the lock back if it was granted meanwhile.
@@ -28,13 +28,13 @@ type place struct {
 
 // wait returns the answer to a request that stands in a queue. It moves on from nodes that fail or
 // go silent: the place in the queue stays, because the request id does.
-func (n *nodes) wait(ctx context.Context, request *request, hear func(place)) (*answer, error) {
+func (n *nodes) wait(ctx context.Context, request *request, onPlace func(place)) (*answer, error) {
 	search, patience := newSearch(n, request), n.patience
 	// A credential that ends during the wait may be renewed as long as the cluster keeps the place.
 	isQueued, kept := false, time.Duration(0)
 	listening := func(place place) {
 		isQueued, kept = true, 0
-		hear(place)
+		onPlace(place)
 	}
 	for ctx.Err() == nil {
 		try := search.next()
@@ -45,7 +45,7 @@ func (n *nodes) wait(ctx context.Context, request *request, hear func(place)) (*
 			return try.listen(ctx, least(patience, n.silence), listening)
 		}))
 		if isOfCredentials(try.err) && (isQueued || isOfOneCopy(try.err)) {
-			// It waited, even if its place was not told yet.
+			// It waited, even if its place was not reported yet.
 			isQueued = true
 			if kept == 0 {
 				kept = sinceBoot() + grace
@@ -57,7 +57,7 @@ func (n *nodes) wait(ctx context.Context, request *request, hear func(place)) (*
 		if answer, err := search.judge(try); answer != nil || err != nil {
 			return answer, err
 		}
-		if !try.isHeard.Load() {
+		if !try.isAnswered.Load() {
 			patience = longer(patience)
 		}
 	}
@@ -66,7 +66,7 @@ func (n *nodes) wait(ctx context.Context, request *request, hear func(place)) (*
 
 // listen follows the events of one node until the last one, which is the answer. The node has to
 // begin its answer within a first time, because the next node may know more.
-func (t *try) listen(ctx context.Context, first time.Duration, hear func(place)) (*answer, error) {
+func (t *try) listen(ctx context.Context, first time.Duration, onPlace func(place)) (*answer, error) {
 	streaming, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watchdog := time.AfterFunc(first, cancel)
@@ -88,7 +88,7 @@ func (t *try) listen(ctx context.Context, first time.Duration, hear func(place))
 		}
 		return t.whole(response)
 	}
-	lines := bufio.NewScanner(&heardReader{response.Body, func() { watchdog.Reset(t.nodes.silence) }})
+	lines := bufio.NewScanner(&activityReader{response.Body, func() { watchdog.Reset(t.nodes.silence) }})
 	lines.Buffer(nil, answerMost)
 	for {
 		kind, data, err := nextEvent(lines)
@@ -99,7 +99,7 @@ func (t *try) listen(ctx context.Context, first time.Duration, hear func(place))
 		case "queued":
 			var place place
 			if json.Unmarshal(data, &place) == nil {
-				hear(place)
+				onPlace(place)
 			}
 		case "granted":
 			return t.understood(http.StatusOK, data)
@@ -109,16 +109,16 @@ func (t *try) listen(ctx context.Context, first time.Duration, hear func(place))
 	}
 }
 
-// heardReader tells of each part that arrives.
-type heardReader struct {
+// activityReader calls onRead whenever data arrives.
+type activityReader struct {
 	io.Reader
-	heard func()
+	onRead func()
 }
 
-func (r *heardReader) Read(into []byte) (int, error) {
+func (r *activityReader) Read(into []byte) (int, error) {
 	count, err := r.Reader.Read(into)
 	if count > 0 {
-		r.heard()
+		r.onRead()
 	}
 	return count, err
 }

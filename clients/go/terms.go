@@ -25,51 +25,51 @@ func Reason(reason string) LockOption { return Metadata(map[string]string{"reaso
 
 // Build is the number of the build that is deployed. It replaces older builds that wait, and no
 // older one follows it: those get a Refused of the Type "superseded".
-func Build(number uint64) LockOption { return func(w *wish) { w.terms.Build = &number } }
+func Build(number uint64) LockOption { return func(s *lockSpec) { s.terms.Build = &number } }
 
 // Priority is 0 to 9. Greater ones are served first, equal ones in the order of their arrival.
 func Priority(priority int) LockOption {
-	return func(w *wish) {
+	return func(s *lockSpec) {
 		if priority < 0 || priority > priorityMost {
-			w.flaw = explain(ErrSettings, "a priority is 0 to %d, not %d", priorityMost, priority)
+			s.err = explain(ErrSettings, "a priority is 0 to %d, not %d", priorityMost, priority)
 		}
-		w.terms.Priority = priority
+		s.terms.Priority = priority
 	}
 }
 
-// MaxHold is after how long the lock is lost, however often it is renewed. The holder hears of it a
+// MaxHold is after how long the lock is lost, however often it is renewed. The holder is notified a
 // third of the TTL earlier.
 func MaxHold(span time.Duration) LockOption {
-	return func(w *wish) {
-		w.span("MaxHold", span, maxHoldLeast, maxHoldMost)
-		w.terms.MaxHoldMs = span.Milliseconds()
+	return func(s *lockSpec) {
+		s.span("MaxHold", span, maxHoldLeast, maxHoldMost)
+		s.terms.MaxHoldMs = span.Milliseconds()
 	}
 }
 
 // MinHold is how long after the grant no other client gets the lock, even if it is released before.
 func MinHold(span time.Duration) LockOption {
-	return func(w *wish) {
-		w.span("MinHold", span, 0, minHoldMost)
-		w.terms.MinHoldMs = span.Milliseconds()
+	return func(s *lockSpec) {
+		s.span("MinHold", span, 0, minHoldMost)
+		s.terms.MinHoldMs = span.Milliseconds()
 	}
 }
 
 // Any takes one of several locks, the first that is free. Lock.Tokens says which.
-func Any() LockOption { return func(w *wish) { w.terms.Any = true } }
+func Any() LockOption { return func(s *lockSpec) { s.terms.Any = true } }
 
 // Under passes the freeze with this lease id.
 func Under(leaseID string) LockOption {
-	return func(w *wish) { w.text("Under", leaseID); w.terms.Under = &leaseID }
+	return func(s *lockSpec) { s.text("Under", leaseID); s.terms.Under = &leaseID }
 }
 
 // Override passes all freezes and newer builds, for a reason that the audit log keeps. It needs the
 // right "force".
 func Override(reason string) LockOption {
-	return func(w *wish) { w.text("Override", reason); w.terms.Override = &reason }
+	return func(s *lockSpec) { s.text("Override", reason); s.terms.Override = &reason }
 }
 
-func (w *wish) span(what string, span, least, most time.Duration) {
+func (s *lockSpec) span(what string, span, least, most time.Duration) {
 	if span < least || span > most {
-		w.flaw = explain(ErrSettings, "%s is %v to %v, not %v", what, least, most, span)
+		s.err = explain(ErrSettings, "%s is %v to %v, not %v", what, least, most, span)
 	}
 }

@@ -42,7 +42,7 @@ func TestTermsThatCannotBeMetAreRefusedBeforeAnythingIsSent(t *testing.T) {
 	client := newClient(t, node.endpoint)
 	for part, option := range map[string]LockOption{
 		"priority": Priority(10), "MaxHold": MaxHold(time.Millisecond), "MinHold": MinHold(-1), "UTF-8": Under("\xff"),
-		"give one": func(w *wish) { Under("1e")(w); Override("why")(w) },
+		"give one": func(s *lockSpec) { Under("1e")(s); Override("why")(s) },
 	} {
 		_, err := client.Lock(ctx, "a", option)
 		wants(t, err, ErrSettings, part)
@@ -55,7 +55,7 @@ func TestTermsThatCannotBeMetAreRefusedBeforeAnythingIsSent(t *testing.T) {
 func TestFreezeAndNewerBuildAreRefusalsWithDetails(t *testing.T) {
 	frozen := problem(typeFrozen, 409).with(fields{"lock": "a", "why": fields{"text": "frozen by anna"},
 		"freezes": []fields{{"name": "/", "owner": "anna", "reason": "migration", "ends_in_ms": nil}}})
-	node := newNode(t, func(*heard) reply { return refuses(frozen) })
+	node := newNode(t, func(*received) reply { return refuses(frozen) })
 	client := newClient(t, node.endpoint)
 	_, err := client.Lock(ctx, "a")
 	wants(t, err, ErrHeld, "`a`: frozen by anna; pass Wait")
@@ -66,7 +66,7 @@ func TestFreezeAndNewerBuildAreRefusalsWithDetails(t *testing.T) {
 	if freeze := refused.Freezes[0]; freeze.Owner != "anna" || freeze.Reason != "migration" || freeze.EndsInMs != nil {
 		t.Fatalf("%+v", freeze)
 	}
-	node.set(func(*heard) reply {
+	node.set(func(*received) reply {
 		return refuses(problem("superseded", 412).with(fields{"detail": "build 7 is newer"}))
 	})
 	_, err = client.Lock(ctx, "a", Build(6), Wait(time.Minute))
@@ -84,7 +84,7 @@ func TestRenewalsTellWhoWaits(t *testing.T) {
 	}
 	renew := func(answered fields) {
 		t.Helper()
-		node.set(func(*heard) reply { return sends(200, "application/json", answered) })
+		node.set(func(*received) reply { return sends(200, "application/json", answered) })
 		if err := lock.held.renew(ctx, patience, false); err != nil {
 			t.Fatal(err)
 		}

@@ -93,7 +93,7 @@ func TestTLSOnOneSideAloneIsExplained(t *testing.T) {
 	cert, key := newCertificate(t)
 	other, _ := newCertificate(t)
 	secure, plain := newSecureNode(t, cert, key, tls.RequireAndVerifyClientCert), newNode(t, healthy).endpoint
-	alert := newNode(t, func(*heard) reply { return alerts }).endpoint
+	alert := newNode(t, func(*received) reply { return alerts }).endpoint
 	for part, options := range map[string]Options{
 		"OARLOCK_CA":                       {Endpoints: []string{alert}},
 		"does the node have a certificate": {Endpoints: []string{plain}, CA: cert},

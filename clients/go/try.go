@@ -88,8 +88,8 @@ type try struct {
 	shown *identity
 	// isInDoubt says that the request may have been carried out without an answer.
 	isInDoubt atomic.Bool
-	// isHeard says that the node answered, whatever it said.
-	isHeard atomic.Bool
+	// isAnswered says that the node answered, whatever it said.
+	isAnswered atomic.Bool
 	// sentAt is a moment of the clock of leases.
 	sentAt atomic.Int64
 	// address is a text: where the request goes, once that is known.
@@ -194,7 +194,7 @@ func (t *try) send(ctx context.Context, accept string) (*http.Response, error) {
 	if err != nil {
 		return nil, t.diagnosed(err)
 	}
-	t.isHeard.Store(true)
+	t.isAnswered.Store(true)
 	return response, nil
 }
 

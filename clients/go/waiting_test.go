@@ -15,14 +15,14 @@ import (
 // newQueue returns a node whose lock is held. It answers those who wait with a stream.
 func newQueue(t *testing.T, stream func(*node) reply) *node {
 	queue := newNode(t, healthy)
-	queue.set(func(heard *heard) reply {
+	queue.set(func(request *received) reply {
 		switch {
-		case heard.isStream():
+		case request.isStream():
 			return stream(queue)
-		case heard.path == "/v1/locks/a":
+		case request.path == "/v1/locks/a":
 			return refuses(heldByB)
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	return queue
 }
@@ -69,11 +69,11 @@ func TestWaitMovesOnUnderTheSameRequestID(t *testing.T) {
 }
 
 func TestNodeWithoutRoomForStreamsAnswersOnce(t *testing.T) {
-	node := newNode(t, func(heard *heard) reply {
-		if heard.isStream() {
+	node := newNode(t, func(request *received) reply {
+		if request.isStream() {
 			return refuses(problem("quota-exceeded", 429))
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
 	if ids := requestIDs(node); len(ids) != 1 {
@@ -108,7 +108,7 @@ func TestPlaceThatWasGivenUpEndsTheWait(t *testing.T) {
 	}
 }
 
-func TestGrantThatIsHeardOfLateIsRenewedBeforeItIsUsed(t *testing.T) {
+func TestGrantThatArrivesLateIsRenewedBeforeItIsUsed(t *testing.T) {
 	node := newQueue(t, func(*node) reply { return streams("granted", grant(1)) })
 	lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
 	if len(node.asked("POST", "renew")) == 0 || lock.Err() != nil {
@@ -153,12 +153,12 @@ func TestLockThatIsGrantedWhileTheProgramGivesUpIsGivenBack(t *testing.T) {
 	for _, options := range [][]LockOption{nil, {Wait(time.Minute)}} {
 		asked, goesOn := make(chan struct{}), make(chan struct{})
 		var once sync.Once
-		node := newNode(t, func(heard *heard) reply {
-			if heard.method == "POST" {
+		node := newNode(t, func(request *received) reply {
+			if request.method == "POST" {
 				once.Do(func() { close(asked) })
 				<-goesOn
 			}
-			return healthy(heard)
+			return healthy(request)
 		})
 		program, stop := context.WithCancel(ctx)
 		go func() {
@@ -183,10 +183,10 @@ func TestRequestWhoseAnswerWasCutOffLeavesNothingBehind(t *testing.T) {
 	} {
 		program, stop := context.WithCancel(ctx)
 		var count int32
-		node := newNode(t, func(heard *heard) reply {
+		node := newNode(t, func(request *received) reply {
 			switch {
-			case heard.method != "POST":
-				return healthy(heard)
+			case request.method != "POST":
+				return healthy(request)
 			case atomic.AddInt32(&count, 1) > 1:
 				return answer
 			}
@@ -201,11 +201,11 @@ func TestRequestWhoseAnswerWasCutOffLeavesNothingBehind(t *testing.T) {
 
 func TestLockWhoseAnswerNeverCameIsGivenBack(t *testing.T) {
 	var count int32
-	node := newNode(t, func(heard *heard) reply {
-		if heard.method == "POST" && atomic.AddInt32(&count, 1) == 1 {
+	node := newNode(t, func(request *received) reply {
+		if request.method == "POST" && atomic.AddInt32(&count, 1) == 1 {
 			return nil
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	client := newClient(t, node.endpoint)
 	client.timeout = 500 * time.Millisecond
@@ -215,8 +215,8 @@ func TestLockWhoseAnswerNeverCameIsGivenBack(t *testing.T) {
 }
 
 func TestWaitWithoutAStreamMovesOnFromANodeThatHangs(t *testing.T) {
-	noStreams := func(heard *heard) reply {
-		if heard.isStream() {
+	noStreams := func(request *received) reply {
+		if request.isStream() {
 			return refuses(problem("quota-exceeded", 429))
 		}
 		return nil
@@ -232,17 +232,17 @@ func TestWaitWithoutAStreamMovesOnFromANodeThatHangs(t *testing.T) {
 
 func TestGrantThatComesAfterARefusalIsGivenBack(t *testing.T) {
 	refused := make(chan struct{})
-	late := newNode(t, func(heard *heard) reply {
-		if heard.method == "POST" {
+	late := newNode(t, func(request *received) reply {
+		if request.method == "POST" {
 			<-refused
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
-	busy := newNode(t, func(heard *heard) reply {
-		if heard.method == "POST" {
+	busy := newNode(t, func(request *received) reply {
+		if request.method == "POST" {
 			return refuses(problem("quota-exceeded", 429))
 		}
-		return healthy(heard)
+		return healthy(request)
 	})
 	client := newClient(t, late.endpoint, busy.endpoint)
 	client.nodes.patience = 50 * time.Millisecond
@@ -320,7 +320,7 @@ func TestLockThatIsLostWhileOnWaitIsBusyIsAskedForAnew(t *testing.T) {
 	}
 }
 
-// writer hears what a log writes.
+// writer receives what a log writes.
 type writer func(string)
 
 func (w writer) Write(line []byte) (int, error) {

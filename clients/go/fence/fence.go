@@ -46,7 +46,7 @@ type Refused struct {
 	// Newest is the newest token of the lock that is known here, or 0.
 	Newest uint64
 
-	flaw    error
+	kind    error
 	message string
 }
 
@@ -58,7 +58,7 @@ func (r *Refused) Error() string {
 }
 
 // Unwrap returns one of the errors above.
-func (r *Refused) Unwrap() error { return r.flaw }
+func (r *Refused) Unwrap() error { return r.kind }
 
 // Fences are the newest tokens of the locks that a service has seen. It may be used by several
 // goroutines.
@@ -157,6 +157,6 @@ func (f *Fences) with(lock string, token uint64) map[string]uint64 {
 	return all
 }
 
-func (f *Fences) refused(lock string, flaw error, format string, values ...any) error {
-	return &Refused{Lock: lock, Newest: f.Newest(lock), flaw: flaw, message: fmt.Sprintf(format, values...)}
+func (f *Fences) refused(lock string, kind error, format string, values ...any) error {
+	return &Refused{Lock: lock, Newest: f.Newest(lock), kind: kind, message: fmt.Sprintf(format, values...)}
 }

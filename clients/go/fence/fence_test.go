@@ -17,7 +17,7 @@ func TestTokensAreComparedAndRemembered(t *testing.T) {
 	fences := InMemory()
 	for _, one := range []struct {
 		token  string
-		flaw   error
+		kind   error
 		newest uint64
 	}{
 		{"", ErrMissing, 0},
@@ -34,7 +34,7 @@ func TestTokensAreComparedAndRemembered(t *testing.T) {
 		{"43", nil, 43},
 	} {
 		_, err := fences.Check("ledger", one.token)
-		if !errors.Is(err, one.flaw) || fences.Newest("ledger") != one.newest {
+		if !errors.Is(err, one.kind) || fences.Newest("ledger") != one.newest {
 			t.Errorf("%q: %v, and the newest is %d", one.token, err, fences.Newest("ledger"))
 		}
 	}

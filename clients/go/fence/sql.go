@@ -46,21 +46,21 @@ func (d Database) Show(ctx context.Context, transaction *sql.Tx, lock string, to
 		return fmt.Errorf("fence: %w: %d", ErrMalformed, token)
 	}
 	_, err := transaction.ExecContext(ctx, d.show, lock, int64(token))
-	if flaw := flawOf(err); flaw != nil {
-		return &refusedByDatabase{flaw, err}
+	if kind := kindOf(err); kind != nil {
+		return &refusedByDatabase{kind, err}
 	}
 	return err
 }
 
 // refusedByDatabase has the message of the database, which names the newest token.
-type refusedByDatabase struct{ flaw, cause error }
+type refusedByDatabase struct{ kind, cause error }
 
 func (r *refusedByDatabase) Error() string        { return "fence: " + r.cause.Error() }
 func (r *refusedByDatabase) Unwrap() error        { return r.cause }
-func (r *refusedByDatabase) Is(target error) bool { return target == r.flaw }
+func (r *refusedByDatabase) Is(target error) bool { return target == r.kind }
 
-// flawOf returns what a database says of a token, or nil if the error is about something else.
-func flawOf(err error) error {
+// kindOf returns what a database says of a token, or nil if the error is about something else.
+func kindOf(err error) error {
 	if err == nil {
 		return nil
 	}

@@ -12,8 +12,8 @@ import (
 
 // database is a driver that notes what it is asked, and answers with an error.
 type database struct {
-	heard []string
-	err   error
+	statements []string
+	err        error
 }
 
 func (d *database) Connect(context.Context) (driver.Conn, error) { return d, nil }
@@ -21,11 +21,11 @@ func (d *database) Driver() driver.Driver                        { return nil }
 func (d *database) Prepare(string) (driver.Stmt, error)          { return nil, driver.ErrSkip }
 func (d *database) Close() error                                 { return nil }
 func (d *database) Begin() (driver.Tx, error)                    { return d, nil }
-func (d *database) Commit() error                                { d.heard = append(d.heard, "commit"); return nil }
-func (d *database) Rollback() error                              { d.heard = append(d.heard, "rollback"); return nil }
+func (d *database) Commit() error                                { d.statements = append(d.statements, "commit"); return nil }
+func (d *database) Rollback() error                              { d.statements = append(d.statements, "rollback"); return nil }
 
 func (d *database) ExecContext(_ context.Context, query string, values []driver.NamedValue) (driver.Result, error) {
-	d.heard = append(d.heard, fmt.Sprintf("%s %v %v", query, values[0].Value, values[1].Value))
+	d.statements = append(d.statements, fmt.Sprintf("%s %v %v", query, values[0].Value, values[1].Value))
 	return driver.ResultNoRows, d.err
 }
 
@@ -51,8 +51,8 @@ func TestTransactionBeginsWithTheToken(t *testing.T) {
 		if err := transaction.Commit(); err != nil {
 			t.Fatal(err)
 		}
-		if want := []string{one.query, "commit"}; !reflect.DeepEqual(known.heard, want) {
-			t.Errorf("%q", known.heard)
+		if want := []string{one.query, "commit"}; !reflect.DeepEqual(known.statements, want) {
+			t.Errorf("%q", known.statements)
 		}
 	}
 }
@@ -74,7 +74,7 @@ func TestRefusalOfADatabaseIsToldByItsKind(t *testing.T) {
 		if !errors.Is(err, one.want) || !errors.Is(err, one.err) {
 			t.Errorf("%v became %v", one.err, err)
 		}
-		if last := known.heard[len(known.heard)-1]; last != "rollback" {
+		if last := known.statements[len(known.statements)-1]; last != "rollback" {
 			t.Errorf("after %v came %s", err, last)
 		}
 	}

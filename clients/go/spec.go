@@ -23,7 +23,7 @@ const (
 	// ttlKeptLeast counts in place of a shorter TTL: renewals need time, and a busy machine answers
 	// after 50 ms.
 	ttlKeptLeast = 500 * time.Millisecond
-	// grace is how long the cluster keeps the place of a waiter that it does not hear: longer than a
+	// grace is how long the cluster keeps the place of a disconnected waiter: longer than a
 	// silent node stays unnoticed, and than it takes to reach another.
 	grace = 20 * time.Second
 )
@@ -49,7 +49,7 @@ func (c *Claim) check() error {
 	case !utf8.ValidString(c.Name):
 		return explain(ErrSettings, "the name of a lock is not UTF-8: %q", c.Name)
 	case c.Permits < 0 || c.Limit < 0:
-		return explain(ErrSettings, "`%s`: permits and their limit are at least 1", c.Name)
+		return c.invalidPermits()
 	case c.Shared && c.Limit > 0:
 		return explain(ErrSettings, "`%s`: a lock is taken shared or by permits, not both", c.Name)
 	case c.Permits > 0 && c.Limit == 0:
@@ -60,6 +60,10 @@ func (c *Claim) check() error {
 		return explain(ErrSettings, "`%s`: a lock-delay is 0 to %v, not %v", c.Name, lockDelayMost, c.LockDelay)
 	}
 	return nil
+}
+
+func (c *Claim) invalidPermits() error {
+	return explain(ErrSettings, "`%s`: permits and their limit are at least 1", c.Name)
 }
 
 // claimFields are the fields that the API has for a claim.
@@ -85,8 +89,8 @@ func (c *Claim) fields() claimFields {
 	return fields
 }
 
-// wish is what a client wants to hold, and on which terms.
-type wish struct {
+// lockSpec describes the locks that a client asks for, and their terms.
+type lockSpec struct {
 	claims []Claim
 	// together says that several locks were asked for, even if there is one.
 	together  bool
@@ -95,50 +99,51 @@ type wish struct {
 	metadata  map[string]string
 	terms     terms
 	onWait    func(Place)
-	flaw      error
+	// err reports an option with an invalid value.
+	err error
 }
 
-func newWish(claims []Claim, together bool, options []LockOption) (*wish, error) {
-	wish := &wish{
+func newLockSpec(claims []Claim, together bool, options []LockOption) (*lockSpec, error) {
+	spec := &lockSpec{
 		claims:   append([]Claim(nil), claims...),
 		together: together,
 		ttl:      defaultTTL,
 		metadata: map[string]string{},
 	}
 	for _, option := range options {
-		option(wish)
+		option(spec)
 	}
-	if wish.flaw != nil {
-		return nil, wish.flaw
+	if spec.err != nil {
+		return nil, spec.err
 	}
 	if len(claims) == 0 || len(claims) > claimsMost {
 		return nil, explain(ErrSettings, "1 to %d locks are taken together, not %d", claimsMost, len(claims))
 	}
-	for i := range wish.claims {
-		if err := wish.claims[i].check(); err != nil {
+	for i := range spec.claims {
+		if err := spec.claims[i].check(); err != nil {
 			return nil, err
 		}
 	}
-	if wish.ttl < ttlLeast || wish.ttl > ttlMost {
-		return nil, explain(ErrSettings, "a TTL is %v to %v, not %v", ttlLeast, ttlMost, wish.ttl)
+	if spec.ttl < ttlLeast || spec.ttl > ttlMost {
+		return nil, explain(ErrSettings, "a TTL is %v to %v, not %v", ttlLeast, ttlMost, spec.ttl)
 	}
-	if wish.wait < 0 {
-		return nil, explain(ErrSettings, "a wait is not negative, as %v is", wish.wait)
+	if spec.wait < 0 {
+		return nil, explain(ErrSettings, "a wait is not negative, as %v is", spec.wait)
 	}
-	if wish.terms.Under != nil && wish.terms.Override != nil {
+	if spec.terms.Under != nil && spec.terms.Override != nil {
 		return nil, explain(ErrSettings, "Under passes one freeze and Override all of them: give one")
 	}
-	wish.ttl = most(wish.ttl, ttlKeptLeast)
-	if wish.owner == "" {
-		wish.owner = defaultOwner()
+	spec.ttl = most(spec.ttl, ttlKeptLeast)
+	if spec.owner == "" {
+		spec.owner = defaultOwner()
 	}
-	return wish, nil
+	return spec, nil
 }
 
 // names returns the names of the locks, for messages.
-func (w *wish) names() string {
-	names := make([]string, len(w.claims))
-	for i, claim := range w.claims {
+func (s *lockSpec) names() string {
+	names := make([]string, len(s.claims))
+	for i, claim := range s.claims {
 		names[i] = claim.Name
 	}
 	return quoted(names)
@@ -176,22 +181,22 @@ type acquireBody struct {
 }
 
 // request returns a new request for the locks, whose repeats have one effect.
-func (w *wish) request(wait time.Duration) *request {
+func (s *lockSpec) request(wait time.Duration) *request {
 	body := acquireBody{
-		Owner: w.owner, RequestID: newUUID(), TTLMs: w.ttl.Milliseconds(), Metadata: w.metadata, terms: w.terms,
+		Owner: s.owner, RequestID: newUUID(), TTLMs: s.ttl.Milliseconds(), Metadata: s.metadata, terms: s.terms,
 	}
 	if wait > 0 {
 		body.WaitMs = int64(most(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
 		body.GraceMs = grace.Milliseconds()
 	}
-	if !w.together {
-		fields := w.claims[0].fields()
+	if !s.together {
+		fields := s.claims[0].fields()
 		body.claimFields = &fields
-		return newRequest("POST", lockPath(w.claims[0].Name), "lease_id", body)
+		return newRequest("POST", lockPath(s.claims[0].Name), "lease_id", body)
 	}
-	for i := range w.claims {
-		fields := w.claims[i].fields()
-		fields.Name = w.claims[i].Name
+	for i := range s.claims {
+		fields := s.claims[i].fields()
+		fields.Name = s.claims[i].Name
 		body.Locks = append(body.Locks, fields)
 	}
 	return newRequest("POST", "/v1/locks", "leases", body)
