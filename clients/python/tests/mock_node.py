@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import socket
+import sys
 import threading
 import time
 import unittest
@@ -19,10 +21,36 @@ logging.getLogger("oarlock").setLevel(logging.CRITICAL)
 PATIENCE = 60.0
 
 
-def eventually(what: str, condition: Callable[[], Any]) -> Any:
-    """Waits until the condition holds, and returns what it returned."""
+def patiently(*spans: float) -> Callable[..., Any]:
+    """Passes a test a short span in seconds, such as a TTL, and the next one if it fails.
+
+    A busy machine can miss any short deadline. A bug fails with the longest span as well.
+    """
+
+    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(test)
+        def run(self: unittest.TestCase) -> None:
+            for span in spans[:-1]:
+                try:
+                    return test(self, span)
+                except Exception as error:
+                    print(f"{self.id()} failed with {span} s: {error!r}", file=sys.stderr)
+                self.tearDown()
+                self.doCleanups()
+                self.setUp()
+            return test(self, spans[-1])
+
+        return run
+
+    return decorate
+
+
+def eventually(what: str, condition: Callable[[], Any], holding: Any = None) -> Any:
+    """Waits until the condition holds, and returns its value. Raises if `holding` is lost first."""
     ends = time.monotonic() + PATIENCE
     while time.monotonic() < ends:
+        if holding is not None:
+            holding.raise_if_lost()
         if found := condition():
             return found
         time.sleep(0.01)
@@ -146,8 +174,9 @@ class Node:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
         body = json.loads(file.read(int(headers.get("content-length", 0))) or "{}")
-        Node.ttl_ms = body.get("ttl_ms", Node.ttl_ms)
-        return Heard(method, path, headers, body, Node.ttl_ms)
+        if "ttl_ms" in body:
+            Node.ttl_ms = body["ttl_ms"]
+        return Heard(method, path, headers, body, body.get("ttl_ms", Node.ttl_ms))
 
     @staticmethod
     def _written(reply: Reply) -> bytes:

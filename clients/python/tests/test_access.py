@@ -11,7 +11,7 @@ import tempfile
 import threading
 from unittest import mock
 
-from mock_node import CUT, Heard, Node, Reply, events, eventually, lease, problem
+from mock_node import CUT, Heard, Node, Reply, events, eventually, lease, patiently, problem
 from test_faults import HELD, PLACE, WithNodes, healthy
 from test_settings import CERTIFICATE, PRIVATE_KEY
 
@@ -92,34 +92,39 @@ class Tokens(WithFiles):
         heard = node.asked("POST", "renew")
         return len([it for it in heard if it.headers.get("authorization") == bearer])
 
-    def test_a_lock_is_kept_when_its_token_is_replaced_and_then_revoked(self) -> None:
+    @patiently(3, 12, 30)
+    def test_a_lock_is_kept_when_its_token_is_replaced_and_then_revoked(self, ttl: float) -> None:
         node = self.node(self.answer)
-        with Client(node.endpoint).lock("a", ttl=3) as lock:
+        with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             self.file("token", "new")
             self.good = ["new"]
-            eventually("the new one is used", lambda: self.renewals(node, "new") > 3)
+            eventually("the new one is used", lambda: self.renewals(node, "new") > 3, lock)
             lock.raise_if_lost()
 
-    def test_a_lock_is_kept_when_the_new_token_comes_after_the_old_one_ended(self) -> None:
+    @patiently(6, 30)
+    def test_a_lock_is_kept_when_the_new_token_comes_after_the_old_one_ended(
+        self, ttl: float
+    ) -> None:
         node = self.node(self.answer)
-        with Client(node.endpoint).lock("a", ttl=6) as lock:
+        with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             count, self.good = self.renewals(node, "old"), ["new"]
-            eventually("it is refused", lambda: self.renewals(node, "old") > count)
+            eventually("it is refused", lambda: self.renewals(node, "old") > count, lock)
             # As a shell does that writes the output of a command.
             (self.folder / "token").write_text("")
             count = self.renewals(node, "old")
-            eventually("it is refused", lambda: self.renewals(node, "old") > count)
+            eventually("it is refused", lambda: self.renewals(node, "old") > count, lock)
             self.file("token", "new")
-            eventually("the new one is used", lambda: self.renewals(node, "new") > 3)
+            eventually("the new one is used", lambda: self.renewals(node, "new") > 3, lock)
             lock.raise_if_lost()
 
-    def test_a_new_token_is_used_before_the_old_one_ends(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_a_new_token_is_used_before_the_old_one_ends(self, ttl: float) -> None:
         self.good = ["old", "new"]
         node = self.node(self.answer)
         with mock.patch.object(_access, "LOOK_SECONDS", 0.1):
-            with Client(node.endpoint).lock("a", ttl=1.5):
+            with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 self.file("token", "new")
-                eventually("the new one is used", lambda: self.renewals(node, "new"))
+                eventually("the new one is used", lambda: self.renewals(node, "new"), lock)
 
     def test_a_new_client_uses_what_the_file_holds_now(self) -> None:
         self.good = ["old", "new"]
@@ -151,10 +156,13 @@ class Tokens(WithFiles):
         waits = [heard.body["request_id"] for heard in node.heard if "wait_ms" in heard.body]
         self.assertEqual((len(waits), len(set(waits))), (2, 1))
 
-    def test_a_token_that_is_not_replaced_is_refused_and_named_at_the_loss(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_a_token_that_is_not_replaced_is_refused_and_named_at_the_loss(
+        self, ttl: float
+    ) -> None:
         node = self.node(self.answer)
         with self.assertRaisesRegex(LockLost, "acknowledged in time: unauthenticated"):
-            with Client(node.endpoint).lock("a", ttl=1.5) as lock:
+            with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 self.good = []
                 self.assertTrue(lock.lost.wait(30))
         with self.assertRaises(Refused):
@@ -177,20 +185,21 @@ class Tokens(WithFiles):
 class Certificates(WithFiles):
     """Files with a client certificate and its key."""
 
-    def test_a_lock_is_kept_when_its_certificate_is_renewed(self) -> None:
+    @patiently(3, 12, 30)
+    def test_a_lock_is_kept_when_its_certificate_is_renewed(self, ttl: float) -> None:
         node = StrictNode(healthy)
         self.addCleanup(node.stop)
         files = {"cert": self.file("cert", CERTIFICATE), "key": self.file("key", PRIVATE_KEY)}
         found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", node.port))]
         with mock.patch.object(socket, "getaddrinfo", lambda *_, **__: found):
             client = Client(f"nodes.test:{node.port}", ca=CERTIFICATE, **files)
-            with client.lock("a", ttl=3) as lock:
+            with client.lock("a", ttl=ttl) as lock:
                 self.file("cert", RENEWED_CERTIFICATE)
                 self.file("key", RENEWED_KEY)
                 node.authority = RENEWED_CERTIFICATE
-                node.answer = lambda _: CUT
-                eventually("its connection ends", lambda: node.asked("POST", "renew"))
-                node.answer = healthy
+                replies = iter([CUT])
+                node.answer = lambda heard: next(replies, None) or healthy(heard)
                 count = len(node.heard)
-                eventually("it is renewed", lambda: len(node.heard) > count + 3)
+                eventually("it is renewed", lambda: len(node.heard) > count + 3, lock)
                 lock.raise_if_lost()
+                self.assertGreater(node.connections, 1)

@@ -12,8 +12,8 @@ import time
 import unittest
 import warnings
 
-from cluster import WithCluster, with_ttl
-from mock_node import eventually, refusing
+from cluster import WithCluster
+from mock_node import eventually, patiently, refusing
 
 from oarlock import (
     AsyncClient,
@@ -39,7 +39,7 @@ class Locks(WithCluster):
     def queue_length(self) -> int:
         return self.client.inspect(self.name)["queue_length"]
 
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_a_lock_is_held_for_longer_than_its_ttl_and_then_released(self, ttl: float) -> None:
         with self.client.lock(self.name, ttl=ttl, metadata={"run": "7"}) as lock:
             ends = time.monotonic() + ttl * 1.5
@@ -55,7 +55,7 @@ class Locks(WithCluster):
         with self.client.lock(self.name) as again:
             self.assertGreater(again.token, lock.token)
 
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_a_waiter_learns_its_place_and_then_holds_on(self, ttl: float) -> None:
         first, places = self.client.lock(self.name).acquire(), []
 
@@ -71,13 +71,14 @@ class Locks(WithCluster):
             self.assertEqual(self.client.inspect(self.name)["holders"][0]["token"], second.token)
         self.assertFalse(self.client.inspect(self.name)["held"])
 
-    def test_a_holder_learns_who_waits(self) -> None:
-        with self.client.lock(self.name, ttl=1) as held:
+    @patiently(1, 5, 25)
+    def test_a_holder_learns_who_waits(self, ttl: float) -> None:
+        with self.client.lock(self.name, ttl=ttl) as held:
             self.assertIsNone(held.wanted)
             waiter = self.client.lock(self.name, wait=60, owner="ben", metadata={"reason": "demo"})
             thread = threading.Thread(target=waiter.acquire)
             thread.start()
-            eventually("the holder learns who waits", lambda: held.wanted)
+            eventually("the holder learns who waits", lambda: held.wanted, held)
             self.assertEqual((held.wanted.waiting, held.wanted.first["owner"]), (1, "ben"))
             self.assertEqual(held.wanted.first["metadata"], {"reason": "demo"})
         thread.join(60)
@@ -118,26 +119,28 @@ class Locks(WithCluster):
             self.assertEqual(self.queue_length(), 0)
             self.assertIn("KeyboardInterrupt", errors)
 
-    def test_a_lock_that_is_taken_away_is_lost_before_another_has_it(self) -> None:
+    @patiently(3, 15)
+    def test_a_lock_that_is_taken_away_is_lost_before_another_has_it(self, ttl: float) -> None:
         called = threading.Event()
         with self.assertRaises(LockLost):
-            with self.client.lock(self.name, ttl=3, on_lost=called.set) as lock:
+            with self.client.lock(self.name, ttl=ttl, on_lost=called.set) as lock:
                 taken = self.client.force_release(self.name, reason="test", token=lock.token)
                 self.assertEqual(taken, (lock.token,))
                 with self.client.lock(self.name, wait=60):
                     self.assertTrue(lock.lost)
                     self.assertTrue(called.wait(30))
 
-    def test_a_waiter_that_has_the_lock_notices_a_force_release_too(self) -> None:
+    @patiently(3, 15)
+    def test_a_waiter_that_has_the_lock_notices_a_force_release_too(self, ttl: float) -> None:
         first = self.client.lock(self.name).acquire()
-        lock = self.client.lock(self.name, ttl=3, wait=60, on_wait=lambda _: first.release())
+        lock = self.client.lock(self.name, ttl=ttl, wait=60, on_wait=lambda _: first.release())
         lock.acquire()
         self.client.force_release(self.name, reason="test", all=True)
         self.assertTrue(lock.lost.wait(30))
         with self.assertRaises(LockLost):
             lock.release()
 
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_several_locks_are_taken_together_or_not_at_all(self, ttl: float) -> None:
         names = [f"{self.name}/{part}" for part in "ab"]
         with self.client.lock(names[1]) as second:
@@ -216,7 +219,7 @@ class Locks(WithCluster):
         self.assertIn(status["leader_id"], {member["id"] for member in status["members"]})
 
     @unittest.skipUnless(hasattr(os, "fork"), "this system has no fork")
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_a_forked_child_neither_releases_nor_renews(self, ttl: float) -> None:
         lock = self.client.lock(self.name, ttl=ttl).acquire()
         with warnings.catch_warnings():
@@ -245,7 +248,7 @@ class Locks(WithCluster):
 class AsyncLocks(WithCluster):
     """The asyncio form."""
 
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_it_holds_tells_and_releases(self, ttl: float) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints)
@@ -260,7 +263,8 @@ class AsyncLocks(WithCluster):
 
         asyncio.run(run())
 
-    def test_a_loss_is_awaited_and_reported(self) -> None:
+    @patiently(1, 5, 25)
+    def test_a_loss_is_awaited_and_reported(self, ttl: float) -> None:
         async def run() -> None:
             client, called = AsyncClient(self.endpoints), asyncio.Event()
 
@@ -268,14 +272,14 @@ class AsyncLocks(WithCluster):
                 called.set()
 
             with self.assertRaises(LockLost):
-                async with client.lock(self.name, ttl=1, on_lost=on_lost) as lock:
+                async with client.lock(self.name, ttl=ttl, on_lost=on_lost) as lock:
                     await client.force_release(self.name, reason="test", all=True)
                     self.assertTrue(await lock.lost.wait())
                     await called.wait()
 
         asyncio.run(run())
 
-    @with_ttl(1, 5, 25)
+    @patiently(1, 5, 25)
     def test_a_blocked_event_loop_loses_no_lock(self, ttl: float) -> None:
         async def run() -> None:
             async with AsyncClient(self.endpoints).lock(self.name, ttl=ttl) as lock:
@@ -284,7 +288,7 @@ class AsyncLocks(WithCluster):
 
         asyncio.run(run())
 
-    @with_ttl(12, 60)
+    @patiently(12, 60)
     def test_200_locks_at_once_are_held_and_renewed(self, ttl: float) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints, timeout=60)

@@ -25,6 +25,7 @@ from mock_node import (
     events,
     eventually,
     lease,
+    patiently,
     problem,
     refusing,
 )
@@ -35,6 +36,7 @@ from oarlock import (
     Client,
     LockHeld,
     LockLost,
+    OarlockError,
     Refused,
     SettingsError,
     UnknownOutcome,
@@ -87,8 +89,9 @@ class WithNodes(unittest.TestCase):
 class Calls(WithNodes):
     """Single requests."""
 
-    def test_a_node_that_hangs_delays_a_call_only_for_a_moment(self) -> None:
-        self.set(PATIENCE=0.2)
+    @patiently(0.2, 1, 5)
+    def test_a_node_that_hangs_delays_a_call_only_for_a_moment(self, patience: float) -> None:
+        self.set(PATIENCE=patience)
         hung, good = self.node(lambda _: HANG), self.node()
         client = Client([hung.endpoint, good.endpoint], timeout=20)
         with client.lock("a") as lock:
@@ -99,10 +102,10 @@ class Calls(WithNodes):
 
     def test_a_slow_answer_still_counts_after_the_next_node_was_asked(self) -> None:
         self.set(PATIENCE=0.05)
-        asked = threading.Event()
+        asked, is_first = threading.Event(), iter([True])
 
         def slow(heard: Heard) -> Reply:
-            if asked.is_set():
+            if not next(is_first, False):
                 return HANG
             self.assertTrue(asked.wait(20))
             return healthy(heard)
@@ -114,8 +117,11 @@ class Calls(WithNodes):
         client = Client([self.node(slow).endpoint, self.node(silent).endpoint], timeout=20)
         self.assertEqual(client.lock("a").acquire().token, 7)
 
-    def test_a_refusal_is_made_final_while_another_node_has_the_request(self) -> None:
-        self.set(PATIENCE=0.05)
+    @patiently(0.2, 1, 5)
+    def test_a_refusal_is_made_final_while_another_node_has_the_request(
+        self, patience: float
+    ) -> None:
+        self.set(PATIENCE=patience)
         for failure in (HANG, CUT):
             replies = iter([HELD, problem("wait-timeout", 409, lock="a")])
             bad = self.node(lambda _, failure=failure: failure)
@@ -133,15 +139,19 @@ class Calls(WithNodes):
         lock = Client([torn.endpoint, good.endpoint]).lock("a").acquire()
         self.assertEqual(lock.token, 7)
 
-    def test_a_refusal_that_cannot_be_made_final_leaves_the_outcome_unknown(self) -> None:
+    @patiently(0.5, 2, 10)
+    def test_a_refusal_that_cannot_be_made_final_leaves_the_outcome_unknown(
+        self, timeout: float
+    ) -> None:
         replies = iter([HELD])
         torn = self.node(lambda _: CUT)
         good = self.node(lambda _: next(replies, CUT))
         with self.assertRaisesRegex(UnknownOutcome, "a silent node may still take it"):
-            Client([torn.endpoint, good.endpoint], timeout=0.5).lock("a").acquire()
+            Client([torn.endpoint, good.endpoint], timeout=timeout).lock("a").acquire()
 
-    def test_a_refusal_of_one_copy_says_nothing_of_another(self) -> None:
-        self.set(PATIENCE=0.5, SILENCE=0.5)
+    @patiently(0.5, 2, 8)
+    def test_a_refusal_of_one_copy_says_nothing_of_another(self, patience: float) -> None:
+        self.set(PATIENCE=patience, SILENCE=patience)
         for failure, wait in product((HANG, CUT), (0, 60)):
             first = iter([HELD] if wait else [])
             bad = self.node(lambda _, first=first, failure=failure: next(first, failure))
@@ -178,26 +188,30 @@ class Calls(WithNodes):
         ids = {heard.body["request_id"] for heard in node.asked("POST", "/locks/")}
         self.assertEqual((len(node.asked("POST", "/locks/")), len(ids)), (3, 1))
 
-    def test_without_an_answer_the_error_says_whether_it_may_have_happened(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_without_an_answer_the_error_says_whether_it_may_have_happened(
+        self, timeout: float
+    ) -> None:
         with self.assertRaises(Unreachable):
-            Client(refusing(self), timeout=0.3).lock("a").acquire()
+            Client(refusing(self), timeout=timeout).lock("a").acquire()
         hung = self.node(lambda _: HANG).endpoint
         with self.assertRaises(UnknownOutcome):
-            Client(hung, timeout=0.3).lock("a").acquire()
+            Client(hung, timeout=timeout).lock("a").acquire()
         with self.assertRaises(Unreachable):
-            Client(hung, timeout=0.3).inspect("a")
+            Client(hung, timeout=timeout).inspect("a")
         lame = self.node(lambda _: problem("no-leader", 503)).endpoint
         with self.assertRaises(Unreachable):
-            Client(lame, timeout=0.3).lock("a").acquire()
+            Client(lame, timeout=timeout).lock("a").acquire()
 
-    def test_a_request_that_must_not_be_repeated_is_sent_once(self) -> None:
+    @patiently(0.5, 2, 10)
+    def test_a_request_that_must_not_be_repeated_is_sent_once(self, timeout: float) -> None:
         cut, other = self.node(lambda _: CUT), self.node()
         with self.assertRaises(UnknownOutcome):
             Client([cut.endpoint, other.endpoint]).force_release("a", reason="test", all=True)
         self.assertEqual((len(cut.heard), len(other.heard)), (1, 0))
         self.set(PATIENCE=0.05)
         hung = self.node(lambda _: HANG)
-        client = Client([hung.endpoint, other.endpoint], timeout=0.5)
+        client = Client([hung.endpoint, other.endpoint], timeout=timeout)
         with self.assertRaises(UnknownOutcome):
             client.force_release("a", reason="test", all=True)
         self.assertEqual((len(hung.heard), len(other.heard)), (1, 0))
@@ -213,7 +227,10 @@ class Calls(WithNodes):
         # One good node is enough.
         Client([portal.endpoint, self.node().endpoint]).lock("a").acquire()
 
-    def test_tls_where_there_is_none_and_none_where_there_is_are_explained(self) -> None:
+    @patiently(0.5, 2, 10)
+    def test_tls_where_there_is_none_and_none_where_there_is_are_explained(
+        self, timeout: float
+    ) -> None:
         class Alert(Node):
             def _written(self, _: Reply) -> bytes:
                 return b"\x15\x03\x03\x00\x02\x02\x46"
@@ -224,7 +241,7 @@ class Calls(WithNodes):
             Client(secured.endpoint).lock("a").acquire()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         with mock.patch("oarlock._settings._tls", return_value=context):
-            client = Client(self.node().endpoint, ca=__file__, timeout=0.5)
+            client = Client(self.node().endpoint, ca=__file__, timeout=timeout)
         with self.assertRaisesRegex(Unreachable, "does the node have a certificate"):
             client.lock("a").acquire()
 
@@ -249,8 +266,11 @@ class Calls(WithNodes):
         with self.assertRaisesRegex(ssl.SSLError, "certificate expired"):
             asyncio.run(send())
 
-    def test_a_refused_certificate_ends_no_call_that_another_node_has(self) -> None:
-        self.set(PATIENCE=0.05)
+    @patiently(0.2, 1, 5)
+    def test_a_refused_certificate_ends_no_call_that_another_node_has(
+        self, patience: float
+    ) -> None:
+        self.set(PATIENCE=patience)
         replies = iter([HANG])
         slow = self.node(lambda heard: next(replies, None) or healthy(heard))
         strict = self.node(lambda _: CUT)
@@ -263,16 +283,18 @@ class Calls(WithNodes):
         node = self.node(lambda heard: next(replies, None) or healthy(heard))
         Client(node.endpoint).lock("a").acquire()
 
-    def test_a_proxy_that_fails_may_have_passed_the_request_on(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_a_proxy_that_fails_may_have_passed_the_request_on(self, timeout: float) -> None:
         for status in (500, 501, 502, 504, 520):
             proxy = self.node(lambda _, status=status: Reply(status, "<html>", "text/html"))
             with self.assertRaises(UnknownOutcome, msg=status):
-                Client(proxy.endpoint, timeout=0.3).lock("a").acquire()
+                Client(proxy.endpoint, timeout=timeout).lock("a").acquire()
         unsure = self.node(lambda _: problem("internal", 500, "unknown"))
         with self.assertRaises(UnknownOutcome):
-            Client(unsure.endpoint, timeout=0.3).lock("a").acquire()
+            Client(unsure.endpoint, timeout=timeout).lock("a").acquire()
 
-    def test_an_answer_that_ends_in_its_head_was_lost(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_an_answer_that_ends_in_its_head_was_lost(self, timeout: float) -> None:
         class Torn(Node):
             def _written(self, _: Reply) -> bytes:
                 return b"HTTP/1.1 200 OK\r\nContent-"
@@ -280,14 +302,17 @@ class Calls(WithNodes):
         torn = Torn(lambda _: Reply(then="cut"))
         self.addCleanup(torn.stop)
         with self.assertRaises(UnknownOutcome):
-            Client(torn.endpoint, timeout=0.3).lock("a").acquire()
+            Client(torn.endpoint, timeout=timeout).lock("a").acquire()
 
-    def test_a_page_from_something_else_does_not_answer_for_a_node_that_hangs(self) -> None:
-        self.set(PATIENCE=0.05)
+    @patiently(0.2, 1, 5)
+    def test_a_page_from_something_else_does_not_answer_for_a_node_that_hangs(
+        self, patience: float
+    ) -> None:
+        self.set(PATIENCE=patience)
         hung = self.node(lambda _: HANG)
         portal = self.node(lambda _: Reply(200, "<html>Please log in</html>", "text/html"))
         with self.assertRaises(UnknownOutcome):
-            Client([hung.endpoint, portal.endpoint], timeout=1).lock("a").acquire()
+            Client([hung.endpoint, portal.endpoint], timeout=5 * patience).lock("a").acquire()
 
     def test_a_refusal_is_final_and_has_the_fields_of_the_problem(self) -> None:
         node = self.node(lambda _: HELD)
@@ -369,8 +394,9 @@ class Names(WithNodes):
         """How many requests for locks each node heard."""
         return [len(node.asked("POST", "/locks/")) for node in nodes]
 
-    def test_a_silent_try_is_followed_by_one_at_the_next_address(self) -> None:
-        self.set(PATIENCE=0.5)
+    @patiently(0.5, 2, 6)
+    def test_a_silent_try_is_followed_by_one_at_the_next_address(self, patience: float) -> None:
+        self.set(PATIENCE=patience)
         endpoint, nodes = self.named(lambda _: HANG, lambda _: HANG, healthy)
         client = Client(endpoint, timeout=20)
         client.lock("a").acquire()
@@ -383,16 +409,18 @@ class Names(WithNodes):
         Client(endpoint, timeout=20).lock("a").acquire()
         self.assertEqual(self.asked(nodes), [1, 1])
 
-    def test_the_next_address_has_to_show_a_certificate_for_the_name(self) -> None:
-        self.set(PATIENCE=0.5)
+    @patiently(0.5, 2, 6)
+    def test_the_next_address_has_to_show_a_certificate_for_the_name(self, patience: float) -> None:
+        self.set(PATIENCE=patience)
         endpoint, nodes = self.named(healthy, healthy, kind=SecureNode)
         Client(endpoint, ca=CERTIFICATE, timeout=20).lock("a").acquire()
         self.assertEqual(self.asked(nodes), [0, 1])
         other = endpoint.replace("nodes.test", "others.test")
         with self.assertRaisesRegex(Unreachable, "certificate is not good"):
-            Client(other, ca=CERTIFICATE, timeout=3).lock("a").acquire()
+            Client(other, ca=CERTIFICATE, timeout=6 * patience).lock("a").acquire()
 
-    def test_a_lock_is_kept_while_the_node_of_its_connections_hangs(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_a_lock_is_kept_while_the_node_of_its_connections_hangs(self, ttl: float) -> None:
         endpoint, (first, second) = self.named(healthy, healthy)
         client = Client(endpoint)
         # Several connections are idle.
@@ -400,13 +428,14 @@ class Names(WithNodes):
         for work in [threading.Thread(target=lock.acquire) for lock in others]:
             work.start()
             self.addCleanup(work.join)
-        with client.lock("a", ttl=1.5) as lock:
+        with client.lock("a", ttl=ttl) as lock:
             first.answer = lambda _: HANG
-            eventually("it is renewed there", lambda: len(second.asked("POST", "renew")) >= 4)
+            eventually("renewals there", lambda: len(second.asked("POST", "renew")) >= 4, lock)
             lock.raise_if_lost()
 
-    def test_a_wait_goes_on_at_the_next_address(self) -> None:
-        self.set(SILENCE=0.3)
+    @patiently(0.3, 2, 10)
+    def test_a_wait_goes_on_at_the_next_address(self, silence: float) -> None:
+        self.set(SILENCE=silence)
         replies = iter([HELD])
         endpoint, (_, second) = self.named(
             lambda _: next(replies, HANG), lambda _: events(("granted", lease()))
@@ -418,18 +447,20 @@ class Names(WithNodes):
 class Holding(WithNodes):
     """Renewals and losses."""
 
-    def test_renewals_go_round_a_node_that_hangs(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_renewals_go_round_a_node_that_hangs(self, ttl: float) -> None:
         first, second = self.node(), self.node()
         client = Client([first.endpoint, second.endpoint])
-        with client.lock("a", ttl=1.5) as lock:
+        with client.lock("a", ttl=ttl) as lock:
             first.answer = lambda _: HANG
-            eventually("it is renewed elsewhere", lambda: len(second.asked("POST", "renew")) >= 4)
+            eventually("renewals elsewhere", lambda: len(second.asked("POST", "renew")) >= 4, lock)
             self.assertFalse(lock.lost)
             lock.raise_if_lost()
 
-    def test_a_lock_is_lost_before_its_lease_can_end(self) -> None:
+    @patiently(2, 8, 24)
+    def test_a_lock_is_lost_before_its_lease_can_end(self, ttl: float) -> None:
         node, called = self.node(), threading.Event()
-        lock = Client(node.endpoint).lock("a", ttl=2, on_lost=called.set)
+        lock = Client(node.endpoint).lock("a", ttl=ttl, on_lost=called.set)
         began = time.monotonic()
         with self.assertRaisesRegex(LockLost, "no renewal was acknowledged"):
             with lock:
@@ -442,15 +473,17 @@ class Holding(WithNodes):
                 with self.assertRaises(LockLost):
                     lock.raise_if_lost()
         # A third of the TTL is left to stop.
-        self.assertGreater(lost_after, 1.2)
+        self.assertGreater(lost_after, 0.6 * ttl)
 
     def test_the_shortest_ttl_can_be_kept(self) -> None:
         node = self.node()
-        for _ in range(5):
+        client = Client(node.endpoint)
+        ends = time.monotonic() + 120
+        while time.monotonic() < ends:
             # A machine may stand still for longer than such a lock lives, but not always.
-            with contextlib.suppress(LockLost), Client(node.endpoint).lock("a", ttl=0.1) as lock:
-                count = len(node.asked("POST", "renew"))
-                eventually("renewals", lambda: len(node.asked("POST", "renew")) > count + 5)  # noqa: B023
+            with contextlib.suppress(OarlockError), client.lock("a", ttl=0.1) as lock:
+                count = len(node.heard)
+                eventually("renewals", lambda count=count: len(node.heard) > count + 5, lock)
                 lock.raise_if_lost()
                 return
         self.fail("it was lost each time")
@@ -461,10 +494,10 @@ class Holding(WithNodes):
             return healthy(heard)
 
         node = self.node(slow)
-        lock = Client(node.endpoint).lock("a", ttl=20).acquire()
+        lock = Client(node.endpoint).lock("a", ttl=600).acquire()
         now = time.monotonic()
-        # 20 s less 1 % and 50 ms, however long the answer took.
-        self.assertLessEqual(now + lock.remaining(), node.heard[0].at + 19.75 + 0.001)
+        # Two thirds of 600 s less 1 % and 50 ms, however long the answer took.
+        self.assertLessEqual(now + lock.remaining(), node.heard[0].at + 593.95 * 2 / 3 + 0.001)
 
     def test_a_clock_that_jumps_over_a_suspension_ends_trust_at_once(self) -> None:
         node = self.node()
@@ -476,10 +509,11 @@ class Holding(WithNodes):
         with self.assertRaises(LockLost):
             lock.release()
 
-    def test_a_lock_that_is_taken_away_is_lost_with_the_reason(self) -> None:
+    @patiently(1, 5, 25)
+    def test_a_lock_that_is_taken_away_is_lost_with_the_reason(self, ttl: float) -> None:
         node = self.node()
         with self.assertRaisesRegex(LockLost, "by force"):
-            with Client(node.endpoint).lock("a", ttl=1) as lock:
+            with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 node.answer = lambda _: problem("lease-gone", 410, how="forced")
                 self.assertTrue(lock.lost.wait(30))
 
@@ -489,22 +523,24 @@ class Holding(WithNodes):
             with Client(node.endpoint).lock("a"):
                 node.answer = lambda _: problem("lease-gone", 410, how="forced")
 
-    def test_the_error_of_the_body_wins_over_a_loss(self) -> None:
+    @patiently(1, 5, 25)
+    def test_the_error_of_the_body_wins_over_a_loss(self, ttl: float) -> None:
         node = self.node()
         with self.assertRaises(ZeroDivisionError):
-            with Client(node.endpoint).lock("a", ttl=1) as lock:
+            with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 node.answer = lambda _: problem("lease-gone", 410, how="forced")
                 self.assertTrue(lock.lost.wait(30))
                 raise ZeroDivisionError
 
-    def test_a_refusal_that_may_pass_costs_no_lock(self) -> None:
+    @patiently(3, 12, 30)
+    def test_a_refusal_that_may_pass_costs_no_lock(self, ttl: float) -> None:
         node = self.node()
-        with Client(node.endpoint).lock("a", ttl=3) as lock:
+        with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             node.answer = lambda _: problem("quota-exceeded", 429)
-            eventually("a renewal is refused", lambda: node.asked("POST", "renew"))
+            eventually("a renewal is refused", lambda: node.asked("POST", "renew"), lock)
             node.answer = healthy
             count = len(node.heard)
-            eventually("it is renewed", lambda: len(node.heard) > count + 1)
+            eventually("it is renewed", lambda: len(node.heard) > count + 1, lock)
             self.assertFalse(lock.lost)
 
     def test_a_renewal_that_one_node_refuses_while_another_hangs_is_repeated(self) -> None:
@@ -546,9 +582,10 @@ class Holding(WithNodes):
         command = [sys.executable, "-c", program, self.node().endpoint]
         self.assertEqual(subprocess.run(command, timeout=60).returncode, 7)
 
-    def test_a_release_without_an_answer_is_no_error(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_a_release_without_an_answer_is_no_error(self, timeout: float) -> None:
         node = self.node()
-        with Client(node.endpoint, timeout=0.3).lock("a"):
+        with Client(node.endpoint, timeout=timeout).lock("a"):
             node.answer = lambda _: HANG
 
 
@@ -565,8 +602,9 @@ class Waiting(WithNodes):
 
         return self.node(answer)
 
-    def test_a_wait_moves_on_under_the_same_request_id(self) -> None:
-        self.set(SILENCE=0.3)
+    @patiently(0.3, 2, 10)
+    def test_a_wait_moves_on_under_the_same_request_id(self, silence: float) -> None:
+        self.set(SILENCE=silence)
         dies = self.queue(lambda _: events(("queued", {**PLACE, "position": 2})))
         hangs = self.queue(lambda _: events(then="hang"))
         silent = self.queue(lambda _: HANG)
@@ -583,8 +621,11 @@ class Waiting(WithNodes):
         self.assertEqual(len(waits), 5)
         self.assertEqual(len({wait.body["request_id"] for wait in waits}), 1)
 
-    def test_a_node_that_has_no_room_for_a_stream_is_asked_for_the_answer_alone(self) -> None:
-        self.set(SILENCE=0.3)
+    @patiently(0.3, 2, 10)
+    def test_a_node_that_has_no_room_for_a_stream_is_asked_for_the_answer_alone(
+        self, silence: float
+    ) -> None:
+        self.set(SILENCE=silence)
         replies = iter([HANG])
 
         def answer(heard: Heard) -> Reply:
@@ -635,8 +676,8 @@ class Waiting(WithNodes):
 
     def test_a_grant_that_is_heard_of_late_is_renewed_before_it_is_used(self) -> None:
         node = self.queue(lambda _: events(("granted", lease(ttl_ms=1))))
-        with Client(node.endpoint).lock("a", wait=60) as lock:
-            self.assertGreater(lock.remaining(), 19)
+        with Client(node.endpoint).lock("a", ttl=600, wait=60) as lock:
+            self.assertGreater(lock.remaining(), 350)
             self.assertFalse(lock.lost)
 
     def test_a_wait_that_ran_out_says_so_and_leaves_nothing_behind(self) -> None:

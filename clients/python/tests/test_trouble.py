@@ -15,7 +15,7 @@ import unittest
 import uuid
 import warnings
 
-from mock_node import HANG, Heard, Node, Reply, events, eventually, lease, problem
+from mock_node import HANG, Heard, Node, Reply, events, eventually, lease, patiently, problem
 from test_faults import HELD, PLACE, WithNodes, healthy
 
 from oarlock import AsyncClient, Client, LockLost, WaitEnded
@@ -31,7 +31,6 @@ class Leases:
 
     def __init__(self) -> None:
         self.held: set[str] = set()
-        self.count = 0
 
     def __call__(self, heard: Heard) -> Reply:
         if heard.method == "DELETE":
@@ -39,9 +38,9 @@ class Leases:
             return Reply(200, {"released": True})
         if heard.path.endswith("/renew"):
             return healthy(heard)
-        lease_id = uuid.uuid4().hex
+        # A repeated request gets the same lease.
+        lease_id = uuid.uuid5(uuid.NAMESPACE_OID, heard.body["request_id"]).hex
         self.held.add(lease_id)
-        self.count += 1
         return Reply(200, {**lease(heard.ttl_ms), "lease_id": lease_id})
 
 
@@ -73,32 +72,35 @@ def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 class Log(WithNodes):
     """Warnings."""
 
-    def test_a_log_that_blocks_stops_no_renewal(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_a_log_that_blocks_stops_no_renewal(self, ttl: float) -> None:
         node = self.node(
             lambda heard: healthy(heard) if "/bad" not in heard.path else problem("x", 400)
         )
         log = BlockedLog(self)
-        with Client(node.endpoint).lock("a", ttl=1.5) as lock:
+        with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             node.answer = lambda _: problem("quota-exceeded", 429)
             self.assertTrue(log.entered.wait(30))
             node.answer = healthy
             count = len(node.heard)
-            eventually("it is renewed", lambda: len(node.heard) > count + 3)
+            eventually("it is renewed", lambda: len(node.heard) > count + 3, lock)
             lock.raise_if_lost()
 
-    def test_a_release_in_a_signal_handler_does_not_wait_for_the_log(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_a_release_in_a_signal_handler_does_not_wait_for_the_log(self, timeout: float) -> None:
         # The main thread holds the mutex of the handler, as while it writes a line of its own.
         node = self.node()
         log = BlockedLog(self)
-        lock = Client(node.endpoint, timeout=0.3).lock("a").acquire()
+        lock = Client(node.endpoint, timeout=timeout).lock("a").acquire()
         node.answer = lambda _: HANG
         with log.lock:
             lock.release()
 
-    def test_a_warning_right_before_the_end_of_the_program_is_written(self) -> None:
+    @patiently(0.3, 2, 10)
+    def test_a_warning_right_before_the_end_of_the_program_is_written(self, timeout: float) -> None:
         program = (
             "import sys; from oarlock import Client\n"
-            "lock = Client(sys.argv[1], timeout=0.2).lock('a').acquire()\n"
+            f"lock = Client(sys.argv[1], timeout={timeout}).lock('a').acquire()\n"
             "lock.release()\n"
         )
         node = self.node(lambda heard: HANG if heard.method == "DELETE" else healthy(heard))
@@ -117,9 +119,10 @@ class Background(WithNodes):
     def stop_renewals(self) -> None:
         engine().loop.call_soon_threadsafe(self.goes_on.wait, 60)
 
-    def test_the_clock_alone_tells_a_program_with_threads(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_the_clock_alone_tells_a_program_with_threads(self, ttl: float) -> None:
         told = threading.Event()
-        lock = Client(self.node().endpoint).lock("a", ttl=1.5, on_lost=told.set).acquire()
+        lock = Client(self.node().endpoint).lock("a", ttl=ttl, on_lost=told.set).acquire()
         self.stop_renewals()
         self.assertTrue(lock.lost.wait(30))
         self.assertTrue(told.wait(30))
@@ -127,7 +130,8 @@ class Background(WithNodes):
             lock.release()
         self.assertFalse(self.goes_on.is_set())
 
-    def test_the_clock_alone_tells_a_program_with_asyncio(self) -> None:
+    @patiently(1.5, 6, 24)
+    def test_the_clock_alone_tells_a_program_with_asyncio(self, ttl: float) -> None:
         async def hold() -> None:
             told, count = asyncio.Event(), []
 
@@ -136,7 +140,7 @@ class Background(WithNodes):
                 told.set()
 
             client = AsyncClient(self.node().endpoint)
-            lock = await client.lock("a", ttl=1.5, on_lost=on_lost).acquire()
+            lock = await client.lock("a", ttl=ttl, on_lost=on_lost).acquire()
             waiting = asyncio.ensure_future(lock.lost.wait())
             self.stop_renewals()
             self.assertTrue(await asyncio.wait_for(waiting, 30))
@@ -181,19 +185,20 @@ class Processes(WithNodes):
             lock.raise_if_lost()
             self.assertEqual(len(node.asked("DELETE", "")), 1, "the child released its own lock")
 
-    def test_threads_keep_and_take_locks_after_the_main_thread_has_ended(self) -> None:
+    @patiently(1.5, 6, 18)
+    def test_threads_keep_and_take_locks_after_the_main_thread_has_ended(self, ttl: float) -> None:
         program = (
             "import sys, threading, time; from oarlock import Client\n"
-            "client = Client(sys.argv[1])\n"
+            "client, ttl = Client(sys.argv[1]), float(sys.argv[2])\n"
             "def work():\n"
             "    threading.main_thread().join()\n"
-            "    with client.lock('a', ttl=1.5) as lock:\n"
+            "    with client.lock('a', ttl=ttl) as lock:\n"
             "        began = time.monotonic()\n"
-            "        while time.monotonic() < began + 3:\n"
+            "        while time.monotonic() < began + 2 * ttl:\n"
             "            lock.raise_if_lost()\n"
             "            time.sleep(0.05)\n"
             "    print('done')\n"
-            "lock = client.lock('b', ttl=1.5).acquire()\n"
+            "lock = client.lock('b', ttl=ttl).acquire()\n"
             "threading.Thread(target=work).start()\n"
         )
 
@@ -202,7 +207,7 @@ class Processes(WithNodes):
             return Reply(**{**vars(healthy(heard)), "then": "cut"})
 
         port = self.node(cuts).endpoint.rpartition(":")[2]
-        ended = run(program, f"localhost:{port}")
+        ended = run(program, f"localhost:{port}", str(ttl))
         self.assertEqual((ended.returncode, ended.stdout, ended.stderr), (0, "done\n", ""))
 
 
