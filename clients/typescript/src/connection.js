@@ -6,6 +6,7 @@ import * as https from "node:https";
 
 import { Access } from "./access.js";
 import { SettingsError } from "./errors.js";
+import { CALLS_MOST } from "./room.js";
 import { addresses, wouldLeak } from "./settings.js";
 
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
@@ -14,8 +15,6 @@ import { addresses, wouldLeak } from "./settings.js";
 
 /** Nodes close a connection that is idle for 75 s. */
 const IDLE_MAX = 60_000;
-/** More are closed after use. Many locks at once need more only for a moment. */
-const IDLE_COUNT_MAX = 32;
 /** Largest answer that is read; a page of a listing is far below it. */
 const ANSWER_BYTES_MAX = 16 * 1024 * 1024;
 /** How long a node may take to end a stream whose last event was read. */
@@ -252,7 +251,8 @@ function agentOf({ tls }) {
   /** @type {https.AgentOptions} */
   const options = {
     keepAlive: true,
-    maxFreeSockets: IDLE_COUNT_MAX,
+    // Answers come in bursts, and the next calls need their connections again.
+    maxFreeSockets: CALLS_MOST,
     timeout: IDLE_MAX,
     scheduling: "lifo",
   };

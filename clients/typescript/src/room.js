@@ -2,7 +2,7 @@
 // machine has no time for.
 
 /** Fewer would hold up programs that are far from the nodes. */
-const CALLS_MOST = 100;
+export const CALLS_MOST = 100;
 
 export class Room {
   #free = CALLS_MOST;

@@ -4,7 +4,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Client } from "../src/index.js";
-import { eventually, lease, patiently, start } from "./mock-node.js";
+import { CALLS_MOST } from "../src/room.js";
+import { eventually, healthy, hurry, lease, patiently, start } from "./mock-node.js";
 
 /** Answers the requests that follow each other on a connection for many calls. */
 function upgrade(node, ttl) {
@@ -32,6 +33,24 @@ function upgrade(node, ttl) {
 async function hold(client, count, ttl) {
   return await Promise.all(Array.from({ length: count }, () => client.acquire("a", { ttl })));
 }
+
+test("a burst of calls leaves its connections to the next one", async (t) => {
+  // A slow machine must not make the client repeat a request on another connection.
+  hurry(t, { patience: 60_000 });
+  const waiting = [];
+  const node = await start(t, (heard) => {
+    return new Promise((resolve) => {
+      if (waiting.push(() => resolve(healthy(heard))) === CALLS_MOST) {
+        waiting.splice(0).forEach((answer) => answer());
+      }
+    });
+  });
+  const client = new Client({ endpoints: node.endpoint, timeout: 60 });
+  for (const count of [CALLS_MOST, 3 * CALLS_MOST]) {
+    await hold(client, count, 3_000);
+    assert.equal(node.connections, CALLS_MOST);
+  }
+});
 
 test("many locks are taken and renewed over few connections", async (t) => {
   await patiently([6, 30], async (ttl) => {
