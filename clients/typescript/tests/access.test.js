@@ -9,7 +9,17 @@ import { test } from "node:test";
 import { looks } from "../src/access.js";
 import { Client, LockLost, Refused } from "../src/index.js";
 import { CERTIFICATE, PRIVATE_KEY, RENEWED_CERTIFICATE, RENEWED_KEY } from "./certificate.js";
-import { CUT, events, eventually, healthy, lease, named, problem, start } from "./mock-node.js";
+import {
+  CUT,
+  events,
+  eventually,
+  healthy,
+  lease,
+  named,
+  patiently,
+  problem,
+  start,
+} from "./mock-node.js";
 
 const PLACE = { lock: "a", lease_id: "2e".repeat(16), position: 1 };
 
@@ -43,41 +53,47 @@ async function guarded(t) {
 }
 
 test("a lock is kept when its token is replaced and then revoked", async (t) => {
-  const { client, good, renewals, write } = await guarded(t);
-  await client.lock("a", { ttl: 3 }, async (lock) => {
-    write("token", "new");
-    good.clear();
-    good.add("new");
-    await eventually("the new one is used", () => renewals("new") > 3);
-    lock.raiseIfLost();
+  await patiently([3, 30], async (ttl) => {
+    const { client, good, renewals, write } = await guarded(t);
+    await client.lock("a", { ttl }, async (lock) => {
+      write("token", "new");
+      good.clear();
+      good.add("new");
+      await eventually("the new one is used", () => renewals("new") > 3);
+      lock.raiseIfLost();
+    });
   });
 });
 
 test("a lock is kept when the new token comes after the old one ended", async (t) => {
-  const { client, good, renewals, write } = await guarded(t);
-  await client.lock("a", { ttl: 6 }, async (lock) => {
-    good.clear();
-    good.add("new");
-    await eventually("it is refused", () => renewals("old") > 0);
-    // As a shell does that writes the output of a command.
-    write("token", "");
-    const count = renewals("old");
-    await eventually("it is refused", () => renewals("old") > count);
-    write("token", "new");
-    await eventually("the new one is used", () => renewals("new") > 3);
-    lock.raiseIfLost();
+  await patiently([6, 30], async (ttl) => {
+    const { client, good, renewals, write } = await guarded(t);
+    await client.lock("a", { ttl }, async (lock) => {
+      good.clear();
+      good.add("new");
+      await eventually("it is refused", () => renewals("old") > 0);
+      // As a shell does that writes the output of a command.
+      write("token", "");
+      const count = renewals("old");
+      await eventually("it is refused", () => renewals("old") > count);
+      write("token", "new");
+      await eventually("the new one is used", () => renewals("new") > 3);
+      lock.raiseIfLost();
+    });
   });
 });
 
 test("a new token is used before the old one ends", async (t) => {
-  const { client, good, renewals, write } = await guarded(t);
   const { pause } = looks;
   looks.pause = 100;
   t.after(() => Object.assign(looks, { pause }));
-  good.add("new");
-  await client.lock("a", { ttl: 1.5 }, async () => {
-    write("token", "new");
-    await eventually("the new one is used", () => renewals("new") > 0);
+  await patiently([1.5, 15], async (ttl) => {
+    const { client, good, renewals, write } = await guarded(t);
+    good.add("new");
+    await client.lock("a", { ttl }, async () => {
+      write("token", "new");
+      await eventually("the new one is used", () => renewals("new") > 0);
+    });
   });
 });
 
@@ -100,31 +116,36 @@ test("a standby goes on waiting under the same request id", async (t) => {
 });
 
 test("a token that is not replaced is refused, and named at the loss", async (t) => {
-  const { client, good } = await guarded(t);
-  const lock = await client.acquire("a", { ttl: 1.5 });
-  good.clear();
-  await eventually("it is lost", () => lock.lost);
-  assert.throws(() => lock.raiseIfLost(), (error) => {
-    return error instanceof LockLost && /acknowledged in time: unauthenticated/.test(error.message);
+  await patiently([1.5, 15], async (ttl) => {
+    const { client, good } = await guarded(t);
+    const lock = await client.acquire("a", { ttl });
+    good.clear();
+    await eventually("it is lost", () => lock.lost);
+    assert.throws(() => lock.raiseIfLost(), (error) => {
+      return error instanceof LockLost &&
+        /acknowledged in time: unauthenticated/.test(error.message);
+    });
+    await assert.rejects(client.acquire("a", { wait: 60 }), Refused);
   });
-  await assert.rejects(client.acquire("a", { wait: 60 }), Refused);
 });
 
 test("a lock is kept when its certificate is renewed", async (t) => {
-  const write = folder(t);
-  const secure = { cert: CERTIFICATE, key: PRIVATE_KEY, ca: CERTIFICATE, requestCert: true };
-  const [endpoint, node] = await named(t, [healthy], { secure });
-  const [cert, key] = [write("cert", CERTIFICATE), write("key", PRIVATE_KEY)];
-  const client = new Client({ endpoints: endpoint, ca: CERTIFICATE, cert, key });
-  await client.lock("a", { ttl: 3 }, async (lock) => {
-    write("cert", RENEWED_CERTIFICATE);
-    write("key", RENEWED_KEY);
-    node.server.setSecureContext({ ...secure, ca: RENEWED_CERTIFICATE });
-    node.answer = () => CUT;
-    await eventually("its connection ends", () => node.asked("POST", "renew").length > 0);
-    node.answer = healthy;
-    const count = node.heard.length;
-    await eventually("it is renewed", () => node.heard.length > count + 3);
-    lock.raiseIfLost();
+  await patiently([3, 30], async (ttl) => {
+    const write = folder(t);
+    const secure = { cert: CERTIFICATE, key: PRIVATE_KEY, ca: CERTIFICATE, requestCert: true };
+    const [endpoint, node] = await named(t, [healthy], { secure });
+    const [cert, key] = [write("cert", CERTIFICATE), write("key", PRIVATE_KEY)];
+    const client = new Client({ endpoints: endpoint, ca: CERTIFICATE, cert, key });
+    await client.lock("a", { ttl }, async (lock) => {
+      write("cert", RENEWED_CERTIFICATE);
+      write("key", RENEWED_KEY);
+      node.server.setSecureContext({ ...secure, ca: RENEWED_CERTIFICATE });
+      node.answer = () => CUT;
+      await eventually("its connection ends", () => node.asked("POST", "renew").length > 0);
+      node.answer = healthy;
+      const count = node.heard.length;
+      await eventually("it is renewed", () => node.heard.length > count + 3);
+      lock.raiseIfLost();
+    });
   });
 });

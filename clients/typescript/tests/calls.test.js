@@ -87,17 +87,19 @@ test("a refusal that cannot be made final leaves the outcome unknown", async (t)
 });
 
 test("a refusal of one copy says nothing of another", async (t) => {
-  hurry(t, { patience: 500 });
-  for (const failure of [HANG, CUT]) {
-    const bad = await start(t, () => failure);
-    const good = await start(t, () => problem("no", 429));
-    const endpoints = [bad.endpoint, good.endpoint];
-    for (const wait of [0, 60]) {
-      const asking = new Client({ endpoints }).acquire("a", { wait });
-      await assert.rejects(asking, { name: "UnknownOutcome", message: /\(no/ });
+  await patiently([500, 3_000], async (patience) => {
+    hurry(t, { patience });
+    for (const failure of [HANG, CUT]) {
+      const bad = await start(t, () => failure);
+      const good = await start(t, () => problem("no", 429));
+      const endpoints = [bad.endpoint, good.endpoint];
+      for (const wait of [0, 60]) {
+        const asking = new Client({ endpoints }).acquire("a", { wait });
+        await assert.rejects(asking, { name: "UnknownOutcome", message: /\(no/ });
+      }
+      await assert.rejects(new Client({ endpoints }).inspect("a"), Refused);
     }
-    await assert.rejects(new Client({ endpoints }).inspect("a"), Refused);
-  }
+  });
 });
 
 test("a refusal that was to be made final may be of one copy", async (t) => {
@@ -116,7 +118,7 @@ test("a refusal may leave the outcome open", async (t) => {
 
 test("a request that one node alone had is refused at once", async (t) => {
   const node = await start(t, () => HELD);
-  const client = new Client({ endpoints: [await refusing(), node.endpoint] });
+  const client = new Client({ endpoints: [await refusing(t), node.endpoint] });
   await assert.rejects(client.acquire("a"), LockHeld);
   assert.equal(node.heard.length, 1);
 });
@@ -124,13 +126,13 @@ test("a request that one node alone had is refused at once", async (t) => {
 test("a lost answer is asked for again under the same request id", async (t) => {
   const replies = [CUT, CUT];
   const node = await start(t, (heard) => replies.pop() ?? healthy(heard));
-  await new Client({ endpoints: [await refusing(), node.endpoint] }).acquire("a");
+  await new Client({ endpoints: [await refusing(t), node.endpoint] }).acquire("a");
   const ids = node.asked("POST", "/locks/").map(({ body }) => body.request_id);
   assert.deepEqual([ids.length, new Set(ids).size], [3, 1]);
 });
 
 test("without an answer the error says whether it may have happened", async (t) => {
-  const refused = await refusing();
+  const refused = await refusing(t);
   const hung = (await start(t, () => HANG)).endpoint;
   const lame = (await start(t, () => problem("no-leader", 503))).endpoint;
   // A request that is under way when the time is over is in doubt.

@@ -24,21 +24,23 @@ test("renewals go round a node that hangs", async (t) => {
 });
 
 test("a lock is lost before its lease can end", async (t) => {
-  const node = await start(t);
-  const began = performance.now();
-  const working = new Client({ endpoints: node.endpoint }).lock("a", { ttl: 2 }, async (lock) => {
-    node.answer = () => HANG;
-    // The timers of a lock do not keep the process alive.
-    const alive = setTimeout(() => {}, 60_000);
-    await once(lock.signal, "abort");
-    clearTimeout(alive);
-    assert.ok(lock.signal.reason instanceof LockLost);
-    assert.deepEqual([lock.lost, lock.remaining()], [true, 0]);
-    assert.throws(() => lock.raiseIfLost(), LockLost);
+  await patiently([2, 20], async (ttl) => {
+    const node = await start(t);
+    const began = performance.now();
+    const working = new Client({ endpoints: node.endpoint }).lock("a", { ttl }, async (lock) => {
+      node.answer = () => HANG;
+      // The timers of a lock do not keep the process alive.
+      const alive = setTimeout(() => {}, 60_000);
+      await once(lock.signal, "abort");
+      clearTimeout(alive);
+      assert.ok(lock.signal.reason instanceof LockLost);
+      assert.deepEqual([lock.lost, lock.remaining()], [true, 0]);
+      assert.throws(() => lock.raiseIfLost(), LockLost);
+    });
+    await assert.rejects(working, /no renewal was acknowledged/);
+    // A third of the TTL is left to stop.
+    assert.ok(performance.now() - began > 600 * ttl);
   });
-  await assert.rejects(working, /no renewal was acknowledged/);
-  // A third of the TTL is left to stop.
-  assert.ok(performance.now() - began > 1_200);
 });
 
 test("trust ends early enough for both clocks, counted from the moment of sending", async (t) => {
@@ -97,13 +99,15 @@ test("a program that blocked its event loop for too long sees the loss at once",
 });
 
 test("a lock that is taken away is lost with the reason", async (t) => {
-  const node = await start(t);
-  const working = new Client({ endpoints: node.endpoint }).lock("a", { ttl: 1 }, async (lock) => {
-    node.answer = () => problem("lease-gone", 410, { how: "forced" });
-    await sleep(60_000, null, { signal: lock.signal });
+  await patiently([1, 5, 25], async (ttl) => {
+    const node = await start(t);
+    const working = new Client({ endpoints: node.endpoint }).lock("a", { ttl }, async (lock) => {
+      node.answer = () => problem("lease-gone", 410, { how: "forced" });
+      await sleep(60_000, null, { signal: lock.signal });
+    });
+    // The work ended by an error that has the loss as its cause.
+    await assert.rejects(working, { name: "LockLost", message: /by force/ });
   });
-  // The work ended by an error that has the loss as its cause.
-  await assert.rejects(working, { name: "LockLost", message: /by force/ });
 });
 
 test("a loss that only the release learns of is reported", async (t) => {

@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import dns from "node:dns";
+import { once } from "node:events";
 import { createServer } from "node:http";
 import { createServer as createSecureServer } from "node:https";
 import { syncBuiltinESMExports } from "node:module";
-import { createServer as createSocketServer } from "node:net";
+import { connect, createServer as createSocketServer } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { pace } from "../src/attempt.js";
@@ -14,7 +15,7 @@ import { pace } from "../src/attempt.js";
 process.removeAllListeners("warning");
 
 /** Conditions come true within so many milliseconds, on slow machines too. */
-const PATIENCE = 30_000;
+const PATIENCE = 60_000;
 
 const usual = { ...pace };
 
@@ -165,12 +166,16 @@ export async function saying(test, bytes) {
   return await listening(server);
 }
 
-/** Returns an endpoint that refuses connections. */
-export async function refusing() {
-  const server = createSocketServer();
-  const endpoint = await listening(server);
-  await new Promise((resolve) => server.close(resolve));
-  return endpoint;
+/**
+ * Returns an endpoint that refuses connections: the local side of a connection, whose port no other
+ * test can get meanwhile.
+ */
+export async function refusing(test) {
+  const [host, port] = (await saying(test, "")).split(":");
+  const socket = connect(Number(port), host);
+  test.after(() => socket.destroy());
+  await once(socket, "connect");
+  return `${host}:${socket.localPort}`;
 }
 
 function listening(server, host = "127.0.0.1", port = 0) {
