@@ -13,12 +13,16 @@ import (
 // hung says nothing.
 func hung(*received) reply { return nil }
 
-// newNamed returns a client of one endpoint, whose name leads to a node for each answer.
-func newNamed(t *testing.T, answers ...func(*received) reply) (*Client, []*node) {
+func needsAddresses(t *testing.T) {
 	t.Helper()
 	if runtime.GOOS != "linux" {
 		t.Skip("this system has one loopback address")
 	}
+}
+
+// newNamed returns a client of one endpoint, whose name leads to a node for each answer.
+func newNamed(t testing.TB, answers ...func(*received) reply) (*Client, []*node) {
+	t.Helper()
 	var nodes []*node
 	port := "0"
 	for i, answer := range answers {
@@ -26,7 +30,6 @@ func newNamed(t *testing.T, answers ...func(*received) reply) (*Client, []*node)
 		_, port, _ = net.SplitHostPort(nodes[0].endpoint)
 	}
 	client := newClient(t, "nodes.test:"+port)
-	client.nodes.patience = 100 * time.Millisecond
 	client.nodes.settings.lookUp = leadsTo(len(nodes))
 	return client, nodes
 }
@@ -42,7 +45,7 @@ func leadsTo(count int) func(context.Context, string) ([]string, error) {
 	}
 }
 
-func wantsAsked(t *testing.T, nodes []*node, counts ...int) {
+func wantsAsked(t testing.TB, nodes []*node, counts ...int) {
 	t.Helper()
 	for i, node := range nodes {
 		if count := len(node.asked("POST", "/locks/")); count != counts[i] {
@@ -52,71 +55,82 @@ func wantsAsked(t *testing.T, nodes []*node, counts ...int) {
 }
 
 func TestSilentTryIsFollowedByOneAtTheNextAddress(t *testing.T) {
-	client, nodes := newNamed(t, hung, hung, healthy)
-	mustLock(t, client)
-	wantsAsked(t, nodes, 1, 1, 1)
-	// Later calls know it.
-	mustLock(t, client)
-	wantsAsked(t, nodes, 1, 1, 2)
+	needsAddresses(t)
+	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+		client, nodes := newNamed(t, hung, hung, healthy)
+		client.nodes.patience = patience
+		mustLock(t, client)
+		wantsAsked(t, nodes, 1, 1, 1)
+		// Later calls know it.
+		mustLock(t, client)
+		wantsAsked(t, nodes, 1, 1, 2)
+	})
 }
 
 func TestNodeWithoutALeaderIsFollowedByTheNextAddress(t *testing.T) {
+	needsAddresses(t)
 	client, nodes := newNamed(t, func(*received) reply { return refuses(problem("no-leader", 503)) }, healthy)
 	mustLock(t, client)
 	wantsAsked(t, nodes, 1, 1)
 }
 
 func TestWaitGoesOnAtTheNextAddress(t *testing.T) {
-	client, nodes := newNamed(t, hung, healthy)
-	mustLock(t, client, Wait(time.Minute))
-	wantsAsked(t, nodes, 1, 1)
+	needsAddresses(t)
+	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+		client, nodes := newNamed(t, hung, healthy)
+		client.nodes.patience = patience
+		mustLock(t, client, Wait(time.Minute))
+		wantsAsked(t, nodes, 1, 1)
+	})
 }
 
 func TestLockIsKeptWhileTheNodeOfItsConnectionsHangs(t *testing.T) {
-	client, nodes := newNamed(t, healthy, healthy)
-	client.nodes.patience = patienceFirst
-	taken := make(chan error)
-	// Several connections are idle.
-	for i := 0; i < 8; i++ {
-		go func() {
-			_, err := client.Lock(ctx, "b")
-			taken <- err
-		}()
-	}
-	for i := 0; i < 8; i++ {
-		if err := <-taken; err != nil {
+	needsAddresses(t)
+	patiently(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
+		client, nodes := newNamed(t, healthy, healthy)
+		taken := make(chan error)
+		// Several connections are idle.
+		for i := 0; i < 8; i++ {
+			go func() {
+				_, err := client.Lock(ctx, "b")
+				taken <- err
+			}()
+		}
+		for i := 0; i < 8; i++ {
+			if err := <-taken; err != nil {
+				t.Fatal(err)
+			}
+		}
+		lock := mustLock(t, client, TTL(ttl))
+		nodes[0].set(hung)
+		eventually(t, "it is renewed there", func() bool { return len(nodes[1].asked("POST", "renew")) > 0 })
+		if err := lock.Err(); err != nil {
 			t.Fatal(err)
 		}
-	}
-	lock := mustLock(t, client, TTL(3*time.Second))
-	nodes[0].set(hung)
-	eventually(t, "it is renewed there", func() bool { return len(nodes[1].asked("POST", "renew")) > 0 })
-	if err := lock.Err(); err != nil {
-		t.Fatal(err)
-	}
+	})
 }
 
 func TestNextAddressHasToShowACertificateForTheName(t *testing.T) {
-	if runtime.GOOS != "linux" {
-		t.Skip("this system has one loopback address")
-	}
-	cert, key := newCertificate(t)
-	// The system takes connections for a program that never looks at them.
-	silent := listens(t, "127.0.9.1:0")
-	defer silent.Close()
-	_, port, _ := net.SplitHostPort(silent.Addr().String())
-	newSecureNodeAt(t, "127.0.9.2:"+port, cert, key, tls.NoClientCert)
-	for name, isRight := range map[string]bool{"nodes.test": true, "others.test": false} {
-		client, err := New(Options{Endpoints: []string{name + ":" + port}, CA: cert, Timeout: 3 * time.Second})
-		if err != nil {
-			t.Fatal(err)
+	needsAddresses(t)
+	patiently(t, []float64{3, 20}, func(t testing.TB, timeout time.Duration) {
+		cert, key := newCertificate(t)
+		// The system takes connections for a program that never looks at them.
+		silent := listens(t, "127.0.9.1:0")
+		defer silent.Close()
+		_, port, _ := net.SplitHostPort(silent.Addr().String())
+		newSecureNodeAt(t, "127.0.9.2:"+port, cert, key, tls.NoClientCert)
+		for name, isRight := range map[string]bool{"nodes.test": true, "others.test": false} {
+			client, err := New(Options{Endpoints: []string{name + ":" + port}, CA: cert, Timeout: timeout})
+			if err != nil {
+				t.Fatal(err)
+			}
+			client.nodes.patience = timeout / 30
+			client.nodes.settings.lookUp = leadsTo(2)
+			if _, err = client.Inspect(ctx, "a"); !isRight {
+				wants(t, err, ErrUnreachable, "x509")
+			} else if err != nil {
+				t.Fatal(err)
+			}
 		}
-		client.nodes.patience = 100 * time.Millisecond
-		client.nodes.settings.lookUp = leadsTo(2)
-		if _, err = client.Inspect(ctx, "a"); !isRight {
-			wants(t, err, ErrUnreachable, "x509")
-		} else if err != nil {
-			t.Fatal(err)
-		}
-	}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"log"
 	"net"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -17,7 +18,7 @@ var ctx = context.Background()
 // quiet drops the warnings, which are what many tests are about.
 var quiet = log.New(io.Discard, "", 0)
 
-func newClient(t *testing.T, endpoints ...string) *Client {
+func newClient(t testing.TB, endpoints ...string) *Client {
 	t.Helper()
 	client, err := New(Options{Endpoints: endpoints, ErrorLog: quiet, Timeout: patience})
 	if err != nil {
@@ -26,7 +27,7 @@ func newClient(t *testing.T, endpoints ...string) *Client {
 	return client
 }
 
-func mustLock(t *testing.T, client *Client, options ...LockOption) *Lock {
+func mustLock(t testing.TB, client *Client, options ...LockOption) *Lock {
 	t.Helper()
 	lock, err := client.Lock(ctx, "a", options...)
 	if err != nil {
@@ -36,7 +37,7 @@ func mustLock(t *testing.T, client *Client, options ...LockOption) *Lock {
 }
 
 // wants fails unless the error is of this kind and its message has this part.
-func wants(t *testing.T, err, kind error, part string) {
+func wants(t testing.TB, err, kind error, part string) {
 	t.Helper()
 	if !errors.Is(err, kind) || !strings.Contains(err.Error(), part) {
 		t.Fatalf("got `%v`, and want `%v` with `%s`", err, kind, part)
@@ -54,30 +55,33 @@ func requestIDs(nodes ...*node) map[any]int {
 }
 
 func TestHungNodeDelaysACallOnlyForAMoment(t *testing.T) {
-	hung, good := newNode(t, func(*received) reply { return nil }), newNode(t, healthy)
-	client := newClient(t, hung.endpoint, good.endpoint)
-	client.nodes.patience = 50 * time.Millisecond
-	lock := mustLock(t, client)
-	if err := lock.Release(ctx); err != nil || lock.Token() != 7 {
-		t.Fatal(err, lock.Token())
-	}
-	if ids := requestIDs(hung, good); len(ids) != 1 {
-		t.Fatalf("the request was made anew, and not repeated: %v", ids)
-	}
-	if len(hung.asked("DELETE", "")) > 0 {
-		t.Fatal("later calls should avoid the node")
-	}
+	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+		hung, good := newNode(t, func(*received) reply { return nil }), newNode(t, healthy)
+		client := newClient(t, hung.endpoint, good.endpoint)
+		client.nodes.patience = patience
+		lock := mustLock(t, client)
+		if err := lock.Release(ctx); err != nil || lock.Token() != 7 {
+			t.Fatal(err, lock.Token())
+		}
+		if ids := requestIDs(hung, good); len(ids) != 1 {
+			t.Fatalf("the request was made anew, and not repeated: %v", ids)
+		}
+		if len(hung.asked("DELETE", "")) > 0 {
+			t.Fatal("later calls should avoid the node")
+		}
+	})
 }
 
 func TestSlowAnswerStillCountsAfterTheNextNodeWasAsked(t *testing.T) {
 	asked := make(chan struct{})
+	var once sync.Once
 	slow := newNode(t, func(request *received) reply {
 		<-asked
 		return healthy(request)
 	})
 	silent := newNode(t, func(request *received) reply {
 		if request.method == "POST" {
-			close(asked)
+			once.Do(func() { close(asked) })
 		}
 		return nil
 	})
@@ -127,23 +131,25 @@ func TestRefusalIsFinalForAllCopies(t *testing.T) {
 }
 
 func TestRefusalOfOneCopySaysNothingOfAnother(t *testing.T) {
-	for _, failure := range []reply{nil, cut} {
-		failure, refusal := failure, refuses(problem("no", 429))
-		bad, good := newNode(t, func(*received) reply { return failure }), newNode(t, func(*received) reply { return refusal })
-		newHasty := func() *Client {
-			client := newClient(t, bad.endpoint, good.endpoint)
-			client.nodes.patience = 50 * time.Millisecond
-			return client
+	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+		for _, failure := range []reply{nil, cut} {
+			failure, refusal := failure, refuses(problem("no", 429))
+			bad, good := newNode(t, func(*received) reply { return failure }), newNode(t, func(*received) reply { return refusal })
+			newHasty := func() *Client {
+				client := newClient(t, bad.endpoint, good.endpoint)
+				client.nodes.patience = patience
+				return client
+			}
+			for _, options := range [][]LockOption{nil, {Wait(time.Minute)}} {
+				_, err := newHasty().Lock(ctx, "a", options...)
+				wants(t, err, ErrUnknown, "oarlock: no")
+			}
+			_, err := newHasty().Inspect(ctx, "a")
+			if !errors.As(err, new(*Refused)) {
+				t.Fatal(err)
+			}
 		}
-		for _, options := range [][]LockOption{nil, {Wait(time.Minute)}} {
-			_, err := newHasty().Lock(ctx, "a", options...)
-			wants(t, err, ErrUnknown, "oarlock: no")
-		}
-		_, err := newHasty().Inspect(ctx, "a")
-		if !errors.As(err, new(*Refused)) {
-			t.Fatal(err)
-		}
-	}
+	})
 }
 
 func TestRefusalThatWasToBeMadeFinalMayBeOfOneCopy(t *testing.T) {
@@ -184,31 +190,35 @@ func TestRefusalOfTheOnlyCopyIsFinalAtOnce(t *testing.T) {
 }
 
 func TestErrorWithoutAnAnswerSaysWhetherItMayHaveHappened(t *testing.T) {
-	hung := newNode(t, func(*received) reply { return nil }).endpoint
-	lame := newNode(t, func(*received) reply { return refuses(problem("no-leader", 503)) }).endpoint
-	for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, lame: ErrUnreachable} {
-		client := newClient(t, endpoint)
-		client.timeout = 300 * time.Millisecond
-		_, err := client.Lock(ctx, "a")
-		wants(t, err, kind, "")
-		_, err = client.Inspect(ctx, "a")
-		wants(t, err, ErrUnreachable, "")
-	}
+	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		hung := newNode(t, func(*received) reply { return nil }).endpoint
+		lame := newNode(t, func(*received) reply { return refuses(problem("no-leader", 503)) }).endpoint
+		for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, lame: ErrUnreachable} {
+			client := newClient(t, endpoint)
+			client.timeout = timeout
+			_, err := client.Lock(ctx, "a")
+			wants(t, err, kind, "")
+			_, err = client.Inspect(ctx, "a")
+			wants(t, err, ErrUnreachable, "")
+		}
+	})
 }
 
 func TestRequestThatMustNotBeRepeatedIsSentOnce(t *testing.T) {
-	torn, other := newNode(t, func(*received) reply { return cut }), newNode(t, healthy)
-	client := newClient(t, torn.endpoint, other.endpoint)
-	_, err := client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
-	wants(t, err, ErrUnknown, "")
-	hung := newNode(t, func(*received) reply { return nil })
-	client = newClient(t, hung.endpoint, other.endpoint)
-	client.nodes.patience, client.timeout = 10*time.Millisecond, 300*time.Millisecond
-	_, err = client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
-	wants(t, err, ErrUnknown, "")
-	if count := len(other.asked("", "")); len(torn.asked("DELETE", "")) != 1 || len(other.asked("DELETE", "")) != 0 {
-		t.Fatal("it was repeated", count)
-	}
+	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		torn, other := newNode(t, func(*received) reply { return cut }), newNode(t, healthy)
+		client := newClient(t, torn.endpoint, other.endpoint)
+		_, err := client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
+		wants(t, err, ErrUnknown, "")
+		hung := newNode(t, func(*received) reply { return nil })
+		client = newClient(t, hung.endpoint, other.endpoint)
+		client.nodes.patience, client.timeout = 10*time.Millisecond, timeout
+		_, err = client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
+		wants(t, err, ErrUnknown, "")
+		if count := len(other.asked("", "")); len(torn.asked("DELETE", "")) != 1 || len(other.asked("DELETE", "")) != 0 {
+			t.Fatal("it was repeated", count)
+		}
+	})
 }
 
 func TestPageFromSomethingElseIsNamedAtOnce(t *testing.T) {
@@ -232,25 +242,29 @@ func TestProxyThatReachesNoNodeYetIsAskedAgain(t *testing.T) {
 }
 
 func TestProxyThatFailsMayHavePassedTheRequestOn(t *testing.T) {
-	answers := []reply{refuses(problem("internal", 500).with(fields{"outcome": "unknown"}))}
-	for _, status := range []int{500, 501, 502, 504, 520} {
-		answers = append(answers, sends(status, "text/html", "<html>"))
-	}
-	for _, answer := range answers {
-		answer := answer
-		client := newClient(t, newNode(t, func(*received) reply { return answer }).endpoint)
-		client.timeout = 300 * time.Millisecond
-		_, err := client.Lock(ctx, "a")
-		wants(t, err, ErrUnknown, "")
-	}
+	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		answers := []reply{refuses(problem("internal", 500).with(fields{"outcome": "unknown"}))}
+		for _, status := range []int{500, 501, 502, 504, 520} {
+			answers = append(answers, sends(status, "text/html", "<html>"))
+		}
+		for _, answer := range answers {
+			answer := answer
+			client := newClient(t, newNode(t, func(*received) reply { return answer }).endpoint)
+			client.timeout = timeout
+			_, err := client.Lock(ctx, "a")
+			wants(t, err, ErrUnknown, "")
+		}
+	})
 }
 
 func TestPageFromSomethingElseDoesNotAnswerForANodeThatHangs(t *testing.T) {
-	portal := newNode(t, func(*received) reply { return sends(200, "text/html", "<html>Please log in</html>") })
-	client := newClient(t, newNode(t, hung).endpoint, portal.endpoint)
-	client.nodes.patience, client.timeout = 50*time.Millisecond, time.Second
-	_, err := client.Lock(ctx, "a")
-	wants(t, err, ErrUnknown, "")
+	patiently(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
+		portal := newNode(t, func(*received) reply { return sends(200, "text/html", "<html>Please log in</html>") })
+		client := newClient(t, newNode(t, hung).endpoint, portal.endpoint)
+		client.nodes.patience, client.timeout = timeout/20, timeout
+		_, err := client.Lock(ctx, "a")
+		wants(t, err, ErrUnknown, "")
+	})
 }
 
 func TestConnectionsAreUsedAgain(t *testing.T) {

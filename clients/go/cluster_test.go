@@ -136,7 +136,9 @@ func TestLockIsHeldForLongerThanItsTTLAndThenReleased(t *testing.T) {
 	client := realClient(t)
 	// A slow machine loses a lock with a short TTL.
 	for _, ttl := range []time.Duration{2 * time.Second, 8 * time.Second, 30 * time.Second} {
-		lock := take(t, client, oarlock.TTL(ttl), oarlock.Metadata(map[string]string{"run": "7"}))
+		// The lease of a lost lock lives a little longer.
+		lock := take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
+			oarlock.Metadata(map[string]string{"run": "7"}))
 		select {
 		case <-lock.Context().Done():
 			t.Logf("with a TTL of %v: %v", ttl, lock.Err())

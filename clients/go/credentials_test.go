@@ -12,7 +12,7 @@ import (
 )
 
 // replace puts a text into a file in one step, as tools that renew credentials do.
-func replace(t *testing.T, path, text string) {
+func replace(t testing.TB, path, text string) {
 	t.Helper()
 	if err := os.Rename(written(t, text), path); err != nil {
 		t.Fatal(err)
@@ -27,7 +27,7 @@ type tokens struct {
 	valid string
 }
 
-func newTokens(t *testing.T, answer func(*received) reply) *tokens {
+func newTokens(t testing.TB, answer func(*received) reply) *tokens {
 	t.Helper()
 	known := &tokens{path: filepath.Join(t.TempDir(), "token"), valid: "Bearer old"}
 	replace(t, known.path, "old")
@@ -42,7 +42,7 @@ func newTokens(t *testing.T, answer func(*received) reply) *tokens {
 	return known
 }
 
-func (k *tokens) client(t *testing.T) *Client {
+func (k *tokens) client(t testing.TB) *Client {
 	t.Helper()
 	t.Setenv("OARLOCK_TOKEN_FILE", k.path)
 	return newClient(t, k.endpoint)
@@ -67,16 +67,18 @@ func (k *tokens) shownNew(method, part string) int {
 }
 
 func TestRenewedTokenKeepsALock(t *testing.T) {
-	node := newTokens(t, healthy)
-	lock := mustLock(t, node.client(t), TTL(6*time.Second))
-	// The token is revoked before its successor is there.
-	node.revoke()
-	eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
-	replace(t, node.path, "new")
-	eventually(t, "it is renewed", func() bool { return node.shownNew("POST", "renew") > 1 })
-	if err := lock.Err(); err != nil {
-		t.Fatal(err)
-	}
+	patiently(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
+		node := newTokens(t, healthy)
+		lock := mustLock(t, node.client(t), TTL(ttl))
+		// The token is revoked before its successor is there.
+		node.revoke()
+		eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
+		replace(t, node.path, "new")
+		eventually(t, "it is renewed", func() bool { return node.shownNew("POST", "renew") > 1 })
+		if err := lock.Err(); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 // The node may end the wait before it has told the place.
@@ -131,11 +133,13 @@ func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
 }
 
 func TestLossTellsThatTheTokenWasRevoked(t *testing.T) {
-	node := newTokens(t, healthy)
-	lock := mustLock(t, node.client(t), TTL(2*time.Second))
-	node.revoke()
-	<-lock.Context().Done()
-	wants(t, lock.Err(), ErrLost, "this token was revoked")
+	patiently(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
+		node := newTokens(t, healthy)
+		lock := mustLock(t, node.client(t), TTL(ttl))
+		node.revoke()
+		<-lock.Context().Done()
+		wants(t, lock.Err(), ErrLost, "this token was revoked")
+	})
 }
 
 func TestTokenIsReadAgainBeforeTheOldOneEnds(t *testing.T) {

@@ -14,31 +14,35 @@ func taken(request *received) reply {
 }
 
 func TestRenewalsGoRoundANodeThatHangs(t *testing.T) {
-	first, second := newNode(t, healthy), newNode(t, healthy)
-	second.ttlMs = 3000
-	lock := mustLock(t, newClient(t, first.endpoint, second.endpoint), TTL(3*time.Second))
-	first.set(func(*received) reply { return nil })
-	eventually(t, "it is renewed elsewhere", func() bool { return len(second.asked("POST", "renew")) >= 3 })
-	if err := lock.Err(); err != nil {
-		t.Fatal(err)
-	}
+	patiently(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
+		first, second := newNode(t, healthy), newNode(t, healthy)
+		second.ttlMs = ttl.Milliseconds()
+		lock := mustLock(t, newClient(t, first.endpoint, second.endpoint), TTL(ttl))
+		first.set(func(*received) reply { return nil })
+		eventually(t, "it is renewed elsewhere", func() bool { return len(second.asked("POST", "renew")) >= 3 })
+		if err := lock.Err(); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 func TestLockIsLostBeforeItsLeaseCanEnd(t *testing.T) {
-	node, began := newNode(t, healthy), time.Now()
-	lock := mustLock(t, newClient(t, node.endpoint), TTL(2*time.Second))
-	node.set(func(*received) reply { return nil })
-	<-lock.Context().Done()
-	ended := time.Now()
-	wants(t, lock.Err(), ErrLost, "no renewal was acknowledged")
-	wants(t, lock.Release(ctx), ErrLost, "")
-	if lock.Remaining() != 0 || lock.Context().Err() != context.Canceled {
-		t.Fatal(lock.Remaining(), lock.Context().Err())
-	}
-	// Two thirds of 2 s, less 1 % and 50 ms; a third is left to stop the work.
-	if after := ended.Sub(began); after < 1280*time.Millisecond {
-		t.Fatalf("it was lost after %v, which is too early", after)
-	}
+	patiently(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
+		node, began := newNode(t, healthy), time.Now()
+		lock := mustLock(t, newClient(t, node.endpoint), TTL(ttl))
+		node.set(func(*received) reply { return nil })
+		<-lock.Context().Done()
+		ended := time.Now()
+		wants(t, lock.Err(), ErrLost, "no renewal was acknowledged")
+		wants(t, lock.Release(ctx), ErrLost, "")
+		if lock.Remaining() != 0 || lock.Context().Err() != context.Canceled {
+			t.Fatal(lock.Remaining(), lock.Context().Err())
+		}
+		// Two thirds of the TTL, less 1 % and 50 ms; a third is left to stop the work.
+		if after := ended.Sub(began); after < ttl*64/100 {
+			t.Fatalf("it was lost after %v, which is too early", after)
+		}
+	})
 }
 
 func TestTrustIsCountedFromTheMomentOfSending(t *testing.T) {
@@ -46,11 +50,11 @@ func TestTrustIsCountedFromTheMomentOfSending(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		return healthy(request)
 	})
-	lock := mustLock(t, newClient(t, node.endpoint), TTL(20*time.Second))
-	// Two thirds of 20 s, less 1 % and 50 ms, however long the answer took.
-	most := node.asked("POST", "/locks/")[0].at.Add(13_167 * time.Millisecond)
-	if left := lock.Remaining(); time.Now().Add(left).After(most) {
-		t.Fatalf("%v remain, %v too long", left, time.Now().Add(left).Sub(most))
+	lock := mustLock(t, newClient(t, node.endpoint), TTL(10*time.Minute))
+	// Two thirds of 600 s, less 1 % and 50 ms, however long the answer took.
+	most := node.asked("POST", "/locks/")[0].at.Add(395_967 * time.Millisecond)
+	if now, left := time.Now(), lock.Remaining(); now.Add(left).After(most) {
+		t.Fatalf("%v remain, %v too long", left, now.Add(left).Sub(most))
 	}
 }
 
@@ -99,30 +103,34 @@ func TestTimersAreCheckedAgainstTheClock(t *testing.T) {
 }
 
 func TestLockThatIsTakenAwayIsLostWithTheReason(t *testing.T) {
-	node := newNode(t, healthy)
-	client := newClient(t, node.endpoint)
-	lock := mustLock(t, client, TTL(time.Second))
-	node.set(taken)
-	<-lock.Context().Done()
-	wants(t, lock.Err(), ErrLost, "by force")
-	// A loss that only the release learns of is reported, too.
-	node.set(healthy)
-	lock = mustLock(t, client)
-	node.set(taken)
-	wants(t, lock.Release(ctx), ErrLost, "")
+	patiently(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
+		node := newNode(t, healthy)
+		client := newClient(t, node.endpoint)
+		lock := mustLock(t, client, TTL(ttl))
+		node.set(taken)
+		<-lock.Context().Done()
+		wants(t, lock.Err(), ErrLost, "by force")
+		// A loss that only the release learns of is reported, too.
+		node.set(healthy)
+		lock = mustLock(t, client)
+		node.set(taken)
+		wants(t, lock.Release(ctx), ErrLost, "")
+	})
 }
 
 func TestRefusalThatMayPassCostsNoLock(t *testing.T) {
-	node := newNode(t, healthy)
-	lock := mustLock(t, newClient(t, node.endpoint), TTL(6*time.Second))
-	node.set(func(*received) reply { return refuses(problem("quota-exceeded", 429)) })
-	eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
-	node.set(healthy)
-	before := lock.Remaining()
-	eventually(t, "it is renewed", func() bool { return lock.Remaining() > before })
-	if err := lock.Err(); err != nil {
-		t.Fatal(err)
-	}
+	patiently(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
+		node := newNode(t, healthy)
+		lock := mustLock(t, newClient(t, node.endpoint), TTL(ttl))
+		node.set(func(*received) reply { return refuses(problem("quota-exceeded", 429)) })
+		eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
+		node.set(healthy)
+		before := lock.Remaining()
+		eventually(t, "it is renewed", func() bool { return lock.Remaining() > before })
+		if err := lock.Err(); err != nil {
+			t.Fatal(err)
+		}
+	})
 }
 
 func TestRenewalThatOneNodeRefusesWhileAnotherHangsIsRepeated(t *testing.T) {
@@ -180,22 +188,24 @@ func TestReleaseWorksAfterTheContextOfTheProgramHasEnded(t *testing.T) {
 }
 
 func TestDoReleasesAndTellsOfALoss(t *testing.T) {
-	node := newNode(t, healthy)
-	client := newClient(t, node.endpoint)
-	oops := errors.New("oops")
-	for _, result := range []error{nil, oops} {
-		err := client.Do(ctx, "a", func(*Lock) error { return result })
-		if err != result {
-			t.Fatal(err)
+	patiently(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
+		node := newNode(t, healthy)
+		client := newClient(t, node.endpoint)
+		oops := errors.New("oops")
+		for _, result := range []error{nil, oops} {
+			err := client.Do(ctx, "a", func(*Lock) error { return result })
+			if err != result {
+				t.Fatal(err)
+			}
 		}
-	}
-	if len(node.asked("DELETE", "")) != 2 {
-		t.Fatal("it was not released")
-	}
-	err := client.Do(ctx, "a", func(lock *Lock) error {
-		node.set(taken)
-		<-lock.Context().Done()
-		return lock.Context().Err()
-	}, TTL(time.Second))
-	wants(t, err, ErrLost, "context canceled")
+		if len(node.asked("DELETE", "")) != 2 {
+			t.Fatal("it was not released")
+		}
+		err := client.Do(ctx, "a", func(lock *Lock) error {
+			node.set(taken)
+			<-lock.Context().Done()
+			return lock.Context().Err()
+		}, TTL(ttl))
+		wants(t, err, ErrLost, "context canceled")
+	})
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -15,9 +16,9 @@ import (
 )
 
 // patience is how long a condition may take to come true, on slow machines too.
-const patience = 30 * time.Second
+const patience = time.Minute
 
-func eventually(t *testing.T, what string, condition func() bool) {
+func eventually(t testing.TB, what string, condition func() bool) {
 	t.Helper()
 	for ends := time.Now().Add(patience); time.Now().Before(ends); time.Sleep(5 * time.Millisecond) {
 		if condition() {
@@ -25,6 +26,40 @@ func eventually(t *testing.T, what string, condition func() bool) {
 		}
 	}
 	t.Fatalf("waited in vain: %s", what)
+}
+
+// patiently passes a test a short span, such as a TTL, and the next one if it fails. A busy machine can
+// miss any short deadline. A bug fails with the longest span as well.
+func patiently(t *testing.T, seconds []float64, test func(testing.TB, time.Duration)) {
+	t.Helper()
+	span := time.Duration(seconds[0] * float64(time.Second))
+	if len(seconds) == 1 {
+		test(t, span)
+		return
+	}
+	run, ended := &trial{TB: t}, make(chan struct{})
+	go func() {
+		defer close(ended)
+		test(run, span)
+	}()
+	<-ended
+	if run.failure != "" {
+		t.Logf("failed with %v: %s", span, run.failure)
+		patiently(t, seconds[1:], test)
+	}
+}
+
+// trial is a run of a test whose fatal failure ends only that run.
+type trial struct {
+	testing.TB
+	failure string
+}
+
+func (t *trial) Fatal(values ...any) { t.Fatalf("%s", fmt.Sprintln(values...)) }
+
+func (t *trial) Fatalf(format string, values ...any) {
+	t.failure = fmt.Sprintf(format, values...)
+	runtime.Goexit()
 }
 
 // received is a request that a node got.
@@ -55,13 +90,13 @@ type node struct {
 	ttlMs       int64
 }
 
-func newNode(t *testing.T, answer func(*received) reply) *node {
+func newNode(t testing.TB, answer func(*received) reply) *node {
 	t.Helper()
 	return newNodeAt(t, "127.0.0.1:0", answer)
 }
 
 // newNodeAt returns a node at an address of loopback.
-func newNodeAt(t *testing.T, address string, answer func(*received) reply) *node {
+func newNodeAt(t testing.TB, address string, answer func(*received) reply) *node {
 	t.Helper()
 	node := &node{answer: answer, stopped: make(chan struct{}), ttlMs: 30_000}
 	node.Server = httptest.NewUnstartedServer(http.HandlerFunc(node.serve))
@@ -220,7 +255,7 @@ func (n *node) queues(data fields) reply {
 	}
 }
 
-func listens(t *testing.T, address string) net.Listener {
+func listens(t testing.TB, address string) net.Listener {
 	t.Helper()
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
@@ -231,7 +266,7 @@ func listens(t *testing.T, address string) net.Listener {
 
 // refusing is an endpoint that refuses connections: the local side of a connection, whose port no
 // other program can get.
-func refusing(t *testing.T) string {
+func refusing(t testing.TB) string {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -24,7 +24,7 @@ func reading(options Options, variables map[string]string) (*settings, error) {
 	return readSettings(options, func(name string) string { return variables[strings.TrimPrefix(name, "OARLOCK_")] })
 }
 
-func written(t *testing.T, text string) string {
+func written(t testing.TB, text string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -121,7 +121,7 @@ func TestSwitchIsReadAsTheCommandLineReadsIt(t *testing.T) {
 }
 
 // newCertificate returns a certificate of its own authority, and its key.
-func newCertificate(t *testing.T) (cert, key string) {
+func newCertificate(t testing.TB) (cert, key string) {
 	t.Helper()
 	secret, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

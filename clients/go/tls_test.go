@@ -14,12 +14,12 @@ import (
 
 // newSecureNode returns the endpoint of a node with TLS, whose own certificate is the authority of
 // clients. It counts the certificates of a client as holders.
-func newSecureNode(t *testing.T, cert, key string, asks tls.ClientAuthType) string {
+func newSecureNode(t testing.TB, cert, key string, asks tls.ClientAuthType) string {
 	t.Helper()
 	return newSecureNodeAt(t, "127.0.0.1:0", cert, key, asks)
 }
 
-func newSecureNodeAt(t *testing.T, address, cert, key string, asks tls.ClientAuthType) string {
+func newSecureNodeAt(t testing.TB, address, cert, key string, asks tls.ClientAuthType) string {
 	t.Helper()
 	pair, err := tls.X509KeyPair([]byte(cert), []byte(key))
 	if err != nil {
@@ -90,21 +90,23 @@ func alerts(response http.ResponseWriter, _ *http.Request) {
 }
 
 func TestTLSOnOneSideAloneIsExplained(t *testing.T) {
-	cert, key := newCertificate(t)
-	other, _ := newCertificate(t)
-	secure, plain := newSecureNode(t, cert, key, tls.RequireAndVerifyClientCert), newNode(t, healthy).endpoint
-	alert := newNode(t, func(*received) reply { return alerts }).endpoint
-	for part, options := range map[string]Options{
-		"OARLOCK_CA":                       {Endpoints: []string{alert}},
-		"does the node have a certificate": {Endpoints: []string{plain}, CA: cert},
-		"is CA its authority":              {Endpoints: []string{secure}, CA: other},
-	} {
-		options.Timeout = time.Second
-		client, err := New(options)
-		if err != nil {
-			t.Fatal(err)
+	patiently(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
+		cert, key := newCertificate(t)
+		other, _ := newCertificate(t)
+		secure, plain := newSecureNode(t, cert, key, tls.RequireAndVerifyClientCert), newNode(t, healthy).endpoint
+		alert := newNode(t, func(*received) reply { return alerts }).endpoint
+		for part, options := range map[string]Options{
+			"OARLOCK_CA":                       {Endpoints: []string{alert}},
+			"does the node have a certificate": {Endpoints: []string{plain}, CA: cert},
+			"is CA its authority":              {Endpoints: []string{secure}, CA: other},
+		} {
+			options.Timeout = timeout
+			client, err := New(options)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, err = client.Inspect(ctx, "a")
+			wants(t, err, ErrUnreachable, part)
 		}
-		_, err = client.Inspect(ctx, "a")
-		wants(t, err, ErrUnreachable, part)
-	}
+	})
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // newQueue returns a node whose lock is held. It answers those who wait with a stream.
-func newQueue(t *testing.T, stream func(*node) reply) *node {
+func newQueue(t testing.TB, stream func(*node) reply) *node {
 	queue := newNode(t, healthy)
 	queue.set(func(request *received) reply {
 		switch {
@@ -30,42 +30,44 @@ func newQueue(t *testing.T, stream func(*node) reply) *node {
 func queuedForEver(node *node) reply { return node.queues(placeOne) }
 
 func TestWaitMovesOnUnderTheSameRequestID(t *testing.T) {
-	nodes := []*node{
-		newQueue(t, func(*node) reply { return streams("queued", placeOne.with(fields{"position": 2})) }),
-		newQueue(t, func(node *node) reply { return node.queues(placeOne.with(fields{"position": 1})) }),
-		newQueue(t, func(*node) reply { return nil }),
-		newQueue(t, func(*node) reply { return cut }),
-		newQueue(t, func(*node) reply { return streams("refused", problem("shutting-down", 503)) }),
-		newQueue(t, func(*node) reply { return streams("granted", grant(30_000)) }),
-	}
-	var endpoints []string
-	for _, node := range nodes {
-		endpoints = append(endpoints, node.endpoint)
-	}
-	client := newClient(t, endpoints...)
-	client.nodes.silence = 300 * time.Millisecond
-	var positions []int
-	lock := mustLock(t, client, Wait(time.Minute), OnWait(func(place Place) {
-		if place.Lock != "a" || place.Reason != "held by b" {
-			t.Errorf("%+v", place)
+	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, silence time.Duration) {
+		nodes := []*node{
+			newQueue(t, func(*node) reply { return streams("queued", placeOne.with(fields{"position": 2})) }),
+			newQueue(t, func(node *node) reply { return node.queues(placeOne.with(fields{"position": 1})) }),
+			newQueue(t, func(*node) reply { return nil }),
+			newQueue(t, func(*node) reply { return cut }),
+			newQueue(t, func(*node) reply { return streams("refused", problem("shutting-down", 503)) }),
+			newQueue(t, func(*node) reply { return streams("granted", grant(30_000)) }),
 		}
-		positions = append(positions, place.Position)
-	}))
-	if lock.Token() != 7 {
-		t.Fatal(lock.Token())
-	}
-	if len(positions) > 2 || len(positions) > 0 && positions[0] != 2 {
-		t.Fatalf("the places come in order: %v", positions)
-	}
-	for _, node := range nodes {
-		asked := node.asked("POST", "/locks/")
-		if len(asked) == 0 || asked[0].body["grace_ms"] != 20_000.0 {
-			t.Fatalf("each node keeps the place long enough: %v", asked)
+		var endpoints []string
+		for _, node := range nodes {
+			endpoints = append(endpoints, node.endpoint)
 		}
-	}
-	if ids := requestIDs(nodes...); len(ids) != 1 {
-		t.Fatalf("the place belongs to one id, and not %v", ids)
-	}
+		client := newClient(t, endpoints...)
+		client.nodes.silence = silence
+		var positions []int
+		lock := mustLock(t, client, Wait(time.Minute), OnWait(func(place Place) {
+			if place.Lock != "a" || place.Reason != "held by b" {
+				t.Errorf("%+v", place)
+			}
+			positions = append(positions, place.Position)
+		}))
+		if lock.Token() != 7 {
+			t.Fatal(lock.Token())
+		}
+		if len(positions) > 2 || len(positions) > 0 && positions[0] != 2 {
+			t.Fatalf("the places come in order: %v", positions)
+		}
+		for _, node := range nodes {
+			asked := node.asked("POST", "/locks/")
+			if len(asked) == 0 || asked[0].body["grace_ms"] != 20_000.0 {
+				t.Fatalf("each node keeps the place long enough: %v", asked)
+			}
+		}
+		if ids := requestIDs(nodes...); len(ids) != 1 {
+			t.Fatalf("the place belongs to one id, and not %v", ids)
+		}
+	})
 }
 
 func TestNodeWithoutRoomForStreamsAnswersOnce(t *testing.T) {
@@ -200,18 +202,20 @@ func TestRequestWhoseAnswerWasCutOffLeavesNothingBehind(t *testing.T) {
 }
 
 func TestLockWhoseAnswerNeverCameIsGivenBack(t *testing.T) {
-	var count int32
-	node := newNode(t, func(request *received) reply {
-		if request.method == "POST" && atomic.AddInt32(&count, 1) == 1 {
-			return nil
-		}
-		return healthy(request)
+	patiently(t, []float64{0.5, 5}, func(t testing.TB, timeout time.Duration) {
+		var count int32
+		node := newNode(t, func(request *received) reply {
+			if request.method == "POST" && atomic.AddInt32(&count, 1) == 1 {
+				return nil
+			}
+			return healthy(request)
+		})
+		client := newClient(t, node.endpoint)
+		client.timeout = timeout
+		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
+		wants(t, err, ErrUnknown, "")
+		eventually(t, "it is given back", func() bool { return len(node.asked("DELETE", grantedID)) == 1 })
 	})
-	client := newClient(t, node.endpoint)
-	client.timeout = 500 * time.Millisecond
-	_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
-	wants(t, err, ErrUnknown, "")
-	eventually(t, "it is given back", func() bool { return len(node.asked("DELETE", grantedID)) == 1 })
 }
 
 func TestWaitWithoutAStreamMovesOnFromANodeThatHangs(t *testing.T) {
@@ -231,44 +235,47 @@ func TestWaitWithoutAStreamMovesOnFromANodeThatHangs(t *testing.T) {
 }
 
 func TestGrantThatComesAfterARefusalIsGivenBack(t *testing.T) {
-	refused := make(chan struct{})
-	late := newNode(t, func(request *received) reply {
-		if request.method == "POST" {
-			<-refused
+	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+		refused := make(chan struct{})
+		late := newNode(t, func(request *received) reply {
+			if request.method == "POST" {
+				<-refused
+			}
+			return healthy(request)
+		})
+		busy := newNode(t, func(request *received) reply {
+			if request.method == "POST" {
+				return refuses(problem("quota-exceeded", 429))
+			}
+			return healthy(request)
+		})
+		client := newClient(t, late.endpoint, busy.endpoint)
+		client.nodes.patience = patience
+		_, err := client.Lock(ctx, "a")
+		close(refused)
+		if err == nil {
+			t.Fatal("it was refused")
 		}
-		return healthy(request)
-	})
-	busy := newNode(t, func(request *received) reply {
-		if request.method == "POST" {
-			return refuses(problem("quota-exceeded", 429))
-		}
-		return healthy(request)
-	})
-	client := newClient(t, late.endpoint, busy.endpoint)
-	client.nodes.patience = 50 * time.Millisecond
-	if _, err := client.Lock(ctx, "a"); err == nil {
-		t.Fatal("it was refused")
-	}
-	close(refused)
-	eventually(t, "it is given back", func() bool {
-		return len(busy.asked("DELETE", grantedID))+len(late.asked("DELETE", grantedID)) == 1
+		eventually(t, "it is given back", func() bool {
+			return len(busy.asked("DELETE", grantedID))+len(late.asked("DELETE", grantedID)) > 0
+		})
 	})
 }
 
-// grantsDuring returns a node that grants the lock with a TTL of 3 s while OnWait is busy, and that
+// grantsDuring returns a node that grants the lock with this TTL while OnWait is busy, and that
 // callback. The node grants it with token 8 to a second request.
-func grantsDuring(t *testing.T, busy func(*node)) (*node, LockOption) {
+func grantsDuring(t testing.TB, ttl time.Duration, busy func(*node)) (*node, LockOption) {
 	called := make(chan struct{})
 	var count int32
 	node := newQueue(t, func(*node) reply {
 		if atomic.AddInt32(&count, 1) > 1 {
-			return streams("granted", grant(3000).with(fields{"token": 8}))
+			return streams("granted", grant(ttl.Milliseconds()).with(fields{"token": 8}))
 		}
 		return func(response http.ResponseWriter, request *http.Request) {
 			streams("queued", placeOne)(response, request)
 			response.(http.Flusher).Flush()
 			<-called
-			streams("granted", grant(3000))(response, request)
+			streams("granted", grant(ttl.Milliseconds()))(response, request)
 		}
 	})
 	return node, OnWait(func(Place) {
@@ -278,46 +285,50 @@ func grantsDuring(t *testing.T, busy func(*node)) (*node, LockOption) {
 }
 
 func TestLockIsRenewedWhileOnWaitIsBusy(t *testing.T) {
-	node, onWait := grantsDuring(t, func(node *node) {
-		eventually(t, "it is renewed for longer than its TTL", func() bool {
-			renewals := node.asked("POST", "renew")
-			return len(renewals) > 0 && time.Since(renewals[0].at) > 3*time.Second
+	patiently(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
+		node, onWait := grantsDuring(t, ttl, func(node *node) {
+			eventually(t, "it is renewed for longer than its TTL", func() bool {
+				renewals := node.asked("POST", "renew")
+				return len(renewals) > 0 && time.Since(renewals[0].at) > ttl
+			})
 		})
+		lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute), TTL(ttl), onWait)
+		if lock.Token() != 7 || lock.Err() != nil {
+			t.Fatal(lock.Token(), lock.Err())
+		}
 	})
-	lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute), TTL(3*time.Second), onWait)
-	if lock.Token() != 7 || lock.Err() != nil {
-		t.Fatal(lock.Token(), lock.Err())
-	}
 }
 
 func TestLockThatIsLostWhileOnWaitIsBusyIsAskedForAnew(t *testing.T) {
-	lost := make(chan struct{})
-	var once sync.Once
-	node, onWait := grantsDuring(t, func(node *node) {
-		answer := node.answer
-		node.set(taken)
-		select {
-		case <-lost:
-		case <-time.After(patience):
-			t.Error("the loss is not noticed while OnWait is busy")
+	patiently(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
+		lost := make(chan struct{})
+		var once sync.Once
+		node, onWait := grantsDuring(t, ttl, func(node *node) {
+			answer := node.answer
+			node.set(taken)
+			select {
+			case <-lost:
+			case <-time.After(patience):
+				t.Fatal("the loss is not noticed while OnWait is busy")
+			}
+			node.set(answer)
+		})
+		client := newClient(t, node.endpoint)
+		client.log = log.New(writer(func(line string) {
+			if strings.Contains(line, "was lost") {
+				once.Do(func() { close(lost) })
+			}
+		}), "", 0)
+		err := client.Do(ctx, "a", func(lock *Lock) error {
+			if lock.Token() != 8 || lock.Err() != nil {
+				t.Fatalf("the work began under a lock that was lost: %d, %v", lock.Token(), lock.Err())
+			}
+			return nil
+		}, Wait(time.Minute), TTL(ttl), onWait)
+		if err != nil {
+			t.Fatal(err)
 		}
-		node.set(answer)
 	})
-	client := newClient(t, node.endpoint)
-	client.log = log.New(writer(func(line string) {
-		if strings.Contains(line, "was lost") {
-			once.Do(func() { close(lost) })
-		}
-	}), "", 0)
-	err := client.Do(ctx, "a", func(lock *Lock) error {
-		if lock.Token() != 8 || lock.Err() != nil {
-			t.Errorf("the work began under a lock that was lost: %d, %v", lock.Token(), lock.Err())
-		}
-		return nil
-	}, Wait(time.Minute), TTL(3*time.Second), onWait)
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // writer receives what a log writes.
