@@ -110,8 +110,12 @@ impl<'a> Job<'a> {
                 None => break None,
             }
         };
-        let command = command
-            .ok_or_else(|| Failure::node("the guard process ended before the command began"))?;
+        let Some(command) = command else {
+            // The guard process may have started the command without reporting it. The caller releases the lock next.
+            kill_orphans(&mut ready).await;
+            let text = "the guard process was killed, and the command was ended or did not begin";
+            return Err(Failure::node(text));
+        };
         Ok(Self {
             family: Family::below(ready.guard.pid),
             run,
@@ -381,6 +385,18 @@ impl<'a> Job<'a> {
         };
         timeout(MOMENT, returned).await.is_ok()
     }
+}
+
+/// Kills the processes that a dead guard process left behind, and waits until all have ended.
+async fn kill_orphans(ready: &mut Ready) {
+    let mut beyond_reach = Told::default();
+    let ended = async {
+        while !ready.family.names().is_empty() {
+            beyond_reach.tell(&ready.family.kill());
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    ready.children.beside(ended).await;
 }
 
 /// Exit code 1, should the system not tell.
