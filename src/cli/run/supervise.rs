@@ -21,7 +21,7 @@ use crate::cli::signals::asks_to_end;
 /// How long the processes that a command leaves behind have, if a signal ended it.
 const REST_DEADLINE: Duration = Duration::from_secs(30);
 /// When to say that they hold up the end.
-const REST_TOLD_AFTER: Duration = Duration::from_secs(2);
+const REST_WARNING_AFTER: Duration = Duration::from_secs(2);
 /// Longest time between SIGKILL and the end of the trust in the lock.
 const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
 /// How often to look for processes of a command whose guard process is gone.
@@ -75,7 +75,7 @@ pub(super) struct Job<'a> {
     /// When this process kills the family itself.
     kill_at: Option<Duration>,
     /// When to say what holds up the end.
-    tell_at: Option<Duration>,
+    warn_at: Option<Duration>,
     /// When to look again whether a terminal was closed.
     look_at: Option<Duration>,
 }
@@ -134,7 +134,7 @@ impl<'a> Job<'a> {
             gives_way: false,
             is_asked_by_guard: false,
             kill_at: None,
-            tell_at: None,
+            warn_at: None,
             look_at: None,
         })
     }
@@ -181,7 +181,7 @@ impl<'a> Job<'a> {
                     self.beyond_reach.tell(&self.family.kill());
                     self.kill_at = Some(since_boot() + KILL_EVERY);
                 }
-                () = moment(self.tell_at) => self.tell_rest(),
+                () = moment(self.warn_at) => self.warn_of_rest(),
                 () = moment(self.look_at) => {
                     self.look_at = None;
                     if self.ready.is_terminal_closed() {
@@ -245,7 +245,7 @@ impl<'a> Job<'a> {
             self.beyond_reach.tell(&self.family.signal_rest(signal.unwrap_or(Signal::TERM)));
         }
         let now = since_boot();
-        self.tell_at = Some(now + REST_TOLD_AFTER);
+        self.warn_at = Some(now + REST_WARNING_AFTER);
         self.kill_at = Some(self.kill_at.unwrap_or(Duration::MAX).min(now + REST_DEADLINE));
     }
 
@@ -311,8 +311,8 @@ impl<'a> Job<'a> {
         say(&format!("{}: the lock was lost, and the command was ended: {why}", names(lock)));
     }
 
-    fn tell_rest(&mut self) {
-        self.tell_at = None;
+    fn warn_of_rest(&mut self) {
+        self.warn_at = None;
         let left = self.family.names();
         if !left.is_empty() {
             let left = left.join(", ");
