@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use oarlock_client::wire::{AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokens};
 use oarlock_service::auth::credential::hex;
 use oarlock_service::auth::key::Key;
-use oarlock_service::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::called::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 
 use crate::cli::target::Target;
 use crate::cli::time::{self, for_people, ms};

@@ -14,7 +14,7 @@ use oarlock_raft::transport::stream::{Connector, Tcp};
 use oarlock_raft::transport::tls::{Secured, SecuredListener};
 use oarlock_service::Service;
 use oarlock_service::call::NodeId;
-use oarlock_service::node_state::NodeState;
+use oarlock_service::called::node_state::NodeState;
 use oarlock_service::replicator::Replicator as _;
 use oarlock_service::traces::Traces;
 use oarlock_surfaces::http;

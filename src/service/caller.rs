@@ -8,10 +8,10 @@ use std::time::Duration;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Freeze, Rejection};
 
-use crate::attendance::Attendance;
 use crate::auth::credential::Credential;
 use crate::auth::right::{Scope, Verb};
 use crate::call::Reply;
+use crate::called::attendance::Attendance;
 use crate::error::ServiceError;
 use crate::required_rights;
 

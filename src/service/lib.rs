@@ -5,17 +5,17 @@
 //!
 //! ```text
 //!  the node that was called: Service
-//!  1 audit     call_as               forwarding      reports the call and its result
-//!  2 deadline  answer_in_time        forwarding      ends it in time, or when its credential is revoked
-//!  3 retry     ask_leader            forwarding      finds the leader, and decides what a lost answer means
+//!  1 audit     call_as               called/forwarding  reports the call and its result
+//!  2 deadline  answer_in_time        called/forwarding  ends it in time, or when its credential is revoked
+//!  3 retry     ask_leader            called/forwarding  finds the leader, and decides what a lost answer means
 //!
 //!  the leader: LeaderService
-//!  4 access    serve_as              leader          checks the rights of the caller again
-//!  5 quota     execute_within_quota  leader/quota    names the account to charge
-//!  6 queue     execute               leader/execute  waits while the lease stands in the queue
-//!  7 propose   propose               leader/execute  puts the command into the log
+//!  4 access    serve_as              leader             checks the rights of the caller again
+//!  5 quota     execute_within_quota  leader/quota       names the account to charge
+//!  6 queue     execute               leader/execute     waits while the lease stands in the queue
+//!  7 propose   propose               leader/execute     puts the command into the log
 //! ```
-//! Replication then reports each applied entry to `upcalls`, which wakes waiters and watchers.
+//! Replication then reports each applied entry to `called/upcalls`, which wakes waiters and watchers.
 //!
 //! Every node has both. Calls reach the leader's part through `serve_as` alone, from its own node or forwarded by
 //! another one. Files that both need, such as `access` and `queries`, import neither.
@@ -27,51 +27,36 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::access::Access;
 use crate::call::NodeId;
+use crate::called::pauses::Pauses;
+use crate::called::queue_positions::QueuePositions;
+use crate::called::recent_events::RecentEvents;
 use crate::leader::LeaderService;
 use crate::observer::{CallListener, Observer};
-use crate::pauses::Pauses;
-use crate::queue_positions::QueuePositions;
-use crate::recent_events::RecentEvents;
 use crate::replicator::{Leadership, Replicator};
 use crate::wait_estimate::HoldTimes;
 
 pub mod access;
-pub mod attendance;
 pub mod auth;
-pub mod backups;
 pub mod break_glass;
 pub mod call;
-mod call_audit;
+pub mod called;
 pub mod caller;
-pub mod clients;
 mod credential_cache;
 pub mod descriptor;
 pub mod error;
-mod forwarding;
-mod identify;
-pub mod keys;
 pub mod labels;
 mod leader;
-mod lost_grants;
 pub mod members;
-pub mod node_state;
 pub mod observer;
 mod parts;
-mod pauses;
 pub mod plans;
 mod queries;
-pub mod queue_positions;
 mod quota;
-pub mod reads;
-pub mod recent_events;
 pub mod replicator;
 mod required_rights;
 pub mod solo;
-mod streams;
-pub mod tokens;
 mod trace_facts;
 pub mod traces;
-mod upcalls;
 pub mod wait_estimate;
 
 #[cfg(test)]

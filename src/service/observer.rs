@@ -72,3 +72,6 @@ pub enum CallEnd<'a> {
 
 /// Receives calls for the audit log. Must return at once.
 pub type CallListener = Box<dyn Fn(&AuditedCall<'_>) + Send + Sync>;
+
+/// Answers a question about the clients of this node. Only the surface that sets it knows the words of both.
+pub type OfClients = Box<dyn Fn(&[Vec<u8>]) -> Vec<u8> + Send + Sync>;

@@ -1,26 +1,18 @@
 //! Planned freezes. The leader compares them with its clock and makes an ordinary freeze when a window begins, so the
 //! log knows no calendar. A clock that is wrong moves a window; it gives no lock to two clients.
 
-use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
+use oarlock_core::ids::LeaseId;
 use oarlock_core::limits::KEPT_RECORDS;
 use oarlock_core::query::LeaseView;
 use oarlock_core::records::Record;
 
-use crate::Service;
-use crate::call::{Call, PlansCall, PlansRefusal, PlansReply, REQUEST_DEADLINE, ReplyBody, Secret};
-use crate::caller::Caller;
-use crate::error::ServiceError;
-use crate::queries::{applied_here, record};
 use crate::replicator::Replicator;
 
 pub mod calendar;
 pub mod plan;
 pub mod zone;
 
-use plan::{Plan, Standing, When};
-
-/// An odd number whose product depends on all digits of the other factor in its upper ones.
-const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+use plan::{Plan, Standing};
 
 pub(super) fn key_of(id: &str) -> String {
     format!("{KEPT_RECORDS}plan/{id}")
@@ -40,86 +32,7 @@ pub(super) fn all_plans(replicator: &impl Replicator) -> Vec<Plan> {
     records.iter().filter_map(read).collect()
 }
 
-impl<R: Replicator> Service<R> {
-    /// Plans a freeze.
-    pub async fn plan_freeze(
-        &self,
-        caller: &Caller,
-        plan: Plan,
-    ) -> Result<Result<(), PlansRefusal>, ServiceError> {
-        let key = key_of(&plan.id);
-        let text = serde_json::to_string(&plan).unwrap_or_default();
-        let make = PlansCall::Make { covers: plan.covers, plan: text };
-        let answer = self.ask_plans(caller, make).await?;
-        if answer == PlansReply::Made {
-            applied_here(|| record(self.replicator.as_ref(), &key).is_some()).await;
-        }
-        Ok(if let PlansReply::Refused(refusal) = answer { Err(refusal) } else { Ok(()) })
-    }
-
-    /// Removes a plan, and lifts its freeze. Returns false if there is none.
-    pub async fn remove_plan(&self, caller: &Caller, id: &str) -> Result<bool, ServiceError> {
-        let answer = self.ask_plans(caller, PlansCall::Remove { id: id.to_owned() }).await?;
-        let existed = answer == PlansReply::Removed { existed: true };
-        if existed {
-            let key = key_of(id);
-            applied_here(|| record(self.replicator.as_ref(), &key).is_none()).await;
-        }
-        Ok(existed)
-    }
-
-    /// A plan with a secret of its own. Its id comes from the request id, if there is one, so that a repeat makes no
-    /// second plan.
-    pub fn new_plan(
-        &self,
-        request_id: Option<RequestId>,
-        (covers, owner): (LockName, Owner),
-        metadata: Metadata,
-        except: Vec<LockName>,
-        when: When,
-    ) -> Plan {
-        let id = request_id.map_or_else(|| (self.ids)(), |id| id.0);
-        // UUIDs that one machine makes may share digits, so the id mixes all of them.
-        let id = format!("{:08x}", id.wrapping_mul(MIX) >> 96);
-        let secret = Secret((self.ids)());
-        Plan { id, covers, owner, metadata, except, when, secret, maker: None, last: None }
-    }
-
-    /// The wall clock of this node in milliseconds since 1970.
-    pub fn wall_ms(&self) -> u64 {
-        self.replicator.wall_ms()
-    }
-
-    async fn ask_plans(
-        &self,
-        caller: &Caller,
-        call: PlansCall,
-    ) -> Result<PlansReply, ServiceError> {
-        let reply = self.call_as(caller, Call::Plans(call), REQUEST_DEADLINE).await?;
-        let ReplyBody::Plans(reply) = reply.body else {
-            return Err(ServiceError::unknown("the answer fits no plan"));
-        };
-        Ok(reply)
-    }
-
-    /// The plans that concern locks which the caller may take or see, with how they stand, as this node knows them, and the
-    /// time by its clock.
-    pub fn plans(&self, caller: &Caller) -> (Vec<(Plan, Standing)>, u64) {
-        let now_ms = self.replicator.wall_ms();
-        let mut plans = all_plans(self.replicator.as_ref());
-        plans.retain(|plan| self.access.may_know_of(caller, &plan.covers));
-        for plan in &mut plans {
-            plan.except.retain(|except| self.access.may_know_of(caller, except));
-        }
-        let plans = plans.into_iter().map(|plan| {
-            let standing = standing(self.replicator.as_ref(), &plan, now_ms);
-            (plan, standing)
-        });
-        (plans.collect(), now_ms)
-    }
-}
-
-fn standing(replicator: &impl Replicator, plan: &Plan, now_ms: u64) -> Standing {
+pub(super) fn standing(replicator: &impl Replicator, plan: &Plan, now_ms: u64) -> Standing {
     plan.standing(now_ms, |lease_id| is_held(replicator, lease_id))
 }
 

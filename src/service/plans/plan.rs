@@ -36,9 +36,9 @@ pub struct Plan {
     #[serde(default)]
     pub(crate) maker: Option<String>,
     /// The lease ids of the freezes are made from this: a client that knew them could lift the freezes.
-    pub(super) secret: Secret,
+    pub(crate) secret: Secret,
     /// The window that was frozen last. It is not frozen again: an operator may have lifted the freeze.
-    pub(super) last: Option<Window>,
+    pub(crate) last: Option<Window>,
 }
 
 /// When a plan freezes.

@@ -6,7 +6,7 @@ use oarlock_core::command::{Change, Expect, NewTtl, Put, Step, Transact};
 use oarlock_core::ids::Payload;
 
 use super::*;
-use crate::attendance::Attendance;
+use crate::called::attendance::Attendance;
 use crate::observer::Observer;
 
 #[derive(Default)]

@@ -4,9 +4,9 @@ use super::*;
 use crate::access::Shown;
 use crate::auth::credential::Quotas;
 use crate::auth::right::{Right, Scope, Verb};
+use crate::called::tokens::Wanted;
 use crate::caller::Caller;
 use crate::observer::CallEnd;
-use crate::tokens::Wanted;
 
 type Heard = Arc<Mutex<Vec<String>>>;
 

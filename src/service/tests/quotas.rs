@@ -10,8 +10,8 @@ use super::*;
 use crate::access::Shown;
 use crate::auth::credential::Quotas;
 use crate::auth::right::Right;
+use crate::called::tokens::Wanted;
 use crate::caller::Caller;
-use crate::tokens::Wanted;
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> Wanted {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };

@@ -14,9 +14,9 @@ use crate::auth::credential::{Quotas, RECORDS};
 use crate::auth::key::Key;
 use crate::auth::right::{Right, Scope, Verb};
 use crate::call::{PlansRefusal, TokensRefusal};
+use crate::called::tokens::Wanted;
 use crate::caller::Caller;
 use crate::plans::plan::When;
-use crate::tokens::Wanted;
 
 fn wanted(rights: &[&str], ttl_ms: Option<u64>) -> Wanted {
     Wanted {

@@ -16,17 +16,17 @@ use oarlock_observe::date::Dates;
 use oarlock_observe::neighbour;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::call::{Call, Query, Reply, ReplyBody};
+use oarlock_service::called::node_state::NodeState;
 use oarlock_service::caller::Caller;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::error::ServiceError;
-use oarlock_service::node_state::NodeState;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::traces::Entrance;
 use oarlock_service::{Service, deadline_of};
 
-use super::error::{Refusal, unexpected};
 use super::together::Together;
-use super::{contention, translate};
+use super::wire::error::{Refusal, unexpected};
+use super::wire::{contention, translate};
 use crate::net::browser::Names;
 use crate::net::client::Client;
 

@@ -13,9 +13,9 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
 use super::app::App;
-use super::error::Refusal;
-use super::problems;
 use super::route::Route;
+use super::wire::error::Refusal;
+use super::wire::problems;
 use crate::net::browser;
 use crate::net::http::Request;
 use crate::net::surface::Peer;

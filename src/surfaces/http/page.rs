@@ -8,9 +8,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use oarlock_service::replicator::Replicator;
 
-use super::error::Refusal;
-use super::node;
+use super::calls::node;
 use super::request::Request;
+use super::wire::error::Refusal;
 use crate::net::http::{TEXT, with_type};
 
 const HTML: &str = "text/html; charset=utf-8";

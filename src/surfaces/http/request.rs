@@ -10,10 +10,10 @@ use oarlock_service::replicator::Replicator;
 use serde::de::DeserializeOwned;
 
 use super::app::App;
-use super::error::{Refusal, unexpected};
-use super::query::Parameters;
 use super::route::Route;
-use super::{body, name};
+use super::wire::error::{Refusal, unexpected};
+use super::wire::query::Parameters;
+use super::wire::{body, name};
 use crate::net::surface::Peer;
 
 /// A request whose caller may make it.

@@ -20,14 +20,16 @@ use tower_service::Service as _;
 use super::app::App;
 use super::auth;
 use super::beside::{self, Surfaces};
-use super::error::{Refusal, unexpected};
-use super::frequent::{Kind, answer_routed};
+use super::calls::frequent::{Kind, answer_routed};
+use super::calls::{
+    backup, freezes, hold, leases, locks, many, members, node, plans, records, sessions, tokens,
+    watch,
+};
+use super::page;
 use super::request::{Admitted, Request};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
-use super::{
-    backup, freezes, hold, leases, locks, many, members, node, page, plans, problems, records,
-    sessions, tokens, watch,
-};
+use super::wire::error::{Refusal, unexpected};
+use super::wire::problems;
 use crate::net::credentials;
 use crate::net::surface::Peer;
 

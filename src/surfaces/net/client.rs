@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use oarlock_service::attendance::Attendance;
+use oarlock_service::called::attendance::Attendance;
 use tokio::sync::Notify;
 
 /// A client that closes its side so long after its last bytes reads no answer. The shortest timeout of common

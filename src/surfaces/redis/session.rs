@@ -12,19 +12,19 @@ use oarlock_core::query::KeyView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::access::Shown;
-use oarlock_service::attendance::Attendance;
 use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::called::attendance::Attendance;
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
-use super::clients::{Clients, Entry, Facts, Listed};
-use super::commands::{Context, LeaseIds};
+use super::clients::questions::answer_here;
+use super::clients::registry::{Clients, Entry, Facts, Listed};
+use super::clients::subscribe::{Followers, Subscription};
 use super::parse::Request;
-use super::questions::answer_here;
+use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, Version};
 use super::script::Script;
-use super::subscribe::{Followers, Subscription};
 use crate::net::owner::owner;
 use crate::net::surface::Peer;
 

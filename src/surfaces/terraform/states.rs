@@ -10,8 +10,8 @@ use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
 use oarlock_service::auth::right::{Scope, Verb};
 use oarlock_service::call::REQUEST_DEADLINE;
+use oarlock_service::called::keys::Keys;
 use oarlock_service::caller::Caller;
-use oarlock_service::keys::Keys;
 use oarlock_service::replicator::Replicator;
 
 use super::error::Failed;

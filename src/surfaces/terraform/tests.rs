@@ -6,9 +6,9 @@ use http_body_util::BodyExt as _;
 use oarlock_service::access::Shown;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
+use oarlock_service::called::tokens::Wanted;
 use oarlock_service::caller::Caller;
 use oarlock_service::solo::{self, Solo};
-use oarlock_service::tokens::Wanted;
 use serde_json::{Value, json};
 
 use super::packed::STATE_BYTES_MAX;

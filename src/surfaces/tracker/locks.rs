@@ -7,9 +7,9 @@ use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
 use oarlock_service::call::{Call, Query, REQUEST_DEADLINE, ReplyBody};
+use oarlock_service::called::keys::{Age, Keys};
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
-use oarlock_service::keys::{Age, Keys};
 use oarlock_service::replicator::Replicator;
 
 use super::document::{Document, LockRequest, PREFIX};

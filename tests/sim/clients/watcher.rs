@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
+use oarlock_service::called::recent_events::Found;
 use oarlock_service::caller::Caller;
-use oarlock_service::recent_events::Found;
 use tokio::task::JoinHandle;
 
 use super::Outside;

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::Node;
-use crate::http::frequent::{Call, Frequent, Kind, answer};
+use crate::http::calls::frequent::{Call, Frequent, Kind, answer};
 use crate::net::http::encode;
 
 #[tokio::test(start_paused = true)]

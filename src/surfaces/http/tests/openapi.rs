@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use self::calls::{Body, CALLS, Call, Sort};
 use super::{Node, every_call};
-use crate::http::problems::PROBLEMS;
+use crate::http::wire::problems::PROBLEMS;
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/openapi.json");
 

@@ -22,8 +22,8 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
+use super::keys::space::Missing;
 use super::reply::Reply;
-use super::space::Missing;
 pub(super) use effect::{Effect, Script};
 use engine::{End, Engine};
 

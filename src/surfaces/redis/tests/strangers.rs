@@ -5,9 +5,9 @@ use std::sync::Arc;
 use oarlock_service::Options;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
+use oarlock_service::called::tokens::Wanted;
 use oarlock_service::caller::Caller;
 use oarlock_service::solo::{self, Solo};
-use oarlock_service::tokens::Wanted;
 
 use super::{Node, Redis};
 

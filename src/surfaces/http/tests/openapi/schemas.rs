@@ -4,15 +4,15 @@
 use oarlock_client::wire;
 use oarlock_core::limits;
 use oarlock_service::auth::credential::{NAME_BYTES_MAX, RIGHTS_MAX};
+use oarlock_service::called::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
-use oarlock_service::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::http::error;
-use crate::http::locks::AfterForce;
-use crate::http::problems::PROBLEMS;
+use crate::http::calls::locks::AfterForce;
+use crate::http::wire::error;
+use crate::http::wire::problems::PROBLEMS;
 
 /// All schemas by name.
 pub(super) fn schemas() -> Map<String, Value> {

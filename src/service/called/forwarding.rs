@@ -1,0 +1,475 @@
+//! A call on the node that received it: this node finds the leader, forwards the call, and decides
+//! what a lost answer means (P9).
+//!
+//! ```text
+//!  not done  the leader certainly did nothing: try again, at the next leader if there is one
+//!  in doubt  the leader may have done it: repeat the call if a repeat has no second effect, resume an
+//!            acquire by its lease id, else answer `Unknown`. If a later leader does not know the lease,
+//!            the acquire was not done, unless that is the same node: it may not have read it yet
+//! ```
+//! Every call ends by its deadline. If the leader may have received it by then, the answer is
+//! `Unknown`. A call that takes a lock is not sent once its client has hung up (`attendance`).
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use oarlock_core::command::Command;
+use oarlock_core::ids::LeaseId;
+use oarlock_core::outcome::{Outcome, Rejection};
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use super::attendance::{Attended, may_hold, takes_lock, untold_leases};
+use crate::Service;
+use crate::call::{
+    Call, MembersCall, NodeId, PlansCall, REQUEST_DEADLINE, Reply, ReplyBody, TokensCall,
+};
+use crate::caller::Caller;
+use crate::descriptor::{Descriptor, Retry};
+use crate::error::ServiceError;
+use crate::replicator::{ForwardError, Leadership, Replicator};
+use crate::trace_facts;
+use crate::traces::{self, Fact, Step};
+
+/// First pause between two tries. Doubles up to [`RETRY_PAUSE_MAX`]; a new leader ends it early.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// After this node stood still, its surfaces have much to read at once.
+const LOOK_AFTER_PAUSE: Duration = Duration::from_millis(20);
+
+const LATE: &str = "no answer within the deadline";
+
+/// Whether another copy of a refused command may still take the lock. The cluster remembers how a lease ended, and which
+/// ids were used, but not that a lock was held.
+fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
+    let Outcome::Rejected(rejection) = outcome else { return false };
+    let is_final = matches!(
+        rejection,
+        Rejection::LeaseGone(_)
+            | Rejection::RequestIdReused
+            | Rejection::ClaimsInvalid
+            | Rejection::TransactInvalid
+    );
+    takes_lock(command) && !is_final
+}
+
+/// What to do when the answer to a call was lost.
+fn retry(call: &Call) -> Retry {
+    match call {
+        Call::Propose(command) | Call::InTurn { command, .. } => Descriptor::of(command).retry,
+        Call::ProposeAll(commands)
+            if commands.iter().all(|it| Descriptor::of(it).retry == Retry::Repeat) =>
+        {
+            Retry::Repeat
+        }
+        // A repeat would make the next leader give up leadership too, use up another node id, or
+        // find the credential of the first try and report a conflict.
+        // The commands of a batch may already be applied in part.
+        Call::TransferLeader(_)
+        | Call::ProposeAll(_)
+        | Call::Members(MembersCall::Invite { .. })
+        | Call::Tokens(TokensCall::Create { .. })
+        | Call::Plans(PlansCall::Make { .. }) => Retry::Never,
+        Call::Read(_)
+        | Call::Position
+        | Call::Members(_)
+        | Call::Tokens(_)
+        | Call::StateSums
+        | Call::OfClients(_)
+        | Call::Plans(PlansCall::Remove { .. }) => Retry::Repeat,
+    }
+}
+
+/// A call that has no answer yet.
+struct PendingCall<'a> {
+    call: Call,
+    /// Set if the call ends with its client.
+    attended: Option<Attended<'a>>,
+    has_ended: bool,
+    /// The id of the caller's credential, which the leader checks again.
+    credential_id: Option<String>,
+    /// The current try may have reached the leader.
+    is_in_flight: bool,
+    /// The last of the earlier tries that may have taken effect, or may still do so.
+    doubt: Option<Doubt>,
+    /// Set while `call` asks for the lease of an acquire whose answer was lost.
+    lost: Option<Call>,
+}
+
+/// A try whose answer was lost.
+#[derive(Clone, Copy)]
+struct Doubt {
+    /// The newest term known when it was sent.
+    term: u64,
+    /// The node to which it was sent; `None` for this one.
+    sent_to: Option<NodeId>,
+}
+
+impl Doubt {
+    /// Whether that node may still have the try on an older connection, and carry it out after a later one.
+    fn may_come_to(self, leader: Option<NodeId>) -> bool {
+        leader.is_some() && self.sent_to == leader
+    }
+}
+
+impl PendingCall<'_> {
+    /// The call as the client made it.
+    fn asked(&self) -> &Call {
+        self.lost.as_ref().unwrap_or(&self.call)
+    }
+
+    /// Whether the call must not be sent any more, because its client is gone.
+    async fn is_abandoned(&self, has_waited: bool) -> bool {
+        let Some(attended) = self.attended.as_ref().filter(|_| self.lost.is_none()) else {
+            return false;
+        };
+        // Lets the surface look whether the client has hung up meanwhile.
+        if attended.client.may_be_old() {
+            sleep(LOOK_AFTER_PAUSE).await;
+        } else if has_waited {
+            yield_now().await;
+        }
+        attended.client.has_left()
+    }
+
+    /// Notes the answer. Returns the leases to give back, because no client will ever know them.
+    fn end(&mut self, answer: &Result<Reply, ServiceError>) -> Vec<LeaseId> {
+        self.has_ended = true;
+        let may_hold = self.changes_state() && may_hold(answer);
+        let Some(attended) = self.attended.as_ref().filter(|_| may_hold) else {
+            return Vec::new();
+        };
+        let has_left = attended.client.has_left();
+        let untold = if has_left { untold_leases(self.asked()) } else { Vec::new() };
+        if untold.is_empty() {
+            attended.may_hold(self.asked(), Some(answer));
+        }
+        untold
+    }
+
+    /// Prepares the next try after the answer to one in `term` was lost. Returns false if there must
+    /// not be one.
+    fn prepare_retry(&mut self, term: u64, sent_to: Option<NodeId>) -> bool {
+        self.doubt = Some(Doubt { term, sent_to });
+        match retry(&self.call) {
+            Retry::Repeat => true,
+            Retry::Resume(lease_id) => {
+                let attach = Call::Propose(Command::Attach { lease_id });
+                self.lost = Some(std::mem::replace(&mut self.call, attach));
+                true
+            }
+            Retry::Never => false,
+        }
+    }
+
+    /// Decides what a reply in `term` means. `None`: another leader of a later term does not know the
+    /// lease of a lost acquire, so that one was not done and has to be sent again.
+    fn answered(
+        &mut self,
+        reply: Reply,
+        term: u64,
+        sent_to: Option<NodeId>,
+    ) -> Option<Result<Reply, ServiceError>> {
+        let Some(doubt) = self.doubt else { return Some(Ok(reply)) };
+        let no_lease = ReplyBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown));
+        let Some(lost) = self.lost.take_if(|_| reply.body == no_lease) else {
+            return Some(self.after_doubt(reply, doubt.may_come_to(sent_to)));
+        };
+        if doubt.term >= term || doubt.may_come_to(sent_to) {
+            return Some(Err(ServiceError::unknown("the leader was lost before it answered")));
+        }
+        self.call = lost;
+        self.doubt = None;
+        None
+    }
+
+    /// A reply after a try without an answer. What it refuses may have been done before, or be done later if the first
+    /// try `may_come` after it.
+    fn after_doubt(&self, mut reply: Reply, may_come: bool) -> Result<Reply, ServiceError> {
+        let is_unsure =
+            |command, outcome: &Outcome| may_come && may_be_granted_later(command, outcome);
+        let unsure =
+            || ServiceError::unknown("an earlier try is on its way, and may take the lock");
+        match (&self.call, &mut reply.body) {
+            (Call::Propose(command), ReplyBody::Outcome(outcome))
+                if is_unsure(command, outcome) =>
+            {
+                return Err(unsure());
+            }
+            (Call::ProposeAll(commands), ReplyBody::Outcomes(results)) => {
+                for (command, result) in commands.iter().zip(results) {
+                    match result {
+                        Ok(outcome) if is_unsure(command, outcome) => *result = Err(unsure()),
+                        Ok(_) => {}
+                        Err(error) => *result = Err(self.failed(error.clone())),
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(reply)
+    }
+
+    /// What an error of the last try means after the tries before it.
+    fn failed(&self, error: ServiceError) -> ServiceError {
+        if self.doubt.is_some() && self.changes_state() && error.is_not_done() {
+            return ServiceError::unknown(&error.to_string());
+        }
+        error
+    }
+
+    /// What it means that the call ends without an answer.
+    fn given_up(&self, why: &str) -> ServiceError {
+        if self.changes_state() && (self.is_in_flight || self.doubt.is_some()) {
+            return ServiceError::unknown(why);
+        }
+        ServiceError::NoLeader
+    }
+
+    fn changes_state(&self) -> bool {
+        !matches!(self.call, Call::Read(_) | Call::Position)
+    }
+}
+
+impl Drop for PendingCall<'_> {
+    /// A surface drops a call whose client is gone. A request in a queue then leaves it by itself.
+    fn drop(&mut self) {
+        let may_be_done = !self.has_ended && (self.is_in_flight || self.doubt.is_some());
+        if let Some(attended) = &self.attended
+            && may_be_done
+            && self.changes_state()
+            && self.asked().wait().is_none()
+        {
+            attended.may_hold(self.asked(), None);
+        }
+    }
+}
+
+impl<R: Replicator> Service<R> {
+    /// [`Service::call_as`] for an anonymous caller, whom a cluster with credentials rejects.
+    pub async fn call(&self, call: Call, deadline: Duration) -> Result<Reply, ServiceError> {
+        self.call_as(&Caller::default(), call, deadline).await
+    }
+
+    /// Step 1, audit: answers a call and reports it to the audit log. [`deadline_of`] has the usual
+    /// deadline. A surface drops the future when its client is gone.
+    ///
+    /// [`deadline_of`]: crate::deadline_of
+    pub async fn call_as(
+        &self,
+        caller: &Caller,
+        call: Call,
+        deadline: Duration,
+    ) -> Result<Reply, ServiceError> {
+        let audit = self.audit(caller, &call);
+        let answer = self.answer_in_time(caller, call, deadline).await;
+        if let Some(audit) = audit {
+            audit.end(&answer);
+        }
+        answer
+    }
+
+    /// Step 2, deadline: ends a call at its deadline, and a waiting one when its credential is
+    /// revoked.
+    async fn answer_in_time(
+        &self,
+        caller: &Caller,
+        call: Call,
+        deadline: Duration,
+    ) -> Result<Reply, ServiceError> {
+        self.access.authorize(caller, &call)?;
+        if self.is_draining() {
+            return Err(ServiceError::ShuttingDown);
+        }
+        let is_named = trace_facts::of_call(&call, traces::tell);
+        let waits = call.wait().is_some();
+        let mut pending = PendingCall {
+            call,
+            attended: None,
+            has_ended: false,
+            credential_id: caller.id(),
+            is_in_flight: false,
+            doubt: None,
+            lost: None,
+        };
+        let client = caller.attendance.as_ref();
+        pending.attended = Attended::new(client, &pending.call, self.observer(), &self.pauses);
+        if pending.attended.as_ref().is_some_and(Attended::is_over) {
+            return Err(ServiceError::NoLeader);
+        }
+        let answer = if waits {
+            let _counted = caller.count_waiting()?;
+            tokio::select! {
+                biased;
+                answer = timeout(deadline, self.ask_leader(&mut pending)) => answer.map_err(|_| LATE),
+                () = self.access.revoked(caller) => return Err(ServiceError::Revoked),
+                // The majority serves those who wait there.
+                why = self.contact_lost() => Err(why),
+            }
+        } else {
+            timeout(deadline, self.ask_leader(&mut pending)).await.map_err(|_| LATE)
+        };
+        if let (Err(_), Some(attended)) = (&answer, &pending.attended) {
+            attended.client.time_out();
+        }
+        let answer = answer.unwrap_or_else(|why| Err(pending.given_up(why)));
+        let untold = pending.end(&answer);
+        if !untold.is_empty() {
+            return self.give_back(caller, untold, &pending).await;
+        }
+        let mut reply = answer?;
+        trace_facts::of_reply(&reply, is_named, traces::tell);
+        caller.redact(&mut reply);
+        Ok(reply)
+    }
+
+    /// Releases what a client that hung up was granted. Without its answer, no client knows these leases.
+    fn give_back<'a>(
+        &'a self,
+        caller: &'a Caller,
+        leases: Vec<LeaseId>,
+        pending: &'a PendingCall<'_>,
+    ) -> BoxFuture<'a, Result<Reply, ServiceError>> {
+        Box::pin(async move {
+            for lease_id in leases {
+                let release = Call::Propose(Command::Release { lease_id });
+                let released = self.call_as(&caller.unattended(), release, REQUEST_DEADLINE).await;
+                if let (Err(error), Some(attended)) = (released, &pending.attended) {
+                    attended.may_hold(pending.asked(), None);
+                    return Err(ServiceError::unknown(&error.to_string()));
+                }
+            }
+            Err(ServiceError::NoLeader)
+        })
+    }
+
+    /// Step 3, retry: asks the leader, this node or another one, until one answers.
+    async fn ask_leader(&self, pending: &mut PendingCall<'_>) -> Result<Reply, ServiceError> {
+        let mut leadership = self.replicator.leadership();
+        let mut pause = RETRY_PAUSE;
+        let mut give_up_at = None;
+        loop {
+            let known = self.leader_in(&leadership.borrow_and_update());
+            let leader = match known {
+                Some(leader) => Some(leader),
+                None if pending.doubt.is_some() => {
+                    Box::pin(self.find_leader(&mut leadership)).await
+                }
+                // No leader has the call, so it has no place in a queue that a long deadline would
+                // keep.
+                None => {
+                    let until =
+                        *give_up_at.get_or_insert_with(|| sleep(REQUEST_DEADLINE).deadline());
+                    let found = timeout_at(until, self.find_leader(&mut leadership));
+                    Box::pin(found).await.map_err(|_| ServiceError::NoLeader)?
+                }
+            };
+            let Some(leader) = leader else {
+                return Err(pending.failed(ServiceError::ShuttingDown));
+            };
+            if pending.is_abandoned(known.is_none() || pause > RETRY_PAUSE).await {
+                return Err(pending.failed(ServiceError::NoLeader));
+            }
+            let term = leadership.borrow().term;
+            let sent_to = Some(leader).filter(|leader| *leader != self.node_id);
+            pending.is_in_flight = true;
+            let answer = if leader == self.node_id {
+                let credential_id = pending.credential_id.as_deref();
+                self.leader.serve_as(credential_id, &pending.call).await
+            } else {
+                Box::pin(self.forward(leader, pending, &mut leadership)).await
+            };
+            match answer {
+                Ok(reply) => {
+                    if let Some(answer) = pending.answered(reply, term, sent_to) {
+                        return answer;
+                    }
+                }
+                // Nothing was done, so the next try may do it.
+                Err(ServiceError::NotLeader(_) | ServiceError::NoLeader) => {}
+                Err(ServiceError::Unknown(why)) => {
+                    if !pending.prepare_retry(term, sent_to) {
+                        return Err(ServiceError::Unknown(why));
+                    }
+                }
+                // Another try would end in the same way.
+                Err(error) => return Err(pending.failed(error)),
+            }
+            pending.is_in_flight = false;
+            if self.is_draining() {
+                return Err(pending.failed(ServiceError::ShuttingDown));
+            }
+            let _new_leader_or_pause = timeout(pause, leadership.changed()).await;
+            pause = RETRY_PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    /// Waits until a leader is known. `None` if this node shuts down before that.
+    async fn find_leader(&self, leadership: &mut watch::Receiver<Leadership>) -> Option<NodeId> {
+        let mut draining = self.draining.subscribe();
+        tokio::select! {
+            biased;
+            known = leadership.wait_for(|now| self.leader_in(now).is_some()) => {
+                known.ok().and_then(|now| self.leader_in(&now))
+            }
+            _ = draining.wait_for(|draining| *draining) => None,
+        }
+    }
+
+    /// The node that answers calls: this one only once it serves, not as soon as it is elected.
+    fn leader_in(&self, now: &Leadership) -> Option<NodeId> {
+        if now.serving_here {
+            return Some(self.node_id);
+        }
+        now.leader_id.filter(|&id| id != self.node_id)
+    }
+
+    /// Sends the call to another node and waits for the answer. `NoLeader` means that this try did nothing.
+    async fn forward(
+        &self,
+        leader: NodeId,
+        pending: &PendingCall<'_>,
+        leadership: &mut watch::Receiver<Leadership>,
+    ) -> Result<Reply, ServiceError> {
+        let asked = async {
+            let span = trace_facts::step(Step::Forward, &self.leadership);
+            span.tell(Fact::Leader(leader));
+            let (credential_id, call) = (pending.credential_id.clone(), pending.call.clone());
+            let answer = self.replicator.forward(leader, credential_id, call).await;
+            trace_facts::of_answer(&answer, |fact| span.tell(fact));
+            answer
+        };
+        if retry(&pending.call) == Retry::Never {
+            return asked.await.map_err(remote_error);
+        }
+        // A leader that hangs may keep the connection open. So a new leader ends this try.
+        let waits = pending.call.wait().is_some();
+        let mut draining = self.draining.subscribe();
+        tokio::select! {
+            biased;
+            answer = asked => answer.map_err(remote_error),
+            _ = leadership.wait_for(|now| self.leader_in(now).is_some_and(|id| id != leader)) => {
+                Err(ServiceError::unknown("the leader changed before it answered"))
+            }
+            _ = draining.wait_for(|draining| *draining && waits) => {
+                Err(ServiceError::Leaving)
+            }
+        }
+    }
+}
+
+/// What an error of another node, or of the connection to it, means for the try.
+fn remote_error(error: ForwardError) -> ServiceError {
+    match error {
+        // A leader that shuts down transfers leadership, and the next leader answers.
+        ForwardError::NotSent(_) | ForwardError::Remote(ServiceError::ShuttingDown) => {
+            ServiceError::NoLeader
+        }
+        ForwardError::Broken(why) => ServiceError::Unknown(why),
+        ForwardError::Remote(error @ ServiceError::Leaving) => {
+            ServiceError::Unknown(error.to_string())
+        }
+        ForwardError::Remote(error) => error,
+    }
+}

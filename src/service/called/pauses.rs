@@ -1,0 +1,87 @@
+//! Notices when this process stood still: stopped by a signal, frozen with its machine, or without a processor.
+//!
+//! What clients sent meanwhile waited in the kernel, which does not say for how long. So a request that is read soon
+//! after a pause may be old, and its client may have given up.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use oarlock_core::time::ms;
+use tokio::time::{Instant, sleep};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// A busy machine is late by less than this.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// A node reads within this time after a pause what had waited.
+const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// The last pause of this process.
+#[derive(Debug, Default)]
+pub(crate) struct Pauses {
+    /// Set by the first look.
+    began: OnceLock<Instant>,
+    /// The last look, in milliseconds since `began`.
+    looked_at_ms: AtomicU64,
+    /// When the requests of the last pause are read, in milliseconds since `began`.
+    caught_up_at_ms: AtomicU64,
+}
+
+impl Pauses {
+    /// Looks at the clock again and again.
+    pub(crate) async fn watch(&self) {
+        loop {
+            self.look();
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    fn look(&self) {
+        let now = now();
+        let now_ms = ms(now - *self.began.get_or_init(|| now));
+        if self.is_late(now_ms) {
+            self.caught_up_at_ms.store(now_ms + ms(CATCH_UP), Relaxed);
+        }
+        self.looked_at_ms.store(now_ms, Relaxed);
+    }
+
+    fn is_late(&self, now_ms: u64) -> bool {
+        now_ms > self.looked_at_ms.load(Relaxed) + ms(LOOK_EVERY + PAUSE_MIN)
+    }
+
+    /// Whether a request that is read now may have waited during a pause.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        let Some(began) = self.began.get() else { return false };
+        let now_ms = ms(now() - *began);
+        now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_late(now_ms)
+    }
+}
+
+fn now() -> Instant {
+    sleep(Duration::ZERO).deadline()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_noticed_before_the_next_look_and_for_a_while_after_it() {
+        let pauses = Pauses::default();
+        assert!(!pauses.is_catching_up(), "nothing watches it");
+        pauses.look();
+        advance(LOOK_EVERY + PAUSE_MIN).await;
+        assert!(!pauses.is_catching_up(), "a busy machine is no pause");
+        advance(LOOK_EVERY).await;
+        assert!(pauses.is_catching_up());
+        pauses.look();
+        assert!(pauses.is_catching_up());
+        for _ in 0..CATCH_UP.as_millis() / LOOK_EVERY.as_millis() {
+            advance(LOOK_EVERY).await;
+            pauses.look();
+        }
+        assert!(!pauses.is_catching_up());
+    }
+}

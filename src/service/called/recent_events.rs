@@ -1,0 +1,166 @@
+//! The recent events of this node, in a ring buffer that all watchers share.
+//!
+//! A watcher keeps only the revision that it wants next. So a slow watcher costs nothing and blocks
+//! nothing; if the ring has dropped its events, it learns of a gap. The ring starts at the revision
+//! of the state, so neither a restart nor a snapshot can hide events. It does not filter and stores
+//! nothing.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use oarlock_core::event::Event;
+use tokio::sync::watch;
+
+/// The events of one log entry.
+pub type Batch = Arc<Vec<Event>>;
+
+/// The answer to a watcher that asks for events from a revision on.
+#[derive(Debug, Clone)]
+pub enum Found {
+    /// Some of the events may be older than the revision.
+    Events(Batch),
+    /// The ring has dropped the revision; `oldest` is the first that it has.
+    Gap { oldest: u64 },
+    /// No such event has happened yet.
+    Nothing,
+}
+
+#[derive(Debug)]
+struct Ring {
+    batches: VecDeque<Batch>,
+    count: usize,
+    /// Events from this revision on are in `batches`.
+    oldest: u64,
+    /// The revision of the next event.
+    next: u64,
+}
+
+impl Ring {
+    fn starting_at(next: u64) -> Self {
+        Self { batches: VecDeque::new(), count: 0, oldest: next, next }
+    }
+}
+
+/// The standard lock is never held across an await.
+#[derive(Debug)]
+pub struct RecentEvents {
+    ring: Mutex<Ring>,
+    news: watch::Sender<u64>,
+    events_max: usize,
+}
+
+impl RecentEvents {
+    /// Starts after the newest revision of the state.
+    pub(crate) fn new(revision: u64, events_max: usize) -> Self {
+        let next = revision.saturating_add(1);
+        let ring = Mutex::new(Ring::starting_at(next));
+        Self { ring, news: watch::Sender::new(next), events_max }
+    }
+
+    fn ring(&self) -> MutexGuard<'_, Ring> {
+        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the events of one log entry.
+    pub(crate) fn push(&self, events: Vec<Event>) {
+        let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
+        let (first, next) = (first.revision.0, last.revision.0.saturating_add(1));
+        {
+            let mut ring = self.ring();
+            if first != ring.next {
+                // A snapshot was installed, and its events never came here.
+                *ring = Ring::starting_at(first);
+            }
+            ring.next = next;
+            ring.count += events.len();
+            ring.batches.push_back(Arc::new(events));
+            while ring.count > self.events_max && ring.batches.len() > 1 {
+                let Some(dropped) = ring.batches.pop_front() else { break };
+                ring.count -= dropped.len();
+                if let Some(last) = dropped.last() {
+                    ring.oldest = last.revision.0.saturating_add(1);
+                }
+            }
+        }
+        self.news.send_replace(next);
+    }
+
+    /// Skips the events up to `revision`, which came with a snapshot.
+    pub(crate) fn skip_to(&self, revision: u64) {
+        let next = revision.saturating_add(1);
+        {
+            let mut ring = self.ring();
+            if ring.next >= next {
+                return;
+            }
+            *ring = Ring::starting_at(next);
+        }
+        self.news.send_replace(next);
+    }
+
+    /// The oldest revision in the ring, and the revision of the next event.
+    pub fn range(&self) -> (u64, u64) {
+        let ring = self.ring();
+        (ring.oldest, ring.next)
+    }
+
+    /// The first events at or after a revision.
+    pub fn read(&self, from: u64) -> Found {
+        let ring = self.ring();
+        if from < ring.oldest {
+            return Found::Gap { oldest: ring.oldest };
+        }
+        let ends_before = |batch: &Batch| batch.last().is_none_or(|last| last.revision.0 < from);
+        let at = ring.batches.partition_point(ends_before);
+        ring.batches.get(at).map_or(Found::Nothing, |batch| Found::Events(Arc::clone(batch)))
+    }
+
+    /// Wakes with each log entry that has events.
+    pub fn news(&self) -> watch::Receiver<u64> {
+        self.news.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_core::event::EventKind;
+    use oarlock_core::ids::{Revision, SessionId};
+
+    use super::{Event, Found, RecentEvents};
+
+    fn events(revisions: std::ops::RangeInclusive<u64>) -> Vec<Event> {
+        let kind = EventKind::SessionOpened { session_id: SessionId(1) };
+        revisions.map(|it| Event { revision: Revision(it), kind: kind.clone() }).collect()
+    }
+
+    #[test]
+    fn a_ring_starts_behind_the_revision_of_its_machine() {
+        let recent = RecentEvents::new(7, 10);
+        assert_eq!(recent.range(), (8, 8));
+        assert!(matches!(recent.read(7), Found::Gap { oldest: 8 }));
+        assert!(matches!(recent.read(8), Found::Nothing));
+        recent.push(events(8..=9));
+        assert!(matches!(recent.read(9), Found::Events(_)));
+    }
+
+    #[test]
+    fn an_installed_snapshot_is_a_gap_and_never_silence() {
+        let recent = RecentEvents::new(0, 10);
+        recent.push(events(1..=3));
+        recent.push(events(20..=21));
+        assert!(matches!(recent.read(4), Found::Gap { oldest: 20 }));
+        recent.skip_to(30);
+        assert!(matches!(recent.read(22), Found::Gap { oldest: 31 }));
+        recent.skip_to(5);
+        assert_eq!(recent.range(), (31, 31));
+    }
+
+    #[test]
+    fn the_ring_is_bounded_by_count() {
+        let recent = RecentEvents::new(0, 10);
+        for at in 0..100 {
+            recent.push(events(at * 3 + 1..=at * 3 + 3));
+        }
+        assert_eq!(recent.range(), (292, 301));
+    }
+}

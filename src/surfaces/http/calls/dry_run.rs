@@ -1,0 +1,122 @@
+//! `POST /v1/locks/{name}?dry_run=true`: whether a request would get its lock now, and all that keeps it out. It takes
+//! nothing and waits for nothing.
+
+use std::time::Duration;
+
+use oarlock_client::stream::Cause;
+use oarlock_client::wire::{self, Obstacle, WithTerms};
+use oarlock_core::command::{AcquireAs, Command};
+use oarlock_core::ids::{LockName, Reason, Token};
+use oarlock_core::outcome::Rejection;
+use oarlock_core::query::LockView;
+use oarlock_core::terms::{Passes, Terms};
+use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::call::{Query, ReplyBody};
+use oarlock_service::error::ServiceError;
+use oarlock_service::replicator::Replicator;
+use tokio::time::sleep;
+
+use super::command;
+use crate::http::app::App;
+use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::{body, contention, translate};
+use crate::net::http::encode;
+
+/// How often the leader is asked until this node knows the same, and the pause in between.
+const TRIES: u32 = 20;
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// Answers with the JSON of what an acquire would meet.
+pub(crate) async fn acquire<R: Replicator>(
+    app: &App<R>,
+    lock: LockName,
+    body: &[u8],
+) -> Result<Vec<u8>, Refusal> {
+    let WithTerms { request, terms } = body::parse_with_terms(body)?;
+    let acquire = command::acquire(app, lock.clone(), request, None).await?;
+    let asked = command::with_terms(command::alone(acquire), &terms)?;
+    let mut obstacles = rights(app, &lock, &asked.terms);
+    let view = match seen(app, &lock).await {
+        Ok(view) => view,
+        // Who may neither take nor see the lock learns nothing more.
+        Err(_) if !obstacles.is_empty() => {
+            return Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)));
+        }
+        Err(refusal) => return Err(refusal),
+    };
+    if app.service.would_grant(&app.caller, &asked) != Ok(true) {
+        let passing = AcquireAs { terms: passing(&asked.terms), ..asked.clone() };
+        match app.service.would_grant(&app.caller, &passing) {
+            Ok(true) => {}
+            Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
+                let contention = contention::of_view(&view);
+                let why = contention::why(&contention, view.now, None);
+                obstacles.push(Obstacle::new(kind(why.cause), why.text));
+            }
+            // The request is refused, also while the lock is free.
+            Err(rejection) => {
+                let refusal = Box::pin(app.refusal(&rejection, view.now)).await;
+                obstacles.push(refusal.as_obstacle());
+            }
+        }
+        let (is_frozen, newer_build) = app.service.kept_out(&lock, &asked.terms);
+        if is_frozen {
+            let (freezes, _) = app.service.coordination_of(&app.caller, &lock);
+            let freezes: Vec<_> =
+                freezes.iter().map(|it| translate::freeze(it, view.now)).collect();
+            obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
+        }
+        if let Some(newer) = newer_build {
+            let text = format!("build {newer} was granted the lock, or waits for it");
+            obstacles.push(Obstacle::new("superseded", text));
+        }
+    }
+    let command = Command::AcquireAs(Box::new(asked));
+    if let Some(error) = app.service.beyond_quota(&app.caller, &command) {
+        obstacles.push(Obstacle::new("quota-exceeded", error.to_string()));
+    }
+    Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)))
+}
+
+/// The lock as the leader knows it, once this node knows the same.
+async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, Refusal> {
+    let query = Query::Lock { name: lock.clone(), waiters_max: 0 };
+    let at = |view: &LockView| {
+        let holders: Vec<Token> = view.holders.iter().map(|holder| holder.token).collect();
+        (holders, view.queue_length, view.closed_until)
+    };
+    for _ in 0..TRIES {
+        let (reply, _) = app.look(query.clone(), false).await?;
+        let ReplyBody::Lock(view) = reply.body else { return Err(unexpected()) };
+        let (here, _) = app.look(query.clone(), true).await?;
+        if matches!(&here.body, ReplyBody::Lock(here) if at(here) == at(&view)) {
+            return Ok(view);
+        }
+        sleep(PAUSE).await;
+    }
+    Err(Refusal::from(ServiceError::Overloaded(
+        "the lock changes too quickly to tell, or this node is behind; ask again".to_owned(),
+    )))
+}
+
+fn rights<R: Replicator>(app: &App<R>, lock: &LockName, terms: &Terms) -> Vec<Obstacle> {
+    let overrides = matches!(terms.passes.as_deref(), Some(Passes::All(_)));
+    let verbs = [Verb::Acquire].into_iter().chain(overrides.then_some(Verb::Force));
+    let scope = Scope::Name(lock.as_str());
+    let lacking = verbs.filter_map(|verb| app.service.permit(&app.caller, verb, scope).err());
+    lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
+}
+
+/// The same terms, passing all freezes and newer builds.
+fn passing(terms: &Terms) -> Terms {
+    let passes = Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
+    Terms { passes, ..terms.clone() }
+}
+
+fn kind(cause: Cause) -> &'static str {
+    match cause {
+        Cause::LockDelay => "lock-delay",
+        Cause::Queue => "queue",
+        Cause::Held | Cause::Free => "held",
+    }
+}

@@ -1,0 +1,182 @@
+//! Freezes a lock or all below a prefix, lists freezes and plans, and lifts the freezes of others.
+//!
+//! The name stands in the body, because a proxy may cut a slash at the end of a path, and one lock would be frozen
+//! instead of a hundred.
+
+use axum::response::Response;
+use oarlock_client::wire::{self, TtlMs};
+use oarlock_core::command::{AcquireAs, AcquireMany, Claim, Command, ForceTarget, LeaseTerm, Mode};
+use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
+use oarlock_core::limits::EXCEPTIONS_MAX;
+use oarlock_core::outcome::Outcome;
+use oarlock_core::terms::Terms;
+use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
+use oarlock_service::auth::needs;
+use oarlock_service::auth::right::Scope;
+use oarlock_service::call::{Query, Reply, ReplyBody};
+use oarlock_service::replicator::Replicator;
+
+use super::{command, plans};
+use crate::http::app::App;
+use crate::http::request::Request;
+use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::{name, translate};
+use crate::net::http::answer;
+
+/// Locks that the answer to a freeze names as still held.
+const RUNNING_SHOWN_MAX: usize = 100;
+/// Locks in one look for them, and looks. Most locks below a name may be free and remembered for their build.
+const LISTED: u32 = 1_000;
+const PAGES_MAX: usize = 10;
+
+/// The name of a lock, or a beginning of names with a slash at its end.
+fn covered(text: &str) -> Result<LockName, Refusal> {
+    if text != "/" {
+        // A prefix is a name and a slash, so the name before it has to be one that locks can have.
+        name::checked(text.strip_suffix('/').unwrap_or(text))?;
+    }
+    Ok(LockName::new(text)?)
+}
+
+fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refusal> {
+    let except = names.iter().map(|name| covered(name)).collect::<Result<Vec<_>, _>>()?;
+    if let Some(outside) = except.iter().find(|except| !covers.covers(except)) {
+        return Err(Refusal::bad_request(format!(
+            "`except` names `{outside}`, which a freeze of `{covers}` does not cover"
+        )));
+    }
+    Ok(except)
+}
+
+pub(crate) async fn freeze<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+    let mut wanted: wire::FreezeRequest = request.json().await?;
+    let when = plans::when(&mut wanted, request.app.service.wall_ms())?;
+    let max_hold = match wanted.for_ms {
+        TtlMs::Ms(ms) => {
+            Some(MaxHold::new(ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))?)
+        }
+        TtlMs::Absent if when.is_none() => {
+            return Err(Refusal::bad_request(
+                "`for_ms` is missing: send a number of milliseconds, or null for a freeze until it is lifted; or plan it \
+                 with `from` and `until`, or `every`",
+            ));
+        }
+        TtlMs::Forever | TtlMs::Absent => None,
+    };
+    if wanted.except.len() > EXCEPTIONS_MAX {
+        let detail = format!("`except` has at most {EXCEPTIONS_MAX} names");
+        return Err(Refusal::bad_request(detail));
+    }
+    for name in wanted.except.iter().chain([&wanted.name]).filter(|name| *name != "/") {
+        name::check_new(name.strip_suffix('/').unwrap_or(name))?;
+    }
+    let covers = covered(&wanted.name)?;
+    let mut metadata = wanted.metadata.unwrap_or_default();
+    metadata.extend(wanted.reason.map(|reason| ("reason".to_owned(), reason)));
+    let except = exceptions(&covers, &wanted.except)?;
+    let key = request.idempotency_key()?.map(str::to_owned);
+    let request_id = command::request_id(wanted.request_id.as_deref(), key.as_deref())?;
+    if let Some(when) = when {
+        if wanted.ttl_ms.is_some() {
+            return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
+        }
+        let names = (covers, Owner::new(&wanted.owner)?);
+        let metadata = command::metadata_of(Some(metadata))?;
+        let plan = request.app.service.new_plan(request_id, names, metadata, except, when);
+        return Ok(answer(&plans::make(&request.app, plan).await?));
+    }
+    let claim = Claim {
+        lease_id: request.app.service.mint_lease_id(),
+        name: covers.of_freeze(),
+        mode: Mode::Shared,
+        lock_delay: LockDelay::NONE,
+    };
+    let asked = AcquireMany {
+        claims: vec![claim],
+        owner: Owner::new(&wanted.owner)?,
+        term: match wanted.ttl_ms {
+            Some(ms) => LeaseTerm::Ttl(Ttl::new(ms)?),
+            None => LeaseTerm::Forever,
+        },
+        wait: Wait::NONE,
+        grace: Grace::NONE,
+        request_id,
+        metadata: command::metadata_of(Some(metadata))?,
+    };
+    let terms = Terms { max_hold, except, ..Terms::default() };
+    let command = Command::AcquireAs(Box::new(AcquireAs { request: asked, terms }));
+    let (outcome, now) = request.app.propose(command).await?;
+    let Outcome::Granted(grant) = outcome else { return Err(unexpected()) };
+    let ends_in_ms = translate::remaining(grant.deadline, now);
+    let lease_id = grant.lease_id.to_string();
+    let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
+    frozen.running = running(&request.app, &covers, grant.lease_id).await;
+    Ok(answer(&frozen))
+}
+
+/// The locks that are held below a new freeze.
+async fn running<R: Replicator>(
+    app: &App<R>,
+    covers: &LockName,
+    freeze: LeaseId,
+) -> Vec<wire::Running> {
+    let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
+    let mut query = match prefix {
+        lock if !lock.is_empty() && !lock.ends_with('/') => {
+            Query::Lock { name: covers.clone(), waiters_max: 0 }
+        }
+        prefix => Query::Locks { prefix: prefix.to_owned(), after: None, limit: LISTED },
+    };
+    let mut running = Vec::new();
+    for _ in 0..PAGES_MAX {
+        let Reply { now, body } = app.service.frozen_locks(freeze, &query).await;
+        let (locks, next) = match body {
+            ReplyBody::Lock(lock) => (vec![lock], None),
+            ReplyBody::Locks(page) => (page.locks, page.next),
+            _ => break,
+        };
+        let held = locks.iter().filter_map(|it| Some((it.name.to_string(), it.holders.first()?)));
+        let held = held.take(RUNNING_SHOWN_MAX - running.len());
+        running.extend(held.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
+        let Some(next) = next.filter(|_| running.len() < RUNNING_SHOWN_MAX) else { break };
+        query = Query::Locks {
+            prefix: prefix.to_owned(),
+            after: Some(next.to_string()),
+            limit: LISTED,
+        };
+    }
+    running
+}
+
+pub(crate) async fn list<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+    let parameters = request.query(&["prefix", "lock", "consistency"])?;
+    let lock = parameters.text("lock").map(name::checked).transpose()?;
+    let prefix = parameters.prefix()?.to_owned();
+    let plans = plans::list(&request.app, lock.as_ref(), &prefix);
+    let (service, caller) = (&request.app.service, &request.app.caller);
+    // An empty list would say that nothing is frozen.
+    let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
+    service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
+    let only = service.part_of_freezes(caller, &prefix).filter(|_| lock.is_none());
+    let query = Query::Freezes { lock, prefix };
+    let (Reply { now, body }, staleness_ms) = request.app.look(query, parameters.stale()?).await?;
+    let ReplyBody::Freezes(freezes) = body else { return Err(unexpected()) };
+    let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
+    let mut answered = wire::Freezes::new(freezes, plans);
+    (answered.only, answered.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
+    Ok(answer(&answered))
+}
+
+pub(crate) async fn lift<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+    let wanted: wire::LiftRequest = request.json().await?;
+    let command = Command::ForceRelease {
+        name: covered(&wanted.name)?.of_freeze(),
+        target: ForceTarget::All,
+        reason: Reason::new(&wanted.reason)?,
+        lock_delay: None,
+    };
+    let (outcome, _) = request.app.propose(command).await?;
+    let Outcome::ForceReleased(ended) = outcome else { return Err(unexpected()) };
+    let lifted = u64::try_from(ended.len()).unwrap_or(u64::MAX);
+    Ok(answer(&wire::Lifted { name: wanted.name, lifted }))
+}

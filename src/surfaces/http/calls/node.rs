@@ -1,0 +1,108 @@
+//! The state of a node: alive, ready, metrics, its cluster, and an index of paths as text.
+
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use oarlock_client::wire::{Leader, LeaderRequest};
+use oarlock_service::call::{Call, ReplyBody, Transfer};
+use oarlock_service::replicator::Replicator;
+
+use crate::http::request::Request;
+use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::{problems, translate};
+use crate::net::http::{JSON, TEXT, answer, with_type};
+
+const METRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The paths, on one screen.
+pub(crate) const INDEX: &str = "\
+oarlock: a lock cluster with fencing tokens
+
+POST   /v1/locks/{name}           take a lock: {\"owner\": \"me\", \"ttl_ms\": 30000}
+GET    /v1/locks/{name}           who holds it, who waits
+GET    /v1/locks?prefix=          list locks
+DELETE /v1/locks/{name}?token=    take it from its holder
+POST   /v1/leases/{id}/renew      keep it
+DELETE /v1/leases/{id}            release it
+GET    /v1/leases/{id}            look at it
+POST   /v1/sessions               keep many leases with one renewal: {\"owner\", \"ttl_ms\"}
+POST   /v1/sessions/{id}/renew
+DELETE /v1/sessions/{id}
+GET    /v1/sessions/{id}
+POST   /v1/freezes                keep new clients out: {\"name\": \"prod/\", \"owner\", \"reason\", \"for_ms\"}
+GET    /v1/freezes?prefix=        what is frozen, by whom and why
+POST   /v1/freezes/lift           end the freezes of others: {\"name\", \"reason\"}
+POST   /v1/fence                  does a token hold a lock now? {\"name\", \"token\"}
+GET    /v1/watch?prefix=          what happens, as server-sent events
+GET    /v1/hold/{name}?owner=&request_id=   hold a lock while the connection lives
+GET    /v1/cluster                members and leader
+POST   /v1/cluster/leader         hand leadership over: {\"node_id\": 2}, or {}
+GET    /v1/members                who they are; POST invites one, DELETE /{id} removes one
+POST   /v1/members/{id}/promote   make it a voter; /{id}/replace: {\"with\": 4}
+GET    /v1/tokens                 access tokens; POST makes one, DELETE /{id} revokes it
+POST   /v1/tokens/init            the first one, on the machine of a node
+POST   /v1/backup                 the whole state, as a file; GET tells how far its copy is
+GET    /livez /readyz /metrics /openapi.json
+";
+
+/// A test compares it with the code, and writes it again on request.
+const DESCRIPTION: &str = include_str!("../openapi.json");
+
+/// The API in the form of `OpenAPI` 3.1.
+pub(crate) fn openapi() -> impl IntoResponse + Clone {
+    ([(CONTENT_TYPE, JSON)], DESCRIPTION)
+}
+
+pub(crate) fn live() -> impl IntoResponse + Clone {
+    ([(CONTENT_TYPE, TEXT)], "alive\n")
+}
+
+pub(crate) fn ready<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+    match request.app.service.readiness() {
+        Ok(()) => Ok(with_type(StatusCode::OK, TEXT, "ready\n")),
+        Err(why) => Err(problems::NOT_READY.refuse(why)),
+    }
+}
+
+pub(crate) fn metrics<R: Replicator>(request: &Request<R>) -> Response {
+    let app = &request.app;
+    let page = (app.metrics)(&app.service.node_state());
+    with_type(StatusCode::OK, METRICS_TEXT, page)
+}
+
+pub(crate) fn cluster<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+    request.query(&[])?;
+    Ok(answer(&translate::cluster(&request.app.service.node_state())))
+}
+
+pub(crate) async fn transfer_leader<R: Replicator>(
+    mut request: Request<R>,
+) -> Result<Response, Refusal> {
+    let LeaderRequest { node_id } = request.json().await?;
+    let reply = request.app.ask(Call::TransferLeader(node_id)).await?;
+    let ReplyBody::Transfer(transfer) = reply.body else { return Err(unexpected()) };
+    let problem = problems::NOT_TRANSFERRED;
+    match transfer {
+        Transfer::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {
+            Ok(answer(&Leader { leader_id }))
+        }
+        // The leader asked another node to take over. By now the cluster may have a new leader, or none.
+        Transfer::To(leader_id) => Err(problem.refuse(format!(
+            "the node did not take over in time, and node {leader_id} was elected; check that the node \
+             runs and has caught up"
+        ))
+        .unknown()),
+        Transfer::NotInTime => {
+            Err(problem.refuse("no node took over in time; look at `GET /v1/cluster`").unknown())
+        }
+        Transfer::NotHeard => Err(problem.refuse(
+            "the node has not answered the leader lately, so the leader keeps its role; check that the \
+             node runs",
+        )),
+        Transfer::NoSuchVoter if node_id.is_none() => {
+            Err(problem.refuse("the cluster has no other voter"))
+        }
+        Transfer::NoSuchVoter => Err(problems::MEMBER_UNKNOWN
+            .refuse("no voter has this id; `GET /v1/cluster` lists the members")),
+    }
+}

@@ -1,0 +1,70 @@
+//! Opens, renews, inspects and closes sessions.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::command::{Command, OpenSession};
+use oarlock_core::ids::{Owner, SessionId};
+use oarlock_core::outcome::Outcome;
+use oarlock_core::query::SessionView;
+use oarlock_core::time::Ttl;
+use oarlock_service::call::{Query, ReplyBody};
+use oarlock_service::replicator::Replicator;
+
+use super::command;
+use crate::http::app::App;
+use crate::http::request::Request;
+use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::{name, translate};
+use crate::net::http::{answer, encode};
+
+pub(crate) async fn open<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+    let wanted: wire::SessionRequest = request.json().await?;
+    let key = request.idempotency_key()?;
+    let open = OpenSession {
+        session_id: request.app.service.mint_session_id(),
+        owner: Owner::new(&wanted.owner)?,
+        ttl: Ttl::new(wanted.ttl_ms)?,
+        request_id: command::request_id(wanted.request_id.as_deref(), key)?,
+        metadata: command::metadata_of(wanted.metadata)?,
+    };
+    let (outcome, now) = request.app.propose(Command::OpenSession(open)).await?;
+    let Outcome::SessionOpened(info) = outcome else { return Err(unexpected()) };
+    Ok(answer(&translate::session(&info, now)))
+}
+
+/// Answers with the JSON of the session.
+pub(crate) async fn renew<R: Replicator>(
+    app: &App<R>,
+    session_id: SessionId,
+) -> Result<Vec<u8>, Refusal> {
+    let (outcome, now) = app.propose(Command::RenewSession { session_id }).await?;
+    let Outcome::SessionRenewed(info) = outcome else { return Err(unexpected()) };
+    Ok(encode(&translate::session(&info, now)))
+}
+
+pub(crate) async fn close<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+    let session_id = name::session_id(request.argument())?;
+    request.nothing().await?;
+    let (outcome, _) = request.app.propose(Command::CloseSession { session_id }).await?;
+    let Outcome::SessionClosed { session_id, leases_ended } = outcome else {
+        return Err(unexpected());
+    };
+    let session_id = session_id.to_string();
+    Ok(answer(&wire::SessionClosed { closed: true, session_id, leases_ended }))
+}
+
+pub(crate) async fn look<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+    let session_id = name::session_id(request.argument())?;
+    let parameters = request.query(&["consistency"])?;
+    let (reply, staleness_ms) =
+        request.app.look(Query::Session(session_id), parameters.stale()?).await?;
+    let ReplyBody::Session(view) = &reply.body else { return Err(unexpected()) };
+    match view {
+        SessionView::Open(info) => {
+            let body = translate::session(info, reply.now);
+            Ok(answer(&wire::Aged { body, staleness_ms }))
+        }
+        SessionView::Ended { how } => Err(Refusal::session_gone(*how)),
+        SessionView::Unknown => Err(Refusal::session_unknown()),
+    }
+}

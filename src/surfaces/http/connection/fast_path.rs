@@ -1,0 +1,227 @@
+//! Fast path for frequent requests (acquire, release, renew, inspect), answered without hyper. The first
+//! request that it does not recognise hands the connection to hyper for good (docs/design.md, Fast path).
+//!
+//! ```text
+//!  bytes -> frequent? -- yes -> auth -> handler -> one write -> next request
+//!                     \- no --> back into the stream, which hyper reads from its beginning
+//! ```
+
+use std::future::{Future, poll_fn};
+use std::io::{self, Write as _};
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use axum::http::header::CONNECTION;
+use axum::response::IntoResponse as _;
+use http_body_util::{BodyExt as _, Collected};
+use oarlock_observe::stopwatch::Stopwatch;
+use oarlock_service::replicator::Replicator;
+use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
+
+use super::fast_request::FastRequest;
+use super::upgrade::Upgrade;
+use crate::http::app::App;
+use crate::http::auth;
+use crate::http::calls::frequent::{self, Call, Frequent};
+use crate::http::wire::error::Refusal;
+use crate::http::wire::json;
+use crate::net::credentials;
+use crate::net::surface::{Peer, close};
+use crate::net::timeouts::{READ_BYTES, TimeoutStream};
+
+/// What each of the two buffers of an idle connection keeps at most: most requests and answers fit.
+const IDLE_BYTES: usize = 1024;
+
+/// How the fast path ends.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum After {
+    /// The connection is closed.
+    End,
+    /// Many tasks of the client share the rest of the connection.
+    Shared {
+        /// Goes for all requests without one of their own.
+        authorization: Option<String>,
+    },
+    /// hyper serves the rest of the connection.
+    Other,
+}
+
+/// One connection.
+pub(crate) struct FastPath<'a, R: Replicator> {
+    pub(crate) app: &'a App<R>,
+    pub(crate) peer: &'a Peer,
+    pub(crate) stream: &'a mut TimeoutStream,
+    /// Set when the connection has to end after the present answer. The setter polls afterwards.
+    pub(crate) closing: &'a AtomicBool,
+}
+
+impl<R: Replicator> FastPath<'_, R> {
+    /// Answers plain requests until another kind of request comes, or the input ends.
+    pub(crate) async fn serve(mut self) -> io::Result<After> {
+        let (mut read, mut answer) = (Vec::new(), Vec::new());
+        loop {
+            if read.is_empty() {
+                for buffer in [&mut read, &mut answer] {
+                    buffer.clear();
+                    buffer.shrink_to(IDLE_BYTES);
+                }
+                if poll_fn(|context| self.poll_idle(context, &mut read)).await? == 0 {
+                    // Fails if the client had not read its last answer.
+                    close(self.stream).await?;
+                    return Ok(After::End);
+                }
+            }
+            let Some(request) = FastRequest::read(&read) else {
+                let upgrade = Upgrade::read(&read);
+                self.stream.put_back(read.split_off(upgrade.as_ref().map_or(0, |it| it.bytes)));
+                return Ok(match upgrade {
+                    Some(Upgrade { authorization, .. }) => After::Shared { authorization },
+                    None => After::Other,
+                });
+            };
+            answer.clear();
+            let bytes = request.bytes;
+            self.app.client.next_phase();
+            let answered = {
+                let call = pin!(answer_to(self.app, self.peer, &request, true));
+                unless_missed(call, |context| self.stream.poll_missed(context)).await
+            };
+            let Some(answered) = answered else { return Ok(After::End) };
+            self.app.client.next_phase();
+            let closes = self.write(answered, &mut answer).await;
+            send(self.stream, &answer).await?;
+            if closes {
+                self.stream.shutdown().await?;
+                return Ok(After::End);
+            }
+            read.drain(..bytes);
+            self.stream.take_ahead(&mut read);
+            // Skip a stray CRLF after the body; some clients send one.
+            let blank = read.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
+            read.drain(..blank);
+        }
+    }
+
+    /// Reads bytes of the next request; 0 if there will be none.
+    fn poll_idle(
+        &mut self,
+        context: &mut Context<'_>,
+        read: &mut Vec<u8>,
+    ) -> Poll<io::Result<usize>> {
+        let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut space);
+        let polled = Pin::new(&mut *self.stream).poll_read(context, &mut buffer);
+        if polled.is_pending() && self.closing.load(Ordering::Acquire) {
+            return Poll::Ready(Ok(0));
+        }
+        ready!(polled)?;
+        read.extend_from_slice(buffer.filled());
+        Poll::Ready(Ok(buffer.filled().len()))
+    }
+
+    /// Writes an answer. Returns whether it is the last of the connection.
+    async fn write(&self, answered: Result<Vec<u8>, Refusal>, text: &mut Vec<u8>) -> bool {
+        let closes = self.closing.load(Ordering::Acquire);
+        match answered {
+            Ok(json) => {
+                text.extend_from_slice(b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n");
+                write_rest(self.app, closes, &json, text);
+                closes
+            }
+            Err(refusal) => write_refusal(self.app, refusal, closes, text).await,
+        }
+    }
+}
+
+pub(crate) async fn send(stream: &mut TimeoutStream, answers: &[u8]) -> io::Result<()> {
+    stream.write_all(answers).await?;
+    // TLS may hold bytes back.
+    stream.flush().await
+}
+
+/// Writes a refusal as a whole response. Returns whether it is the last of the connection.
+pub(crate) async fn write_refusal<R: Replicator>(
+    app: &App<R>,
+    refusal: Refusal,
+    closes: bool,
+    text: &mut Vec<u8>,
+) -> bool {
+    let (head, body) = refusal.into_response().into_parts();
+    let _infallible = write!(text, "HTTP/1.1 {}\r\n", head.status);
+    for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
+        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+            text.extend_from_slice(part);
+        }
+    }
+    let closes = closes || head.headers.contains_key(CONNECTION);
+    // The body of a refusal is complete.
+    let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
+    write_rest(app, closes, &body, text);
+    closes
+}
+
+/// Writes the headers that every answer has, and the body.
+fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut Vec<u8>) {
+    if let Some(id) = app.service.leadership().leader_id {
+        text.extend_from_slice(b"oarlock-leader: ");
+        json::number(id, text);
+        text.extend_from_slice(b"\r\n");
+    }
+    if closes {
+        text.extend_from_slice(b"connection: close\r\n");
+    }
+    text.extend_from_slice(b"content-length: ");
+    json::number(body.len() as u64, text);
+    text.extend_from_slice(b"\r\ndate: ");
+    app.dates.write_to(text);
+    text.extend_from_slice(b"\r\n\r\n");
+    text.extend_from_slice(body);
+}
+
+/// Answers a request if its caller may make it: with the JSON of a 200, or a refusal. `may_wait` allows an acquire to
+/// stand in a queue.
+pub(crate) async fn answer_to<R: Replicator>(
+    app: &App<R>,
+    peer: &Peer,
+    request: &FastRequest<'_>,
+    may_wait: bool,
+) -> Result<Vec<u8>, Refusal> {
+    let stopwatch = Stopwatch::start();
+    let route = request.kind.route();
+    let credentials = || credentials::credentials(request.authorization, Some(peer));
+    let answered = match auth::authorize(app, route, &request.method, credentials) {
+        Err(refusal) => Err(refusal),
+        Ok(None) => dispatch(app, request, may_wait).await,
+        Ok(Some(caller)) => {
+            let app = app.of(caller);
+            Box::pin(dispatch(&app, request, may_wait)).await
+        }
+    };
+    let status = answered.as_ref().map_or_else(Refusal::status, |_| 200);
+    app.service.observer().answered(route.pattern, status, stopwatch.time());
+    answered
+}
+
+async fn dispatch<R: Replicator>(
+    app: &App<R>,
+    request: &FastRequest<'_>,
+    may_wait: bool,
+) -> Result<Vec<u8>, Refusal> {
+    let call = Call::new(request.kind, request.argument)?;
+    let FastRequest { idempotency_key, body, .. } = *request;
+    frequent::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
+}
+
+/// The result of a call, or of a connection of hyper; `None` if the present request has lost the client that it needs.
+pub(crate) async fn unless_missed<F: Future>(
+    mut call: Pin<&mut F>,
+    mut poll_missed: impl FnMut(&mut Context<'_>) -> Poll<()>,
+) -> Option<F::Output> {
+    poll_fn(|context| match call.as_mut().poll(context) {
+        Poll::Ready(answer) => Poll::Ready(Some(answer)),
+        Poll::Pending => poll_missed(context).map(|()| None),
+    })
+    .await
+}

@@ -1,0 +1,83 @@
+//! Serves a connection by HTTP/2, without the negotiation of TLS if need be: gRPC clients of other protocols
+//! speak nothing else.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::Request;
+use axum::response::Response;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use oarlock_service::replicator::Replicator;
+use tokio::io::AsyncReadExt as _;
+
+use crate::http::routes::Api;
+use crate::net::client::Client;
+use crate::net::surface::{CloseReason, Peer};
+use crate::net::timeouts::TimeoutStream;
+
+/// The first bytes of every HTTP/2 connection.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+/// Requests of one connection at once; further ones wait at the client.
+const STREAMS_MAX: u32 = 100;
+const HEAD_BYTES_MAX: u32 = 32 * 1024;
+
+/// Whether the client speaks HTTP/2. What was read for that stays in the stream.
+pub(crate) async fn is_spoken(stream: &mut TimeoutStream) -> bool {
+    let mut read = Vec::new();
+    while read.len() < PREFACE.len() && PREFACE.starts_with(&read) {
+        match stream.read_buf(&mut read).await {
+            Ok(0) | Err(_) => break,
+            Ok(_more) => {}
+        }
+    }
+    let is_spoken = read.starts_with(PREFACE);
+    stream.put_back(read);
+    is_spoken
+}
+
+pub(crate) async fn serve<R: Replicator>(
+    stream: TimeoutStream,
+    (api, peer): (Api<R>, Peer),
+    end: Pin<&mut impl Future<Output = CloseReason>>,
+) {
+    let address = peer.address;
+    // The connection is never idle for its stream: clients keep one for hours, as those of Redis do, and
+    // keep-alive finds dead ones.
+    api.app.client.next_phase();
+    let connection = Arc::new((api, peer));
+    let service =
+        service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    let ended = tokio::select! {
+        biased;
+        ended = connection.as_mut() => Some(ended),
+        why = end => {
+            connection.as_mut().graceful_shutdown();
+            why.last(address, connection).await
+        }
+    };
+    if let Some(Err(error)) = ended {
+        tracing::debug!(peer = %address, %error, "serve a connection by HTTP/2");
+    }
+}
+
+async fn answer<R: Replicator>(
+    connection: Arc<(Api<R>, Peer)>,
+    mut request: Request<Incoming>,
+) -> Result<Response, Infallible> {
+    let (api, peer) = &*connection;
+    request.extensions_mut().insert(peer.clone());
+    // hyper drops the answer of a request whose client is gone. Others of the connection go on.
+    let mut api = api.clone();
+    api.app = api.app.of_client(Client::default());
+    Ok(api.answer(request.map(Body::new)).await)
+}

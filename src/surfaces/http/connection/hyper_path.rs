@@ -1,0 +1,194 @@
+//! Serves a connection through hyper: streams, administration, and all requests that the fast path does not know.
+//!
+//! hyper answers a head that it cannot parse by itself, without a body, and offers no hook for it. `shared_stream`
+//! withholds that answer; the connection then ends with a problem, like every other refusal.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use axum::http::header::CONNECTION;
+use axum::http::{Method, Request};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::StreamExt as _;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use oarlock_service::error::ServiceError;
+use oarlock_service::replicator::Replicator;
+use tokio::io::AsyncWriteExt as _;
+
+use super::fast_path::{unless_missed, write_refusal};
+use super::shared_stream::SharedStream;
+use crate::http::app::App;
+use crate::http::calls::sse;
+use crate::http::routes::Api;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::problems;
+use crate::net::client::Client;
+use crate::net::surface::{self, CloseReason, Peer};
+use crate::net::timeouts::TimeoutStream;
+
+/// Bytes that the head of one request may have. The longest name, encoded, takes 1.5 KiB.
+const HEAD_BYTES_MAX: usize = 32 * 1024;
+/// How long a client may go on sending a request that was refused before its end.
+const LINGER: Duration = Duration::from_secs(2);
+/// Paths that a node answers also while all of its connections are taken: an orchestrator kills a node
+/// whose probe fails.
+const PROBES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
+
+/// Serves the rest of a connection.
+pub(crate) async fn serve<R: Replicator>(
+    stream: TimeoutStream,
+    (api, peer): (Api<R>, Peer),
+    end: Pin<&mut impl Future<Output = CloseReason>>,
+) {
+    let (address, is_extra, app) = (peer.address, peer.is_extra, api.app.clone());
+    let stream = SharedStream::new(stream);
+    let ended = converse(&stream, (api, peer), end).await;
+    let (Some(ended), Some(stream)) = (ended, stream.into_inner()) else { return };
+    let refusal = match ended {
+        Ok(()) => (is_extra && app.client.phase() == 0).then(Refusal::connections_full),
+        Err(_) if stream.has_lost_head() => Some(Refusal::head_timeout()),
+        Err(error) => {
+            tracing::debug!(peer = %address, %error, "serve a connection");
+            unreadable(&error)
+        }
+    };
+    if let Some(refusal) = refusal {
+        refuse(&app, stream, refusal).await;
+    } else if !close(stream, app.client.is_sending()).await {
+        app.miss_answers(address);
+    }
+}
+
+/// Gives the last answer of a connection.
+pub(crate) async fn refuse<R: Replicator>(
+    app: &App<R>,
+    mut stream: TimeoutStream,
+    refusal: Refusal,
+) {
+    let mut text = Vec::new();
+    write_refusal(app, refusal, true, &mut text).await;
+    if stream.write_all(&text).await.is_ok() {
+        close(stream, true).await;
+    }
+}
+
+impl Refusal {
+    fn connections_full() -> Self {
+        let why = "too many connections are open here; ask another node";
+        Self::from(ServiceError::Overloaded(why.to_owned())).closing()
+    }
+
+    fn head_timeout() -> Self {
+        let detail =
+            "the request line and the headers did not arrive in time; send the request again";
+        problems::HEAD_TIMEOUT.refuse(detail).closing()
+    }
+}
+
+/// The refusal of a request whose head hyper could not read.
+fn unreadable(error: &hyper::Error) -> Option<Refusal> {
+    if error.is_parse_too_large() {
+        let detail = format!(
+            "the request line and the headers have more than {HEAD_BYTES_MAX} bytes, there are more \
+             than 100 headers, or Content-Length is out of range; send less"
+        );
+        return Some(problems::HEAD_TOO_LARGE.refuse(detail).closing());
+    }
+    if error.is_parse() {
+        let detail = format!("the head of the request is not valid HTTP/1.1: {error}");
+        return Some(Refusal::bad_request(detail));
+    }
+    let detail = "the client closed its side of the connection before the end of the request";
+    error.is_incomplete_message().then(|| Refusal::bad_request(detail))
+}
+
+/// Closes the sending side, and gives a client that still sends time to read its answer: if unread
+/// bytes remain, the kernel sends a reset, which discards the answer. Returns whether the client was still there.
+async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
+    let is_there = surface::close(&mut stream).await.is_ok();
+    if is_there && lingers {
+        let rest = async { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await };
+        let _may_go_on = tokio::time::timeout(LINGER, rest).await;
+    }
+    is_there
+}
+
+/// Answers requests until the connection ends; `None` if it ends without another word.
+async fn converse<R: Replicator>(
+    stream: &SharedStream,
+    (api, peer): (Api<R>, Peer),
+    end: Pin<&mut impl Future<Output = CloseReason>>,
+) -> Option<hyper::Result<()>> {
+    let (address, is_extra) = (peer.address, peer.is_extra);
+    let connection = Arc::new((api, peer));
+    let service =
+        service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
+    let connection = http1::Builder::new()
+        .max_buf_size(HEAD_BYTES_MAX)
+        .header_read_timeout(None)
+        .half_close(true)
+        .keep_alive(!is_extra)
+        .serve_connection(TokioIo::new(stream.clone()), service);
+    let mut connection = pin!(connection);
+    let why = tokio::select! {
+        biased;
+        ended = unless_missed(connection.as_mut(), |it| stream.poll_missed(it)) => return ended,
+        why = end => why,
+    };
+    connection.as_mut().graceful_shutdown();
+    let rest = unless_missed(connection, |context| stream.poll_missed(context));
+    why.last(address, rest).await.flatten()
+}
+
+/// Answers one request.
+async fn answer<R: Replicator>(
+    connection: Arc<(Api<R>, Peer)>,
+    mut request: Request<Incoming>,
+) -> Result<Response, Infallible> {
+    let (api, peer) = &*connection;
+    let client = api.app.client.clone();
+    client.next_phase();
+    let phase = PhaseGuard(client.clone());
+    request.extensions_mut().insert(peer.clone());
+    let is_get = request.method() == Method::GET;
+    let answer = if peer.is_extra && !PROBES.contains(&request.uri().path()) {
+        Refusal::connections_full().into_response()
+    } else {
+        api.answer(request.map(Body::new)).await
+    };
+    if answer.headers().contains_key(CONNECTION) {
+        client.interrupt();
+    }
+    if answer.body().size_hint().exact().is_some() {
+        return Ok(answer);
+    }
+    if is_get && sse::is_stream(&answer) {
+        client.require();
+    }
+    Ok(kept(answer, phase))
+}
+
+/// Ends a request when it is dropped.
+struct PhaseGuard(Client);
+
+impl Drop for PhaseGuard {
+    fn drop(&mut self) {
+        self.0.next_phase();
+    }
+}
+
+/// A request whose answer is a stream is served until the stream ends: until then the connection is not
+/// idle.
+fn kept(answer: Response, phase: PhaseGuard) -> Response {
+    answer.map(|body| {
+        Body::from_stream(body.into_data_stream().inspect(move |_| {
+            let _kept_until_the_end = &phase;
+        }))
+    })
+}

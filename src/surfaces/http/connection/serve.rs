@@ -1,0 +1,98 @@
+//! Serves a connection: frequent requests on the fast path, and all from the first other one through hyper. Tasks that
+//! share a connection send nothing else.
+
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use oarlock_service::replicator::Replicator;
+
+use super::fast_path::{After, FastPath};
+use super::{http2_path, hyper_path, shared_path};
+use crate::http::app::App;
+use crate::http::routes::Api;
+use crate::http::wire::problems;
+use crate::net::client::Client;
+use crate::net::surface::{ClientStream, CloseReason, Peer, Surface};
+use crate::net::timeouts::TimeoutStream;
+
+/// Serves frequent requests, one after the other or side by side.
+async fn serve_frequent<R: Replicator>(
+    app: &App<R>,
+    peer: &Peer,
+    stream: &mut TimeoutStream,
+    closing: &AtomicBool,
+) -> io::Result<After> {
+    match (FastPath { app, peer, stream, closing }).serve().await? {
+        After::Shared { authorization } => {
+            // Boxed, because most connections never come here.
+            let shared = shared_path::serve(app, peer, stream, closing, authorization.as_deref());
+            Box::pin(shared).await.map(|()| After::End)
+        }
+        after => Ok(after),
+    }
+}
+
+impl<R: Replicator> Surface for Api<R> {
+    async fn connection(
+        mut self,
+        stream: ClientStream,
+        peer: Peer,
+        end: impl Future<Output = CloseReason> + Send,
+    ) {
+        let address = peer.address;
+        self.app = self.app.of_client(Client::default());
+        let mut stream = TimeoutStream::new(stream, self.app.client.clone());
+        let mut end = pin!(end);
+        // Traces begin with headers that the fast path does not read.
+        if !self.app.entrance.is_open() && !peer.is_extra {
+            let closing = AtomicBool::new(false);
+            let (app, peer) = (&self.app, &peer);
+            let mut fast_path = pin!(serve_frequent(app, peer, &mut stream, &closing));
+            let after = tokio::select! {
+                biased;
+                after = fast_path.as_mut() => after,
+                why = end.as_mut() => {
+                    closing.store(true, Ordering::Release);
+                    let last = why.last(address, fast_path).await;
+                    last.map_or(Ok(After::End), |last| last.and(Ok(After::End)))
+                }
+            };
+            match after {
+                Ok(After::Other) => {}
+                Ok(After::End | After::Shared { .. }) => return,
+                Err(error) => {
+                    if error.kind() != io::ErrorKind::TimedOut {
+                        self.app.miss_answers(address);
+                    }
+                    return tracing::debug!(peer = %address, %error, "serve a connection");
+                }
+            }
+        }
+        if !peer.is_extra && self.speaks_http2() {
+            let is_spoken = tokio::select! {
+                biased;
+                is_spoken = Box::pin(http2_path::is_spoken(&mut stream)) => is_spoken,
+                // The client has sent no request, or two letters of one.
+                _why = end.as_mut() => return,
+            };
+            if is_spoken {
+                return Box::pin(http2_path::serve(stream, (self, peer), end)).await;
+            }
+        }
+        // Most connections never come here, so their tasks have no room for it.
+        Box::pin(hyper_path::serve(stream, (self, peer), end)).await;
+    }
+
+    fn is_clear_text(first: u8) -> bool {
+        // The first letter of a method.
+        first.is_ascii_uppercase()
+    }
+
+    async fn refuse_clear_text(self, stream: ClientStream) {
+        let stream = TimeoutStream::new(stream, Client::default());
+        let detail = "this listener speaks TLS; send the request to https://";
+        let refusal = problems::TLS_REQUIRED.refuse(detail).closing();
+        hyper_path::refuse(&self.app, stream, refusal).await;
+    }
+}

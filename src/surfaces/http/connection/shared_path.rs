@@ -1,0 +1,269 @@
+//! One connection for many tasks of a program. Its requests do not wait for each other, and are answered in
+//! their order.
+//!
+//! ```text
+//!  GET /v1/calls, Upgrade: oarlock-calls -> 101
+//!  frequent requests -> served at once, commands that arrive together as one call (`together`)
+//!                    -> answers in order, as many in one write as are ready
+//! ```
+//! Nothing waits for a lock there, because all answers behind would wait as well: `wait_ms` counts as 0. The client then
+//! repeats the request on a connection of its own, under the same request id, and stands in the queue.
+//!
+//! A program asks for such a connection. Requests that arrive one behind the other on an ordinary connection are served one after
+//! the other, as HTTP has it.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use oarlock_service::Service;
+use oarlock_service::replicator::Replicator;
+use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
+use tokio::time::timeout;
+
+use super::fast_path::{answer_to, send, write_refusal};
+use super::fast_request::{FastRequest, NotPlain};
+use crate::http::app::App;
+use crate::http::together::{Together, propose_all};
+use crate::http::wire::error::Refusal;
+use crate::http::wire::json;
+use crate::net::surface::Peer;
+use crate::net::timeouts::TimeoutStream;
+
+const SWITCHED: &[u8] =
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\r\n";
+/// Requests that are served at once. Further ones stay in the socket.
+const AT_ONCE_MAX: usize = 256;
+/// Space for one read, on the stack.
+const READ_BYTES: usize = 16 * 1024;
+/// How long a client may go on sending after the node has closed its side. A connection that closed at once would be
+/// reset, and its last answers lost.
+const REST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Answers requests until the client hangs up or the connection has to end. `closing` is set when it has to end after
+/// the answers to what was read; the setter polls afterwards.
+pub(crate) async fn serve<R: Replicator>(
+    app: &App<R>,
+    peer: &Peer,
+    stream: &mut TimeoutStream,
+    closing: &AtomicBool,
+    authorization: Option<&str>,
+) -> io::Result<()> {
+    send(stream, SWITCHED).await?;
+    app.client.attendance().share();
+    let (mut input, mut answers) = (Input::default(), Vec::new());
+    let together = Arc::<Together>::default();
+    let gathering = app.gathering(&together);
+    let mut calls = Calls::new(&app.service, &together);
+    loop {
+        poll_fn(|context| {
+            let was_idle = calls.requests.is_empty();
+            loop {
+                while calls.requests.len() < AT_ONCE_MAX
+                    && let Some(request) = input.next()
+                {
+                    // The audit log has a line for each call.
+                    let is_alone = calls.requests.is_empty() && input.bytes.is_empty();
+                    let app = if is_alone || app.service.is_audited() { app } else { &gathering };
+                    calls.requests.push_back(Box::pin(answer(app, peer, authorization, request)));
+                }
+                let has_room = calls.requests.len() < AT_ONCE_MAX && !input.has_ended;
+                if !has_room || input.poll_more(stream, context).is_pending() {
+                    break;
+                }
+            }
+            if was_idle && !calls.requests.is_empty() {
+                app.client.next_phase();
+            }
+            if input.client_is_gone {
+                app.client.attendance().leave();
+            }
+            let is_busy = !calls.requests.is_empty();
+            calls.poll(context, &mut answers);
+            if is_busy && calls.requests.is_empty() {
+                app.client.next_phase();
+            }
+            // What the client has sent by now is read above, so that it is answered.
+            input.has_ended |= closing.load(Ordering::Acquire);
+            let is_over = calls.requests.is_empty() && input.has_ended;
+            if is_over || !answers.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        if answers.is_empty() {
+            // All requests are answered, and no more come.
+            break;
+        }
+        if !input.client_is_gone
+            && let Err(error) = send(stream, &answers).await
+        {
+            // The calls that have begun go on, and give back what the client does not hear of.
+            input.end(Some(error));
+        }
+        answers.clear();
+        answers.shrink_to(READ_BYTES);
+    }
+    match input.error {
+        Some(error) => Err(error),
+        None => close(stream).await,
+    }
+}
+
+/// The requests that are served, and the calls with the commands that they left together.
+struct Calls<'a, R: Replicator> {
+    service: &'a Service<R>,
+    together: &'a Together,
+    requests: FuturesOrdered<BoxFuture<'a, Answer>>,
+    proposals: FuturesUnordered<BoxFuture<'a, ()>>,
+}
+
+impl<'a, R: Replicator> Calls<'a, R> {
+    fn new(service: &'a Service<R>, together: &'a Together) -> Self {
+        let (requests, proposals) = (FuturesOrdered::new(), FuturesUnordered::new());
+        Self { service, together, requests, proposals }
+    }
+
+    /// Serves all requests as far as they get now, and writes the answers whose turn it is.
+    fn poll(&mut self, context: &mut Context<'_>, answers: &mut Vec<u8>) {
+        loop {
+            while let Poll::Ready(Some(answer)) = self.requests.poll_next_unpin(context) {
+                write(&answer, answers);
+            }
+            loop {
+                let gathered = self.together.take();
+                if gathered.is_empty() {
+                    break;
+                }
+                self.proposals.push(Box::pin(propose_all(self.service, gathered)));
+            }
+            // Outcomes wake their requests.
+            if !matches!(self.proposals.poll_next_unpin(context), Poll::Ready(Some(()))) {
+                return;
+            }
+        }
+    }
+}
+
+/// Closes the connection, and gives the client time to read the last answers.
+async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
+    stream.shutdown().await?;
+    let rest = async { while stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {} };
+    let _closed_by_then = timeout(REST_TIMEOUT, rest).await;
+    Ok(())
+}
+
+/// What the client has sent.
+#[derive(Default)]
+struct Input {
+    bytes: BytesMut,
+    /// No further request is read.
+    has_ended: bool,
+    /// The client reads no more answers.
+    client_is_gone: bool,
+    error: Option<io::Error>,
+}
+
+impl Input {
+    /// The next request that has arrived whole. After one that is not for such a connection there is no other.
+    fn next(&mut self) -> Option<Bytes> {
+        if self.bytes.is_empty() {
+            return None;
+        }
+        match FastRequest::parse(&self.bytes) {
+            Ok(request) => {
+                let bytes = request.bytes;
+                Some(self.bytes.split_to(bytes).freeze())
+            }
+            Err(NotPlain::Incomplete) => None,
+            Err(NotPlain::Other) => {
+                self.has_ended = true;
+                Some(std::mem::take(&mut self.bytes).freeze())
+            }
+        }
+    }
+
+    /// Reads what has arrived. Ready if there was anything, or the end.
+    fn poll_more(&mut self, stream: &mut TimeoutStream, context: &mut Context<'_>) -> Poll<()> {
+        let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut space);
+        let read = ready!(Pin::new(stream).poll_read(context, &mut buffer));
+        self.bytes.extend_from_slice(buffer.filled());
+        if buffer.filled().is_empty() || read.is_err() {
+            self.end(read.err());
+        }
+        Poll::Ready(())
+    }
+
+    /// The client is gone.
+    fn end(&mut self, error: Option<io::Error>) {
+        self.has_ended = true;
+        self.client_is_gone = true;
+        self.error = error;
+        self.bytes.clear();
+    }
+}
+
+/// The JSON of a 200, or the whole response of a refusal.
+type Answer = Result<Vec<u8>, Vec<u8>>;
+
+async fn answer<R: Replicator>(
+    app: &App<R>,
+    peer: &Peer,
+    authorization: Option<&str>,
+    bytes: Bytes,
+) -> Answer {
+    let answered = match FastRequest::read(&bytes) {
+        Some(mut request) => {
+            request.authorization = request.authorization.or(authorization);
+            answer_to(app, peer, &request, false).await
+        }
+        None => Err(Refusal::bad_request(
+            "this connection takes only requests to acquire, inspect, renew and release, of at most 4 KiB",
+        )),
+    };
+    match answered {
+        Ok(json) => Ok(json),
+        Err(refusal) => {
+            let mut text = Vec::new();
+            write_refusal(app, refusal, false, &mut text).await;
+            Err(text)
+        }
+    }
+}
+
+fn write(answer: &Answer, text: &mut Vec<u8>) {
+    match answer {
+        Ok(body) => {
+            text.extend_from_slice(b"HTTP/1.1 200 OK\r\ncontent-length: ");
+            json::number(body.len() as u64, text);
+            text.extend_from_slice(b"\r\n\r\n");
+            text.extend_from_slice(body);
+        }
+        Err(response) => text.extend_from_slice(response),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_taken_whole_and_none_follows_one_of_another_kind() {
+        let release = "DELETE /v1/leases/0123456789abcdef0123456789abcdef HTTP/1.1\r\n\r\n";
+        let mut input = Input::default();
+        input.bytes.extend_from_slice(format!("{release}{release}DELETE /v1").as_bytes());
+        assert_eq!(input.next().as_deref(), Some(release.as_bytes()));
+        assert_eq!(input.next().as_deref(), Some(release.as_bytes()));
+        assert_eq!((input.next(), input.has_ended), (None, false));
+        input.bytes.extend_from_slice(b"/watch HTTP/1.1\r\n\r\n");
+        assert!(input.next().is_some() && input.has_ended && input.next().is_none());
+    }
+}

@@ -1,0 +1,71 @@
+//! The request with which a program asks for one connection for many tasks (`shared_path`).
+
+use httparse::{Request, Status};
+
+const PATH: &str = "/v1/calls";
+/// What the client asks to speak.
+const PROTOCOL: &[u8] = b"oarlock-calls";
+/// More headers than clients send with it.
+const HEADERS_MAX: usize = 16;
+
+/// The request, and what it says.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Upgrade {
+    /// Its length.
+    pub(crate) bytes: usize,
+    /// Goes for all requests without one of their own.
+    pub(crate) authorization: Option<String>,
+}
+
+impl Upgrade {
+    pub(crate) fn read(buffer: &[u8]) -> Option<Self> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = Request::new(&mut headers);
+        let Ok(Status::Complete(bytes)) = request.parse(buffer) else { return None };
+        if (request.method, request.path) != (Some("GET"), Some(PATH)) {
+            return None;
+        }
+        let values = |name: &str| {
+            let headers = request.headers.iter().filter(|it| it.name.eq_ignore_ascii_case(name));
+            headers.map(|it| it.value).collect::<Vec<_>>()
+        };
+        let [protocol] = values("upgrade")[..] else { return None };
+        let authorization = match values("authorization")[..] {
+            [] => None,
+            [one] => Some(std::str::from_utf8(one).ok()?.to_owned()),
+            _ => return None,
+        };
+        let has_body =
+            !values("content-length").is_empty() || !values("transfer-encoding").is_empty();
+        let is_one = !has_body && protocol.eq_ignore_ascii_case(PROTOCOL);
+        is_one.then_some(Self { bytes, authorization })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ASKED: &str =
+        "GET /v1/calls HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: oarlock-calls\r\n";
+
+    #[test]
+    fn a_connection_is_shared_only_if_the_client_asks_for_it() {
+        let read = |text: &str| Upgrade::read(text.as_bytes());
+        let plain = format!("{ASKED}\r\n");
+        let asked = Upgrade { bytes: plain.len(), authorization: None };
+        assert_eq!(read(&format!("{plain}DELETE")), Some(asked));
+        let with_token = read(&format!("{ASKED}authorization: Bearer word\r\n\r\n"));
+        assert_eq!(with_token.and_then(|it| it.authorization).as_deref(), Some("Bearer word"));
+        for other in [
+            ASKED.to_owned(),
+            plain.replace("oarlock-calls", "websocket"),
+            plain.replace("/v1/calls", "/v1/locks"),
+            plain.replace("GET", "POST"),
+            format!("{ASKED}Content-Length: 2\r\n\r\n{{}}"),
+            format!("{ASKED}authorization: a\r\nauthorization: b\r\n\r\n"),
+        ] {
+            assert_eq!(read(&other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Reads request bodies: strict JSON.
+
+use axum::body::Body;
+use bytes::Bytes;
+use oarlock_client::wire::{Nothing, Terms, WithTerms};
+use oarlock_core::text;
+use serde::de::DeserializeOwned;
+
+use super::error::Refusal;
+use super::{numbers, problems};
+use crate::net::http::{self, BodyLimits, Unread};
+
+/// Reads a whole body.
+pub(crate) async fn read(body: Body) -> Result<Bytes, Refusal> {
+    http::read(body, BodyLimits::SMALL).await.map_err(|unread| {
+        let kind = match unread {
+            Unread::TooLarge(_) | Unread::FarTooLarge(_) => problems::BODY_TOO_LARGE,
+            Unread::TooSlow => problems::BODY_TIMEOUT,
+            Unread::Broken => problems::BAD_REQUEST,
+        };
+        let refusal = kind.refuse(unread.to_string());
+        if unread.ends_connection() { refusal.closing() } else { refusal }
+    })
+}
+
+/// Checks the bytes of a body that has to be empty, or `{}`.
+pub(crate) fn expect_nothing(bytes: &[u8]) -> Result<(), Refusal> {
+    if bytes.is_empty() || decode(bytes)?.trim_ascii().is_empty() {
+        return Ok(());
+    }
+    parse::<Nothing>(bytes).map(|Nothing {}| ())
+}
+
+fn decode(bytes: &[u8]) -> Result<&str, Refusal> {
+    text::decode(bytes)
+        .map_err(|why| Refusal::bad_request(format!("the body cannot be read: {why}")))
+}
+
+/// Reads a JSON object from the bytes of a body.
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+    let json = decode(bytes)?;
+    // serde would read a struct from an array of its fields' values, too.
+    match json.trim_ascii_start().bytes().next() {
+        Some(b'{') => {}
+        Some(_) => return Err(Refusal::bad_request("the body is not a JSON object")),
+        None => return Err(Refusal::bad_request("the body is empty; send a JSON object")),
+    }
+    serde_json::from_str(json).or_else(|error| parse_again(json, &error))
+}
+
+/// What the message about an unknown field lacks.
+const TERMS: &str = ", or one of the terms `any`, `build`, `max_hold_ms`, `min_hold_ms`, `override`, `priority`, `under`";
+
+/// Reads a request that may have terms. Most have none, and are read as before.
+pub(crate) fn parse_with_terms<T: DeserializeOwned>(bytes: &[u8]) -> Result<WithTerms<T>, Refusal> {
+    match parse(bytes) {
+        Ok(request) => Ok(WithTerms { request, terms: Terms::default() }),
+        Err(_) => parse(bytes).map_err(|refusal| {
+            refusal.with(|problem| {
+                if problem.detail.contains("unknown field") {
+                    problem.detail.push_str(TERMS);
+                }
+            })
+        }),
+    }
+}
+
+/// Reads a refused text again with its whole numbers in digits alone, as serde wants them.
+#[cold]
+fn parse_again<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> Result<T, Refusal> {
+    let Some(json) = numbers::in_digits(json) else { return Err(not_expected(json, error)) };
+    serde_json::from_str(&json).map_err(|error| not_expected(&json, &error))
+}
+
+/// Says what is wrong with a body, and in which field.
+fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
+    let text = error.to_string();
+    if !error.is_data() {
+        return Refusal::bad_request(format!("the body is not valid JSON: {text}"));
+    }
+    let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
+    let why = why
+        .replace("expected u64", "expected a whole number")
+        .replace("expected u32", "expected a whole number below 2^32");
+    // Other errors name their field.
+    let field = numbers::field_at(json, error.line(), error.column());
+    let field = field.filter(|_| why.starts_with("invalid ")).map(|field| format!("`{field}`: "));
+    let field = field.unwrap_or_default();
+    Refusal::bad_request(format!("the body is not as expected: {field}{why}"))
+}

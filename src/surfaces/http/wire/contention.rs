@@ -1,0 +1,148 @@
+//! Explains why a lock is not available, for refusals, inspections and the events of a wait.
+
+use std::time::Duration;
+
+use oarlock_client::stream::{Cause, Why};
+use oarlock_client::wire::Freeze;
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::Reason;
+use oarlock_core::outcome::{Contention, EndReason, HOLDERS_SHOWN_MAX};
+use oarlock_core::query::LockView;
+use oarlock_core::time::LeaseTime;
+
+use super::translate::{self, remaining};
+
+/// Characters of a reason that refusals quote.
+const REASON_CHARS_MAX: usize = 200;
+
+/// The reason of a force release for which the operator gave none.
+pub(crate) const UNSPECIFIED: &str = "unspecified";
+
+/// The part of a lock that refusals show.
+pub(crate) fn of_view(view: &LockView) -> Contention {
+    Contention {
+        name: view.name.clone(),
+        holders: view.holders.iter().take(HOLDERS_SHOWN_MAX).cloned().collect(),
+        holder_count: view.holder_count,
+        queue_length: view.queue_length,
+        closed_until: view.closed_until,
+    }
+}
+
+/// The reason from the replicated state, without an estimate. `loss` is the grant whose loss closed the
+/// lock, if the history has it.
+pub(crate) fn why(contention: &Contention, now: LeaseTime, loss: Option<&PastGrant>) -> Why {
+    let cause = match (contention.closed_until, contention.holder_count, contention.queue_length) {
+        (Some(_), _, _) => Cause::LockDelay,
+        (None, 0, 0) => Cause::Free,
+        (None, 0, _) => Cause::Queue,
+        (None, _, _) => Cause::Held,
+    };
+    let text = match cause {
+        Cause::Free => "it is free, and no client waits".to_owned(),
+        Cause::Held | Cause::Queue | Cause::LockDelay => in_the_way(contention, now, loss),
+    };
+    Why {
+        cause,
+        text,
+        holders: contention.holders.iter().map(|it| translate::holder(it, now)).collect(),
+        ahead: contention.queue_length,
+        reopens_in_ms: remaining(contention.closed_until, now),
+        estimate_ms: None,
+    }
+}
+
+/// Who froze a lock and why, as part of a sentence.
+pub(crate) fn frozen(freezes: &[Freeze]) -> String {
+    let one = |freeze: &Freeze| {
+        let end = freeze
+            .ends_in_ms
+            .map_or_else(|| "until it is lifted".to_owned(), |ms| format!("for {} more", span(ms)));
+        let reason = freeze.reason.as_ref().map(|reason| format!(": \"{}\"", short(reason)));
+        let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
+        let reason = reason.unwrap_or_default();
+        format!("`{}` by {} since {since} UTC, {end}{reason}", freeze.name, freeze.owner)
+    };
+    freezes.iter().map(one).collect::<Vec<_>>().join("; ")
+}
+
+/// Whether the operator gave the reason: a force release without one is recorded under this text.
+pub(crate) fn is_given(reason: &Reason) -> bool {
+    reason.as_str() != UNSPECIFIED
+}
+
+/// What is in the way of an acquire, as part of a sentence. `loss` is the grant whose loss closed the
+/// lock, if the history has it.
+pub(crate) fn in_the_way(
+    contention: &Contention,
+    now: LeaseTime,
+    loss: Option<&PastGrant>,
+) -> String {
+    let closed_ms = remaining(contention.closed_until, now);
+    let closed = closed_ms.map(|ms| format!("closed for {} more ({})", span(ms), lost(loss)));
+    // A closed lock is seldom held, so the text names no holder unless there is one.
+    let is_held = contention.holder_count > 0;
+    let held = (is_held || closed.is_none()).then(|| held_by(contention, now));
+    let waiting = match contention.queue_length {
+        0 if closed.is_some() => None,
+        0 => Some("no client waits".to_owned()),
+        1 => Some("1 client waits".to_owned()),
+        more => Some(format!("{more} clients wait")),
+    };
+    let parts: Vec<String> = closed.into_iter().chain(held).chain(waiting).collect();
+    parts.join(", ")
+}
+
+/// How the last holder lost a closed lock.
+fn lost(loss: Option<&PastGrant>) -> String {
+    let Some((grant, end)) = loss.and_then(|grant| Some((grant, grant.end.as_ref()?))) else {
+        return "its last holder was lost, or asked to keep others out for a minimum time"
+            .to_owned();
+    };
+    if end.how != EndReason::Forced {
+        return format!("its last holder, {}, expired", grant.owner);
+    }
+    let reason = end.reason.as_ref().filter(|reason| is_given(reason));
+    reason.map_or_else(|| "forced".to_owned(), |reason| format!("forced: {reason}"))
+}
+
+/// A duration for people, in its two largest units, rounded down to seconds if it has any.
+fn span(ms: u64) -> String {
+    let ms = if ms < 1_000 { ms } else { ms - ms % 1_000 };
+    let whole = humantime::format_duration(Duration::from_millis(ms)).to_string();
+    whole.split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
+fn held_by(contention: &Contention, now: LeaseTime) -> String {
+    let Some(first) = contention.holders.first() else { return "no client holds it".to_owned() };
+    let left = remaining(first.deadline, now).map_or_else(
+        || "without expiry".to_owned(),
+        |ms| format!("{} left unless renewed", span(ms)),
+    );
+    let others = match contention.holder_count.saturating_sub(1) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let renewed = if first.renewed_at > first.granted_at {
+        format!("renewed {} ago, ", span(now.ms_since(first.renewed_at)))
+    } else {
+        String::new()
+    };
+    let text = |key| translate::text_of(&first.metadata, key).map(|text| short(&text));
+    let reason = text("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
+    let job = text("job").or_else(|| text("url")).map(|job| format!(" {job}")).unwrap_or_default();
+    let token = first.token.0;
+    format!("held by {} (token {token}, {renewed}{left}){others}{reason}{job}", first.owner)
+}
+
+/// A text of a client as part of a sentence: not too long, and without characters that hide something.
+fn short(text: &str) -> String {
+    let is_cut = text.chars().nth(REASON_CHARS_MAX).is_some();
+    let kept = text.chars().take(REASON_CHARS_MAX);
+    let kept = kept.flat_map(|it| {
+        let escaped = it.is_control().then(|| it.escape_unicode());
+        let plain = (!it.is_control()).then_some(it);
+        escaped.into_iter().flatten().chain(plain)
+    });
+    kept.chain(is_cut.then_some('…')).collect()
+}

@@ -1,0 +1,166 @@
+//! Every answer with an error status: `application/problem+json` with a stable `type`, a sentence that a
+//! person can act on, and whether the request took effect.
+
+mod rejection;
+
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::response::{IntoResponse, Response};
+use oarlock_client::stream::Why;
+use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem};
+use oarlock_core::ids::{Invalid, Reason};
+use oarlock_service::error::ServiceError;
+use serde::Serialize;
+
+use super::problems::{self, Kind};
+use crate::net::http::{encode, with_type};
+
+/// An answer that refuses a request.
+#[derive(Debug)]
+pub(crate) struct Refusal(Box<Parts>);
+
+#[derive(Debug)]
+struct Parts {
+    problem: Body,
+    retry_after: bool,
+    closes: bool,
+}
+
+/// The body of an answer that refuses a request.
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, schemars(rename = "Problem"))]
+pub(crate) struct Body {
+    #[serde(flatten)]
+    problem: Problem,
+    /// Of `frozen`: the freezes that cover the lock, the widest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    freezes: Vec<Freeze>,
+}
+
+impl Kind {
+    /// Refuses a request. `detail` is a sentence that a person can act on.
+    pub(crate) fn refuse(self, detail: impl Into<String>) -> Refusal {
+        let problem = Problem::new(self.name, self.title, self.status, detail.into());
+        let problem = Body { problem, freezes: Vec::new() };
+        Refusal(Box::new(Parts { problem, retry_after: self.is_temporary(), closes: false }))
+    }
+}
+
+impl Refusal {
+    pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
+        problems::BAD_REQUEST.refuse(detail)
+    }
+
+    pub(crate) fn not_found() -> Self {
+        problems::NOT_FOUND.refuse("the API does not have this path; `GET /` lists all paths")
+    }
+
+    pub(crate) fn full(kind: Kind, what: &str, limit: u64) -> Self {
+        let detail = format!("the limit of {limit} {what} is reached; try again later");
+        kind.refuse(detail).with(|problem| problem.limit = Some(limit))
+    }
+
+    pub(crate) fn status(&self) -> u16 {
+        self.0.problem.problem.status
+    }
+
+    /// The body of the answer.
+    pub(crate) fn problem(&self) -> &Body {
+        &self.0.problem
+    }
+
+    /// What a request would meet that is refused like this.
+    pub(crate) fn as_obstacle(&self) -> Obstacle {
+        let Problem { kind, detail, .. } = &self.0.problem.problem;
+        Obstacle::new(kind, detail.clone())
+    }
+
+    /// Sets further fields of the body.
+    pub(crate) fn with(mut self, set: impl FnOnce(&mut Problem)) -> Self {
+        set(&mut self.0.problem.problem);
+        self
+    }
+
+    /// Replaces the reason with a fuller one, in the detail as well.
+    pub(crate) fn because(self, why: Why) -> Self {
+        self.with(|problem| {
+            if let Some(before) = &problem.why {
+                problem.detail = problem.detail.replacen(&before.text, &why.text, 1);
+            }
+            problem.why = Some(Box::new(why));
+        })
+    }
+
+    /// Adds the reason that an operator gave.
+    pub(crate) fn and(self, reason: &Reason) -> Self {
+        self.with(|problem| problem.detail = format!("{}: {reason}", problem.detail))
+    }
+
+    /// Closes the connection after this answer, without reading the rest of its input.
+    pub(crate) fn closing(mut self) -> Self {
+        self.0.closes = true;
+        self
+    }
+
+    /// Says that the request may have taken effect, or may still do so.
+    pub(crate) fn unknown(self) -> Self {
+        self.with(|problem| problem.outcome = Fate::Unknown)
+    }
+}
+
+impl From<ServiceError> for Refusal {
+    fn from(error: ServiceError) -> Self {
+        let detail = error.to_string();
+        match error {
+            ServiceError::NoLeader | ServiceError::NotLeader(_) => {
+                problems::NO_LEADER.refuse(detail)
+            }
+            ServiceError::Overloaded(_) => problems::OVERLOADED.refuse(detail),
+            ServiceError::ShuttingDown => problems::SHUTTING_DOWN.refuse(detail).closing(),
+            ServiceError::Leaving => problems::SHUTTING_DOWN.refuse(detail).closing().unknown(),
+            ServiceError::Unauthenticated(_) => problems::UNAUTHENTICATED.refuse(detail),
+            ServiceError::Revoked => problems::UNAUTHENTICATED.refuse(detail).unknown(),
+            ServiceError::Forbidden(_) => problems::FORBIDDEN.refuse(detail),
+            ServiceError::OverQuota { limit, .. } => problems::QUOTA_EXCEEDED
+                .refuse(detail)
+                .with(|problem| problem.limit = Some(limit.into())),
+            ServiceError::NotUpgraded => problems::NOT_UPGRADED.refuse(detail),
+            ServiceError::Unknown(_) => {
+                let advice = "repeat the request with the same request id, or inspect its lock";
+                problems::UNKNOWN_OUTCOME.refuse(format!("{detail}; {advice}")).unknown()
+            }
+        }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let Parts { problem, retry_after, closes } = *self.0;
+        let status = StatusCode::from_u16(problem.problem.status);
+        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = with_type(status, "application/problem+json", encode(&problem));
+        let headers = response.headers_mut();
+        if retry_after {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if closes {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+impl From<Invalid> for Refusal {
+    fn from(invalid: Invalid) -> Self {
+        Self::bad_request(invalid.0)
+    }
+}
+
+/// The reply is of another kind than the call asks for: the leader has another version, or a bug.
+pub(crate) fn unexpected() -> Refusal {
+    ServiceError::unknown("the answer of the leader does not fit the request").into()
+}

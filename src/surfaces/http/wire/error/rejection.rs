@@ -1,0 +1,198 @@
+//! Rejections of the core as refusals: answers of the log, which changed nothing.
+
+use oarlock_client::wire;
+use oarlock_core::limits;
+use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rejection};
+use oarlock_core::time::LeaseTime;
+use oarlock_service::labels;
+
+use super::{Refusal, unexpected};
+use crate::http::wire::problems::{
+    ANSWERS_FULL, DEADLOCK, FREEZES_FULL, FROZEN, GRANT_SHARED, HOLDERS_FULL, LEASE_GONE,
+    LEASE_OF_ANOTHER_LOCK, LEASE_UNKNOWN, LEASE_WAITING, LEASES_FULL, LOCK_HELD,
+    PERMIT_LIMIT_DIFFERS, QUEUE_FULL, REQUEST_ID_REUSED, SESSION_GONE, SESSION_LEASES_FULL,
+    SESSION_UNKNOWN, SESSIONS_FULL, SUPERSEDED, TOKENS_EXHAUSTED, VALUES_FULL, WAIT_TIMEOUT,
+};
+use crate::http::wire::{contention, translate};
+
+impl Refusal {
+    pub(in crate::http) fn of_rejection(rejection: &Rejection, now: LeaseTime) -> Self {
+        let full = |kind, what, limit: &u64| Self::full(kind, what, *limit);
+        match rejection {
+            Rejection::LockHeld(contention) => Self::lock_held(contention, now),
+            Rejection::QueueFull { limit } => full(QUEUE_FULL, "waiters for this lock", limit),
+            Rejection::HoldersFull { limit } => {
+                full(HOLDERS_FULL, "shared holders of this lock", limit)
+            }
+            Rejection::LeasesFull { limit } => full(LEASES_FULL, "leases in the cluster", limit),
+            Rejection::SessionsFull { limit } => full(SESSIONS_FULL, "open sessions", limit),
+            Rejection::SessionLeasesFull { limit } => {
+                full(SESSION_LEASES_FULL, "leases in this session", limit)
+            }
+            Rejection::AnswersFull { limit } => {
+                full(ANSWERS_FULL, "remembered answers to request ids", limit)
+            }
+            Rejection::ValuesFull { limit } => full(VALUES_FULL, "locks with a value", limit),
+            Rejection::RequestIdReused => REQUEST_ID_REUSED.refuse(
+                "another request has used this id; send a new id with each request, and the same \
+                 id only to repeat a request",
+            ),
+            Rejection::LeaseGone(ended) => Self::lease_gone(ended),
+            Rejection::LeaseUnknown => Self::lease_unknown(),
+            Rejection::LeaseWaiting => LEASE_WAITING.refuse(
+                "a lease that waits cannot be renewed; it keeps its place in the queue while its \
+                 connection is open, and for grace_ms after that",
+            ),
+            Rejection::SessionGone { how } => Self::session_gone(*how),
+            Rejection::SessionUnknown => Self::session_unknown(),
+            Rejection::PermitLimitDiffers { limit } => {
+                let detail = format!(
+                    "clients hold or wait for permits of this lock under a limit of {limit}; send the \
+                     same limit, or try again once they are gone"
+                );
+                let refusal = PERMIT_LIMIT_DIFFERS.refuse(detail);
+                refusal.with(|problem| problem.limit = Some(*limit))
+            }
+            Rejection::ClaimsInvalid => Self::bad_request(format!(
+                "`locks` has to name 1 to {} locks, each of them once",
+                limits::LOCKS_PER_ACQUIRE_MAX
+            )),
+            Rejection::GrantShared => GRANT_SHARED.refuse(
+                "the session holds this lock by several leases; release the others before you \
+                 hand this one over",
+            ),
+            Rejection::Deadlock(cycle) => Self::deadlock(cycle),
+            Rejection::LeaseOfOtherLock => LEASE_OF_ANOTHER_LOCK.refuse(
+                "this lease does not hold the lock in the path; send the lease of that lock",
+            ),
+            Rejection::TokensExhausted => TOKENS_EXHAUSTED.refuse(
+                "the cluster has used all tokens below 2^53 and cannot grant locks any more",
+            ),
+            Rejection::Frozen(frozen) => Self::frozen(frozen, now),
+            Rejection::Superseded { build } => SUPERSEDED.refuse(format!(
+                "build {build} was granted this lock or waits for it, and no older build may follow; for a \
+                 rollback, leave `build` out",
+            )),
+            Rejection::FreezesFull { limit } => full(FREEZES_FULL, "freezes", limit),
+            // No call of this surface writes records or payloads, and the service reports a quota as
+            // an error.
+            Rejection::RecordChanged { .. }
+            | Rejection::RecordsFull { .. }
+            | Rejection::Unexpected { .. }
+            | Rejection::TransactInvalid
+            | Rejection::PayloadsFull { .. }
+            | Rejection::OverQuota { .. } => unexpected(),
+        }
+    }
+
+    pub(in crate::http) fn lease_gone(ended: &Ended) -> Self {
+        let (how, why) = labels::lease_end_with_sentence(ended.how);
+        let kind = if ended.how == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
+        let detail = format!("the lease on `{}` ended: {why}", ended.name);
+        kind.refuse(detail).with(|problem| {
+            problem.lock = Some(ended.name.to_string());
+            problem.how = Some(how.to_owned());
+            problem.token = ended.token.map(|token| token.0);
+        })
+    }
+
+    pub(in crate::http) fn session_gone(how: EndReason) -> Self {
+        let how = labels::lease_end(how);
+        let detail = format!("the session and its leases ended ({how}); open a new session");
+        SESSION_GONE.refuse(detail).with(|problem| problem.how = Some(how.to_owned()))
+    }
+
+    pub(in crate::http) fn lease_unknown() -> Self {
+        let detail = "the cluster knows no lease with this id: it ended long ago, or the id is wrong; if you still need the lock, \
+             acquire it again";
+        LEASE_UNKNOWN.refuse(detail)
+    }
+
+    pub(in crate::http) fn session_unknown() -> Self {
+        let detail = "the cluster has no session with this id and remembers none; open a new one";
+        SESSION_UNKNOWN.refuse(detail)
+    }
+
+    /// A repeat that does not wait, of a request that does.
+    pub(in crate::http) fn stands_in_queue() -> Self {
+        let detail =
+            "the request stands in the queue; repeat it on a connection of its own to wait";
+        LOCK_HELD.refuse(detail)
+    }
+
+    /// The wait timed out; `contention` names the holders, if the leader answered in time.
+    pub(in crate::http) fn wait_timeout(
+        ended: &Ended,
+        contention: Option<&Contention>,
+        now: LeaseTime,
+    ) -> Self {
+        let who = contention.map(|contention| contention::why(contention, now, None).text);
+        let detail = format!(
+            "the lock `{}` did not become free within wait_ms{}; try again with a new request id",
+            ended.name,
+            who.map(|who| format!(": {who}")).unwrap_or_default(),
+        );
+        let refusal = WAIT_TIMEOUT.refuse(detail).with(|problem| {
+            problem.how = Some(labels::lease_end(EndReason::WaitTimeout).to_owned());
+            problem.lock = Some(ended.name.to_string());
+        });
+        match contention {
+            Some(contention) => refusal.about(contention, now),
+            None => refusal,
+        }
+    }
+
+    fn frozen(frozen: &Frozen, now: LeaseTime) -> Self {
+        let freezes: Vec<_> = frozen.freezes.iter().map(|it| translate::freeze(it, now)).collect();
+        let holder = frozen.lock.holders.first();
+        let held = holder.map(|it| format!("; {} still holds it", it.owner)).unwrap_or_default();
+        let detail = format!(
+            "the lock `{}` is frozen: {}{held}; pass wait_ms to wait for its end, or `override` with a \
+             reason if you have the right `force`",
+            frozen.lock.name,
+            contention::frozen(&freezes),
+        );
+        let mut refusal = FROZEN.refuse(detail).about(&frozen.lock, now);
+        refusal.0.problem.freezes = freezes;
+        refusal
+    }
+
+    fn lock_held(contention: &Contention, now: LeaseTime) -> Self {
+        let detail = format!(
+            "the lock `{}` is not free: {}; pass wait_ms to stand in the queue",
+            contention.name,
+            contention::in_the_way(contention, now, None)
+        );
+        LOCK_HELD.refuse(detail).about(contention, now)
+    }
+
+    fn about(self, contention: &Contention, now: LeaseTime) -> Self {
+        let why = contention::why(contention, now, None);
+        self.with(|problem| {
+            problem.lock = Some(contention.name.to_string());
+            problem.holders = Some(why.holders.clone());
+            problem.holder_count = Some(contention.holder_count);
+            problem.queue_length = Some(contention.queue_length);
+            problem.why = Some(Box::new(why));
+        })
+    }
+
+    fn deadlock(cycle: &[CycleStep]) -> Self {
+        let step = |step: &CycleStep| {
+            format!("{} waits for `{}` of {}", step.owner, step.waits_for, step.held_by)
+        };
+        let steps: Vec<String> = cycle.iter().map(step).collect();
+        let detail = format!(
+            "this wait would cause a deadlock: {}; release the locks of this session and try again, or \
+             acquire all locks in one request",
+            steps.join(", ")
+        );
+        let step = |step: &CycleStep| wire::CycleStep {
+            owner: step.owner.to_string(),
+            waits_for: step.waits_for.to_string(),
+            held_by: step.held_by.to_string(),
+        };
+        let refusal = DEADLOCK.refuse(detail);
+        refusal.with(|problem| problem.cycle = Some(cycle.iter().map(step).collect()))
+    }
+}

@@ -1,0 +1,154 @@
+//! Writes the most frequent answers as JSON without the wire types, which copy their texts and take three
+//! times as long. A test compares the bytes with those of the types in `oarlock_client::wire`.
+
+use oarlock_client::wire;
+use oarlock_core::ids::LeaseId;
+use oarlock_core::outcome::{Ended, Grant};
+use oarlock_core::time::LeaseTime;
+use serde::Serialize;
+
+use super::translate;
+
+/// Most answers fit, so that their text is not moved while it is written.
+const BYTES: usize = 512;
+
+/// A [`wire::Lease`].
+pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
+    let mut json = Vec::with_capacity(BYTES);
+    let (mode, permits, limit) = translate::mode(grant.mode);
+    begin(grant.lease_id, grant.name.shown(), b"{\"lease_id\":\"", &mut json);
+    json.extend_from_slice(match mode {
+        wire::Mode::Exclusive => b",\"mode\":\"exclusive\"",
+        wire::Mode::Shared => b",\"mode\":\"shared\"",
+        wire::Mode::Permits => b",\"mode\":\"permits\"",
+    });
+    for (name, value) in [(&b",\"permits\":"[..], permits), (b",\"limit\":", limit)] {
+        if let Some(value) = value {
+            json.extend_from_slice(name);
+            number(value.into(), &mut json);
+        }
+    }
+    json.extend_from_slice(b",\"owner\":");
+    text(grant.owner.as_str(), &mut json);
+    json.extend_from_slice(b",\"token\":");
+    number(grant.token.0, &mut json);
+    json.extend_from_slice(b",\"ttl_ms\":");
+    value(&grant.ttl_ms, &mut json);
+    json.extend_from_slice(b",\"remaining_ms\":");
+    value(&translate::remaining(grant.deadline, now), &mut json);
+    json.extend_from_slice(b",\"waited_ms\":");
+    number(grant.waited_ms, &mut json);
+    if let Some(id) = grant.session_id {
+        json.extend_from_slice(b",\"session_id\":\"");
+        json.extend_from_slice(&id.digits());
+        json.push(b'"');
+    }
+    json.extend_from_slice(b",\"metadata\":");
+    if grant.metadata.entries().next().is_none() {
+        json.extend_from_slice(b"{}");
+    } else {
+        value(&wire::Metadata::from(grant.metadata.clone()), &mut json);
+    }
+    json.push(b'}');
+    json
+}
+
+/// A [`wire::Released`].
+pub(crate) fn released(ended: &Ended) -> Vec<u8> {
+    let mut json = Vec::with_capacity(BYTES);
+    begin(ended.lease_id, ended.name.shown(), b"{\"released\":true,\"lease_id\":\"", &mut json);
+    json.extend_from_slice(b",\"token\":");
+    value(&ended.token.map(|token| token.0), &mut json);
+    json.push(b'}');
+    json
+}
+
+/// Adds the fields of another object.
+pub(crate) fn extend<T: Serialize>(json: &mut Vec<u8>, more: &T) {
+    let _brace = json.pop();
+    let at = json.len();
+    value(more, json);
+    if let Some(brace) = json.get_mut(at) {
+        *brace = b',';
+    }
+}
+
+fn begin(lease_id: LeaseId, lock: &str, begin: &[u8], json: &mut Vec<u8>) {
+    json.extend_from_slice(begin);
+    json.extend_from_slice(&lease_id.digits());
+    json.extend_from_slice(b"\",\"lock\":");
+    text(lock, json);
+}
+
+fn text(text: &str, json: &mut Vec<u8>) {
+    if text.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
+        return value(text, json);
+    }
+    json.push(b'"');
+    json.extend_from_slice(text.as_bytes());
+    json.push(b'"');
+}
+
+/// A number in decimal digits.
+pub(crate) fn number(it: u64, json: &mut Vec<u8>) {
+    value(&it, json);
+}
+
+fn value<T: Serialize + ?Sized>(value: &T, json: &mut Vec<u8>) {
+    let _infallible = serde_json::to_writer(json, value);
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_core::command::Mode;
+    use oarlock_core::ids::{LockName, Metadata, Owner, Permits, SessionId, Token};
+    use oarlock_core::outcome::EndReason;
+
+    use super::*;
+    use crate::net::http::encode;
+
+    #[test]
+    fn each_answer_is_what_its_wire_type_would_be() {
+        let permits = Permits::new(2, 5).expect("permits");
+        let job = [("job \"7\"".to_owned(), "\n\u{e9}".to_owned())];
+        for (at, text) in ["a", "deploy/prod", "say \"hi\"", "back\\slash", "\u{e9}\u{1f6a3}"]
+            .into_iter()
+            .enumerate()
+        {
+            let is_odd = at % 2 == 1;
+            let grant = Grant {
+                lease_id: LeaseId(0x0123 << 64 | at as u128),
+                name: LockName::new(text).expect("a name"),
+                mode: [Mode::Exclusive, Mode::Shared, Mode::Permits(permits)][at % 3],
+                owner: Owner::new(text).expect("an owner"),
+                token: Token(u64::MAX >> (at * 11)),
+                session_id: is_odd.then_some(SessionId(u128::MAX - at as u128)),
+                ttl_ms: is_odd.then_some(30_000),
+                granted_at: LeaseTime(1),
+                waited_ms: at as u64,
+                deadline: is_odd.then_some(LeaseTime(31_000_000)),
+                metadata: if is_odd {
+                    Metadata::try_from(wire::Metadata::from(job.clone())).expect("metadata")
+                } else {
+                    Metadata::default()
+                },
+            };
+            let now = LeaseTime(2_000_000);
+            assert_eq!(lease(&grant, now), encode(&translate::lease(&grant, now)));
+            let ended = Ended {
+                lease_id: grant.lease_id,
+                name: grant.name,
+                token: is_odd.then_some(grant.token),
+                how: EndReason::Released,
+                ended_at: now,
+            };
+            let answer = wire::Released {
+                released: true,
+                lease_id: ended.lease_id.to_string(),
+                lock: text.to_owned(),
+                token: ended.token.map(|token| token.0),
+            };
+            assert_eq!(released(&ended), encode(&answer));
+        }
+    }
+}

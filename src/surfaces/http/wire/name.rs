@@ -1,0 +1,51 @@
+//! Lock names and ids as they come in paths and bodies.
+
+use oarlock_core::ids::{Invalid, LeaseId, LockName, RequestId, SessionId};
+use oarlock_core::text;
+
+use super::error::Refusal;
+use super::problems;
+use crate::net::{names, new_names};
+
+/// The name at the end of a path.
+pub(crate) fn from_path(raw: &str) -> Result<LockName, Refusal> {
+    names::from_path(raw).map_err(|invalid| refused(&invalid))
+}
+
+/// A name from a body.
+pub(crate) fn checked(name: &str) -> Result<LockName, Refusal> {
+    names::checked(name).map_err(|invalid| refused(&invalid))
+}
+
+/// Refuses the name of a lock to acquire if people could take it for another one.
+pub(crate) fn check_new(name: &str) -> Result<(), Refusal> {
+    new_names::check(name).map_err(|invalid| refused(&invalid))
+}
+
+fn refused(invalid: &Invalid) -> Refusal {
+    problems::BAD_NAME.refuse(invalid.0.as_str())
+}
+
+pub(crate) fn lease_id(text: &str) -> Result<LeaseId, Refusal> {
+    text.parse().map_err(|_| not_an_id("lease"))
+}
+
+pub(crate) fn session_id(text: &str) -> Result<SessionId, Refusal> {
+    text.parse().map_err(|_| not_an_id("session"))
+}
+
+fn not_an_id(of: &str) -> Refusal {
+    Refusal::bad_request(format!("a {of} id has to be 32 lower-case hexadecimal digits"))
+}
+
+/// A request id: a UUID in any of its usual forms, also in quotes, as the draft of `Idempotency-Key` has it.
+/// All forms of one UUID are one id. Constants such as `1` are refused, because other clients use them, too.
+pub(crate) fn request_id(text: &str) -> Result<RequestId, Refusal> {
+    match uuid::Uuid::parse_str(text::value(text)) {
+        Ok(uuid) if !uuid.is_nil() && !uuid.is_max() => Ok(RequestId(uuid.as_u128())),
+        Ok(_) | Err(_) => Err(Refusal::bad_request(
+            "a request id has to be a UUID, such as one from `uuidgen`: a new one for each request, and \
+             the same one to repeat a request",
+        )),
+    }
+}

@@ -1,0 +1,178 @@
+//! Whole numbers as other languages write them: `60000.0` and `6e4` are the integer 60000 in JSON Schema.
+//!
+//! serde refuses them where it wants an integer. The digits are moved and not computed with, so that numbers
+//! above 2^53 stay exact.
+
+/// No integer of the API has more digits.
+const DIGITS_MAX: usize = 20;
+
+/// A number literal of JSON with a fraction or an exponent as an integer in digits alone; `None` if it is no
+/// whole number.
+pub(crate) fn whole(literal: &str) -> Option<String> {
+    let unsigned = literal.strip_prefix('-').unwrap_or(literal);
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
+    let power = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+    let is_number = [integer, fraction, power].into_iter().all(is_digits);
+    if !is_number || (integer.len() > 1 && integer.starts_with('0')) {
+        return None;
+    }
+    let digits = format!("{integer}{fraction}");
+    let digits = digits.trim_end_matches('0');
+    if digits.is_empty() {
+        return Some("0".to_owned());
+    }
+    let point = i64::try_from(integer.len()).ok()?.checked_add(exponent.parse::<i64>().ok()?)?;
+    let zeros = usize::try_from(point).ok()?.checked_sub(digits.len())?;
+    let digits = digits.trim_start_matches('0');
+    let sign = if literal.starts_with('-') { "-" } else { "" };
+    let fits = digits.len().checked_add(zeros)? <= DIGITS_MAX;
+    fits.then(|| format!("{sign}{digits}{}", "0".repeat(zeros)))
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// JSON whose whole numbers are in digits alone; `None` if they are already.
+pub(crate) fn in_digits(json: &str) -> Option<String> {
+    let mut rewritten = String::new();
+    let mut copied = 0;
+    for token in Tokens::of(json) {
+        if let Token::Number(at, literal) = token
+            && literal.contains(['.', 'e', 'E'])
+            && let Some(digits) = whole(literal)
+        {
+            rewritten.push_str(json.get(copied..at)?);
+            rewritten.push_str(&digits);
+            copied = at + literal.len();
+        }
+    }
+    (copied > 0).then(|| rewritten + json.get(copied..).unwrap_or_default())
+}
+
+/// The name of the field whose value stands at that line and column, both counted from 1.
+pub(crate) fn field_at(json: &str, line: usize, column: usize) -> Option<&str> {
+    let before = json.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len);
+    let end = before.sum::<usize>().saturating_add(column);
+    let keys = Tokens::of(json).filter_map(|token| match token {
+        Token::Key(at, name) => Some((at, name)),
+        Token::Number(..) => None,
+    });
+    keys.take_while(|(at, name)| at + name.len() < end).last().map(|(_, name)| name)
+}
+
+/// A part of a JSON text that matters here, with its offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Token<'a> {
+    /// The name of a field, as it is written between the quotes.
+    Key(usize, &'a str),
+    Number(usize, &'a str),
+}
+
+/// Finds tokens without checking the text: serde does that.
+struct Tokens<'a> {
+    json: &'a str,
+    at: usize,
+}
+
+impl<'a> Tokens<'a> {
+    fn of(json: &'a str) -> Self {
+        Self { json, at: 0 }
+    }
+
+    /// The text from `begin` up to the first byte that ends it, and moves there.
+    fn take(&mut self, begin: usize, mut ends: impl FnMut(u8) -> bool) -> &'a str {
+        let rest = self.json.get(begin..).unwrap_or_default();
+        let length = rest.bytes().position(&mut ends).unwrap_or(rest.len());
+        self.at = begin + length;
+        rest.get(..length).unwrap_or_default()
+    }
+}
+
+impl<'a> Iterator for Tokens<'a> {
+    type Item = Token<'a>;
+
+    fn next(&mut self) -> Option<Token<'a>> {
+        loop {
+            self.take(self.at, |byte| matches!(byte, b'"' | b'-' | b'0'..=b'9'));
+            let begin = self.at;
+            if *self.json.as_bytes().get(begin)? != b'"' {
+                let is_other =
+                    |byte| !matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E');
+                return Some(Token::Number(begin, self.take(begin, is_other)));
+            }
+            let mut is_escaped = false;
+            let text = self.take(begin + 1, |byte| {
+                let ends = byte == b'"' && !is_escaped;
+                is_escaped = byte == b'\\' && !is_escaped;
+                ends
+            });
+            self.at += 1;
+            let rest = self.json.get(self.at..).unwrap_or_default();
+            if rest.trim_start().starts_with(':') {
+                return Some(Token::Key(begin + 1, text));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_whole_number_is_exact_however_it_is_written() {
+        for (literal, digits) in [
+            ("60000.0", "60000"),
+            ("6e4", "60000"),
+            ("6E+4", "60000"),
+            ("0.06e6", "60000"),
+            ("600000e-1", "60000"),
+            ("9007199254740993.0", "9007199254740993"),
+            ("1.8446744073709551615e19", "18446744073709551615"),
+            ("0.0", "0"),
+            ("-0.0", "0"),
+            ("0e999999999999999999999", "0"),
+            ("-5.0", "-5"),
+            ("7", "7"),
+        ] {
+            assert_eq!(whole(literal).as_deref(), Some(digits), "{literal}");
+        }
+        for literal in [
+            "60000.5",
+            "1e-1",
+            "1e21",
+            "1e99999999999999999999",
+            "1.",
+            ".5",
+            "01.0",
+            "1e",
+            "1.0.0",
+            "--1.0",
+            "1e+-2",
+            "",
+            "-",
+        ] {
+            assert_eq!(whole(literal), None, "{literal}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_rewritten_and_texts_are_not() {
+        let json = r#"{"a": 1.0, "b\"2.0": ["3.0", 4e0, {"c": -5.50}], "d": "\\", "e": 6.0}"#;
+        let digits = r#"{"a": 1, "b\"2.0": ["3.0", 4, {"c": -5.50}], "d": "\\", "e": 6}"#;
+        assert_eq!(in_digits(json).as_deref(), Some(digits));
+        assert_eq!(in_digits(digits), None);
+        assert_eq!(in_digits(r#"{"a": "1.0"#), None, "a text without an end");
+    }
+
+    #[test]
+    fn a_place_in_the_text_belongs_to_the_field_before_it() {
+        let json = "{\"a\": 1,\n \"b\": [{\"c\" : 2.5}], \"d\": \"e\"}";
+        assert_eq!(field_at(json, 1, 7), Some("a"));
+        assert_eq!(field_at(json, 2, 17), Some("c"));
+        assert_eq!(field_at(json, 2, 29), Some("d"));
+        assert_eq!(field_at(json, 1, 1), None);
+    }
+}

@@ -1,0 +1,97 @@
+//! Query strings: known parameters only, each at most once.
+
+use std::borrow::Cow;
+
+use oarlock_core::limits;
+use percent_encoding::percent_decode_str;
+
+use super::error::Refusal;
+use super::numbers;
+
+/// Entries of a page for which the request names no limit.
+const LIMIT: u32 = 100;
+const LIMIT_MAX: u64 = 1_000;
+
+/// The parameters of one request.
+pub(crate) struct Parameters(Vec<(String, String)>);
+
+impl Parameters {
+    /// Reads a query string; anything but the allowed parameters is refused.
+    pub(crate) fn read(query: Option<&str>, allowed: &[&str]) -> Result<Self, Refusal> {
+        let mut pairs: Vec<(String, String)> = Vec::new();
+        for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let (key, value) = (decode(key)?, decode(value)?);
+            if !allowed.contains(&key.as_str()) {
+                let known = if allowed.is_empty() { "none".to_owned() } else { allowed.join(", ") };
+                return Err(Refusal::bad_request(format!(
+                    "unknown query parameter `{}`; known here: {known}",
+                    key.escape_debug()
+                )));
+            }
+            if pairs.iter().any(|(known, _)| *known == key) {
+                return Err(Refusal::bad_request(format!(
+                    "the query has `{key}` twice; send it once"
+                )));
+            }
+            pairs.push((key, value));
+        }
+        Ok(Self(pairs))
+    }
+
+    pub(crate) fn text(&self, key: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == key).map(|(_, value)| value.as_str())
+    }
+
+    /// A whole number of at most `max`.
+    pub(crate) fn number(&self, key: &str, max: u64) -> Result<Option<u64>, Refusal> {
+        let Some(text) = self.text(key) else { return Ok(None) };
+        let number = text.parse().ok().or_else(|| numbers::whole(text)?.parse::<u64>().ok());
+        number.filter(|number| *number <= max).map(Some).ok_or_else(|| {
+            Refusal::bad_request(format!("`{key}` has to be a whole number of at most {max}"))
+        })
+    }
+
+    /// How many entries a page has.
+    pub(crate) fn limit(&self) -> Result<u32, Refusal> {
+        match self.number("limit", LIMIT_MAX)? {
+            Some(0) => Err(Refusal::bad_request("`limit` has to be at least 1")),
+            limit => Ok(limit.and_then(|limit| u32::try_from(limit).ok()).unwrap_or(LIMIT)),
+        }
+    }
+
+    /// The beginning of the names of locks.
+    pub(crate) fn prefix(&self) -> Result<&str, Refusal> {
+        let prefix = self.text("prefix").unwrap_or_default();
+        if prefix.len() > limits::NAME_BYTES_MAX {
+            return Err(Refusal::bad_request("`prefix` is longer than the longest lock name"));
+        }
+        Ok(prefix)
+    }
+
+    /// Whether a parameter is `true`.
+    pub(crate) fn is_set(&self, key: &str) -> Result<bool, Refusal> {
+        match self.text(key) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(_) => Err(Refusal::bad_request(format!("`{key}` has to be true or false"))),
+        }
+    }
+
+    /// Whether the caller accepts an answer from this node's own state.
+    pub(crate) fn stale(&self) -> Result<bool, Refusal> {
+        match self.text("consistency") {
+            None | Some("linearizable") => Ok(false),
+            Some("stale") => Ok(true),
+            Some(_) => Err(Refusal::bad_request("`consistency` has to be linearizable or stale")),
+        }
+    }
+}
+
+/// Form decoding, as every client library writes queries: `+` is a space here, unlike in paths.
+fn decode(text: &str) -> Result<String, Refusal> {
+    let text: Cow<'_, str> =
+        if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
+    let decoded = percent_decode_str(&text).decode_utf8().map(Cow::into_owned);
+    decoded.map_err(|_| Refusal::bad_request("the query has to be UTF-8, percent-encoded"))
+}

@@ -1,0 +1,181 @@
+//! Values of the core as JSON.
+
+use std::time::Duration;
+
+use oarlock_client::wire;
+use oarlock_core::command::Mode;
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::Metadata;
+use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, ValueInfo};
+use oarlock_core::query::{LockView, WaiterView};
+use oarlock_core::time::{LeaseTime, ms};
+use oarlock_service::called::node_state::NodeState;
+use oarlock_service::labels;
+
+use crate::net::http::rfc3339;
+
+/// A mode, and the permits and their limit if it has any.
+pub(crate) fn mode(mode: Mode) -> (wire::Mode, Option<u32>, Option<u32>) {
+    match mode {
+        Mode::Exclusive => (wire::Mode::Exclusive, None, None),
+        Mode::Shared => (wire::Mode::Shared, None, None),
+        Mode::Permits(permits) => {
+            (wire::Mode::Permits, Some(permits.count()), Some(permits.limit()))
+        }
+    }
+}
+
+pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> wire::Lease {
+    let (mode, permits, limit) = mode(grant.mode);
+    wire::Lease {
+        lease_id: grant.lease_id.to_string(),
+        lock: grant.name.to_string(),
+        mode,
+        permits,
+        limit,
+        owner: grant.owner.to_string(),
+        token: grant.token.0,
+        ttl_ms: grant.ttl_ms,
+        remaining_ms: remaining(grant.deadline, now),
+        waited_ms: grant.waited_ms,
+        session_id: grant.session_id.map(|id| id.to_string()),
+        metadata: grant.metadata.clone().into(),
+    }
+}
+
+pub(crate) fn holder(holder: &Holder, now: LeaseTime) -> wire::Holder {
+    let (mode, permits, limit) = mode(holder.mode);
+    wire::Holder {
+        owner: holder.owner.to_string(),
+        mode,
+        permits,
+        limit,
+        token: holder.token.0,
+        since: rfc3339(holder.since_wall_ms),
+        held_ms: now.ms_since(holder.granted_at),
+        renewed_ms_ago: now.ms_since(holder.renewed_at),
+        remaining_ms: remaining(holder.deadline, now),
+        in_session: holder.in_session,
+        metadata: holder.metadata.clone().into(),
+    }
+}
+
+/// The text that metadata has under a key.
+pub(crate) fn text_of(metadata: &Metadata, key: &str) -> Option<String> {
+    metadata.entries().find(|(name, _)| *name == key).map(|(_, text)| text.to_owned())
+}
+
+pub(crate) fn freeze(freeze: &Freeze, now: LeaseTime) -> wire::Freeze {
+    let except = freeze.except.iter().map(ToString::to_string).collect();
+    wire::Freeze::new(freeze.covers.to_string(), holder(&freeze.holder, now), except)
+}
+
+pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
+    let (mode, permits, _) = mode(waiter.mode);
+    wire::Waiter {
+        owner: waiter.owner.to_string(),
+        mode,
+        permits,
+        position: waiter.position,
+        waiting_ms: waiter.waiting_ms,
+        attached: waiter.attached,
+        metadata: waiter.metadata.clone().into(),
+    }
+}
+
+pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
+    wire::Lock {
+        lock: view.name.to_string(),
+        held: view.holder_count > 0,
+        holders: view.holders.iter().map(|it| holder(it, now)).collect(),
+        holder_count: view.holder_count,
+        waiters: view.waiters.iter().map(waiter).collect(),
+        queue_length: view.queue_length,
+        last_token: view.last_token.map(|token| token.0),
+        token_ceiling: view.token_ceiling.0,
+        revision: view.revision.map(|revision| revision.0),
+        why: None,
+        value: view.value.as_deref().map(|info| {
+            let writer = |holder: &Holder| holder.token == info.token;
+            value(view.name.as_str(), info, view.holders.iter().any(writer))
+        }),
+        staleness_ms: None,
+    }
+}
+
+pub(crate) fn staleness(age: Option<Duration>) -> wire::Staleness {
+    age.map_or(wire::Staleness::Unknown, |age| wire::Staleness::Ms(ms(age)))
+}
+
+pub(crate) fn session(info: &SessionInfo, now: LeaseTime) -> wire::Session {
+    wire::Session {
+        session_id: info.session_id.to_string(),
+        owner: info.owner.to_string(),
+        ttl_ms: info.ttl_ms,
+        remaining_ms: info.deadline.ms_since(now),
+        leases: info.lease_count,
+        metadata: info.metadata.clone().into(),
+    }
+}
+
+pub(crate) fn cluster(state: &NodeState) -> wire::Cluster {
+    let status = &state.status;
+    wire::Cluster {
+        cluster_id: status.cluster_id.map(|id| format!("{id:032x}")),
+        node_id: status.node_id,
+        leader_id: state.leadership.leader_id,
+        term: state.leadership.term,
+        members: status
+            .members
+            .iter()
+            .map(|member| wire::Member {
+                id: member.id,
+                api_address: member.api_address.clone(),
+                peer_address: member.peer_address.clone(),
+                voter: member.voter,
+                lag_entries: member.lag_entries,
+            })
+            .collect(),
+        last_log_index: status.last_log_index,
+        applied_index: status.applied_index,
+        snapshot_index: status.snapshot_index,
+        quorum_age_ms: status.quorum_age.map(ms),
+        ready: state.ready,
+    }
+}
+
+pub(crate) fn value(lock: &str, info: &ValueInfo, current: bool) -> wire::Value {
+    wire::Value {
+        lock: lock.to_owned(),
+        value: info.value.as_str().to_owned(),
+        token: info.token.0,
+        owner: info.owner.to_string(),
+        written: rfc3339(info.written_wall_ms),
+        revision: info.revision.0,
+        current,
+    }
+}
+
+pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
+    let (mode, permits, limit) = mode(grant.mode);
+    let end = grant.end.as_ref();
+    wire::PastGrant {
+        lock: grant.name.to_string(),
+        token: grant.token.0,
+        owner: grant.owner.to_string(),
+        mode,
+        permits,
+        limit,
+        metadata: grant.metadata.clone().into(),
+        since: rfc3339(grant.granted_wall_ms),
+        until: end.map(|end| rfc3339(end.wall_ms)),
+        waited_ms: grant.waited_ms,
+        held_ms: grant.held_ms,
+        how: end.map(|end| labels::lease_end(end.how).to_owned()),
+        reason: end.and_then(|end| end.reason.as_ref()).map(ToString::to_string),
+    }
+}
+
+pub(crate) fn remaining(deadline: Option<LeaseTime>, now: LeaseTime) -> Option<u64> {
+    deadline.map(|at| at.ms_since(now))
+}

@@ -1,0 +1,249 @@
+//! Commands about the connection and the server, which need no key.
+
+use bytes::Bytes;
+use oarlock_service::access::Shown;
+use oarlock_service::replicator::Replicator;
+
+use crate::redis::arguments::{integer, is, wrong_count};
+use crate::redis::error;
+use crate::redis::glob::is_match;
+use crate::redis::plans::commands::DATABASES;
+use crate::redis::plans::table;
+use crate::redis::reply::{Done, Reply, Version};
+use crate::redis::session::Session;
+
+/// The version of Redis whose commands clients may expect. From 8.4 on they release locks with DELEX
+/// and not with transactions.
+const REDIS_VERSION: &str = "8.4.0";
+
+/// The setting that asks for messages about keys, and its value: those about ends are always sent.
+const KEY_EVENTS: (&str, &str) = ("notify-keyspace-events", "gxKE");
+
+/// Commands that need no credential.
+const OPEN: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
+
+pub(crate) fn needs_credential(request: &[Bytes]) -> bool {
+    !request.first().is_some_and(|name| OPEN.iter().any(|open| is(name, open)))
+}
+
+/// The reply to such a command; `None` if this is another one.
+pub(crate) fn answer<R: Replicator>(session: &mut Session<R>, request: &[Bytes]) -> Option<Done> {
+    let (name, arguments) = request.split_first()?;
+    if let Some(reply) = echo(request, (session.shared.wall_ms)()) {
+        // Among messages of the older protocol, a reply has to look like one.
+        let is_among = session.subscription.is_some() && session.facts.version == Version::Two;
+        return Some(Ok(if is_among { pong(arguments) } else { reply }));
+    }
+    Some(match (name.to_ascii_uppercase().as_slice(), arguments) {
+        (b"HELLO", _) => hello(session, arguments),
+        // The user name is for Redis alone: a token says whose it is.
+        (b"AUTH", [token] | [_, token]) => authenticate(session, token).map(|()| Reply::ok()),
+        (b"SELECT", [database]) => select(session, database),
+        (b"CLIENT", _) => client(session, name, arguments),
+        (b"QUIT", _) => {
+            session.is_over = true;
+            Ok(Reply::ok())
+        }
+        (b"RESET", _) => {
+            session.reset();
+            Ok(Reply::Status("RESET".into()))
+        }
+        (b"INFO", _) => Ok(info()),
+        (b"COMMAND", [word]) if is(word, "COUNT") => Ok(Reply::count(table::COUNT)),
+        (b"COMMAND", _) => Ok(Reply::Array(Vec::new())),
+        (b"CONFIG", [word, patterns @ ..]) if is(word, "GET") && !patterns.is_empty() => {
+            Ok(config(patterns))
+        }
+        // Key events are always on.
+        (b"CONFIG", [word, setting, _]) if is(word, "SET") && is(setting, KEY_EVENTS.0) => {
+            Ok(Reply::ok())
+        }
+        (b"CONFIG", [word, ..]) => Err(error::subcommand("CONFIG", &["GET"], word)),
+        (b"AUTH" | b"SELECT" | b"CONFIG", _) => Err(wrong_count(name)),
+        _ => return None,
+    })
+}
+
+fn pong(arguments: &[Bytes]) -> Reply {
+    let text = arguments.first().cloned().unwrap_or_default();
+    Reply::Push(vec![Reply::bulk(b"pong"), Reply::Bulk(text)])
+}
+
+/// Whether there is such a command, though not on keys.
+pub(crate) fn is_known(request: &[Bytes]) -> bool {
+    const OTHERS: [&str; 20] = [
+        "PUBSUB",
+        "HELLO",
+        "AUTH",
+        "SELECT",
+        "CLIENT",
+        "QUIT",
+        "RESET",
+        "INFO",
+        "COMMAND",
+        "CONFIG",
+        "SCRIPT",
+        "KEYS",
+        "SCAN",
+        "DBSIZE",
+        "FLUSHDB",
+        "FLUSHALL",
+        "SUBSCRIBE",
+        "PSUBSCRIBE",
+        "UNSUBSCRIBE",
+        "PUNSUBSCRIBE",
+    ];
+    request.first().is_some_and(|name| OTHERS.iter().any(|other| is(name, other)))
+}
+
+/// PING, ECHO and TIME, which scripts may call too.
+pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
+    let (name, arguments) = request.split_first()?;
+    if is(name, "TIME") {
+        let parts = [wall_ms / 1_000, wall_ms % 1_000 * 1_000];
+        let text = |part: u64| Reply::bulk(part.to_string().as_bytes());
+        let time = Reply::Array(parts.map(text).into());
+        return Some(if arguments.is_empty() { time } else { wrong_count(name) });
+    }
+    let is_ping = is(name, "PING");
+    if !is_ping && !is(name, "ECHO") {
+        return None;
+    }
+    Some(match arguments {
+        [] if is_ping => Reply::Status("PONG".into()),
+        [text] => Reply::Bulk(text.clone()),
+        _ => wrong_count(name),
+    })
+}
+
+/// Identifies the client by a token.
+fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
+    let word = std::str::from_utf8(token).unwrap_or_default().trim();
+    let identified = session.identify(Shown::Key(word));
+    identified.map_err(|refused| Reply::Error(format!("WRONGPASS {refused}")))
+}
+
+fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> Done {
+    let database = u8::try_from(integer(database)?).ok().filter(|it| *it < DATABASES);
+    session.facts.database =
+        database.ok_or_else(|| Reply::error("ERR DB index is out of range"))?;
+    Ok(Reply::ok())
+}
+
+fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
+    let mut version = session.facts.version;
+    let mut options = arguments.iter();
+    if let Some(asked) = options.next() {
+        version = match integer(asked) {
+            Ok(2) => Version::Two,
+            Ok(3) => Version::Three,
+            Ok(_) => return Err(Reply::error("NOPROTO unsupported protocol version")),
+            Err(_) => {
+                let why = "ERR Protocol version is not an integer or out of range";
+                return Err(Reply::error(why));
+            }
+        };
+    }
+    let mut name = None;
+    while let Some(option) = options.next() {
+        let wrong = || {
+            let option = String::from_utf8_lossy(option);
+            Reply::Error(format!("ERR Syntax error in HELLO option '{option}'"))
+        };
+        if is(option, "AUTH") {
+            let token = options.next().and_then(|_user| options.next());
+            authenticate(session, token.ok_or_else(wrong)?)?;
+        } else if let Some(given) = options.next().filter(|_| is(option, "SETNAME")) {
+            name = Some(given.clone());
+        } else {
+            return Err(wrong());
+        }
+    }
+    if session.lacks_credential() {
+        return Err(Reply::error(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO \
+             <proto> AUTH <user> <pass> option can be used to authenticate the client and select the \
+             RESP protocol version at the same time",
+        ));
+    }
+    if let Some(name) = name {
+        session.set_name(&name);
+    }
+    session.facts.version = version;
+    let text = |text: &str| Reply::bulk(text.as_bytes());
+    let proto = if version == Version::Three { 3 } else { 2 };
+    Ok(Reply::Map(vec![
+        (text("server"), text("redis")),
+        (text("version"), text(REDIS_VERSION)),
+        (text("proto"), Reply::Integer(proto)),
+        (text("id"), Reply::Integer(session.id)),
+        (text("mode"), text("standalone")),
+        (text("role"), text("master")),
+        (text("modules"), Reply::Array(Vec::new())),
+    ]))
+}
+
+fn client<R: Replicator>(session: &mut Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
+    Ok(match arguments {
+        [] => return Err(wrong_count(name)),
+        [word] if is(word, "ID") => Reply::Integer(session.id),
+        [word] if is(word, "GETNAME") => session.facts.name.clone().map_or(Reply::Nil, Reply::Bulk),
+        [word, name] if is(word, "SETNAME") => {
+            if name.iter().any(|byte| !byte.is_ascii_graphic()) {
+                return Err(Reply::error(
+                    "ERR Client names cannot contain spaces, newlines or special characters.",
+                ));
+            }
+            session.set_name(name);
+            Reply::ok()
+        }
+        [word, option, value] if is(word, "SETINFO") => {
+            if is(option, "LIB-NAME") {
+                session.set_library(value);
+            } else if !is(option, "LIB-VER") {
+                let option = String::from_utf8_lossy(option);
+                return Err(Reply::Error(format!("ERR Unrecognized option '{option}'")));
+            }
+            Reply::ok()
+        }
+        [word] if is(word, "INFO") => Reply::Bulk(session.listed().line().into()),
+        [word, ..] => {
+            let known = ["ID", "INFO", "GETNAME", "SETNAME", "SETINFO", "KILL"];
+            return Err(error::subcommand("CLIENT", &known, word));
+        }
+    })
+}
+
+/// The few settings that clients ask for.
+fn config(patterns: &[Bytes]) -> Reply {
+    let databases = DATABASES.to_string();
+    let settings =
+        [("databases", databases.as_str()), ("timeout", "0"), ("maxmemory", "0"), KEY_EVENTS];
+    let is_wanted = |(name, _): &(&str, &str)| {
+        patterns.iter().any(|pattern| is_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
+    };
+    let pair =
+        |(name, value): (&str, &str)| (Reply::bulk(name.as_bytes()), Reply::bulk(value.as_bytes()));
+    Reply::Map(settings.into_iter().filter(is_wanted).map(pair).collect())
+}
+
+fn info() -> Reply {
+    let version = env!("CARGO_PKG_VERSION");
+    let text = format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\noarlock_version:{version}\r\n\
+         \r\n# Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\nconnected_slaves:0\r\n"
+    );
+    Reply::Bulk(text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_proves_who_calls_needs_no_credential() {
+        let request = |word: &'static str| vec![Bytes::from_static(word.as_bytes())];
+        assert!(!needs_credential(&request("auth")) && !needs_credential(&request("HELLO")));
+        assert!(needs_credential(&request("PING")) && needs_credential(&request("SET")));
+    }
+}

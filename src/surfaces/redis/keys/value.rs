@@ -1,0 +1,226 @@
+//! The value of a key as the payload of its lock: a letter for the type, and behind it the bytes of a string, or the
+//! texts of a structure, each with its length in front.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::{Buf as _, Bytes};
+use oarlock_core::ids::Payload;
+use smallvec::SmallVec;
+
+use crate::redis::arguments::written_integer;
+use crate::redis::reply::Reply;
+
+/// Longest value in a payload, with all parts of a structure. Locks have short ones, and each read of many keys carries
+/// all of theirs. `long` keeps longer strings.
+pub(crate) const VALUE_BYTES_MAX: usize = 16 * 1024;
+const STRING: u8 = b's';
+const HASH: u8 = b'h';
+const LIST: u8 = b'l';
+const SET: u8 = b'm';
+const SORTED: u8 = b'z';
+/// In front of the place of a string, which does not lie in this payload.
+pub(crate) const LONG: u8 = b'p';
+
+pub(crate) type Fields = BTreeMap<Bytes, Bytes>;
+pub(crate) type Items = VecDeque<Bytes>;
+pub(crate) type Members = BTreeSet<Bytes>;
+/// Members with their scores. No score is NaN.
+pub(crate) type Scores = BTreeMap<Bytes, f64>;
+
+/// A value that has parts.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Structure {
+    Hash(Fields),
+    List(Items),
+    Set(Members),
+    Sorted(Scores),
+}
+
+/// The payload of a string.
+pub(crate) fn payload(text: &[u8]) -> Result<Payload, Reply> {
+    // Takes no memory of its own for a usual value.
+    let mut bytes = SmallVec::<[u8; 128]>::from_slice(&[STRING]);
+    bytes.extend_from_slice(text);
+    checked(&bytes)
+}
+
+/// The string in a payload; `None` if it has another type.
+pub(crate) fn text(payload: &Payload) -> Option<&[u8]> {
+    payload.as_bytes().strip_prefix(&[STRING])
+}
+
+/// The string in a payload, or why there is none.
+pub(crate) fn string(payload: &Payload) -> Result<&[u8], Reply> {
+    text(payload).ok_or_else(|| match payload.as_bytes().first() {
+        Some(&LONG) => Reply::Error(format!(
+            "ERR a value of more than {VALUE_BYTES_MAX} bytes is read by GET alone, outside of scripts and transactions"
+        )),
+        Some(_) | None => wrong_type(),
+    })
+}
+
+/// What TYPE calls the value.
+pub(crate) fn type_of(payload: &Payload) -> &'static str {
+    match payload.as_bytes().first() {
+        Some(&HASH) => "hash",
+        Some(&LIST) => "list",
+        Some(&SET) => "set",
+        Some(&SORTED) => "zset",
+        Some(_) | None => "string",
+    }
+}
+
+fn are_short<'a>(mut texts: impl Iterator<Item = &'a Bytes>) -> bool {
+    const ENTRY_BYTES_MAX: usize = 64;
+    texts.all(|text| text.len() <= ENTRY_BYTES_MAX)
+}
+
+/// How Redis 7.0 would keep the value. Some clients of OBJECT tell types and sizes apart by it.
+pub(crate) fn encoding(payload: &Payload) -> &'static str {
+    const ENTRIES_MAX: usize = 128;
+    const INTEGERS_MAX: usize = 512;
+    const EMBEDDED_BYTES_MAX: usize = 44;
+    match Structure::of(payload) {
+        None => match text(payload) {
+            Some(text) if written_integer(text).is_some() => "int",
+            Some(text) if text.len() <= EMBEDDED_BYTES_MAX => "embstr",
+            Some(_) | None => "raw",
+        },
+        Some(Structure::Hash(fields)) => {
+            let is_small = fields.len() <= INTEGERS_MAX;
+            let texts = fields.iter().flat_map(|(field, value)| [field, value]);
+            if is_small && are_short(texts) { "listpack" } else { "hashtable" }
+        }
+        Some(Structure::List(_)) => "quicklist",
+        Some(Structure::Set(members)) => {
+            let are_integers = members.iter().all(|member| written_integer(member).is_some());
+            if are_integers && members.len() <= INTEGERS_MAX { "intset" } else { "hashtable" }
+        }
+        Some(Structure::Sorted(scores)) => {
+            let is_small = scores.len() <= ENTRIES_MAX;
+            if is_small && are_short(scores.keys()) { "listpack" } else { "skiplist" }
+        }
+    }
+}
+
+pub(crate) fn wrong_type() -> Reply {
+    Reply::error("WRONGTYPE Operation against a key holding the wrong kind of value")
+}
+
+pub(crate) fn too_long(length: usize, most: usize) -> Reply {
+    Reply::Error(format!("ERR a value has at most {most} bytes here, this one has {length}"))
+}
+
+fn checked(bytes: &[u8]) -> Result<Payload, Reply> {
+    let length = bytes.len() - 1;
+    if length > VALUE_BYTES_MAX {
+        return Err(too_long(length, VALUE_BYTES_MAX));
+    }
+    raw(bytes)
+}
+
+/// A payload of these bytes, whatever they mean.
+pub(crate) fn raw(bytes: &[u8]) -> Result<Payload, Reply> {
+    Payload::new(bytes).map_err(|invalid| Reply::Error(format!("ERR {invalid}")))
+}
+
+impl Structure {
+    /// The structure in a payload; `None` if it is a string.
+    pub(crate) fn of(payload: &Payload) -> Option<Self> {
+        let (kind, rest) = payload.as_bytes().split_first()?;
+        if *kind == STRING {
+            return None;
+        }
+        let mut rest = Bytes::copy_from_slice(rest);
+        let mut texts = Vec::new();
+        while !rest.is_empty() {
+            let length = usize::try_from(rest.try_get_u32().ok()?).ok()?;
+            texts.push((length <= rest.len()).then(|| rest.split_to(length))?);
+        }
+        let pairs = || texts.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
+        Some(match *kind {
+            HASH => Self::Hash(pairs().collect()),
+            LIST => Self::List(texts.into()),
+            SET => Self::Set(texts.into_iter().collect()),
+            SORTED => {
+                let scored =
+                    pairs().map(|(member, mut score)| Some((member, score.try_get_f64().ok()?)));
+                Self::Sorted(scored.collect::<Option<_>>()?)
+            }
+            _ => return None,
+        })
+    }
+
+    pub(crate) fn payload(&self) -> Result<Payload, Reply> {
+        let mut bytes = vec![0];
+        let mut add = |text: &[u8]| {
+            let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
+            bytes.extend_from_slice(&length.to_be_bytes());
+            bytes.extend_from_slice(text);
+        };
+        let kind = match self {
+            Self::Hash(fields) => {
+                for text in fields.iter().flat_map(|(field, value)| [field, value]) {
+                    add(text);
+                }
+                HASH
+            }
+            Self::List(items) => {
+                for item in items {
+                    add(item);
+                }
+                LIST
+            }
+            Self::Set(members) => {
+                for member in members {
+                    add(member);
+                }
+                SET
+            }
+            Self::Sorted(scores) => {
+                for (member, score) in scores {
+                    add(member);
+                    add(&score.to_be_bytes());
+                }
+                SORTED
+            }
+        };
+        bytes[0] = kind;
+        checked(&bytes)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        match self {
+            Self::Hash(fields) => fields.is_empty(),
+            Self::List(items) => items.is_empty(),
+            Self::Set(members) => members.is_empty(),
+            Self::Sorted(scores) => scores.is_empty(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_structure_is_read_as_it_was_written() {
+        let texts = || ["b", "", "a\0"].map(|text| Bytes::from_static(text.as_bytes()));
+        let all = [
+            (Structure::Hash(texts().into_iter().zip(texts()).collect()), "hash"),
+            (Structure::List(texts().into()), "list"),
+            (Structure::Set(texts().into()), "set"),
+            (
+                Structure::Sorted(texts().into_iter().zip([1.5, -0.1, f64::INFINITY]).collect()),
+                "zset",
+            ),
+        ];
+        for (structure, name) in all {
+            let payload = structure.payload().expect("short enough");
+            assert_eq!((Structure::of(&payload), type_of(&payload)), (Some(structure), name));
+        }
+        let string = payload(b"l").expect("short enough");
+        assert_eq!((Structure::of(&string), text(&string)), (None, Some(&b"l"[..])));
+        assert_eq!(type_of(&string), "string");
+    }
+}

@@ -1,0 +1,147 @@
+//! The table of all commands on keys.
+//!
+//! A command has a row because a client of locks sends it; `docs/surfaces/redis.md` names the clients. What only caches
+//! and queues need is unknown.
+
+use bytes::Bytes;
+use oarlock_core::command::Expect;
+
+use super::commands::{
+    Context, add, delete_equal, delete_if, edit, expire_in, get_delete, get_expire, get_set,
+    intersect, look, move_between, move_item, object, pop, publish, put_all, put_for, range, read,
+    set, subtract,
+};
+use super::compute::Operation;
+use super::plan::Plan;
+use crate::redis::arguments::{Unit, integer, is, wrong_count};
+use crate::redis::keys::answer::Answer;
+use crate::redis::keys::look::Look;
+use crate::redis::keys::steps::delete;
+use crate::redis::reply::Reply;
+use crate::redis::structures::edit::Edit::{Hash, List, ListEnd, Set, Sorted};
+use crate::redis::structures::edit::End;
+use crate::redis::structures::sorted_sets as sorted;
+use crate::redis::structures::{hashes, lists};
+
+type Maker = fn(&Context<'_>, &[Bytes]) -> Result<Plan, Reply>;
+
+const MANY: usize = usize::MAX;
+
+/// Name, fewest and most arguments behind it, and what makes the plan.
+#[rustfmt::skip]
+const COMMANDS: &[(&str, usize, usize, Maker)] = &[
+    ("SET", 2, MANY, set),
+    ("GET", 1, 1, |it, args| look(it, args, Look::Value)),
+    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, Answer::One)),
+    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, Answer::One)),
+    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, Answer::Ok)),
+    ("SETEX", 3, 3, |it, args| put_for(it, args, "setex", Unit::Seconds)),
+    ("PSETEX", 3, 3, |it, args| put_for(it, args, "psetex", Unit::Milliseconds)),
+    ("GETSET", 2, 2, get_set),
+    ("GETDEL", 1, 1, get_delete),
+    ("GETEX", 1, MANY, get_expire),
+    ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), Answer::Deleted))),
+    ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), Answer::Deleted))),
+    ("DELEX", 1, 3, delete_if),
+    ("DELIFEQ", 2, 2, |it, args| delete_equal(it, args, Expect::Is)),
+    ("EXPIRE", 2, MANY, |it, args| expire_in(it, args, "expire", Unit::Seconds)),
+    ("PEXPIRE", 2, MANY, |it, args| expire_in(it, args, "pexpire", Unit::Milliseconds)),
+    ("EXPIREAT", 2, MANY, |it, args| expire_in(it, args, "expireat", Unit::AtSeconds)),
+    ("PEXPIREAT", 2, MANY, |it, args| expire_in(it, args, "pexpireat", Unit::AtMilliseconds)),
+    ("PERSIST", 1, 1, |it, args| Ok(Plan::Compute(it.names(args)?, Operation::Persist))),
+    ("INCR", 1, 1, |it, args| add(it, args, 1)),
+    ("DECR", 1, 1, |it, args| add(it, args, -1)),
+    ("INCRBY", 2, 2, |it, args| add(it, args, integer(&args[1])?)),
+    ("DECRBY", 2, 2, subtract),
+    ("MGET", 1, MANY, |it, args| Ok(Plan::Look(it.names(args)?, Look::Values))),
+    ("EXISTS", 1, MANY, |it, args| Ok(Plan::Look(it.names(args)?, Look::Exist))),
+    ("STRLEN", 1, 1, |it, args| look(it, args, Look::Length)),
+    ("GETRANGE", 3, 3, range),
+    ("SUBSTR", 3, 3, range),
+    ("TYPE", 1, 1, |it, args| look(it, args, Look::Type)),
+    ("OBJECT", 1, MANY, object),
+    ("TTL", 1, 1, |it, args| look(it, args, Look::Seconds)),
+    ("PTTL", 1, 1, |it, args| look(it, args, Look::Milliseconds)),
+    ("PUBLISH", 2, 2, publish),
+    ("OARLOCK.TOKEN", 1, 1, |it, args| look(it, args, Look::Token)),
+
+    ("HGET", 2, 2, |it, args| read(it, args, Hash(hashes::get))),
+    ("HMGET", 2, MANY, |it, args| read(it, args, Hash(hashes::get_some))),
+    ("HGETALL", 1, 1, |it, args| read(it, args, Hash(hashes::get_all))),
+    ("HKEYS", 1, 1, |it, args| read(it, args, Hash(hashes::keys))),
+    ("HVALS", 1, 1, |it, args| read(it, args, Hash(hashes::values))),
+    ("HLEN", 1, 1, |it, args| read(it, args, Hash(hashes::length))),
+    ("HSTRLEN", 2, 2, |it, args| read(it, args, Hash(hashes::value_length))),
+    ("HEXISTS", 2, 2, |it, args| read(it, args, Hash(hashes::exists))),
+    ("HSET", 3, MANY, |it, args| edit(it, args, Hash(hashes::set))),
+    ("HMSET", 3, MANY, |it, args| edit(it, args, Hash(hashes::set_many))),
+    ("HSETNX", 3, 3, |it, args| edit(it, args, Hash(hashes::set_new))),
+    ("HDEL", 2, MANY, |it, args| edit(it, args, Hash(hashes::delete))),
+    ("HINCRBY", 3, 3, |it, args| edit(it, args, Hash(hashes::add))),
+    ("HINCRBYFLOAT", 3, 3, |it, args| edit(it, args, Hash(hashes::add_decimal))),
+
+    ("LLEN", 1, 1, |it, args| read(it, args, List(lists::length))),
+    ("LRANGE", 3, 3, |it, args| read(it, args, List(lists::range))),
+    ("LINDEX", 2, 2, |it, args| read(it, args, List(lists::item))),
+    ("LPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, End::Left))),
+    ("RPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, End::Right))),
+    ("LPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, End::Left))),
+    ("RPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, End::Right))),
+    ("LPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, End::Left))),
+    ("RPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, End::Right))),
+    ("LPOS", 2, MANY, |it, args| read(it, args, List(lists::position))),
+    ("LREM", 3, 3, |it, args| edit(it, args, List(lists::remove))),
+    ("LTRIM", 3, 3, |it, args| edit(it, args, List(lists::trim))),
+    ("BLPOP", 2, MANY, |it, args| pop(it, args, End::Left)),
+    ("BRPOP", 2, MANY, |it, args| pop(it, args, End::Right)),
+    ("LMOVE", 4, 4, move_item),
+    ("BLMOVE", 5, 5, move_item),
+    ("RPOPLPUSH", 2, 2, |it, args| move_between(it, args, (End::Right, End::Left), None)),
+    ("BRPOPLPUSH", 3, 3, |it, args| move_between(it, &args[..2], (End::Right, End::Left), args.get(2))),
+
+    ("SCARD", 1, 1, |it, args| read(it, args, Set(lists::member_count))),
+    ("SISMEMBER", 2, 2, |it, args| read(it, args, Set(lists::has_member))),
+    ("SMISMEMBER", 2, MANY, |it, args| read(it, args, Set(lists::have_members))),
+    ("SMEMBERS", 1, 1, |it, args| read(it, args, Set(lists::members))),
+    ("SADD", 2, MANY, |it, args| edit(it, args, Set(lists::add_members))),
+    ("SREM", 2, MANY, |it, args| edit(it, args, Set(lists::remove_members))),
+
+    ("ZCARD", 1, 1, |it, args| read(it, args, Sorted(sorted::length))),
+    ("ZCOUNT", 3, 3, |it, args| read(it, args, Sorted(sorted::count))),
+    ("ZSCORE", 2, 2, |it, args| read(it, args, Sorted(sorted::score_of))),
+    ("ZMSCORE", 2, MANY, |it, args| read(it, args, Sorted(sorted::scores_of))),
+    ("ZRANK", 2, 2, |it, args| read(it, args, Sorted(sorted::rank))),
+    ("ZREVRANK", 2, 2, |it, args| read(it, args, Sorted(sorted::rank_from_top))),
+    ("ZRANGE", 3, MANY, |it, args| read(it, args, Sorted(sorted::range))),
+    ("ZREVRANGE", 3, MANY, |it, args| read(it, args, Sorted(sorted::range_from_top))),
+    ("ZRANGEBYSCORE", 3, MANY, |it, args| read(it, args, Sorted(sorted::range_by_score))),
+    ("ZREVRANGEBYSCORE", 3, MANY, |it, args| read(it, args, Sorted(sorted::range_by_score_from_top))),
+    ("ZADD", 3, MANY, |it, args| edit(it, args, Sorted(sorted::add))),
+    ("ZINCRBY", 3, 3, |it, args| edit(it, args, Sorted(sorted::increment))),
+    ("ZREM", 2, MANY, |it, args| edit(it, args, Sorted(sorted::remove))),
+    ("ZREMRANGEBYSCORE", 3, 3, |it, args| edit(it, args, Sorted(sorted::remove_by_score))),
+    ("ZREMRANGEBYRANK", 3, 3, |it, args| edit(it, args, Sorted(sorted::remove_by_rank))),
+    ("ZINTERSTORE", 3, MANY, intersect),
+    ("ZPOPMIN", 1, 2, |it, args| edit(it, args, Sorted(sorted::pop_least))),
+    ("ZPOPMAX", 1, 2, |it, args| edit(it, args, Sorted(sorted::pop_most))),
+];
+
+pub(crate) const COUNT: usize = COMMANDS.len();
+
+/// The maker of a command on keys, unless it has a wrong number of arguments; `None` if this is no such command.
+fn maker(request: &[Bytes]) -> Option<Result<Maker, Reply>> {
+    let (name, arguments) = request.split_first()?;
+    let (_, fewest, most, make) = COMMANDS.iter().find(|(known, ..)| is(name, known))?;
+    let fits = (*fewest..=*most).contains(&arguments.len());
+    Some(if fits { Ok(*make) } else { Err(wrong_count(name)) })
+}
+
+/// Checks the number of arguments of a command on keys; `None` if this is no such command.
+pub(crate) fn check(request: &[Bytes]) -> Option<Result<(), Reply>> {
+    maker(request).map(|maker| maker.map(drop))
+}
+
+/// The plan of a command on keys; `None` if this is no such command.
+pub(crate) fn plan(context: &Context<'_>, request: &[Bytes]) -> Option<Result<Plan, Reply>> {
+    Some(maker(request)?.and_then(|make| make(context, &request[1..])))
+}

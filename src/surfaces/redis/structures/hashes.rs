@@ -1,0 +1,105 @@
+//! Commands on hashes, as functions for [`Edit`](super::edit::Edit).
+
+#![expect(clippy::unnecessary_wraps, reason = "all functions of the table have one type")]
+
+use bytes::Bytes;
+
+use crate::redis::arguments::{decimal, exact_sum, float, integer, wrong_count};
+use crate::redis::keys::value::Fields;
+use crate::redis::reply::{Done, Reply};
+
+fn or_nil(value: Option<&Bytes>) -> Reply {
+    value.map_or(Reply::Nil, |value| Reply::Bulk(value.clone()))
+}
+
+pub(crate) fn get(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    Ok(or_nil(fields.get(&arguments[0])))
+}
+
+pub(crate) fn get_some(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    Ok(Reply::Array(arguments.iter().map(|field| or_nil(fields.get(field))).collect()))
+}
+
+pub(crate) fn get_all(fields: &mut Fields, _: &[Bytes]) -> Done {
+    let pair =
+        |(field, value): (&Bytes, &Bytes)| (Reply::Bulk(field.clone()), Reply::Bulk(value.clone()));
+    Ok(Reply::Map(fields.iter().map(pair).collect()))
+}
+
+pub(crate) fn keys(fields: &mut Fields, _: &[Bytes]) -> Done {
+    Ok(Reply::Array(fields.keys().cloned().map(Reply::Bulk).collect()))
+}
+
+pub(crate) fn values(fields: &mut Fields, _: &[Bytes]) -> Done {
+    Ok(Reply::Array(fields.values().cloned().map(Reply::Bulk).collect()))
+}
+
+pub(crate) fn length(fields: &mut Fields, _: &[Bytes]) -> Done {
+    Ok(Reply::count(fields.len()))
+}
+
+pub(crate) fn value_length(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    Ok(Reply::count(fields.get(&arguments[0]).map_or(0, Bytes::len)))
+}
+
+pub(crate) fn exists(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    Ok(Reply::Integer(i64::from(fields.contains_key(&arguments[0]))))
+}
+
+pub(crate) fn delete(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    let gone = arguments.iter().filter(|field| fields.remove(*field).is_some()).count();
+    Ok(Reply::count(gone))
+}
+
+pub(crate) fn set(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    set_all(fields, arguments, b"hset").map(Reply::count)
+}
+
+/// As [`set`], with the reply of older servers.
+pub(crate) fn set_many(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    set_all(fields, arguments, b"hmset").map(|_| Reply::ok())
+}
+
+/// Returns how many fields are new.
+fn set_all(fields: &mut Fields, arguments: &[Bytes], command: &[u8]) -> Result<usize, Reply> {
+    if !arguments.len().is_multiple_of(2) {
+        return Err(wrong_count(command));
+    }
+    let before = fields.len();
+    fields.extend(arguments.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())));
+    Ok(fields.len() - before)
+}
+
+pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    let is_new = !fields.contains_key(&arguments[0]);
+    if is_new {
+        fields.insert(arguments[0].clone(), arguments[1].clone());
+    }
+    Ok(Reply::Integer(i64::from(is_new)))
+}
+
+pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    let by = integer(&arguments[1])?;
+    let before = fields.get(&arguments[0]).map_or(Ok(0), |text| integer(text));
+    let before = before.map_err(|_| Reply::error("ERR hash value is not an integer"))?;
+    let sum = before.checked_add(by);
+    let sum = sum.ok_or_else(|| Reply::error("ERR increment or decrement would overflow"))?;
+    fields.insert(arguments[0].clone(), sum.to_string().into());
+    Ok(Reply::Integer(sum))
+}
+
+pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+    let by = float(&arguments[1]).ok_or_else(|| Reply::error("ERR value is not a valid float"))?;
+    if by.is_infinite() {
+        return Err(Reply::error("ERR value is NaN or Infinity"));
+    }
+    let text = fields.get(&arguments[0]).map_or(&b"0"[..], |text| text);
+    let before = float(text).ok_or_else(|| Reply::error("ERR hash value is not a float"))?;
+    let sum = before + by;
+    if !sum.is_finite() {
+        return Err(Reply::error("ERR increment would produce NaN or Infinity"));
+    }
+    let sum = Bytes::from(exact_sum(text, &arguments[1]).unwrap_or_else(|| decimal(sum)));
+    fields.insert(arguments[0].clone(), sum.clone());
+    Ok(Reply::Bulk(sum))
+}
