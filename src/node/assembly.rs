@@ -183,10 +183,10 @@ fn keep_up(tasks: &mut JoinSet<()>, service: &Arc<Service<RaftReplicator>>, audi
         service.on_call(Box::new(move |called| observer.called(called, clock::wall_ms())));
     }
     let (expires, credentials) = (Arc::clone(service), Arc::clone(service));
-    let pauses = Arc::clone(service);
+    let pauses = Arc::clone(&service.pauses);
     tasks.spawn(async move { expires.expire().await });
     tasks.spawn(async move { credentials.watch_credentials().await });
-    tasks.spawn(async move { pauses.watch_pauses().await });
+    tasks.spawn(async move { pauses.watch().await });
 }
 
 /// Tells the leader where this node is now, and gives way to an older cluster of the same nodes.

@@ -294,7 +294,7 @@ impl Observer for Metrics {
         self.redis_command_seconds.observe(took.as_secs_f64());
     }
 
-    fn unheard(&self) {
+    fn grant_unread(&self) {
         self.grants_unheard.inc();
     }
 

@@ -11,7 +11,6 @@ use oarlock_core::outcome::{Freeze, Rejection};
 use crate::auth::credential::Credential;
 use crate::auth::right::{Scope, Verb};
 use crate::call::Reply;
-use crate::called::attendance::Attendance;
 use crate::error::ServiceError;
 use crate::required_rights;
 
@@ -40,24 +39,11 @@ pub(super) struct Usage {
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     pub(super) identity: Option<Arc<Identity>>,
-    pub(super) attendance: Option<Attendance>,
 }
 
 impl Caller {
     pub(super) fn new(identity: Option<Arc<Identity>>) -> Self {
-        Self { identity, attendance: None }
-    }
-
-    /// The same caller, whose calls for locks end when this client has left.
-    #[must_use]
-    pub fn attended(self, client: &Attendance) -> Self {
-        Self { attendance: Some(client.clone()), ..self }
-    }
-
-    /// The same caller, for calls that are made in any case.
-    #[must_use]
-    pub fn unattended(&self) -> Self {
-        Self::new(self.identity.clone())
+        Self { identity }
     }
 
     /// Whether both have the same credential, as this node knows it now, or none.

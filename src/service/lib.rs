@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  the node that was called: Service
-//!  1 audit     call_as               called/forwarding  reports the call and its result
+//!  1 audit     audited               called/forwarding  reports the call and its result
 //!  2 deadline  answer_in_time        called/forwarding  ends it in time, or when its credential is revoked
 //!  3 retry     ask_leader            called/forwarding  finds the leader, and decides what a lost answer means
 //!
@@ -15,6 +15,7 @@
 //!  6 queue     execute               leader/execute     waits while the lease stands in the queue
 //!  7 propose   propose               leader/execute     puts the command into the log
 //! ```
+//! A [`Request`](request::Request) travels with the call: its caller, its deadline and its cancellation.
 //! Replication then reports each applied entry to `called/upcalls`, which wakes waiters and watchers.
 //!
 //! Every node has both. Calls reach the leader's part through `serve_as` alone, from its own node or forwarded by
@@ -53,6 +54,7 @@ pub mod plans;
 mod queries;
 mod quota;
 pub mod replicator;
+pub mod request;
 mod required_rights;
 pub mod solo;
 mod trace_facts;
@@ -114,7 +116,8 @@ pub struct Service<R: Replicator> {
     pub queue_positions: Arc<QueuePositions<R>>,
     call_listener: OnceLock<CallListener>,
     draining: watch::Sender<bool>,
-    pauses: Pauses,
+    /// Whether this process stood still lately. The node runs its [`Pauses::watch`].
+    pub pauses: Arc<Pauses>,
     this: Weak<Self>,
 }
 
@@ -155,7 +158,7 @@ impl<R: Replicator> Service<R> {
             hold_times,
             call_listener: OnceLock::new(),
             draining,
-            pauses: Pauses::default(),
+            pauses: Arc::default(),
             this: Weak::clone(this),
             replicator,
         })
@@ -196,11 +199,6 @@ impl<R: Replicator> Service<R> {
     /// returns before replication stops.
     pub async fn expire(&self) {
         self.leader.expire().await;
-    }
-
-    /// Notices when this process stands still, until the future is dropped.
-    pub async fn watch_pauses(&self) {
-        self.pauses.watch().await;
     }
 
     /// Whether [`Service::drain`] was called.

@@ -28,7 +28,7 @@ pub trait Observer: Send + Sync + 'static {
     /// The Redis surface replied to a command. `error` is a code such as `LOADING`, or `none`.
     fn replied(&self, _error: &'static str, _took: Duration) {}
     /// A client hung up, and may hold a lock that it does not know of.
-    fn unheard(&self) {}
+    fn grant_unread(&self) {}
 }
 
 /// An observer that ignores everything.

@@ -1,8 +1,8 @@
 //! Tests of the use cases: on one node under paused time, and as a follower of scripted leaders.
 
-mod attendance;
 mod bounded_steps;
 mod call_audit;
+mod cancelled;
 mod doubts;
 mod members;
 mod quotas;
@@ -31,6 +31,7 @@ use crate::replicator::{
     Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError, Replicator,
     Upcalls,
 };
+use crate::request::Request;
 use crate::solo::Solo;
 use crate::{Options, Service};
 use crate::{REQUEST_DEADLINE, deadline_of};

@@ -25,6 +25,21 @@ const CLOCKS: &[&str] = &[
     "src/observe/",
 ];
 
+/// `CLOCKS`, and the places that compute timeouts from the clock of tokio, which tests can pause.
+const TIMERS: &[&str] = &[
+    "src/raft/clock.rs",
+    "src/service/solo.rs",
+    "src/service/called/",
+    "src/surfaces/net/",
+    "src/surfaces/redis/connection.rs",
+    "src/storage/",
+    "src/client/",
+    "src/node/config/",
+    "src/cli/",
+    "src/bench/",
+    "src/observe/",
+];
+
 const CHANCE: &[&str] = &["src/raft/birth.rs", "src/client/", "src/cli/", "src/bench/"];
 
 const FILES: &[&str] = &[
@@ -49,7 +64,7 @@ const CORE: &[&str] = &["src/lock/"];
 #[rustfmt::skip]
 const BANS: &[Ban] = &[
     Ban { word: "SystemTime::now", banned_in: SRC, except: CLOCKS, instead: "take the time as a value, from `raft::clock`" },
-    Ban { word: "Instant::now", banned_in: SRC, except: CLOCKS, instead: "take the time as a value, from `raft::clock`" },
+    Ban { word: "Instant::now", banned_in: SRC, except: TIMERS, instead: "take the time as a value, from `raft::clock`" },
     Ban { word: ".elapsed()", banned_in: SRC, except: CLOCKS, instead: "subtract two times that came in as values" },
     Ban { word: "getrandom::", banned_in: SRC, except: CHANCE, instead: "take random bits as a parameter, made by `raft::birth`" },
     Ban { word: "rand::", banned_in: SRC, except: CHANCE, instead: "take random bits as a parameter, made by `raft::birth`" },

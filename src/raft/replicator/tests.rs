@@ -271,7 +271,7 @@ async fn a_backup_has_every_write_that_was_acknowledged_before_it() {
         assert!(acknowledged > before);
         let backup = tokio::time::timeout(
             PATIENCE,
-            service.backup(&oarlock_service::caller::Caller::default()),
+            service.backup(&oarlock_service::request::Request::default()),
         )
         .await
         .expect("in time");

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::Service;
-use crate::call::{Call, REQUEST_DEADLINE, ReplyBody};
-use crate::caller::Caller;
+use crate::call::{Call, ReplyBody};
 use crate::error::ServiceError;
 use crate::replicator::{Backup, Replicator};
+use crate::request::Request;
 
 /// Time between two looks at how far a backup is.
 const LOOK: Duration = Duration::from_secs(1);
@@ -25,9 +25,9 @@ pub struct Left {
 
 impl<R: Replicator> Service<R> {
     /// Copies the state of this node, with every change that was acknowledged before the call.
-    pub async fn backup(&self, caller: &Caller) -> Result<Backup, ServiceError> {
+    pub async fn backup(&self, request: &Request) -> Result<Backup, ServiceError> {
         let backup = async {
-            let reply = self.call_as(caller, Call::Position, REQUEST_DEADLINE).await?;
+            let reply = self.call_as(request, Call::Position).await?;
             let ReplyBody::Position(applied_index) = reply.body else {
                 return Err(ServiceError::unknown("the answer fits no position"));
             };

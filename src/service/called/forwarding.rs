@@ -8,7 +8,7 @@
 //!            the acquire was not done, unless that is the same node: it may not have read it yet
 //! ```
 //! Every call ends by its deadline. If the leader may have received it by then, the answer is
-//! `Unknown`. A call that takes a lock is not sent once its client has hung up (`attendance`).
+//! `Unknown`. `cancelled` has the rules for a request that is cancelled.
 
 use std::time::Duration;
 
@@ -18,25 +18,23 @@ use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Outcome, Rejection};
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::attendance::{Attended, may_hold, takes_lock, untold_leases};
+use super::cancelled::{Cancellable, call_takes_lock, takes_lock};
 use crate::Service;
 use crate::call::{
     Call, MembersCall, NodeId, PlansCall, REQUEST_DEADLINE, Reply, ReplyBody, TokensCall,
 };
-use crate::caller::Caller;
 use crate::descriptor::{Descriptor, Retry};
 use crate::error::ServiceError;
 use crate::replicator::{ForwardError, Leadership, Replicator};
+use crate::request::Request;
 use crate::trace_facts;
 use crate::traces::{self, Fact, Step};
 
 /// First pause between two tries. Doubles up to [`RETRY_PAUSE_MAX`]; a new leader ends it early.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
-/// After this node stood still, its surfaces have much to read at once.
-const LOOK_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
 const LATE: &str = "no answer within the deadline";
 
@@ -84,8 +82,7 @@ fn retry(call: &Call) -> Retry {
 /// A call that has no answer yet.
 struct PendingCall<'a> {
     call: Call,
-    /// Set if the call ends with its client.
-    attended: Option<Attended<'a>>,
+    cancellable: Option<Cancellable<'a>>,
     has_ended: bool,
     /// The id of the caller's credential, which the leader checks again.
     credential_id: Option<String>,
@@ -119,33 +116,15 @@ impl PendingCall<'_> {
         self.lost.as_ref().unwrap_or(&self.call)
     }
 
-    /// Whether the call must not be sent any more, because its client is gone.
-    async fn is_abandoned(&self, has_waited: bool) -> bool {
-        let Some(attended) = self.attended.as_ref().filter(|_| self.lost.is_none()) else {
-            return false;
-        };
-        // Lets the surface look whether the client has hung up meanwhile.
-        if attended.client.may_be_old() {
-            sleep(LOOK_AFTER_PAUSE).await;
-        } else if has_waited {
-            yield_now().await;
-        }
-        attended.client.has_left()
+    /// Whether the next try must not be sent. The question for the lease of a lost acquire is sent in any case.
+    fn is_cancelled(&self) -> bool {
+        self.lost.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
     }
 
-    /// Notes the answer. Returns the leases to give back, because no client will ever know them.
+    /// Notes the answer. Returns the leases to release, because no client will ever know them.
     fn end(&mut self, answer: &Result<Reply, ServiceError>) -> Vec<LeaseId> {
         self.has_ended = true;
-        let may_hold = self.changes_state() && may_hold(answer);
-        let Some(attended) = self.attended.as_ref().filter(|_| may_hold) else {
-            return Vec::new();
-        };
-        let has_left = attended.client.has_left();
-        let untold = if has_left { untold_leases(self.asked()) } else { Vec::new() };
-        if untold.is_empty() {
-            attended.may_hold(self.asked(), Some(answer));
-        }
-        untold
+        self.cancellable.as_ref().map_or_else(Vec::new, |it| it.answered(self.asked(), answer))
     }
 
     /// Prepares the next try after the answer to one in `term` was lost. Returns false if there must
@@ -236,34 +215,40 @@ impl Drop for PendingCall<'_> {
     /// A surface drops a call whose client is gone. A request in a queue then leaves it by itself.
     fn drop(&mut self) {
         let may_be_done = !self.has_ended && (self.is_in_flight || self.doubt.is_some());
-        if let Some(attended) = &self.attended
+        if let Some(cancellable) = &self.cancellable
             && may_be_done
-            && self.changes_state()
             && self.asked().wait().is_none()
         {
-            attended.may_hold(self.asked(), None);
+            cancellable.count(self.asked(), None);
         }
     }
 }
 
 impl<R: Replicator> Service<R> {
-    /// [`Service::call_as`] for an anonymous caller, whom a cluster with credentials rejects.
-    pub async fn call(&self, call: Call, deadline: Duration) -> Result<Reply, ServiceError> {
-        self.call_as(&Caller::default(), call, deadline).await
+    /// Answers the call of a request. A surface may drop the future when its client is gone.
+    pub fn call_as(
+        &self,
+        request: &Request,
+        call: Call,
+    ) -> impl Future<Output = Result<Reply, ServiceError>> {
+        let deadline = request.deadline() + call.wait().unwrap_or_default();
+        self.audited(request, call, deadline)
     }
 
-    /// Step 1, audit: answers a call and reports it to the audit log. [`deadline_of`] has the usual
-    /// deadline. A surface drops the future when its client is gone.
-    ///
-    /// [`deadline_of`]: crate::deadline_of
-    pub async fn call_as(
+    /// Answers an anonymous call, which a cluster with credentials rejects. The deadline includes any wait in a queue.
+    pub async fn call(&self, call: Call, deadline: Duration) -> Result<Reply, ServiceError> {
+        self.audited(&Request::default(), call, deadline).await
+    }
+
+    /// Step 1, audit: answers a call and reports it to the audit log.
+    async fn audited(
         &self,
-        caller: &Caller,
+        request: &Request,
         call: Call,
         deadline: Duration,
     ) -> Result<Reply, ServiceError> {
-        let audit = self.audit(caller, &call);
-        let answer = self.answer_in_time(caller, call, deadline).await;
+        let audit = self.audit(&request.caller, &call);
+        let answer = self.answer_in_time(request, call, deadline).await;
         if let Some(audit) = audit {
             audit.end(&answer);
         }
@@ -274,28 +259,29 @@ impl<R: Replicator> Service<R> {
     /// revoked.
     async fn answer_in_time(
         &self,
-        caller: &Caller,
+        request: &Request,
         call: Call,
         deadline: Duration,
     ) -> Result<Reply, ServiceError> {
+        let caller = &request.caller;
         self.access.authorize(caller, &call)?;
         if self.is_draining() {
             return Err(ServiceError::ShuttingDown);
         }
         let is_named = trace_facts::of_call(&call, traces::tell);
         let waits = call.wait().is_some();
+        let is_too_late =
+            request.is_overdue() && (matches!(call, Call::Read(_)) || call_takes_lock(&call));
         let mut pending = PendingCall {
+            cancellable: Cancellable::new(request, &call, self.observer()),
             call,
-            attended: None,
             has_ended: false,
             credential_id: caller.id(),
             is_in_flight: false,
             doubt: None,
             lost: None,
         };
-        let client = caller.attendance.as_ref();
-        pending.attended = Attended::new(client, &pending.call, self.observer(), &self.pauses);
-        if pending.attended.as_ref().is_some_and(Attended::is_over) {
+        if is_too_late || pending.is_cancelled() {
             return Err(ServiceError::NoLeader);
         }
         let answer = if waits {
@@ -310,13 +296,13 @@ impl<R: Replicator> Service<R> {
         } else {
             timeout(deadline, self.ask_leader(&mut pending)).await.map_err(|_| LATE)
         };
-        if let (Err(_), Some(attended)) = (&answer, &pending.attended) {
-            attended.client.time_out();
-        }
-        let answer = answer.unwrap_or_else(|why| Err(pending.given_up(why)));
-        let untold = pending.end(&answer);
-        if !untold.is_empty() {
-            return self.give_back(caller, untold, &pending).await;
+        let answer = answer.unwrap_or_else(|why| {
+            request.miss_deadline();
+            Err(pending.given_up(why))
+        });
+        let leases = pending.end(&answer);
+        if !leases.is_empty() {
+            return self.give_back(request, leases, &pending).await;
         }
         let mut reply = answer?;
         trace_facts::of_reply(&reply, is_named, traces::tell);
@@ -324,19 +310,20 @@ impl<R: Replicator> Service<R> {
         Ok(reply)
     }
 
-    /// Releases what a client that hung up was granted. Without its answer, no client knows these leases.
+    /// Releases what a cancelled request was granted. Without its answer, no client knows these leases.
     fn give_back<'a>(
         &'a self,
-        caller: &'a Caller,
+        request: &'a Request,
         leases: Vec<LeaseId>,
         pending: &'a PendingCall<'_>,
     ) -> BoxFuture<'a, Result<Reply, ServiceError>> {
         Box::pin(async move {
+            let request = Request::new(request.caller.clone());
             for lease_id in leases {
                 let release = Call::Propose(Command::Release { lease_id });
-                let released = self.call_as(&caller.unattended(), release, REQUEST_DEADLINE).await;
-                if let (Err(error), Some(attended)) = (released, &pending.attended) {
-                    attended.may_hold(pending.asked(), None);
+                let released = self.call_as(&request, release).await;
+                if let (Err(error), Some(cancellable)) = (released, &pending.cancellable) {
+                    cancellable.count(pending.asked(), None);
                     return Err(ServiceError::unknown(&error.to_string()));
                 }
             }
@@ -360,7 +347,7 @@ impl<R: Replicator> Service<R> {
                 // keep.
                 None => {
                     let until =
-                        *give_up_at.get_or_insert_with(|| sleep(REQUEST_DEADLINE).deadline());
+                        *give_up_at.get_or_insert_with(|| Instant::now() + REQUEST_DEADLINE);
                     let found = timeout_at(until, self.find_leader(&mut leadership));
                     Box::pin(found).await.map_err(|_| ServiceError::NoLeader)?
                 }
@@ -368,7 +355,11 @@ impl<R: Replicator> Service<R> {
             let Some(leader) = leader else {
                 return Err(pending.failed(ServiceError::ShuttingDown));
             };
-            if pending.is_abandoned(known.is_none() || pause > RETRY_PAUSE).await {
+            if known.is_none() || pause > RETRY_PAUSE {
+                // After a wait, the surface may have a reason to cancel and no turn yet.
+                yield_now().await;
+            }
+            if pending.is_cancelled() {
                 return Err(pending.failed(ServiceError::NoLeader));
             }
             let term = leadership.borrow().term;
@@ -400,7 +391,8 @@ impl<R: Replicator> Service<R> {
             if self.is_draining() {
                 return Err(pending.failed(ServiceError::ShuttingDown));
             }
-            let _new_leader_or_pause = timeout(pause, leadership.changed()).await;
+            // A new leader ends the pause early.
+            let _ = timeout(pause, leadership.changed()).await;
             pause = RETRY_PAUSE_MAX.min(pause * 2);
         }
     }

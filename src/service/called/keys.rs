@@ -12,7 +12,6 @@
 //! with its state and lets no other client change the locks until the function has run again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use oarlock_core::command::{Change, Command, Expect, Message, NewTtl, Put, Step, Transact};
 use oarlock_core::ids::{LockName, Owner, Payload};
@@ -23,10 +22,10 @@ use oarlock_core::time::LeaseTime;
 use smallvec::{SmallVec, smallvec};
 
 use crate::Service;
-use crate::call::{Call, Query, REQUEST_DEADLINE, Reply, ReplyBody};
-use crate::caller::Caller;
+use crate::call::{Call, Query, Reply, ReplyBody};
 use crate::error::ServiceError;
 use crate::replicator::Replicator;
+use crate::request::Request;
 
 /// How often `compute` starts again because other clients changed a lock that it had read. It takes turns with them,
 /// so a few times are enough, unless the leader runs an older build without turns.
@@ -84,16 +83,15 @@ impl<R: Replicator> Service<R> {
     /// Proposes transactions that enter the log in this order. Returns one result for each.
     pub async fn propose_all(
         &self,
-        caller: &Caller,
+        request: &Request,
         mut transacts: OneOrMany<Transact>,
-        deadline: Duration,
     ) -> OneOrMany<Result<Outcome, ServiceError>> {
         let count = transacts.len();
         if count > 1 {
             // The caller may have the rights for some only.
             let each = if self.requires_credentials() { transacts.clone() } else { smallvec![] };
             let commands = transacts.into_iter().map(Command::Transact).collect();
-            let reply = self.call_as(caller, Call::ProposeAll(commands), deadline).await;
+            let reply = self.call_as(request, Call::ProposeAll(commands)).await;
             match reply.map(|reply| reply.body) {
                 Ok(ReplyBody::Outcomes(results)) => return results.into(),
                 Err(error) if error.is_denial() && !each.is_empty() => transacts = each,
@@ -103,7 +101,7 @@ impl<R: Replicator> Service<R> {
         }
         let mut results = OneOrMany::new();
         for transact in transacts {
-            let result = self.propose_as(caller, Command::Transact(transact), deadline).await;
+            let result = self.propose_as(request, Command::Transact(transact)).await;
             results.push(result.map(as_transacted));
         }
         results
@@ -112,18 +110,15 @@ impl<R: Replicator> Service<R> {
     /// Proposes a computed transaction once the other changes of its locks are done.
     async fn transact_in_turn(
         &self,
-        caller: &Caller,
+        request: &Request,
         turn: Option<u64>,
         transact: Transact,
-        deadline: Duration,
     ) -> Result<Reply, ServiceError> {
         let command = Command::Transact(transact);
         let call = Call::InTurn { turn, command: command.clone() };
-        match self.call_as(caller, call, deadline).await {
+        match self.call_as(request, call).await {
             // The leader may run an older build, which knows no turns.
-            Err(ServiceError::Overloaded(_)) => {
-                self.call_as(caller, Call::Propose(command), deadline).await
-            }
+            Err(ServiceError::Overloaded(_)) => self.call_as(request, Call::Propose(command)).await,
             answer => answer,
         }
     }
@@ -131,11 +126,10 @@ impl<R: Replicator> Service<R> {
     /// Proposes a command for this caller, and returns its outcome.
     pub async fn propose_as(
         &self,
-        caller: &Caller,
+        request: &Request,
         command: Command,
-        deadline: Duration,
     ) -> Result<Outcome, ServiceError> {
-        match self.call_as(caller, Call::Propose(command), deadline).await?.body {
+        match self.call_as(request, Call::Propose(command)).await?.body {
             ReplyBody::Outcome(outcome) => Ok(outcome),
             _ => Err(other_kind()),
         }
@@ -144,12 +138,11 @@ impl<R: Replicator> Service<R> {
     /// Reads locks as of now.
     pub async fn read_keys(
         &self,
-        caller: &Caller,
+        request: &Request,
         names: BTreeSet<LockName>,
-        deadline: Duration,
     ) -> Result<Keys, ServiceError> {
         let call = Call::Read(Query::Keys(names.iter().cloned().collect()));
-        let reply = self.call_as(caller, call, deadline).await?;
+        let reply = self.call_as(request, call).await?;
         as_keys(names, reply, Age::Current)
     }
 
@@ -157,13 +150,12 @@ impl<R: Replicator> Service<R> {
     /// Other clients that change the locks wait for their turn.
     pub async fn compute<T>(
         &self,
-        caller: &Caller,
+        request: &Request,
         mut names: BTreeSet<LockName>,
-        deadline: Duration,
         mut run: impl FnMut(&Keys) -> Computed<T> + Send,
     ) -> Result<Result<T, Rejection>, ServiceError> {
         let query = Query::Keys(names.iter().cloned().collect());
-        let (reply, _age) = self.stale_as(caller, query).await?;
+        let (reply, _age) = self.stale_as(&request.caller, query).await?;
         let mut keys = as_keys(names.clone(), reply, Age::Any)?;
         let (mut tries, mut turn) = (0, None);
         loop {
@@ -176,8 +168,7 @@ impl<R: Replicator> Service<R> {
                 }
                 Computed::Done(result, changes) => {
                     let transact = as_transact(&keys, changes);
-                    let reply =
-                        self.transact_in_turn(caller, turn.take(), transact, deadline).await?;
+                    let reply = self.transact_in_turn(request, turn.take(), transact).await?;
                     match reply.body {
                         // Nothing was done: others had changed the locks. This client has the turn.
                         ReplyBody::Turn { id, views } => {
@@ -204,7 +195,7 @@ impl<R: Replicator> Service<R> {
             if names.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
                 return Ok(Err(Rejection::TransactInvalid));
             }
-            keys = self.read_keys(caller, names.clone(), deadline).await?;
+            keys = self.read_keys(request, names.clone()).await?;
         }
     }
 
@@ -212,7 +203,7 @@ impl<R: Replicator> Service<R> {
     /// changes.
     pub async fn change<T, E: From<ServiceError> + From<Rejection>>(
         &self,
-        caller: &Caller,
+        request: &Request,
         names: impl IntoIterator<Item = LockName>,
         run: impl Fn(&Keys, &mut BTreeMap<LockName, Change>) -> Result<T, E> + Send,
     ) -> Result<T, E> {
@@ -223,7 +214,7 @@ impl<R: Replicator> Service<R> {
             Computed::Done(result, changes)
         };
         let names = names.into_iter().collect();
-        self.compute(caller, names, REQUEST_DEADLINE, run).await??
+        self.compute(request, names, run).await??
     }
 
     /// The change that holds a lock with this payload, without expiry.

@@ -19,10 +19,10 @@ use crate::Service;
 use crate::auth::needs;
 use crate::auth::right::Scope;
 use crate::call::{Call, Query, Reply, ReplyBody};
-use crate::caller::Caller;
 use crate::parts::{GRANTS_AT_ONCE, in_parts};
 use crate::queries::look;
 use crate::replicator::Replicator;
+use crate::request::Request;
 
 /// How long a reply waits for entries that this node lacks. A follower learns of a committed entry
 /// within one heartbeat.
@@ -85,10 +85,10 @@ impl<R: Replicator> Service<R> {
     }
 
     /// The lock after a force release, if the caller may see it.
-    pub async fn look_after_force(&self, caller: &Caller, name: &LockName) -> Option<Reply> {
-        self.access.check_right(caller, needs::ASK, Scope::Name(name.as_str())).ok()?;
+    pub async fn look_after_force(&self, request: &Request, name: &LockName) -> Option<Reply> {
+        self.access.check_right(&request.caller, needs::ASK, Scope::Name(name.as_str())).ok()?;
         let call = Call::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
-        self.call_as(caller, call, LOOK_DEADLINE).await.ok()
+        self.call_as(&request.clone().within(LOOK_DEADLINE), call).await.ok()
     }
 
     /// Searches the state of this node after each applied entry, until `look` returns something.

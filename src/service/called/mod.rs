@@ -2,16 +2,16 @@
 //! own state where that is enough. Each file adds methods to [`Service`](crate::Service), or holds a part of it.
 
 mod addresses;
-pub mod attendance;
 pub mod backups;
 pub(super) mod call_audit;
+pub(super) mod cancelled;
 mod clients;
 pub(super) mod forwarding;
 pub(super) mod identify;
 pub mod keys;
 pub(super) mod lost_grants;
 pub mod node_state;
-pub(super) mod pauses;
+pub mod pauses;
 mod plans;
 pub mod queue_positions;
 pub mod reads;

@@ -1,7 +1,6 @@
 //! Notices when this process stood still: stopped by a signal, frozen with its machine, or without a processor.
 //!
-//! What clients sent meanwhile waited in the kernel, which does not say for how long. So a request that is read soon
-//! after a pause may be old, and its client may have given up.
+//! What clients sent meanwhile has waited for an unknown time. So a request that is read soon after a pause may be old.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -18,7 +17,7 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// The last pause of this process.
 #[derive(Debug, Default)]
-pub(crate) struct Pauses {
+pub struct Pauses {
     /// Set by the first look.
     began: OnceLock<Instant>,
     /// The last look, in milliseconds since `began`.
@@ -28,8 +27,8 @@ pub(crate) struct Pauses {
 }
 
 impl Pauses {
-    /// Looks at the clock again and again.
-    pub(crate) async fn watch(&self) {
+    /// Reads the clock at short intervals, until the future is dropped.
+    pub async fn watch(&self) {
         loop {
             self.look();
             sleep(LOOK_EVERY).await;
@@ -37,7 +36,7 @@ impl Pauses {
     }
 
     fn look(&self) {
-        let now = now();
+        let now = Instant::now();
         let now_ms = ms(now - *self.began.get_or_init(|| now));
         if self.is_late(now_ms) {
             self.caught_up_at_ms.store(now_ms + ms(CATCH_UP), Relaxed);
@@ -50,15 +49,11 @@ impl Pauses {
     }
 
     /// Whether a request that is read now may have waited during a pause.
-    pub(crate) fn is_catching_up(&self) -> bool {
+    pub fn is_catching_up(&self) -> bool {
         let Some(began) = self.began.get() else { return false };
-        let now_ms = ms(now() - *began);
+        let now_ms = ms(Instant::now() - *began);
         now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_late(now_ms)
     }
-}
-
-fn now() -> Instant {
-    sleep(Duration::ZERO).deadline()
 }
 
 #[cfg(test)]

@@ -3,13 +3,14 @@
 use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
 use crate::Service;
-use crate::call::{Call, PlansCall, PlansRefusal, PlansReply, REQUEST_DEADLINE, ReplyBody, Secret};
+use crate::call::{Call, PlansCall, PlansRefusal, PlansReply, ReplyBody, Secret};
 use crate::caller::Caller;
 use crate::error::ServiceError;
 use crate::plans::plan::{Plan, Standing, When};
 use crate::plans::{all_plans, key_of, standing};
 use crate::queries::{applied_here, record};
 use crate::replicator::Replicator;
+use crate::request::Request;
 
 /// An odd number whose product depends on all digits of the other factor in its upper ones.
 const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
@@ -18,13 +19,13 @@ impl<R: Replicator> Service<R> {
     /// Plans a freeze.
     pub async fn plan_freeze(
         &self,
-        caller: &Caller,
+        request: &Request,
         plan: Plan,
     ) -> Result<Result<(), PlansRefusal>, ServiceError> {
         let key = key_of(&plan.id);
         let text = serde_json::to_string(&plan).unwrap_or_default();
         let make = PlansCall::Make { covers: plan.covers, plan: text };
-        let answer = self.ask_plans(caller, make).await?;
+        let answer = self.ask_plans(request, make).await?;
         if answer == PlansReply::Made {
             applied_here(|| record(self.replicator.as_ref(), &key).is_some()).await;
         }
@@ -32,8 +33,8 @@ impl<R: Replicator> Service<R> {
     }
 
     /// Removes a plan, and lifts its freeze. Returns false if there is none.
-    pub async fn remove_plan(&self, caller: &Caller, id: &str) -> Result<bool, ServiceError> {
-        let answer = self.ask_plans(caller, PlansCall::Remove { id: id.to_owned() }).await?;
+    pub async fn remove_plan(&self, request: &Request, id: &str) -> Result<bool, ServiceError> {
+        let answer = self.ask_plans(request, PlansCall::Remove { id: id.to_owned() }).await?;
         let existed = answer == PlansReply::Removed { existed: true };
         if existed {
             let key = key_of(id);
@@ -66,10 +67,10 @@ impl<R: Replicator> Service<R> {
 
     async fn ask_plans(
         &self,
-        caller: &Caller,
+        request: &Request,
         call: PlansCall,
     ) -> Result<PlansReply, ServiceError> {
-        let reply = self.call_as(caller, Call::Plans(call), REQUEST_DEADLINE).await?;
+        let reply = self.call_as(request, Call::Plans(call)).await?;
         let ReplyBody::Plans(reply) = reply.body else {
             return Err(ServiceError::unknown("the answer fits no plan"));
         };

@@ -15,13 +15,14 @@ use oarlock_core::terms::Terms;
 use crate::Service;
 use crate::auth::needs;
 use crate::auth::right::{Scope, Verb};
-use crate::call::{Call, Query, REQUEST_DEADLINE, Reply, ReplyBody};
+use crate::call::{Call, Query, Reply, ReplyBody};
 use crate::caller::Caller;
 use crate::error::ServiceError;
 use crate::parts::{GRANTS_AT_ONCE, in_parts};
 use crate::queries::{applied_here, look};
 use crate::quota::{account_of, charged};
 use crate::replicator::Replicator;
+use crate::request::Request;
 
 /// Grants that one answer about many locks has.
 const RECENT_MAX: usize = 10_000;
@@ -75,16 +76,16 @@ impl<R: Replicator> Service<R> {
     /// has the session.
     pub async fn session(
         &self,
-        caller: &Caller,
+        request: &Request,
         id: SessionId,
     ) -> Result<SessionView, ServiceError> {
-        self.permit(caller, Verb::Acquire, Scope::Any)?;
+        self.permit(&request.caller, Verb::Acquire, Scope::Any)?;
         let known = self.replicator.with_machine(|machine| machine.session(id));
         if let SessionView::Open(_) = known {
             return Ok(known);
         }
         let call = Call::Read(Query::Session(id));
-        let reply = self.call_as(caller, call, REQUEST_DEADLINE).await?;
+        let reply = self.call_as(request, call).await?;
         Ok(match reply.body {
             ReplyBody::Session(view) => view,
             _ => SessionView::Unknown,

@@ -9,12 +9,12 @@ use crate::Service;
 use crate::auth::credential::{CERTIFICATE, Credential, Quotas};
 use crate::auth::key::{Hash, Key};
 use crate::auth::right::Right;
-use crate::call::{Call, REQUEST_DEADLINE, ReplyBody, TokensCall, TokensRefusal, TokensReply};
-use crate::caller::Caller;
+use crate::call::{Call, ReplyBody, TokensCall, TokensRefusal, TokensReply};
 use crate::credential_cache::book_of;
 use crate::error::ServiceError;
 use crate::queries::applied_here;
 use crate::replicator::Replicator;
+use crate::request::Request;
 
 /// Longest time to live. A longer one means the same as none.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
@@ -40,7 +40,7 @@ impl<R: Replicator> Service<R> {
     /// Creates a credential. Returns its id, and its key unless it belongs to a certificate.
     pub async fn create_credential(
         &self,
-        caller: &Caller,
+        request: &Request,
         wanted: Wanted,
         first: bool,
     ) -> Result<Result<(String, Option<Key>), TokensRefusal>, ServiceError> {
@@ -48,7 +48,7 @@ impl<R: Replicator> Service<R> {
         let certificate = || format!("{CERTIFICATE}{}", wanted.name);
         let id = key.as_ref().map_or_else(certificate, |key| key.id.clone());
         let call = creation(id.clone(), key.as_ref().map(Key::hash), wanted, first);
-        match self.ask_tokens(caller, call).await? {
+        match self.ask_tokens(request, call).await? {
             TokensReply::Created => {
                 applied_here(|| self.access.credentials.credential(&id).is_some()).await;
                 Ok(Ok((id, key)))
@@ -61,10 +61,10 @@ impl<R: Replicator> Service<R> {
     /// Revokes a credential. Returns whether it existed.
     pub async fn revoke_credential(
         &self,
-        caller: &Caller,
+        request: &Request,
         id: &str,
     ) -> Result<Result<bool, TokensRefusal>, ServiceError> {
-        match self.ask_tokens(caller, TokensCall::Revoke { id: id.to_owned() }).await? {
+        match self.ask_tokens(request, TokensCall::Revoke { id: id.to_owned() }).await? {
             TokensReply::Revoked { existed } => {
                 applied_here(|| self.access.credentials.credential(id).is_none()).await;
                 Ok(Ok(existed))
@@ -76,10 +76,10 @@ impl<R: Replicator> Service<R> {
 
     async fn ask_tokens(
         &self,
-        caller: &Caller,
+        request: &Request,
         call: TokensCall,
     ) -> Result<TokensReply, ServiceError> {
-        match self.call_as(caller, Call::Tokens(call), REQUEST_DEADLINE).await?.body {
+        match self.call_as(request, Call::Tokens(call)).await?.body {
             ReplyBody::Tokens(reply) => Ok(reply),
             _ => Err(unexpected("another answer came back")),
         }

@@ -43,7 +43,9 @@ fn wanted(name: &str, rights: Vec<Right>) -> Wanted {
 /// Creates the administrator. Returns its id and its access token.
 async fn first_of<R: Replicator>(service: &Service<R>) -> (String, String) {
     let nobody = Caller::default();
-    let made = service.create_credential(&nobody, wanted("root", Right::all()), true).await;
+    let made = service
+        .create_credential(&Request::new(nobody.clone()), wanted("root", Right::all()), true)
+        .await;
     let (id, key) = made.expect("an answer").expect("made");
     (id, key.expect("a key").word())
 }
@@ -63,13 +65,13 @@ async fn what_changes_something_is_told_with_who_asked_and_renewals_are_not() {
     let (id, key) = first_of(&service).await;
     assert_eq!(taken(&heard), [format!("anonymous create-token {id} [] answered")]);
     let root = known(&service, &key);
-    let call = async |call| service.call_as(&root, call, REQUEST_DEADLINE).await;
+    let call = async |call| service.call_as(&Request::new(root.clone()), call).await;
     call(take_any(2)).await.expect("granted");
     call(Call::Propose(Command::Renew { lease_id: LeaseId(2) })).await.expect("renewed");
     call(Call::Read(Query::Lease(LeaseId(2)))).await.expect("read");
     call(take_any(3)).await.expect("told");
     call(Call::Propose(release(2))).await.expect("released");
-    let secret = service.revoke_credential(&root, &key).await;
+    let secret = service.revoke_credential(&Request::new(root.clone()), &key).await;
     assert_eq!(secret, Ok(Ok(false)), "the word itself is no id");
     let by = format!("root/{id}");
     assert_eq!(
@@ -90,7 +92,7 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
     let root = known(&service, &key);
     let narrow = vec!["acquire:ci/".parse().expect("a right")];
     let (id, key) = service
-        .create_credential(&root, wanted("ci", narrow), false)
+        .create_credential(&Request::new(root.clone()), wanted("ci", narrow), false)
         .await
         .expect("an answer")
         .expect("made");
@@ -102,10 +104,10 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
         let fits = lines.len() == 1 && lines[0].starts_with(&begins) && lines[0].contains(why);
         assert!(fits, "{asked}: {lines:?}");
     };
-    service.call_as(&ci, take_any(1), REQUEST_DEADLINE).await.expect_err("no right");
+    service.call_as(&Request::new(ci.clone()), take_any(1)).await.expect_err("no right");
     denied("acquire", "lacks the right acquire over `deploy`");
     let query = || Query::Lock { name: name(), waiters_max: 1 };
-    service.call_as(&ci, Call::Read(query()), REQUEST_DEADLINE).await.expect_err("no right");
+    service.call_as(&Request::new(ci.clone()), Call::Read(query())).await.expect_err("no right");
     denied("read", "lacks the right inspect");
     service.stale_as(&ci, query()).await.expect_err("no right");
     denied("read", "lacks the right inspect");
@@ -118,12 +120,13 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
     service.identify(shown, format_args!("GET /v1/x")).expect_err("unknown");
     assert!(taken(&heard)[0].starts_with("an unknown token GET /v1/x [] "));
     let nobody = Caller::default();
-    service.call_as(&nobody, take_any(1), REQUEST_DEADLINE).await.expect_err("nobody");
+    service.call_as(&Request::new(nobody.clone()), take_any(1)).await.expect_err("nobody");
     assert!(taken(&heard)[0].starts_with("anonymous acquire [deploy] "));
 
-    service.call_as(&root, take_any(2), REQUEST_DEADLINE).await.expect("granted");
+    service.call_as(&Request::new(root.clone()), take_any(2)).await.expect("granted");
     let waits = acquire(4, 60_000, None);
-    let waiting = service.call_as(&root, waits, deadline_of(&acquire(4, 60_000, None)));
+    let request = Request::new(root.clone());
+    let waiting = service.call_as(&request, waits);
     assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_err(), "it waits");
     let told = taken(&heard);
     assert_eq!(told.last(), Some(&format!("root/{root_id} acquire [deploy] unheard")));

@@ -11,7 +11,6 @@ use crate::access::Shown;
 use crate::auth::credential::Quotas;
 use crate::auth::right::Right;
 use crate::called::tokens::Wanted;
-use crate::caller::Caller;
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> Wanted {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };
@@ -22,10 +21,15 @@ fn bounded(locks: Option<u32>, sessions: Option<u32>) -> Wanted {
 /// Creates a credential with these quotas, after an administrator. Returns its id.
 async fn credential<R: Replicator>(service: &Service<R>, wanted: Wanted) -> String {
     let first = Wanted { rights: Right::all(), ..bounded(None, None) };
-    let made = service.create_credential(&Caller::default(), first, true).await;
+    let made = service.create_credential(&Request::default(), first, true).await;
     let key = made.expect("an answer").expect("made").1.expect("a key");
     let admin = service.identify(Shown::Key(&key.word()), format_args!("a test")).expect("known");
-    service.create_credential(&admin, wanted, false).await.expect("an answer").expect("made").0
+    service
+        .create_credential(&Request::new(admin.clone()), wanted, false)
+        .await
+        .expect("an answer")
+        .expect("made")
+        .0
 }
 
 /// An acquire of that lock.

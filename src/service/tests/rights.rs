@@ -31,11 +31,12 @@ fn wanted(rights: &[&str], ttl_ms: Option<u64>) -> Wanted {
 /// Creates the administrator, and a token with those rights. Returns its id and its text.
 async fn closed<R: Replicator>(service: &Service<R>, rights: &[&str]) -> (Caller, String, String) {
     let first = Wanted { rights: Right::all(), ..wanted(&[], None) };
-    let made = service.create_credential(&Caller::default(), first, true).await;
+    let made = service.create_credential(&Request::default(), first, true).await;
     let (_, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
     let admin = service.identify(Shown::Key(&word), format_args!("a test")).expect("known");
-    let made = service.create_credential(&admin, wanted(rights, None), false).await;
+    let made =
+        service.create_credential(&Request::new(admin.clone()), wanted(rights, None), false).await;
     let (id, key) = made.expect("an answer").expect("made");
     (admin, id, key.expect("a key").word())
 }
@@ -57,13 +58,13 @@ async fn a_leader_decides_again_what_a_follower_let_in() {
     assert!(matches!(refused, Err(ServiceError::Unauthenticated(_))), "{refused:?}");
 
     let caller = pair.far.identify(Shown::Key(&word), format_args!("a test")).expect("known");
-    let revoked = pair.far.revoke_credential(&admin, &id).await;
+    let revoked = pair.far.revoke_credential(&Request::new(admin.clone()), &id).await;
     assert_eq!(revoked, Ok(Ok(true)));
     let refused = by(&id, Call::Propose(release(7))).await;
     assert!(matches!(refused, Err(ServiceError::Unauthenticated(_))), "{refused:?}");
     // A caller that was accepted before is rejected too.
     assert!(pair.far.permit(&caller, Verb::Acquire, Scope::Any).is_err());
-    assert_eq!(pair.far.revoke_credential(&admin, &id).await, Ok(Ok(false)));
+    assert_eq!(pair.far.revoke_credential(&Request::new(admin.clone()), &id).await, Ok(Ok(false)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,6 +72,7 @@ async fn no_member_gets_a_right_that_it_does_not_know() {
     let (replicator, service) = Scripted::new(vec![]);
     replicator.level.store(4, Ordering::Relaxed);
     let (admin, ..) = closed(&service, &["acquire"]).await;
+    let admin = Request::new(admin);
     let create = || service.create_credential(&admin, wanted(&["backup"], None), false);
     assert_eq!(create().await, Ok(Err(TokensRefusal::NotUpgraded)));
     replicator.level.store(5, Ordering::Relaxed);
@@ -97,8 +99,8 @@ async fn what_is_forwarded_carries_the_name_of_its_caller() {
         pair.near.identify(Shown::Key(&word), format_args!("a test")).expect("known there as well");
     assert_eq!(caller.name(), "one");
     let call = acquire(7, 0, None);
-    let deadline = deadline_of(&call);
-    let reply = pair.near.call_as(&caller, call, deadline).await.expect("let in by both");
+    let reply =
+        pair.near.call_as(&Request::new(caller.clone()), call).await.expect("let in by both");
     assert!(matches!(reply.body, ReplyBody::Outcome(Outcome::Granted(_))), "{reply:?}");
     let by = pair.follower.by.lock().unwrap_or_else(PoisonError::into_inner).clone();
     assert_eq!(by, [Some(id)]);
@@ -108,7 +110,9 @@ async fn what_is_forwarded_carries_the_name_of_its_caller() {
 async fn a_credential_ends_by_the_lease_clock_at_both_ends() {
     let (solo, service) = leader();
     let (admin, _, _) = closed(&service, &["inspect"]).await;
-    let made = service.create_credential(&admin, wanted(&["acquire"], Some(60_000)), false).await;
+    let made = service
+        .create_credential(&Request::new(admin.clone()), wanted(&["acquire"], Some(60_000)), false)
+        .await;
     let (id, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
     assert!(service.identify(Shown::Key(&word), format_args!("a test")).is_ok());
@@ -126,6 +130,7 @@ async fn of_two_revocations_at_once_one_finds_the_last_administrator() {
     let (admin, other, word) = closed(&service, &["admin"]).await;
     let first = service.credentials().into_iter().find(|(it, _)| it.id != other).expect("there").0;
     let another = service.identify(Shown::Key(&word), format_args!("a test")).expect("known");
+    let [admin, another] = [admin, another].map(Request::new);
     let (one, two) = tokio::join!(
         service.revoke_credential(&admin, &other),
         service.revoke_credential(&another, &first.id),
@@ -171,7 +176,10 @@ async fn a_key_of_the_configuration_opens_when_no_other_does_and_every_use_is_to
     for verb in Verb::ALL {
         pair.far.permit(&caller, verb, Scope::Any).expect("all rights");
     }
-    let made = pair.far.create_credential(&caller, wanted(&["admin"], None), false).await;
+    let made = pair
+        .far
+        .create_credential(&Request::new(caller.clone()), wanted(&["admin"], None), false)
+        .await;
     assert!(matches!(made, Ok(Ok(_))), "{made:?}");
     assert_eq!(*heard.lock().unwrap_or_else(PoisonError::into_inner), ["GET /v1/tokens"]);
 
@@ -193,6 +201,7 @@ async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
     sleep(Duration::from_mins(10)).await;
     let applied = || solo.with_machine(Machine::now);
     assert!(applied() < LeaseTime(60_000_000), "nothing runs out, and nothing is written");
+    let admin = Request::new(admin);
     let made =
         |ttl_ms| service.create_credential(&admin, wanted(&["inspect"], Some(ttl_ms)), false);
     let (_, key) = made(3_600_000).await.expect("an answer").expect("made");
@@ -221,7 +230,7 @@ async fn a_token_without_force_leaves_plans_for_those_who_have_it() {
         let names = (name(), Owner::new("me").expect("an owner"));
         let id = Some(RequestId(number));
         let plan = service.new_plan(id, names, Metadata::default(), Vec::new(), when);
-        service.plan_freeze(caller, plan).await
+        service.plan_freeze(&Request::new(caller.clone()), plan).await
     };
     let full = |limit| Ok(Err(PlansRefusal::TooMany { limit }));
     for number in 0..80 {

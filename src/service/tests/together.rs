@@ -4,7 +4,7 @@ use oarlock_core::command::{AcquireAs, AcquireMany};
 use oarlock_core::terms::Terms;
 
 use super::*;
-use crate::called::attendance::taking;
+use crate::called::cancelled::taking;
 
 #[tokio::test(start_paused = true)]
 async fn commands_that_may_be_repeated_are_proposed_together_again_after_a_lost_answer() {

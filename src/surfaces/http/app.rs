@@ -15,14 +15,15 @@ use oarlock_core::time::LeaseTime;
 use oarlock_observe::date::Dates;
 use oarlock_observe::neighbour;
 use oarlock_observe::stopwatch::Stopwatch;
+use oarlock_service::Service;
 use oarlock_service::call::{Call, Query, Reply, ReplyBody};
 use oarlock_service::called::node_state::NodeState;
 use oarlock_service::caller::Caller;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::{Cancellation, Request};
 use oarlock_service::traces::Entrance;
-use oarlock_service::{Service, deadline_of};
 
 use super::together::Together;
 use super::wire::error::{Refusal, unexpected};
@@ -40,8 +41,8 @@ const QUEUED_LOOK: Duration = Duration::from_millis(20);
 pub struct App<R: Replicator> {
     pub service: Arc<Service<R>>,
     pub metrics: MetricsPage,
-    /// The caller. Each request of an identified caller has its own copy of the `App`.
-    pub caller: Caller,
+    /// Travels with each call. A request of an identified caller has its own copy of the `App`.
+    pub(super) request: Request,
     /// The other end of the connection; each connection has its own.
     pub(super) client: Client,
     /// The clock of quotas.
@@ -55,6 +56,8 @@ pub struct App<R: Replicator> {
     /// Where the traces of requests begin.
     pub(super) entrance: Entrance,
     pub(super) dates: Arc<Dates>,
+    /// Whether many tasks of the client share the connection.
+    is_shared: bool,
     /// Where requests that arrived together leave their commands.
     together: Option<Arc<Together>>,
 }
@@ -65,7 +68,7 @@ impl<R: Replicator> App<R> {
         Self {
             service,
             metrics,
-            caller: Caller::default(),
+            request: Request::default(),
             client: Client::default(),
             clock: Stopwatch::start(),
             is_for_clients: false,
@@ -73,6 +76,7 @@ impl<R: Replicator> App<R> {
             is_own: neighbour::is_own,
             entrance: Entrance::default(),
             dates: Arc::default(),
+            is_shared: false,
             together: None,
         }
     }
@@ -89,20 +93,33 @@ impl<R: Replicator> App<R> {
         Self { names, ..self }
     }
 
-    /// The client was gone before it had read its last answers.
-    pub(super) fn miss_answers(&self, peer: SocketAddr) {
-        self.client.attendance().miss_answers(peer, self.service.observer());
+    pub(super) fn caller(&self) -> &Caller {
+        &self.request.caller
     }
 
     /// A copy for the requests of one caller.
     pub(super) fn of(&self, caller: Caller) -> Self {
-        Self { caller: caller.attended(self.client.attendance()), ..self.clone() }
+        let mut app = self.clone();
+        app.request.caller = caller;
+        app
     }
 
-    /// A copy for the requests of one client.
-    pub(super) fn of_client(&self, client: Client) -> Self {
-        let caller = Caller::default().attended(client.attendance());
-        Self { caller, client, ..self.clone() }
+    /// A copy for the requests of a new connection.
+    pub(super) fn of_connection(&self) -> Self {
+        let client = Client::new(&self.service.pauses);
+        Self { request: client.request(Caller::default()), client, ..self.clone() }
+    }
+
+    /// A copy for a connection that many tasks share.
+    pub(super) fn shared(&self) -> Self {
+        Self { is_shared: true, ..self.clone() }
+    }
+
+    /// A copy for requests that are cancelled from the start.
+    pub(super) fn cancelled(&self) -> Self {
+        let cancellation = Cancellation::default();
+        cancellation.cancel();
+        Self { request: self.request.clone().until(&cancellation), ..self.clone() }
     }
 
     /// A copy for requests that arrive together.
@@ -122,7 +139,7 @@ impl<R: Replicator> Clone for App<R> {
         Self {
             service: Arc::clone(&self.service),
             metrics: Arc::clone(&self.metrics),
-            caller: self.caller.clone(),
+            request: self.request.clone(),
             client: self.client.clone(),
             clock: self.clock,
             is_for_clients: self.is_for_clients,
@@ -130,6 +147,7 @@ impl<R: Replicator> Clone for App<R> {
             is_own: self.is_own,
             entrance: self.entrance.clone(),
             dates: Arc::clone(&self.dates),
+            is_shared: self.is_shared,
             together: self.together.clone(),
         }
     }
@@ -164,23 +182,28 @@ impl<R: Replicator> App<R> {
             // Boxed, because most calls do not wait and need not have room for this.
             return Box::pin(self.ask_in_queue(call, place)).await;
         }
-        let mut deadline = deadline_of(&call);
+        let mut rest = None;
         let mut is_in_doubt = false;
         if let Some(together) = &self.together {
             let stopwatch = Stopwatch::start();
-            match together.propose(&self.caller, &call).await {
+            match together.propose(&self.request, &call).await {
                 Some(Ok(reply)) => return Ok(reply),
-                Some(Err(error)) if stopwatch.time() >= deadline => return Err(error.into()),
-                Some(Err(error)) => is_in_doubt = !error.is_not_done(),
+                Some(Err(error)) => {
+                    let left = self.request.deadline().saturating_sub(stopwatch.time());
+                    if left.is_zero() {
+                        return Err(error.into());
+                    }
+                    rest = Some(self.request.clone().within(left));
+                    is_in_doubt = !error.is_not_done();
+                }
                 None => {}
             }
-            deadline = deadline.saturating_sub(stopwatch.time());
         }
-        let request_id =
-            self.client.attendance().is_shared().then(|| request_id_of(&call)).flatten();
+        let request = rest.as_ref().unwrap_or(&self.request);
+        let request_id = if self.is_shared { request_id_of(&call) } else { None };
         let asked = tokio::select! {
             biased;
-            answer = Box::pin(self.service.call_as(&self.caller, call, deadline)) => answer,
+            answer = Box::pin(self.service.call_as(request, call)) => answer,
             () = self.until_queued(request_id) => return Err(Refusal::stands_in_queue()),
         };
         Ok(asked.map_err(|error| {
@@ -201,11 +224,9 @@ impl<R: Replicator> App<R> {
     }
 
     async fn ask_in_queue(&self, call: Call, place: Place) -> Result<Reply, Refusal> {
-        self.client.watch();
-        let deadline = deadline_of(&call);
         tokio::select! {
             biased;
-            reply = self.service.call_as(&self.caller, call, deadline) => Ok(reply?),
+            reply = self.service.call_as(&self.request, call) => Ok(reply?),
             never = self.leave_with_client(place) => match never {},
         }
     }
@@ -213,11 +234,11 @@ impl<R: Replicator> App<R> {
     /// Ends the connection once its client has hung up and the request is known to be queued: until
     /// then the lock may be granted at once, and the client reads the answer.
     async fn leave_with_client(&self, place: Place) -> Infallible {
-        self.client.hung_up().await;
+        self.client.input_ended().await;
         while !self.is_queued(place).await {
             tokio::time::sleep(QUEUED_LOOK).await;
         }
-        self.client.require();
+        self.client.need_input();
         std::future::pending().await
     }
 
@@ -227,7 +248,7 @@ impl<R: Replicator> App<R> {
         if place.request_id.is_some_and(is_repeat) {
             return true;
         }
-        let seen = self.service.stale_as(&self.caller, Query::Lease(place.lease_id)).await;
+        let seen = self.service.stale_as(self.caller(), Query::Lease(place.lease_id)).await;
         let is_waiting =
             |reply: &Reply| matches!(&reply.body, ReplyBody::Lease(LeaseView::Waiting { .. }));
         seen.is_ok_and(|(reply, _)| is_waiting(&reply))
@@ -252,7 +273,7 @@ impl<R: Replicator> App<R> {
         stale: bool,
     ) -> Result<(Reply, Option<wire::Staleness>), Refusal> {
         if stale {
-            let (reply, age) = self.service.stale_as(&self.caller, query).await?;
+            let (reply, age) = self.service.stale_as(self.caller(), query).await?;
             return Ok((reply, Some(translate::staleness(age))));
         }
         Ok((self.ask(Call::Read(query)).await?, None))
@@ -277,7 +298,7 @@ impl<R: Replicator> App<R> {
     }
 
     fn estimated(&self, why: Why, contention: &Contention, now: LeaseTime) -> Why {
-        let (freezes, _) = self.service.coordination_of(&self.caller, &contention.name);
+        let (freezes, _) = self.service.coordination_of(self.caller(), &contention.name);
         if !freezes.is_empty() {
             let freezes: Vec<_> = freezes.iter().map(|it| translate::freeze(it, now)).collect();
             return frozen(why, &freezes);

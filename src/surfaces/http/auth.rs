@@ -17,7 +17,7 @@ use super::route::Route;
 use super::wire::error::Refusal;
 use super::wire::problems;
 use crate::net::browser;
-use crate::net::http::Request;
+use crate::net::http::HttpRequest;
 use crate::net::surface::Peer;
 
 /// Identifies the caller, where that matters, and refuses one that has none of the verbs.
@@ -44,7 +44,7 @@ pub(super) fn authorize<'a, R: Replicator>(
 /// Refuses what a page of another site had a browser send.
 pub(super) fn refuse_foreign<R: Replicator>(
     app: &App<R>,
-    request: &Request,
+    request: &HttpRequest,
 ) -> Result<(), Refusal> {
     let is_open = || !app.service.requires_credentials();
     match browser::refusal(request, &app.names, is_open) {

@@ -6,11 +6,12 @@ use axum::response::{IntoResponse as _, Response};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::auth::right::Verb;
 use oarlock_service::caller::Caller;
+use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
 use super::app::App;
 use super::auth;
-use crate::net::http::{self, HttpSurface, Identified, Request};
+use crate::net::http::{self, HttpRequest, HttpSurface};
 
 /// The other protocols of a listener.
 pub type Surfaces = Arc<[Box<dyn HttpSurface>]>;
@@ -34,7 +35,7 @@ pub(super) async fn pass<R: Replicator>(
     app: &App<R>,
     surface: &dyn HttpSurface,
     prefix: &'static str,
-    request: Request,
+    request: HttpRequest,
 ) -> Response {
     let stopwatch = Stopwatch::start();
     let span = app.entrance.request(request.method(), Some(prefix), request.headers());
@@ -43,8 +44,7 @@ pub(super) async fn pass<R: Replicator>(
             return refusal.into_response();
         }
         let caller = identify(app, prefix, &request);
-        let caller = caller.map(|caller| caller.attended(app.client.attendance()));
-        surface.answer(caller, request).await
+        surface.answer(caller.map(|caller| app.client.request(caller)), request).await
     };
     let response = span.around(answer).await;
     let status = response.status().as_u16();
@@ -53,7 +53,11 @@ pub(super) async fn pass<R: Replicator>(
     response
 }
 
-fn identify<R: Replicator>(app: &App<R>, prefix: &'static str, request: &Request) -> Identified {
+fn identify<R: Replicator>(
+    app: &App<R>,
+    prefix: &'static str,
+    request: &HttpRequest,
+) -> Result<Caller, ServiceError> {
     if !app.service.requires_credentials() {
         return Ok(Caller::default());
     }

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use oarlock_service::replicator::Replicator;
 
 use super::calls::node;
-use super::request::Request;
+use super::request::ApiRequest;
 use super::wire::error::Refusal;
 use crate::net::http::{TEXT, with_type};
 
@@ -40,7 +40,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
-pub(super) fn index<R: Replicator>(request: &Request<R>) -> Response {
+pub(super) fn index<R: Replicator>(request: &ApiRequest<R>) -> Response {
     let mut response = if wants_html(request.headers()) {
         file(HTML, INDEX)
     } else {
@@ -50,7 +50,7 @@ pub(super) fn index<R: Replicator>(request: &Request<R>) -> Response {
     response
 }
 
-pub(super) fn part<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(super) fn part<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     let found = FILES.iter().find(|(name, ..)| *name == request.argument());
     found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(Refusal::not_found)
 }

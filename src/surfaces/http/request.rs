@@ -17,7 +17,7 @@ use super::wire::{body, name};
 use crate::net::surface::Peer;
 
 /// A request whose caller may make it.
-pub(super) struct Request<R: Replicator> {
+pub(super) struct ApiRequest<R: Replicator> {
     pub(super) app: App<R>,
     route: Route,
     parts: Parts,
@@ -27,7 +27,7 @@ pub(super) struct Request<R: Replicator> {
 /// What a request carries to its handler: the `App` of its caller, and the path.
 pub(super) type Admitted<R> = (App<R>, Route);
 
-impl<R: Replicator, S: Sync> FromRequest<S> for Request<R> {
+impl<R: Replicator, S: Sync> FromRequest<S> for ApiRequest<R> {
     type Rejection = Refusal;
 
     async fn from_request(mut request: HttpRequest, _state: &S) -> Result<Self, Refusal> {
@@ -38,7 +38,7 @@ impl<R: Replicator, S: Sync> FromRequest<S> for Request<R> {
     }
 }
 
-impl<R: Replicator> Request<R> {
+impl<R: Replicator> ApiRequest<R> {
     /// The name or id in the path, as it was sent.
     pub(super) fn argument(&self) -> &str {
         self.route.argument(self.parts.uri.path()).unwrap_or_default()

@@ -26,7 +26,7 @@ use super::calls::{
     watch,
 };
 use super::page;
-use super::request::{Admitted, Request};
+use super::request::{Admitted, ApiRequest};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
 use super::wire::error::{Refusal, unexpected};
 use super::wire::problems;
@@ -36,7 +36,7 @@ use crate::net::surface::Peer;
 /// Every path with the verbs that open it, its methods and their handlers.
 #[rustfmt::skip]
 pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
-    let frequent = |kind| move |request: Request<R>| answer_routed(kind, request);
+    let frequent = |kind| move |request: ApiRequest<R>| answer_routed(kind, request);
     vec![
         (Route::new("/", &[]), get(at_once(page::index::<R>))),
         (Route::new("/page/{file}", &[]), get(at_once(page::part::<R>))),
@@ -80,8 +80,8 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
 
 /// A handler that waits for nothing.
 fn at_once<R: Replicator, A: IntoResponse>(
-    handler: fn(&Request<R>) -> A,
-) -> impl Fn(Request<R>) -> Ready<A> + Clone {
+    handler: fn(&ApiRequest<R>) -> A,
+) -> impl Fn(ApiRequest<R>) -> Ready<A> + Clone {
     move |request| ready(handler(&request))
 }
 

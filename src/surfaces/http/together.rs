@@ -13,11 +13,11 @@ use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::Service;
-use oarlock_service::call::{Call, REQUEST_DEADLINE, Reply, ReplyBody};
-use oarlock_service::caller::Caller;
+use oarlock_service::call::{Call, Reply, ReplyBody};
 use oarlock_service::descriptor::{Descriptor, Retry};
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 use tokio::sync::oneshot;
 
 /// Most commands in one call. The refusal of each may name ten holders with their metadata, and all fit into a frame between
@@ -28,7 +28,7 @@ type Answer = Result<Reply, ServiceError>;
 
 /// A command, and the request that waits for its outcome.
 pub(super) struct Gathered {
-    caller: Caller,
+    request: Request,
     command: Command,
     answer: oneshot::Sender<Answer>,
 }
@@ -39,17 +39,19 @@ pub(super) struct Together(Mutex<Vec<Gathered>>);
 
 impl Together {
     /// Proposes a command with those of other requests. `None` if it has to go alone.
-    pub(super) async fn propose(&self, caller: &Caller, call: &Call) -> Option<Answer> {
+    pub(super) async fn propose(&self, request: &Request, call: &Call) -> Option<Answer> {
         let Call::Propose(command) = call else { return None };
         let (answer, answered) = oneshot::channel();
         {
             let mut gathered = self.gathered();
-            let is_of_another = gathered.first().is_some_and(|first| !first.caller.is_same(caller));
+            let is_of_another = gathered
+                .first()
+                .is_some_and(|first| !first.request.caller.is_same(&request.caller));
             let may_be_repeated = Descriptor::of(command).retry == Retry::Repeat;
             if is_of_another || !may_be_repeated {
                 return None;
             }
-            gathered.push(Gathered { caller: caller.clone(), command: command.clone(), answer });
+            gathered.push(Gathered { request: request.clone(), command: command.clone(), answer });
         }
         Some(answered.await.unwrap_or_else(|_| Err(ServiceError::unknown("the connection ends"))))
     }
@@ -69,17 +71,18 @@ impl Together {
 
 /// Proposes commands as one call, and gives each request its outcome.
 pub(super) async fn propose_all<R: Replicator>(service: &Service<R>, gathered: Vec<Gathered>) {
-    let Some(caller) = gathered.first().map(|it| it.caller.clone()) else { return };
-    let (commands, requests): (Vec<_>, Vec<_>) =
+    let Some(request) = gathered.first().map(|it| it.request.clone()) else { return };
+    let (commands, senders): (Vec<_>, Vec<_>) =
         gathered.into_iter().map(|it| (it.command, it.answer)).unzip();
-    let answer = service.call_as(&caller, Call::ProposeAll(commands), REQUEST_DEADLINE).await;
+    let answer = service.call_as(&request, Call::ProposeAll(commands)).await;
     let (now, results) = match answer {
         Ok(Reply { now, body: ReplyBody::Outcomes(results) }) => (now, results),
         Ok(_) => return,
-        Err(error) => (LeaseTime::default(), vec![Err(error); requests.len()]),
+        Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
     };
-    for (request, result) in requests.into_iter().zip(results) {
-        let _gone = request.send(result.and_then(|outcome| alive(outcome, now)));
+    for (sender, result) in senders.into_iter().zip(results) {
+        // The connection may have ended.
+        let _ = sender.send(result.and_then(|outcome| alive(outcome, now)));
     }
 }
 

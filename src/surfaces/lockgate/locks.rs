@@ -12,11 +12,11 @@ use oarlock_core::query::LeaseView;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::call::{Call, Query, REQUEST_DEADLINE, ReplyBody};
-use oarlock_service::caller::Caller;
+use oarlock_service::call::{Call, Query, ReplyBody};
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 use tokio::time::sleep;
 
 /// Clients renew every 6 s. The lease clock stands still while there is no leader.
@@ -50,7 +50,7 @@ impl From<ServiceError> for Failed {
 /// One client at one node.
 pub(super) struct Locks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) caller: &'a Caller,
+    pub(super) request: &'a Request,
 }
 
 impl<R: Replicator> Locks<'_, R> {
@@ -119,7 +119,7 @@ impl<R: Replicator> Locks<'_, R> {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, ServiceError> {
-        self.service.propose_as(self.caller, command, REQUEST_DEADLINE).await
+        self.service.propose_as(self.request, command).await
     }
 
     /// Proposes a command for the lease that a client names. One of another lock is unknown, like what is no
@@ -134,11 +134,11 @@ impl<R: Replicator> Locks<'_, R> {
         let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return Ok(unknown) };
         let lease_id = LeaseId(uuid.as_u128());
         let query = || Query::Lease(lease_id);
-        let (mut reply, _age) = self.service.stale_as(self.caller, query()).await?;
+        let (mut reply, _age) = self.service.stale_as(&self.request.caller, query()).await?;
         if matches!(reply.body, ReplyBody::Lease(LeaseView::Unknown)) {
             // This node may not have applied the grant.
             let read = Call::Read(query());
-            reply = self.service.call_as(self.caller, read, REQUEST_DEADLINE).await?;
+            reply = self.service.call_as(self.request, read).await?;
         }
         let is_of_other_lock =
             matches!(&reply.body, ReplyBody::Lease(LeaseView::Held(grant)) if grant.name != *name);
@@ -151,7 +151,7 @@ impl<R: Replicator> Locks<'_, R> {
             return Failed::Told(unexpected(outcome));
         };
         let query = Call::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
-        let reply = self.service.call_as(self.caller, query, REQUEST_DEADLINE).await;
+        let reply = self.service.call_as(self.request, query).await;
         let is_taken = reply.is_ok_and(
             |reply| matches!(reply.body, ReplyBody::Lock(lock) if lock.holder_count > 0),
         );

@@ -8,16 +8,16 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use oarlock_core::ids::LockName;
 use oarlock_service::Service;
-use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::locks::{Failed, Locks};
 use super::wire::{Acquired, Done, Fields, Handle, Health, Malformed, NewClient};
 use crate::net::http::{
-    self, BodyLimits, HttpSurface, Identified, Request, TEXT, encode, with_type,
+    self, BodyLimits, HttpRequest, HttpSurface, Identified, TEXT, encode, with_type,
 };
 use crate::net::names;
 use crate::net::owner::{owner, unnamed};
@@ -58,15 +58,15 @@ impl<R: Replicator> Lockgate<R> {
         Self { service, prefixes: &["/werf"] }
     }
 
-    async fn respond(&self, caller: Identified, request: Request) -> Response {
-        let path = request.uri().path();
+    async fn respond(&self, request: Identified, http: HttpRequest) -> Response {
+        let path = http.uri().path();
         let Some(asked) = asked(path) else { return not_found(path) };
         // Before the body is read. Every client may make the other calls.
-        let caller = match caller {
+        let request = match request {
             Err(refused) if matches!(asked, Asked::Lock(..)) => return failed(refused.into()),
-            caller => caller.unwrap_or_default(),
+            request => request.unwrap_or_default(),
         };
-        let (parts, body) = request.into_parts();
+        let (parts, body) = http.into_parts();
         let body = match http::read(body, BodyLimits::SMALL).await {
             Ok(body) => body,
             Err(unread) => {
@@ -82,7 +82,7 @@ impl<R: Replicator> Lockgate<R> {
         let answer = match asked {
             Asked::Lock(kind, prefix) => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
-                self.lock(kind, &prefix, &caller, address, fields).await
+                self.lock(kind, &prefix, &request, address, fields).await
             }
             Asked::NewClient => optional(fields).map(|_| {
                 let bits = self.service.mint_lease_id().0;
@@ -109,14 +109,14 @@ impl<R: Replicator> Lockgate<R> {
         &self,
         kind: Kind,
         prefix: &str,
-        caller: &Caller,
+        request: &Request,
         address: Option<SocketAddr>,
         fields: Result<Fields, Malformed>,
     ) -> Result<Response, Malformed> {
         let mut fields = fields?;
         // A client sends a release once, perhaps with its last breath.
-        let caller = if kind == Kind::Acquire { caller.clone() } else { caller.unattended() };
-        let locks = Locks { service: &self.service, caller: &caller };
+        let request = if kind == Kind::Acquire { request.clone() } else { request.detached() };
+        let locks = Locks { service: &self.service, request: &request };
         let named = |name: &str| -> Result<LockName, Failed> {
             names::from_key(prefix, name.as_bytes()).map_err(|invalid| Failed::Told(invalid.0))
         };
@@ -133,7 +133,7 @@ impl<R: Replicator> Lockgate<R> {
         let mut options = fields.object("opts")?;
         let (is_shared, acquirer) = (options.truth("shared")?, options.text("acquirerId")?);
         let owner = match acquirer.as_str() {
-            "" => unnamed(&caller, "lockgate client", address),
+            "" => unnamed(&request.caller, "lockgate client", address),
             acquirer => owner(acquirer, address),
         };
         let granted = match named(&lock_name) {
@@ -159,8 +159,8 @@ impl<R: Replicator> HttpSurface for Lockgate<R> {
         self.prefixes
     }
 
-    fn answer(&self, caller: Identified, request: Request) -> BoxFuture<'_, Response> {
-        Box::pin(self.respond(caller, request))
+    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
+        Box::pin(self.respond(request, http))
     }
 }
 

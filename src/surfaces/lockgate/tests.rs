@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::Service;
-use oarlock_service::caller::Caller;
+use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -27,9 +27,9 @@ fn node(open: fn(Arc<Service<Solo>>) -> Lockgate<Solo>) -> Node {
 
 impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        let request = Request::builder().method(method).uri(path);
+        let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.answer(Ok(Caller::default()), request).await;
+        let answer = self.0.answer(Ok(Request::default()), request).await;
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))

@@ -1,60 +1,80 @@
-//! The state that a connection shares with its present request.
+//! Whether the client of a connection is still there. This file alone decides it, and cancels the requests of a client
+//! that has left.
 //!
-//! A client may close its sending side and still read the answer, as `nc -N` and `busybox nc` do. The end
-//! of its input therefore ends a request only if the request is for a client that stays: a place in a
-//! queue, a watch, a hold. Every other request is answered.
+//! TCP does not tell a client that is gone from one that closed its sending side and reads on, as `nc -N` does. The
+//! second kind closes it together with its request.
 //!
-//! ```text
-//!  reader: end of input -> `hang_up` -> wakes a call that waits -> once that is queued: `require`
-//!  reader: `is_missed` -> drops the request and its connection
-//! ```
-//! TCP does not tell a client that closed its sending side from one that is gone. The first kind closes it
-//! together with the request. A client that closes it later, by [`GIVES_UP_AFTER`], has given up: it gets no
-//! lock any more (`service::attendance`). Neither does one whose request waited while this node stood still.
+//! | the input ends | the request |
+//! |---|---|
+//! | by a reset, or after a silence of [`GIVES_UP_AFTER`] | is cancelled |
+//! | while the node catches up after a pause, so that the silence is unknown | is cancelled |
+//! | together with the request | is answered |
+//! | in any way, under a place in a queue, a watch or a hold | is dropped with its connection |
+//!
+//! A protocol reads from a [`WatchedStream`], also while it answers.
 
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use oarlock_service::called::attendance::Attendance;
+use oarlock_service::called::pauses::Pauses;
+use oarlock_service::caller::Caller;
+use oarlock_service::observer::Observer;
+use oarlock_service::request::{Cancellation, Request};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
-/// A client that closes its side so long after its last bytes reads no answer. The shortest timeout of common
+use super::surface::ClientStream;
+
+/// A client that closes its side this long after its last bytes reads no answer. The shortest timeout of common
 /// clients is 100 ms; tools that read on close their side within a few milliseconds.
-pub(crate) const GIVES_UP_AFTER: Duration = Duration::from_millis(75);
-
-/// The client is not needed: the request is answered in any case.
-const OPTIONAL: u8 = 0;
-/// The request may need its client later.
-const WATCHED: u8 = 1;
-/// The request ends with its client.
-const REQUIRED: u8 = 2;
+const GIVES_UP_AFTER: Duration = Duration::from_millis(75);
+/// How long a request waits after a pause of the node, so that the end of its input is read first.
+const READ_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
 /// The client of one connection. Clones share the state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Client(Arc<State>);
+pub(crate) struct Client(Arc<ClientState>);
 
 #[derive(Debug, Default)]
-struct State {
-    /// Request phase counter: even while idle, odd while serving a request.
+struct ClientState {
+    /// Counts starts and ends of requests: even while idle, odd while a request is served.
     phase: AtomicU64,
-    need: AtomicU8,
-    has_hung_up: AtomicBool,
-    hangs_up: Notify,
-    is_sending: AtomicBool,
-    attendance: Attendance,
+    /// Whether the present request is dropped at the end of the input.
+    needs_input: AtomicBool,
+    has_input_ended: AtomicBool,
+    input_ends: Notify,
+    cancellation: Cancellation,
+    pauses: Arc<Pauses>,
 }
 
 impl Client {
-    /// Begins or ends a request.
-    pub(crate) fn next_phase(&self) {
-        self.0.need.store(OPTIONAL, Ordering::Release);
-        if self.0.phase.fetch_add(1, Ordering::AcqRel).is_multiple_of(2) {
-            self.0.attendance.begin();
-        }
+    pub(crate) fn new(pauses: &Arc<Pauses>) -> Self {
+        Self(Arc::new(ClientState { pauses: Arc::clone(pauses), ..ClientState::default() }))
     }
 
-    /// The request phase: even while idle, odd while serving a request.
+    /// A request of this client.
+    pub(crate) fn request(&self, caller: Caller) -> Request {
+        Request::new(caller).until(&self.0.cancellation)
+    }
+
+    /// Starts a request, or several that are answered together. The client has read the answers before them.
+    pub(crate) fn start_request(&self) {
+        self.0.cancellation.take_may_hold();
+        self.0.phase.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn end_request(&self) {
+        self.0.needs_input.store(false, Ordering::Release);
+        self.0.phase.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Even while idle, odd while a request is served.
     pub(crate) fn phase(&self) -> u64 {
         self.0.phase.load(Ordering::Acquire)
     }
@@ -64,57 +84,141 @@ impl Client {
         self.phase() % 2 == 1
     }
 
-    /// Has the reader look for the end of the input while the present request is served.
-    pub(crate) fn watch(&self) {
-        self.0.need.fetch_max(WATCHED, Ordering::AcqRel);
+    /// Whether a request that is read now may have waited while the node stood still. Its client may have given up.
+    pub(crate) fn may_have_given_up(&self) -> bool {
+        self.0.pauses.is_catching_up()
     }
 
-    /// The present request ends with its client.
-    pub(crate) fn require(&self) {
-        self.0.need.store(REQUIRED, Ordering::Release);
+    /// Returns once the reader had time to notice a client that gave up during a pause of the node; usually at once.
+    pub(crate) async fn checked(&self) {
+        if self.may_have_given_up() {
+            Box::pin(sleep(READ_AFTER_PAUSE)).await;
+        }
     }
 
-    /// Whether the reader has to look for the end of the input.
-    pub(crate) fn is_watched(&self) -> bool {
-        self.0.need.load(Ordering::Acquire) != OPTIONAL || self.0.attendance.is_needed()
+    /// Has the present request dropped at the end of the input.
+    pub(crate) fn need_input(&self) {
+        self.0.needs_input.store(true, Ordering::Release);
     }
 
-    /// What the service learns of the client.
-    pub(crate) fn attendance(&self) -> &Attendance {
-        &self.0.attendance
-    }
-
-    /// Notes the end of the input.
-    pub(crate) fn hang_up(&self) {
-        self.0.has_hung_up.store(true, Ordering::Release);
-        self.0.hangs_up.notify_waiters();
-    }
-
-    pub(crate) fn has_hung_up(&self) -> bool {
-        self.0.has_hung_up.load(Ordering::Acquire)
-    }
-
-    /// Whether the present request has lost the client that it needs.
+    /// Whether the present request has to be dropped.
     pub(crate) fn is_missed(&self) -> bool {
-        self.has_hung_up() && self.0.need.load(Ordering::Acquire) == REQUIRED
+        self.has_input_ended() && self.0.needs_input.load(Ordering::Acquire)
     }
 
-    /// Notes that the last answer was given before the whole request was read.
-    pub(crate) fn interrupt(&self) {
-        self.0.is_sending.store(true, Ordering::Release);
-    }
-
-    /// Whether the client may still be sending a request that is answered.
-    pub(crate) fn is_sending(&self) -> bool {
-        self.0.is_sending.load(Ordering::Acquire)
+    pub(crate) fn has_input_ended(&self) -> bool {
+        self.0.has_input_ended.load(Ordering::Acquire)
     }
 
     /// Returns at the end of the input.
-    pub(crate) async fn hung_up(&self) {
-        // Created before the check, so that it notices a client that hangs up after the check.
-        let hangs_up = self.0.hangs_up.notified();
-        if !self.has_hung_up() {
-            hangs_up.await;
+    pub(crate) async fn input_ended(&self) {
+        // Created before the check, so that it notices an end after the check.
+        let input_ends = self.0.input_ends.notified();
+        if !self.has_input_ended() {
+            input_ends.await;
         }
+    }
+
+    /// Cancels the requests of a client that reads no more answers.
+    pub(crate) fn cancel(&self) {
+        self.0.cancellation.cancel();
+    }
+
+    /// Reports a connection that broke before the client had read its last answers, if these may name a new lock.
+    pub(crate) fn lose_answers(&self, peer: SocketAddr, observer: &dyn Observer) {
+        if self.0.cancellation.take_may_hold() {
+            observer.grant_unread();
+            tracing::info!(
+                %peer,
+                "a client hung up before it read the answer to a request that may have taken a lock"
+            );
+        }
+    }
+
+    fn end_input(&self, has_left: bool) {
+        if self.has_input_ended() {
+            return;
+        }
+        if has_left || self.may_have_given_up() {
+            self.cancel();
+        }
+        self.0.has_input_ended.store(true, Ordering::Release);
+        self.0.input_ends.notify_waiters();
+    }
+}
+
+/// The stream of a client, which reports the end of its input to the [`Client`].
+pub(crate) struct WatchedStream {
+    stream: ClientStream,
+    client: Client,
+    /// When a read first found nothing behind the last bytes.
+    silent_since: Option<Instant>,
+}
+
+impl WatchedStream {
+    pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
+        Self { stream, client, silent_since: None }
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl AsyncRead for WatchedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+            self.silent_since.get_or_insert_with(Instant::now);
+            return Poll::Pending;
+        };
+        match read {
+            Ok(()) if room == 0 || buffer.remaining() < room => self.silent_since = None,
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                self.client.end_input(true);
+                return Poll::Ready(Err(error));
+            }
+            // A TLS client may close its side without `close_notify`. No request ends by the end of the input, so none
+            // can be cut short unnoticed.
+            Ok(()) | Err(_) => {
+                let is_long = |since| Instant::now() >= since + GIVES_UP_AFTER;
+                self.client.end_input(self.silent_since.is_some_and(is_long));
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for WatchedStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
-use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,19 +20,20 @@ use oarlock_service::access::Shown;
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::credentials::{credentials_of, password_of};
 use super::surface::Peer;
 
-pub type Request = HttpRequest<Body>;
+pub type HttpRequest = axum::http::Request<Body>;
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// The caller of a request, or why the caller is refused.
-pub type Identified = Result<Caller, ServiceError>;
+/// The request of a known caller, or why the caller is refused.
+pub type Identified = Result<Request, ServiceError>;
 
 /// A protocol over HTTP, below paths of its own.
 pub trait HttpSurface: Send + Sync {
@@ -45,16 +46,16 @@ pub trait HttpSurface: Send + Sync {
     }
 
     /// Answers a request. A refused caller gets an error in the form of the protocol.
-    fn answer(&self, caller: Identified, request: Request) -> BoxFuture<'_, Response>;
+    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response>;
 }
 
 /// Identifies the caller of a request, which `asked` names for the audit log: by a token after
 /// `Bearer`, by a token as the password of `Basic`, or by the certificate of the connection.
 pub(crate) fn identify<R: Replicator>(
     service: &Service<R>,
-    request: &Request,
+    request: &HttpRequest,
     asked: fmt::Arguments<'_>,
-) -> Identified {
+) -> Result<Caller, ServiceError> {
     if let Some(token) = password_of(request.headers()) {
         return service.identify(Shown::Key(&token), asked);
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::client::{Client, GIVES_UP_AFTER};
+use super::client::{Client, WatchedStream};
 use super::surface::ClientStream;
 
 /// How long a client may take between two requests.
@@ -34,8 +34,7 @@ const AHEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// A stream whose reads and writes fail when they take too long.
 pub(crate) struct TimeoutStream {
-    stream: ClientStream,
-    client: Client,
+    stream: WatchedStream,
     /// The request phase in which bytes of a head were read.
     head_began: Option<u64>,
     /// The request phase in which the read timer runs, and whether it waits for the rest of a head.
@@ -46,20 +45,16 @@ pub(crate) struct TimeoutStream {
     write_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes that were read ahead of their reader.
     ahead: Vec<u8>,
-    /// The request phase in which the client is watched, and when it no longer closes its side to read on.
-    watched: (u64, Instant),
 }
 
 impl TimeoutStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
         let read_timer = Box::pin(sleep(IDLE_TIMEOUT));
         Self {
-            stream,
-            client,
+            stream: WatchedStream::new(stream, client),
             head_began: None,
             awaits: (0, false),
             gives_up_at: read_timer.deadline(),
-            watched: (0, read_timer.deadline()),
             read_timer,
             write_timer: None,
             ahead: Vec::new(),
@@ -67,7 +62,7 @@ impl TimeoutStream {
     }
 
     pub(crate) fn client(&self) -> &Client {
-        &self.client
+        self.stream.client()
     }
 
     /// Has the next reader begin with these bytes, before those that were read ahead.
@@ -83,11 +78,11 @@ impl TimeoutStream {
 
     /// Whether a read has failed because the head of a request did not end in time.
     pub(crate) fn has_lost_head(&self) -> bool {
-        self.awaits == (self.client.phase(), true) && self.read_timer.is_elapsed()
+        self.awaits == (self.client().phase(), true) && self.read_timer.is_elapsed()
     }
 
     fn wait_for_more(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let phase = self.client.phase();
+        let phase = self.client().phase();
         if phase % 2 == 1 {
             return Poll::Pending;
         }
@@ -95,7 +90,7 @@ impl TimeoutStream {
         if self.awaits != (phase, in_head) {
             self.awaits = (phase, in_head);
             let patience = if in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
-            self.gives_up_at = sleep(patience).deadline();
+            self.gives_up_at = Instant::now() + patience;
             if self.gives_up_at < self.read_timer.deadline() {
                 self.read_timer.as_mut().reset(self.gives_up_at);
             }
@@ -122,57 +117,21 @@ impl TimeoutStream {
         timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Reads ahead while a request is served that may need its client. Ready when that client is gone, so
-    /// that the request has to end.
+    /// Reads ahead while a request is served, so that the end of the input is noticed. Ready when the request has to be
+    /// dropped.
     pub(crate) fn poll_missed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if !self.client.is_watched() {
-            return Poll::Pending;
-        }
-        if self.watched.0 != self.client.phase() {
-            self.watched = (self.client.phase(), sleep(GIVES_UP_AFTER).deadline());
-        }
-        while !self.client.has_hung_up() && self.ahead.len() < AHEAD_BYTES_MAX {
+        while self.client().is_served()
+            && !self.client().has_input_ended()
+            && self.ahead.len() < AHEAD_BYTES_MAX
+        {
             let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
             let mut buffer = ReadBuf::uninit(&mut space);
-            match poll_input(&mut self.stream, context, &mut buffer) {
-                Poll::Pending => break,
-                // A reset: the client reads nothing any more.
-                Poll::Ready(Err(_)) => {
-                    self.client.attendance().leave();
-                    self.client.hang_up();
-                    if !self.client.attendance().is_needed() {
-                        return Poll::Ready(());
-                    }
-                }
-                Poll::Ready(Ok(())) if buffer.filled().is_empty() => {
-                    self.client.attendance().close_side();
-                    if sleep(Duration::ZERO).deadline() >= self.watched.1 {
-                        self.client.attendance().leave();
-                    }
-                    self.client.hang_up();
-                }
-                Poll::Ready(Ok(())) => {
-                    self.ahead.extend_from_slice(buffer.filled());
-                    self.watched.1 = sleep(GIVES_UP_AFTER).deadline();
-                }
+            if Pin::new(&mut self.stream).poll_read(context, &mut buffer).is_pending() {
+                break;
             }
+            self.ahead.extend_from_slice(buffer.filled());
         }
-        if self.client.is_missed() { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
-
-/// Reads from the stream. A TLS client that closes its side without `close_notify` has sent everything that
-/// it will, as one that sends it: the length of a request does not depend on the end of the input.
-fn poll_input(
-    stream: &mut ClientStream,
-    context: &mut Context<'_>,
-    buffer: &mut ReadBuf<'_>,
-) -> Poll<io::Result<()>> {
-    match Pin::new(stream).poll_read(context, buffer) {
-        Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            Poll::Ready(Ok(()))
-        }
-        read => read,
+        if self.client().is_missed() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -184,7 +143,7 @@ impl AsyncRead for TimeoutStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = if self.ahead.is_empty() {
-            poll_input(&mut self.stream, context, buffer)
+            Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
             let length = self.ahead.len().min(buffer.remaining());
             let rest = self.ahead.split_off(length);
@@ -194,7 +153,7 @@ impl AsyncRead for TimeoutStream {
         if read.is_pending() {
             return self.wait_for_more(context);
         }
-        let phase = self.client.phase();
+        let phase = self.client().phase();
         if phase.is_multiple_of(2) && buffer.filled().len() > before {
             self.head_began = Some(phase);
         }
@@ -231,8 +190,8 @@ impl AsyncWrite for TimeoutStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let told = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.bound_write(context, told)
+        let closed = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.bound_write(context, closed)
     }
 }
 
@@ -258,8 +217,8 @@ mod tests {
                     Err(error) => return (read, error.kind(), Instant::now()),
                 }
                 if read <= 3 {
-                    client_state.next_phase();
-                    client_state.next_phase();
+                    client_state.start_request();
+                    client_state.end_request();
                 }
             }
         });
@@ -279,12 +238,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_client_that_sends_without_end_no_more_is_read_than_there_is_room_for() {
+    async fn reads_ahead_at_most_64_kib() {
         let (mut client, server) = duplex(1 << 20);
         client.write_all(&vec![b'x'; 1 << 20]).await.expect("a write");
         let mut server = TimeoutStream::new(Box::new(server), Client::default());
         let mut context = Context::from_waker(std::task::Waker::noop());
-        server.client().watch();
+        server.client().start_request();
         assert!(server.poll_missed(&mut context).is_pending(), "the client is there");
         let mut ahead = b"y".to_vec();
         server.take_ahead(&mut ahead);
@@ -297,7 +256,7 @@ mod tests {
         let (mut client, mut context) = (duplex(64), Context::from_waker(std::task::Waker::noop()));
         client.0.write_all(b"cd").await.expect("a write");
         let mut server = TimeoutStream::new(Box::new(client.1), Client::default());
-        server.client().watch();
+        server.client().start_request();
         assert!(server.poll_missed(&mut context).is_pending(), "the client is there");
         server.put_back(b"ab".to_vec());
         client.0.write_all(b"ef").await.expect("a write");

@@ -10,19 +10,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::called::attendance::Attendance;
 use oarlock_service::called::keys::OneOrMany;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::arguments::is;
-use super::parse::{Parser, Request};
+use super::parse::{Parser, RawCommand};
 use super::reply::{Reply, Version};
 use super::session::{Session, Shared};
-use crate::net::client::GIVES_UP_AFTER;
+use crate::net::client::WatchedStream;
 use crate::net::surface::{ClientStream, CloseReason, Peer, Surface, close};
 
 /// How long a client may take to send the rest of a command.
@@ -62,7 +60,7 @@ impl<R: Replicator> Redis<R> {
 impl<R: Replicator> Surface for Redis<R> {
     async fn connection(
         self,
-        mut stream: ClientStream,
+        stream: ClientStream,
         peer: Peer,
         end: impl Future<Output = CloseReason> + Send,
     ) {
@@ -71,7 +69,9 @@ impl<R: Replicator> Surface for Redis<R> {
             return refuse(stream, "ERR max number of clients reached").await;
         }
         let mut session = Session::new(self.0, peer);
-        let (mut parser, mut input) = (Parser::default(), Input::default());
+        let mut stream = WatchedStream::new(stream, session.client.clone());
+        let mut parser = Parser::default();
+        let mut input = Input::default();
         let listed = Arc::clone(session.listed());
         let end = async {
             tokio::select! {
@@ -113,8 +113,8 @@ impl<R: Replicator> Surface for Redis<R> {
                     return;
                 }
             };
-            let more = (&mut stream, &mut input);
-            let ending = answer(&mut session, requests, &mut out, more, end.as_mut()).await;
+            let reading = read_ahead(&mut stream, &mut input);
+            let ending = answer(&mut session, requests, &mut out, reading, end.as_mut()).await;
             if let Some(problem) = &problem {
                 problem.write(session.facts.version, &mut out);
             }
@@ -139,39 +139,30 @@ impl<R: Replicator> Surface for Redis<R> {
 }
 
 /// What has arrived from a client, and is no part of a command that was read.
+#[derive(Default)]
 struct Input {
     bytes: BytesMut,
-    /// Runs since the last of them arrived.
-    since_last: Stopwatch,
-    /// How long after the last of them the client closed its side.
-    ended_after: Option<Duration>,
     /// Whether the client still has to authenticate.
     is_of_stranger: bool,
-}
-
-impl Default for Input {
-    fn default() -> Self {
-        let (bytes, since_last) = (BytesMut::new(), Stopwatch::start());
-        Self { bytes, since_last, ended_after: None, is_of_stranger: false }
-    }
 }
 
 /// Answers commands. Returns whether the connection ends, because `end` became ready meanwhile.
 async fn answer<R: Replicator>(
     session: &mut Session<R>,
-    requests: OneOrMany<Request>,
+    requests: OneOrMany<RawCommand>,
     out: &mut Vec<u8>,
-    (stream, input): (&mut ClientStream, &mut Input),
+    reading: impl Future<Output = Infallible>,
     end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> bool {
-    let (address, client) = (session.peer.address, session.attendance.clone());
-    client.begin();
+    let address = session.peer.address;
     let mut answering = pin!(async {
+        session.client.start_request();
         tokio::select! {
             biased;
             () = session.answer(requests, out) => {}
-            never = listen(stream, input, &client) => match never {},
+            never = reading => match never {},
         }
+        session.client.end_request();
     });
     tokio::select! {
         biased;
@@ -183,21 +174,9 @@ async fn answer<R: Replicator>(
     }
 }
 
-/// Reads on while commands are answered, and notes when the client hangs up. One that closes its sending side
-/// together with its last commands, as `nc -N` does, still reads the replies.
-async fn listen<S: AsyncRead + Unpin>(
-    stream: &mut S,
-    input: &mut Input,
-    client: &Attendance,
-) -> Infallible {
-    let mut is_open = true;
-    while is_open && input.ended_after.is_none() {
-        is_open = poll_fn(|context| poll_ahead(stream, input, context)).await.is_ok();
-    }
-    client.close_side();
-    if !is_open || input.ended_after.is_some_and(|after| after >= GIVES_UP_AFTER) {
-        client.leave();
-    }
+/// Reads on while commands are answered, so that the end of the input is noticed.
+async fn read_ahead(stream: &mut WatchedStream, input: &mut Input) -> Infallible {
+    while let Ok(1..) = poll_fn(|context| poll_ahead(stream, input, context)).await {}
     std::future::pending().await
 }
 
@@ -214,19 +193,8 @@ fn poll_ahead<S: AsyncRead + Unpin>(
     // Most clients send nothing, so no space is kept for it.
     let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
     let mut read = ReadBuf::uninit(&mut space);
-    match ready!(Pin::new(stream).poll_read(context, &mut read)) {
-        // A TLS client may close its side without a word.
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
-            return Poll::Ready(Err(error));
-        }
-        Ok(()) | Err(_) => {}
-    }
-    if read.filled().is_empty() {
-        input.ended_after.get_or_insert(input.since_last.time());
-    } else {
-        input.bytes.extend_from_slice(read.filled());
-        input.since_last = Stopwatch::start();
-    }
+    ready!(Pin::new(stream).poll_read(context, &mut read))?;
+    input.bytes.extend_from_slice(read.filled());
     Poll::Ready(Ok(read.filled().len()))
 }
 
@@ -265,7 +233,7 @@ async fn next_batch<S: AsyncRead + Unpin>(
     stream: &mut S,
     parser: &mut Parser,
     input: &mut Input,
-) -> io::Result<(OneOrMany<Request>, Option<Reply>)> {
+) -> io::Result<(OneOrMany<RawCommand>, Option<Reply>)> {
     let mut requests = OneOrMany::new();
     let mut gives_up_at: Option<Instant> = None;
     loop {
@@ -290,12 +258,11 @@ async fn next_batch<S: AsyncRead + Unpin>(
         input.bytes.reserve(READ_BYTES);
         // Clients keep idle connections for hours, so only a command that has begun has a deadline.
         let read = if parser.is_inside() || !input.bytes.is_empty() {
-            let until = *gives_up_at.get_or_insert_with(|| sleep(COMMAND_TIMEOUT).deadline());
+            let until = *gives_up_at.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
             timeout_at(until, stream.read_buf(&mut input.bytes)).await?
         } else {
             stream.read_buf(&mut input.bytes).await
         };
-        input.since_last = Stopwatch::start();
         if read? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

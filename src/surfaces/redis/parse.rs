@@ -25,7 +25,7 @@ const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// A command with its arguments. Never empty.
-pub(super) type Request = Vec<Bytes>;
+pub(super) type RawCommand = Vec<Bytes>;
 
 /// The place in a command that has not arrived as a whole.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Parser {
 
     /// Takes the next whole command from the buffer; `None` if more bytes have to come. The connection has to end
     /// after an error, because the bytes behind it cannot be told apart.
-    pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Request>, Reply> {
+    pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
         loop {
             let rest = buffer.get(self.at..).unwrap_or_default();
             let Some(missing) = self.missing else {
@@ -130,7 +130,7 @@ impl Parser {
     }
 
     /// Takes the command that has arrived from the buffer.
-    fn end(&mut self, buffer: &mut BytesMut) -> Request {
+    fn end(&mut self, buffer: &mut BytesMut) -> RawCommand {
         self.missing = None;
         let command = buffer.split_to(std::mem::take(&mut self.at)).freeze();
         let arguments = std::mem::take(&mut self.arguments);
@@ -161,7 +161,7 @@ fn number(text: &[u8], invalid: &str) -> Result<Option<(i64, usize)>, Reply> {
 }
 
 /// Takes a typed command: words between spaces, with quotes as in a shell.
-fn typed(buffer: &mut BytesMut) -> Result<Option<Request>, Reply> {
+fn typed(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
     let Some((line, length)) = line(buffer, "too big inline request")? else { return Ok(None) };
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     while !rest.is_empty() {

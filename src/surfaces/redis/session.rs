@@ -13,18 +13,19 @@ use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::access::Shown;
 use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::called::attendance::Attendance;
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 
 use super::clients::questions::answer_here;
 use super::clients::registry::{Clients, Entry, Facts, Listed};
 use super::clients::subscribe::{Followers, Subscription};
-use super::parse::Request;
+use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, Version};
 use super::script::Script;
+use crate::net::client::Client;
 use crate::net::owner::owner;
 use crate::net::surface::Peer;
 
@@ -138,7 +139,7 @@ pub(super) struct Transaction {
 /// The commands behind MULTI.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    pub(super) requests: Vec<Request>,
+    pub(super) requests: Vec<RawCommand>,
     pub(super) bytes: usize,
     /// A command was refused, so none will be done.
     pub(super) is_refused: bool,
@@ -147,8 +148,9 @@ pub(super) struct Queue {
 /// One client.
 pub(super) struct Session<R: Replicator> {
     pub(super) shared: Arc<Shared<R>>,
-    pub(super) caller: Caller,
-    pub(super) attendance: Attendance,
+    /// Travels with the calls for the present commands.
+    pub(super) request: Request,
+    pub(super) client: Client,
     /// Whether the client has shown a valid credential.
     is_known: bool,
     pub(super) peer: Peer,
@@ -175,11 +177,12 @@ impl<R: Replicator> LeaseIds for Session<R> {
 impl<R: Replicator> Session<R> {
     pub(super) fn new(shared: Arc<Shared<R>>, peer: Peer) -> Self {
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let client = Client::new(&shared.service.pauses);
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
             listed: shared.clients.add(id, (peer.address, peer.local_address)),
-            caller: Caller::default(),
-            attendance: Attendance::default(),
+            request: client.request(Caller::default()).within(DEADLINE),
+            client,
             is_known: false,
             id,
             facts: Facts::default(),
@@ -208,7 +211,7 @@ impl<R: Replicator> Session<R> {
     /// As the connection began.
     pub(super) fn reset(&mut self) {
         self.facts = Facts { library: self.facts.library.take(), ..Facts::default() };
-        self.caller = Caller::default().attended(&self.attendance);
+        self.request.caller = Caller::default();
         (self.is_known, self.subscription) = (false, None);
         self.transaction = Transaction::default();
         if let Some(certificate) = self.peer.certificate.clone() {
@@ -219,9 +222,8 @@ impl<R: Replicator> Session<R> {
     }
 
     pub(super) fn identify(&mut self, shown: Shown<'_>) -> Result<(), ServiceError> {
-        let request = format_args!("AUTH from {}", self.peer.address);
-        let caller = self.shared.service.identify(shown, request)?;
-        self.caller = caller.attended(&self.attendance);
+        let asked = format_args!("AUTH from {}", self.peer.address);
+        self.request.caller = self.shared.service.identify(shown, asked)?;
         self.is_known = self.shared.service.requires_credentials();
         self.rename();
         Ok(())
@@ -229,7 +231,7 @@ impl<R: Replicator> Session<R> {
 
     /// Checks the right over all names of this protocol.
     pub(super) fn permit(&self, verb: Verb) -> Result<(), Reply> {
-        Ok(self.shared.service.permit(&self.caller, verb, Scope::Prefix("redis/"))?)
+        Ok(self.shared.service.permit(&self.request.caller, verb, Scope::Prefix("redis/"))?)
     }
 
     /// Whether the client has to identify itself first.
@@ -270,7 +272,7 @@ impl<R: Replicator> Session<R> {
 
     /// The client was gone before it had read its last replies.
     pub(super) fn miss_replies(&self) {
-        self.attendance.miss_answers(self.peer.address, self.shared.service.observer());
+        self.client.lose_answers(self.peer.address, self.shared.service.observer());
     }
 
     /// What commands of this client need besides their arguments.
@@ -287,7 +289,7 @@ impl<R: Replicator> Session<R> {
     fn rename(&mut self) {
         let chosen = self.facts.name.as_ref().or(self.facts.library.as_ref());
         let chosen = chosen.map(|name| String::from_utf8_lossy(name).into_owned());
-        let name = if self.is_known { Some(self.caller.name().to_owned()) } else { chosen };
+        let name = if self.is_known { Some(self.request.caller.name().to_owned()) } else { chosen };
         self.owner = owner(name.as_deref().unwrap_or("redis client"), Some(self.peer.address));
     }
 }

@@ -9,10 +9,9 @@ use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
 use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::call::REQUEST_DEADLINE;
 use oarlock_service::called::keys::Keys;
-use oarlock_service::caller::Caller;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 
 use super::error::Failed;
 use super::info::{Info, as_sent, of_other, signed};
@@ -29,7 +28,7 @@ const READS_MAX: usize = 5;
 /// A state with its lock, for one caller.
 pub(super) struct Backend<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) caller: &'a Caller,
+    pub(super) request: &'a Request,
     pub(super) lock: LockName,
     pub(super) state: LockName,
 }
@@ -37,12 +36,12 @@ pub(super) struct Backend<'a, R: Replicator> {
 impl<R: Replicator> Backend<'_, R> {
     /// Locks for the client that `body` describes. A repeat of the same request succeeds.
     pub(super) async fn lock(&self, body: &[u8]) -> Result<(), Failed> {
-        let Self { service, caller, lock, .. } = self;
-        let credential = caller.id();
+        let Self { service, request, lock, .. } = self;
+        let credential = request.caller.id();
         let payload = Payload::new(&signed(body, credential.as_deref()))?;
         let info = Info::read(payload.as_bytes())?;
         let put = || service.put_payload(owner(&info.who, None), payload.clone());
-        let changed = service.change(caller, [lock.clone()], |keys, changes| {
+        let changed = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 KeyView::Free => {
                     changes.insert(lock.clone(), put());
@@ -58,21 +57,21 @@ impl<R: Replicator> Backend<'_, R> {
     /// What the lock is held with, if it has this id and is not of another credential.
     fn own(&self, payload: &Payload, id: &str) -> Option<Info> {
         let info = Info::read(payload.as_bytes()).ok()?;
-        (info.id == id && !info.is_of_other(self.caller.id().as_deref())).then_some(info)
+        (info.id == id && !info.is_of_other(self.request.caller.id().as_deref())).then_some(info)
     }
 
     /// Unlocks for the client with this id. Without one it takes the lock from any client, which needs the right to
     /// force. `OpenTofu` sends the id of the holder then, so another credential needs that right, too.
     pub(super) async fn unlock(&self, id: Option<&str>) -> Result<(), Failed> {
-        let Self { service, caller, lock, .. } = self;
-        let may_force = || service.permit(caller, Verb::Force, Scope::Name(lock.as_str()));
+        let Self { service, request, lock, .. } = self;
+        let may_force = || service.permit(&request.caller, Verb::Force, Scope::Name(lock.as_str()));
         if id.is_none() {
             may_force()?;
         }
         let is_of = |payload: &Payload| {
             id.is_none_or(|id| Info::read(payload.as_bytes()).is_ok_and(|info| info.id == id))
         };
-        let changed = service.change(caller, [lock.clone()], |keys, changes| {
+        let changed = service.change(request, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 KeyView::Free => {}
                 KeyView::Held { payload, .. } if is_of(payload) => {
@@ -118,7 +117,7 @@ impl<R: Replicator> Backend<'_, R> {
     /// What those of the locks are held with that are held, in their order.
     async fn payloads(&self, names: &[LockName]) -> Result<Vec<Payload>, Failed> {
         let asked = names.iter().cloned().collect::<BTreeSet<_>>();
-        let keys = self.service.read_keys(self.caller, asked, REQUEST_DEADLINE).await?;
+        let keys = self.service.read_keys(self.request, asked).await?;
         let payload = |name| match view(&keys, name) {
             KeyView::Held { payload, .. } => Some(payload.clone()),
             KeyView::Free | KeyView::Other(_) => None,
@@ -133,7 +132,7 @@ impl<R: Replicator> Backend<'_, R> {
         let put = Put { lease_id, owner: writer.clone(), payload: part.clone(), ttl };
         // Beside the lock and for its holder, whom a freeze does not stop.
         let names = [self.lock.clone(), name.clone()];
-        let changed = self.service.change(self.caller, names, |keys, changes| {
+        let changed = self.service.change(self.request, names, |keys, changes| {
             let owner = match view(keys, &self.lock) {
                 KeyView::Held { owner, .. } => owner.clone(),
                 KeyView::Free | KeyView::Other(_) => writer.clone(),
@@ -152,12 +151,12 @@ impl<R: Replicator> Backend<'_, R> {
         packed: &[u8],
         anonymous: &Owner,
     ) -> Result<(), Failed> {
-        let Self { service, caller, lock, state } = self;
+        let Self { service, request, lock, state } = self;
         let Stored { payload, parts } = parts::divide(state, packed, service.mint_lease_id())?;
         for (name, part) in &parts {
             self.keep(name, part, anonymous).await?;
         }
-        let changed = service.change(caller, [lock.clone(), state.clone()], |keys, changes| {
+        let changed = service.change(request, [lock.clone(), state.clone()], |keys, changes| {
             let writer = match (view(keys, lock), id) {
                 (KeyView::Free, None) => anonymous.clone(),
                 (held @ KeyView::Held { payload, .. }, Some(id)) => {
@@ -179,8 +178,8 @@ impl<R: Replicator> Backend<'_, R> {
 
     /// Deletes the state while the lock is free.
     pub(super) async fn delete(&self) -> Result<(), Failed> {
-        let Self { service, caller, lock, state } = self;
-        let changed = service.change(caller, [lock.clone(), state.clone()], |keys, changes| {
+        let Self { service, request, lock, state } = self;
+        let changed = service.change(request, [lock.clone(), state.clone()], |keys, changes| {
             match (view(keys, lock), view(keys, state)) {
                 (KeyView::Free, KeyView::Free) => {}
                 (KeyView::Free, KeyView::Held { .. }) => {

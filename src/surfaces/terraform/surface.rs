@@ -18,7 +18,9 @@ use super::info::Info;
 use super::packed::{self, STATE_BYTES_MAX};
 use super::parts::PACKED_BYTES_MAX;
 use super::states::Backend;
-use crate::net::http::{self, BodyLimits, HttpSurface, Identified, JSON, Request, TEXT, with_type};
+use crate::net::http::{
+    self, BodyLimits, HttpRequest, HttpSurface, Identified, JSON, TEXT, with_type,
+};
 use crate::net::names;
 use crate::net::owner::unnamed;
 use crate::net::surface::Peer;
@@ -52,8 +54,8 @@ impl<R: Replicator> Terraform<R> {
         Self(service)
     }
 
-    async fn respond(&self, caller: Identified, request: Request) -> Result<Response, Failed> {
-        let (parts, body) = request.into_parts();
+    async fn respond(&self, request: Identified, http: HttpRequest) -> Result<Response, Failed> {
+        let (parts, body) = http.into_parts();
         let path = parts.uri.path();
         let below = |prefix| Some((prefix, path.strip_prefix(prefix)?));
         let found = below(LOCKS).or_else(|| below(UNLOCKS)).or_else(|| below(STATES));
@@ -66,15 +68,15 @@ impl<R: Replicator> Terraform<R> {
         let kind = kind(prefix, parts.method.as_str()).ok_or_else(|| no_method(prefix))?;
         let (lock, state) = (named("terraform/", name)?, named("terraform-state/", name)?);
         // Only a lock is of no use without its client: a late unlock or state names the lock that it is for.
-        let caller = if kind == Kind::Lock { caller? } else { caller?.unattended() };
-        let backend = Backend { service: &self.0, caller: &caller, lock, state };
+        let request = if kind == Kind::Lock { request? } else { request?.detached() };
+        let backend = Backend { service: &self.0, request: &request, lock, state };
         match kind {
             Kind::Lock => backend.lock(&http::read(body, BodyLimits::SMALL).await?).await?,
             Kind::Unlock => unlock(&backend, body).await?,
             Kind::Read => return read(&backend).await,
             Kind::Write => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
-                let writer = unnamed(&caller, "terraform client", address);
+                let writer = unnamed(&request.caller, "terraform client", address);
                 write(&backend, &parts.uri, &writer, body).await?;
             }
             Kind::Delete => backend.delete().await?,
@@ -88,9 +90,9 @@ impl<R: Replicator> HttpSurface for Terraform<R> {
         &[STATES, LOCKS, UNLOCKS]
     }
 
-    fn answer(&self, caller: Identified, request: Request) -> BoxFuture<'_, Response> {
+    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
-            let answer = self.respond(caller, request).await;
+            let answer = self.respond(request, http).await;
             answer.unwrap_or_else(|Failed(answer)| *answer)
         })
     }

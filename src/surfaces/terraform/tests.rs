@@ -1,13 +1,14 @@
 //! Exchanges as Terraform has them, on a cluster of one node in memory.
 
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::access::Shown;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
 use oarlock_service::called::tokens::Wanted;
 use oarlock_service::caller::Caller;
+use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 use serde_json::{Value, json};
 
@@ -35,9 +36,9 @@ impl Node {
         path: &str,
         body: impl Into<Body>,
     ) -> (u16, String) {
-        let request = Request::builder().method(method).uri(path);
+        let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(body.into()).expect("a request");
-        let answer = self.0.answer(Ok(caller.clone()), request).await;
+        let answer = self.0.answer(Ok(Request::new(caller.clone())), request).await;
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
@@ -76,7 +77,7 @@ async fn caller(node: &Node, by: &Caller, rights: Vec<Right>) -> Caller {
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
     let wanted = Wanted { name, certificate: false, rights, ttl_ms: None, quotas };
-    let made = service.create_credential(by, wanted, is_first).await;
+    let made = service.create_credential(&Request::new(by.clone()), wanted, is_first).await;
     let (_, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
     service.identify(Shown::Key(&word), format_args!("a test")).expect("known")
@@ -157,7 +158,7 @@ async fn a_large_state_has_parts_which_end_with_it() {
     let count = async || {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
         let call = Call::Read(Query::Locks { prefix, after, limit: 1_000 });
-        let reply = node.0.0.call_as(&Caller::default(), call, REQUEST_DEADLINE).await;
+        let reply = node.0.0.call(call, REQUEST_DEADLINE).await;
         let ReplyBody::Locks(page) = reply.expect("an answer").body else { panic!("locks") };
         page.locks.len()
     };
@@ -217,7 +218,7 @@ async fn a_lock_that_is_held_through_another_protocol_is_described_as_well() {
         lock_delay: LockDelay::NONE,
     });
     let call = Call::Propose(acquire);
-    let held = node.0.0.call_as(&Caller::default(), call, REQUEST_DEADLINE).await;
+    let held = node.0.0.call(call, REQUEST_DEADLINE).await;
     held.expect("it is granted");
     let (status, holder) = node.send("LOCK", NAME, info("one")).await;
     let holder: Value = serde_json::from_str(&holder).expect("JSON");

@@ -6,11 +6,11 @@ use oarlock_core::command::{Change, NewTtl};
 use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
-use oarlock_service::call::{Call, Query, REQUEST_DEADLINE, ReplyBody};
+use oarlock_service::call::{Call, Query, ReplyBody};
 use oarlock_service::called::keys::{Age, Keys};
-use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::request::Request;
 
 use super::document::{Document, LockRequest, PREFIX};
 use super::error::{Code, Failed};
@@ -22,17 +22,17 @@ const PAGE: u32 = 1_000;
 /// The locks of Tracker, for one caller.
 pub(super) struct Locks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) caller: &'a Caller,
+    pub(super) request: &'a Request,
     /// The wall clock in milliseconds since 1970, for the date of a lock.
     pub(super) wall_ms: u64,
 }
 
 impl<R: Replicator> Locks<'_, R> {
     pub(super) async fn create(&self, wanted: LockRequest) -> Result<Document, Failed> {
-        let Self { service, caller, .. } = self;
+        let Self { service, request, .. } = self;
         let document = wanted.document(self.service.mint_lease_id().0, self.wall_ms);
         let (name, payload) = (document.lock()?, Payload::new(&document.write())?);
-        let changed = service.change(caller, [name.clone()], |keys, changes| {
+        let changed = service.change(request, [name.clone()], |keys, changes| {
             if let Some(holder) = holder(keys, &name) {
                 return Err(Failed::taken(holder));
             }
@@ -51,10 +51,10 @@ impl<R: Replicator> Locks<'_, R> {
     /// Releases the lock, also for clients that have not taken it.
     pub(super) async fn unlock(&self, id: &str) -> Result<(), Failed> {
         // Scripts unlock when they end, and may not wait for the answer.
-        let (service, caller) = (self.service, &self.caller.unattended());
-        let locks = Locks { service, caller, wall_ms: self.wall_ms };
+        let (service, request) = (self.service, &self.request.detached());
+        let locks = Locks { service, request, wall_ms: self.wall_ms };
         let Some((name, _)) = locks.find(id).await? else { return Err(Failed::unknown_id(id)) };
-        let changed = service.change(caller, [name.clone()], |keys, changes| {
+        let changed = service.change(request, [name.clone()], |keys, changes| {
             holder(keys, &name).filter(|it| it.id == id).ok_or_else(|| Failed::unknown_id(id))?;
             changes.insert(name.clone(), Change::Release);
             Ok(())
@@ -64,12 +64,12 @@ impl<R: Replicator> Locks<'_, R> {
 
     /// Changes the fields that are not empty, and returns the document as it was.
     pub(super) async fn update(&self, id: &str, wanted: &LockRequest) -> Result<Document, Failed> {
-        let Self { service, caller, .. } = self;
+        let Self { service, request, .. } = self;
         let unknown =
             || Failed::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"));
         let Some((name, found)) = self.find(id).await? else { return Err(unknown()) };
         let new_name = found.updated(wanted).lock()?;
-        let changed = service.change(caller, [name.clone(), new_name.clone()], |keys, changes| {
+        let changed = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
             let before = holder(keys, &name).filter(|it| it.id == id).ok_or_else(unknown)?;
             let after = before.updated(wanted);
             let payload = Payload::new(&after.write())?;
@@ -106,7 +106,7 @@ impl<R: Replicator> Locks<'_, R> {
     async fn find(&self, id: &str) -> Result<Option<(LockName, Document)>, Failed> {
         if let Some((name, _)) = self.look_for(id, Age::Any).await? {
             let names = BTreeSet::from([name.clone()]);
-            let keys = self.service.read_keys(self.caller, names, REQUEST_DEADLINE).await?;
+            let keys = self.service.read_keys(self.request, names).await?;
             if let Some(found) = holder(&keys, &name).filter(|holder| holder.id == id) {
                 return Ok(Some((name, found)));
             }
@@ -135,10 +135,10 @@ impl<R: Replicator> Locks<'_, R> {
     async fn page(&self, after: Option<String>, age: Age) -> Result<KeyPage, Failed> {
         let query = Query::KeyPage { prefix: PREFIX.to_owned(), after, limit: PAGE };
         let reply = match age {
-            Age::Any => self.service.stale_as(self.caller, query).await?.0,
+            Age::Any => self.service.stale_as(&self.request.caller, query).await?.0,
             Age::Leader | Age::Current => {
                 let read = Call::Read(query);
-                self.service.call_as(self.caller, read, REQUEST_DEADLINE).await?
+                self.service.call_as(self.request, read).await?
             }
         };
         match reply.body {

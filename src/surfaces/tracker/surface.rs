@@ -19,7 +19,7 @@ use super::locks::Locks;
 use super::protobuf::Message;
 use super::{grpc, reflection};
 use crate::net::browser;
-use crate::net::http::{self, BodyLimits, HttpSurface, Identified, Request, answer};
+use crate::net::http::{self, BodyLimits, HttpRequest, HttpSurface, Identified, answer};
 
 const PREFIX: &str = "/api/v1alpha1";
 const LOCKS_BY_GRPC: &str = "/tracker.lock.v1alpha1.LockService";
@@ -86,15 +86,15 @@ impl<R: Replicator> Tracker<R> {
         Self { service, wall_ms }
     }
 
-    async fn respond(&self, caller: Identified, request: Request) -> Result<Response, Failed> {
-        let (parts, body) = request.into_parts();
+    async fn respond(&self, request: Identified, http: HttpRequest) -> Result<Response, Failed> {
+        let (parts, body) = http.into_parts();
         let asked = asked(&parts.method, parts.uri.path())?;
-        let caller = caller?;
+        let request = request?;
         if matches!(asked, Asked::Unlock(_)) && !browser::may_act(&parts.headers) {
             let why = "a link or a page of another site can have caused this request in a browser";
             return Err(Failed::new(Code::PERMISSION_DENIED, why));
         }
-        let locks = Locks { service: &self.service, caller: &caller, wall_ms: (self.wall_ms)() };
+        let locks = Locks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
         let wanted = async {
             let body = http::read(body, BodyLimits::SMALL).await?;
             LockRequest::read(&body).map_err(|why| Failed::new(Code::INVALID_ARGUMENT, why))
@@ -116,9 +116,9 @@ impl<R: Replicator> Tracker<R> {
     }
 
     /// Answers a call by gRPC.
-    async fn call(&self, caller: Identified, method: &str, body: Body) -> Result<Message, Failed> {
-        let caller = caller?;
-        let locks = Locks { service: &self.service, caller: &caller, wall_ms: (self.wall_ms)() };
+    async fn call(&self, request: Identified, method: &str, body: Body) -> Result<Message, Failed> {
+        let request = request?;
+        let locks = Locks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
         grpc::call(&locks, method, &http::read(body, BodyLimits::SMALL).await?).await
     }
 }
@@ -132,17 +132,17 @@ impl<R: Replicator> HttpSurface for Tracker<R> {
         true
     }
 
-    fn answer(&self, caller: Identified, request: Request) -> BoxFuture<'_, Response> {
+    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
-            let path = request.uri().path();
+            let path = http.uri().path();
             if let Some(method) = path.strip_prefix(LOCKS_BY_GRPC) {
                 let method = method.trim_start_matches('/').to_owned();
-                return grpc::answered(self.call(caller, &method, request.into_body()).await);
+                return grpc::answered(self.call(request, &method, http.into_body()).await);
             }
             if !path.starts_with(PREFIX) {
-                return reflection::answer(request.into_body());
+                return reflection::answer(http.into_body());
             }
-            let answer = self.respond(caller, request).await;
+            let answer = self.respond(request, http).await;
             let mut answer = answer.unwrap_or_else(|failed| refused(&failed));
             // A GET unlocks, and no list stays true.
             answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

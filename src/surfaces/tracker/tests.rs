@@ -1,9 +1,9 @@
 //! Calls as the guide, the web page and the scripts of Tracker make them, on a cluster of one node in memory.
 
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
-use oarlock_service::caller::Caller;
+use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 use serde_json::{Value, json};
 
@@ -18,9 +18,9 @@ fn node() -> Node {
 
 impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
-        let request = Request::builder().method(method).uri(format!("/api/v1alpha1{path}"));
+        let request = HttpRequest::builder().method(method).uri(format!("/api/v1alpha1{path}"));
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.answer(Ok(Caller::default()), request).await;
+        let answer = self.0.answer(Ok(Request::default()), request).await;
         assert_eq!(answer.headers()["cache-control"], "no-store");
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
@@ -127,8 +127,8 @@ async fn the_calls_exist_by_grpc_as_well() {
         let length = u8::try_from(message.len()).expect("a short message");
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
-        let request = Request::builder().method("POST").uri(path).body(Body::from(body));
-        let answer = node.0.answer(Ok(Caller::default()), request.expect("a request")).await;
+        let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
+        let answer = node.0.answer(Ok(Request::default()), request.expect("a request")).await;
         assert_eq!(answer.status(), 200);
         let (head, body) = answer.into_parts();
         let body = body.collect().await.expect("a body");

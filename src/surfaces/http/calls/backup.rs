@@ -17,20 +17,20 @@ use oarlock_client::wire::BackupProgress;
 use oarlock_service::called::backups::Left;
 use oarlock_service::replicator::{Backup, Replicator};
 
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::net::http::{answer, with_type};
 
 /// What is read from the disk at a time.
 const PIECE_BYTES: u64 = 256 * 1024;
 
-pub(crate) async fn take<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     request.nothing().await?;
     // It ends by itself, so a stop of the node lets it end; but only so many at once.
-    let place = (request.app.service.stream_place()?, request.app.caller.count_stream()?);
-    let backup = Arc::new(request.app.service.backup(&request.app.caller).await?);
+    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
     let (bytes, applied_index) = (backup.bytes, backup.applied_index);
-    let (service, caller) = (Arc::clone(&request.app.service), request.app.caller.clone());
+    let (service, caller) = (Arc::clone(&request.app.service), request.app.caller().clone());
     let pieces = stream::try_unfold(0, move |offset| {
         let _held_while_open = &place;
         let (backup, service, caller) = (Arc::clone(&backup), Arc::clone(&service), caller.clone());
@@ -54,7 +54,7 @@ pub(crate) async fn take<R: Replicator>(mut request: Request<R>) -> Result<Respo
     Ok(response)
 }
 
-pub(crate) fn progress<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     let Left { entries, rows } = request.app.service.left_to_back_up();
     Ok(answer(&BackupProgress { rows_left: rows, entries_left: entries }))

@@ -158,7 +158,7 @@ pub(crate) async fn owner<R: Replicator>(
     match (given, term) {
         (Some(owner), _) => Ok(Owner::new(owner)?),
         (None, LeaseTerm::Session(id)) => {
-            match Box::pin(app.service.session(&app.caller, id)).await? {
+            match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
                 SessionView::Ended { how } => Err(Refusal::session_gone(how)),
                 SessionView::Unknown => Err(Refusal::session_unknown()),

@@ -44,9 +44,9 @@ pub(crate) async fn acquire<R: Replicator>(
         }
         Err(refusal) => return Err(refusal),
     };
-    if app.service.would_grant(&app.caller, &asked) != Ok(true) {
+    if app.service.would_grant(app.caller(), &asked) != Ok(true) {
         let passing = AcquireAs { terms: passing(&asked.terms), ..asked.clone() };
-        match app.service.would_grant(&app.caller, &passing) {
+        match app.service.would_grant(app.caller(), &passing) {
             Ok(true) => {}
             Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
                 let contention = contention::of_view(&view);
@@ -61,7 +61,7 @@ pub(crate) async fn acquire<R: Replicator>(
         }
         let (is_frozen, newer_build) = app.service.kept_out(&lock, &asked.terms);
         if is_frozen {
-            let (freezes, _) = app.service.coordination_of(&app.caller, &lock);
+            let (freezes, _) = app.service.coordination_of(app.caller(), &lock);
             let freezes: Vec<_> =
                 freezes.iter().map(|it| translate::freeze(it, view.now)).collect();
             obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
@@ -72,7 +72,7 @@ pub(crate) async fn acquire<R: Replicator>(
         }
     }
     let command = Command::AcquireAs(Box::new(asked));
-    if let Some(error) = app.service.beyond_quota(&app.caller, &command) {
+    if let Some(error) = app.service.beyond_quota(app.caller(), &command) {
         obstacles.push(Obstacle::new("quota-exceeded", error.to_string()));
     }
     Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)))
@@ -103,7 +103,7 @@ fn rights<R: Replicator>(app: &App<R>, lock: &LockName, terms: &Terms) -> Vec<Ob
     let overrides = matches!(terms.passes.as_deref(), Some(Passes::All(_)));
     let verbs = [Verb::Acquire].into_iter().chain(overrides.then_some(Verb::Force));
     let scope = Scope::Name(lock.as_str());
-    let lacking = verbs.filter_map(|verb| app.service.permit(&app.caller, verb, scope).err());
+    let lacking = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
     lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 

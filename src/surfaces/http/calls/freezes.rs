@@ -18,7 +18,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::{command, plans};
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{name, translate};
 use crate::net::http::answer;
@@ -48,7 +48,7 @@ fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refu
     Ok(except)
 }
 
-pub(crate) async fn freeze<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let mut wanted: wire::FreezeRequest = request.json().await?;
     let when = plans::when(&mut wanted, request.app.service.wall_ms())?;
     let max_hold = match wanted.for_ms {
@@ -148,12 +148,12 @@ async fn running<R: Replicator>(
     running
 }
 
-pub(crate) async fn list<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
     let plans = plans::list(&request.app, lock.as_ref(), &prefix);
-    let (service, caller) = (&request.app.service, &request.app.caller);
+    let (service, caller) = (&request.app.service, request.app.caller());
     // An empty list would say that nothing is frozen.
     let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
     service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
@@ -167,7 +167,7 @@ pub(crate) async fn list<R: Replicator>(request: Request<R>) -> Result<Response,
     Ok(answer(&answered))
 }
 
-pub(crate) async fn lift<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::LiftRequest = request.json().await?;
     let command = Command::ForceRelease {
         name: covered(&wanted.name)?.of_freeze(),

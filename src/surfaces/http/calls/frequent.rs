@@ -9,7 +9,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::{dry_run, leases, locks, sessions, sse};
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW};
 use crate::http::wire::error::Refusal;
 use crate::http::wire::{body, name};
@@ -108,7 +108,7 @@ pub(crate) async fn answer<R: Replicator>(
 /// read.
 pub(crate) async fn answer_routed<R: Replicator>(
     kind: Kind,
-    mut request: Request<R>,
+    mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
     let call = Call::new(kind, request.argument())?;
     let parameters = request.query(match kind {

@@ -74,7 +74,7 @@ async fn refused<R: Replicator>(
 async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<LockName> {
     for name in asked {
         let query = Query::Lock { name: name.clone(), waiters_max: 0 };
-        let seen = app.service.stale_as(&app.caller, query).await;
+        let seen = app.service.stale_as(app.caller(), query).await;
         let Ok((Reply { now, body: ReplyBody::Lock(view) }, _)) = seen else { continue };
         let why = app.why_here(&contention::of_view(&view), 0, now);
         if matches!(why.cause, Cause::Held | Cause::LockDelay) {
@@ -87,7 +87,7 @@ async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<
 /// The refusal of a wait that timed out. It names the holders if the leader answers quickly.
 async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> Refusal {
     let call = Call::Read(Query::Lock { name: ended.name.clone(), waiters_max: 0 });
-    match app.service.call_as(&app.caller, call, CONTENTION_DEADLINE).await {
+    match app.service.call_as(&app.request.clone().within(CONTENTION_DEADLINE), call).await {
         Ok(Reply { now, body: ReplyBody::Lock(view) }) => {
             let contention = contention::of_view(&view);
             let why = app.why(&contention, now).await;

@@ -33,7 +33,7 @@ use super::sse::StreamEnd;
 use super::wait::{self, Step, Wait};
 use super::{command, leases, sse};
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::query::Parameters;
 use crate::http::wire::{contention, name, problems, translate};
@@ -66,7 +66,7 @@ struct Hold<R: Replicator> {
     wanted: Option<wire::Wanted>,
 }
 
-pub(crate) async fn open<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     if sse::is_return(request.headers()) {
         // Stops a browser from reconnecting (HTML standard, "Server-sent events").
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -94,8 +94,8 @@ pub(crate) async fn open<R: Replicator>(request: Request<R>) -> Result<Response,
     let acquire = command::acquire(&request.app, lock, wanted, key).await?;
     // Before the answer begins, so that a refusal has its status.
     let scope = Scope::Name(acquire.name.as_str());
-    request.app.service.permit(&request.app.caller, Verb::Acquire, scope)?;
-    let place = (request.app.service.stream_place()?, request.app.caller.count_stream()?);
+    request.app.service.permit(request.app.caller(), Verb::Acquire, scope)?;
+    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
     let state = State::Waiting(Wait::one(&request.app, Command::Acquire(acquire)), every);
     Ok(sse::respond(place, state, State::next))
@@ -191,7 +191,7 @@ impl<R: Replicator> Hold<R> {
         let renewed = async {
             tokio::time::sleep(pause).await;
             let call = Call::Propose(Command::Renew { lease_id: *lease_id });
-            app.service.call_as(&app.caller, call, *every).await
+            app.service.call_as(&app.request.clone().within(*every), call).await
         };
         let reply = tokio::select! {
             biased;

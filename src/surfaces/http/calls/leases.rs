@@ -10,7 +10,7 @@ use oarlock_service::call::{Query, ReplyBody};
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{json, name, translate};
 use crate::net::http::answer;
@@ -45,7 +45,7 @@ pub(crate) async fn release<R: Replicator>(
     Ok(json::released(&ended))
 }
 
-pub(crate) async fn look<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) =

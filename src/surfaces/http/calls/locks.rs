@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::wait::{self, Wait};
 use super::{command, grant};
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::body;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{contention, json, name, problems, translate};
@@ -91,19 +91,19 @@ pub(crate) async fn inspect<R: Replicator>(
     let contention = contention::of_view(view);
     lock.why = Some(app.why(&contention, reply.now).await);
     lock.staleness_ms = staleness;
-    let (freezes, newest_build) = app.service.coordination_of(&app.caller, &view.name);
+    let (freezes, newest_build) = app.service.coordination_of(app.caller(), &view.name);
     let freezes = freezes.iter().map(|it| translate::freeze(it, reply.now)).collect();
     let mut inspected = wire::InspectedLock::new(lock, freezes, newest_build);
     inspected.in_shortest_hold = app.service.is_in_shortest_hold(view).await;
     Ok(encode(&inspected))
 }
 
-pub(crate) async fn list<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let parameters = request.query(&["prefix", "limit", "cursor", "consistency"])?;
     let limit = parameters.limit()?;
     let after = parameters.text("cursor").map(name_of_cursor).transpose()?;
     let prefix = parameters.prefix()?;
-    let only = request.app.service.part(&request.app.caller, prefix)?.unwrap_or_default();
+    let only = request.app.service.part(request.app.caller(), prefix)?.unwrap_or_default();
     let parts = if only.is_empty() { vec![prefix.to_owned()] } else { only.clone() };
     let page = page_of(&request.app, parts, after, limit, parameters.stale()?).await?;
     Ok(answer(&wire::ListedLocks::new(page, only)))
@@ -149,7 +149,7 @@ fn name_of_cursor(cursor: &str) -> Result<String, Refusal> {
 }
 
 pub(crate) async fn force_release<R: Replicator>(
-    mut request: Request<R>,
+    mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     let parameters = request.query(&["token", "all", "reason", "lock_delay_ms"])?;
@@ -173,7 +173,7 @@ pub(crate) async fn force_release<R: Replicator>(
         lock = lock.as_str(),
         ?target,
         reason = reason.as_str(),
-        by = request.app.caller.name(),
+        by = request.app.caller().name(),
         peer = request.peer().map(|peer| tracing::field::display(peer.address)),
         "force release"
     );
@@ -182,7 +182,7 @@ pub(crate) async fn force_release<R: Replicator>(
     let Outcome::ForceReleased(ended) = outcome else { return Err(unexpected()) };
     let one = |it: &Ended| wire::Taken { token: it.token.map(|token| token.0) };
     let released = ended.iter().map(one).collect();
-    let why = match request.app.service.look_after_force(&request.app.caller, &lock).await {
+    let why = match request.app.service.look_after_force(&request.app.request, &lock).await {
         Some(Reply { now, body: ReplyBody::Lock(view) }) => {
             Some(request.app.why(&contention::of_view(&view), now).await)
         }
@@ -192,7 +192,7 @@ pub(crate) async fn force_release<R: Replicator>(
     Ok(answer(&AfterForce { forced, why }))
 }
 
-pub(crate) async fn fence<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&wanted.name)?;
     let query = Query::Fence { name: lock.clone(), token: Token(wanted.token) };

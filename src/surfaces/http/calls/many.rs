@@ -10,12 +10,14 @@ use oarlock_service::replicator::Replicator;
 
 use super::wait::{self, Wait};
 use super::{command, grant, sse};
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{body, name, translate};
 use crate::net::http::answer;
 
-pub(crate) async fn acquire<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn acquire<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
     request.query(&[])?;
     let body = request.bytes().await?;
     let WithTerms { request: wanted, terms } = body::parse_with_terms(&body)?;
@@ -35,7 +37,9 @@ fn leases_of(grants: &[Grant], now: LeaseTime) -> wire::Leases {
     wire::Leases { leases: grants.iter().map(|grant| translate::lease(grant, now)).collect() }
 }
 
-pub(crate) async fn hand_over<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn hand_over<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
     let lease_id = name::lease_id(request.argument())?;
     let wanted: wire::HandOverRequest = request.json().await?;
     let key = request.idempotency_key()?;

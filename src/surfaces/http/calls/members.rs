@@ -10,19 +10,19 @@ use oarlock_service::members::{INVITATION_MS_DEFAULT, INVITATION_MS_MAX, INVITAT
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{body, problems, translate};
 use crate::net::http::answer;
 
-pub(crate) fn list<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     let cluster = translate::cluster(&request.app.service.node_state());
     let members = Members { leader_id: cluster.leader_id, members: cluster.members };
     Ok(answer(&members))
 }
 
-pub(crate) async fn invite<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn invite<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let InvitationRequest { node_id, ttl_ms } = request.json().await?;
     let ttl_ms = ttl_ms.unwrap_or(INVITATION_MS_DEFAULT);
     if !(INVITATION_MS_MIN..=INVITATION_MS_MAX).contains(&ttl_ms) {
@@ -36,14 +36,16 @@ pub(crate) async fn invite<R: Replicator>(mut request: Request<R>) -> Result<Res
     Ok(answer(&Invitation { node_id, join_token, expires_in_ms }))
 }
 
-pub(crate) async fn promote<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn promote<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
     let node_id = node_id(&request)?;
     request.nothing().await?;
     change(&request.app, MembersCall::Promote(node_id)).await?;
     Ok(changed(node_id, "voter"))
 }
 
-pub(crate) async fn remove<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let node_id = node_id(&request)?;
     let parameters = request.query(&["force"])?;
     let force = parameters.is_set("force")?;
@@ -52,7 +54,9 @@ pub(crate) async fn remove<R: Replicator>(mut request: Request<R>) -> Result<Res
     Ok(changed(node_id, "removed"))
 }
 
-pub(crate) async fn replace<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn replace<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
     let old = node_id(&request)?;
     let ReplaceRequest { with: new } = request.json().await?;
     if old == new {
@@ -66,7 +70,7 @@ fn changed(node_id: NodeId, is_now: &str) -> Response {
     answer(&MembersChanged { node_id, is_now: is_now.to_owned() })
 }
 
-fn node_id<R: Replicator>(request: &Request<R>) -> Result<NodeId, Refusal> {
+fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, Refusal> {
     let id = request.argument().parse();
     id.map_err(|_| Refusal::bad_request("the id of a node has to be a number"))
 }

@@ -7,7 +7,7 @@ use oarlock_client::wire::{Leader, LeaderRequest};
 use oarlock_service::call::{Call, ReplyBody, Transfer};
 use oarlock_service::replicator::Replicator;
 
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{problems, translate};
 use crate::net::http::{JSON, TEXT, answer, with_type};
@@ -57,26 +57,26 @@ pub(crate) fn live() -> impl IntoResponse + Clone {
     ([(CONTENT_TYPE, TEXT)], "alive\n")
 }
 
-pub(crate) fn ready<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     match request.app.service.readiness() {
         Ok(()) => Ok(with_type(StatusCode::OK, TEXT, "ready\n")),
         Err(why) => Err(problems::NOT_READY.refuse(why)),
     }
 }
 
-pub(crate) fn metrics<R: Replicator>(request: &Request<R>) -> Response {
+pub(crate) fn metrics<R: Replicator>(request: &ApiRequest<R>) -> Response {
     let app = &request.app;
     let page = (app.metrics)(&app.service.node_state());
     with_type(StatusCode::OK, METRICS_TEXT, page)
 }
 
-pub(crate) fn cluster<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     Ok(answer(&translate::cluster(&request.app.service.node_state())))
 }
 
 pub(crate) async fn transfer_leader<R: Replicator>(
-    mut request: Request<R>,
+    mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
     let LeaderRequest { node_id } = request.json().await?;
     let reply = request.app.ask(Call::TransferLeader(node_id)).await?;

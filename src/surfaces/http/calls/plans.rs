@@ -10,7 +10,7 @@ use oarlock_service::plans::plan::{Plan, Standing, When};
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::problems;
 use crate::net::http::{answer, rfc3339};
@@ -69,17 +69,17 @@ pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Opti
 
 /// Plans a freeze.
 pub(crate) async fn make<R: Replicator>(app: &App<R>, plan: Plan) -> Result<wire::Plan, Refusal> {
-    app.service.plan_freeze(&app.caller, plan.clone()).await??;
+    app.service.plan_freeze(&app.request, plan.clone()).await??;
     let now_ms = app.service.wall_ms();
-    let (plans, _) = app.service.plans(&app.caller);
+    let (plans, _) = app.service.plans(app.caller());
     let standing = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, standing)| *standing);
     Ok(shown(&plan, standing.unwrap_or(Standing::Waits), now_ms))
 }
 
-pub(crate) async fn remove<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let plan = request.argument().to_owned();
     request.nothing().await?;
-    if !request.app.service.remove_plan(&request.app.caller, &plan).await? {
+    if !request.app.service.remove_plan(&request.app.request, &plan).await? {
         return Err(problems::PLAN_UNKNOWN.refuse(format!(
             "no planned freeze has the id {plan:?}; `GET /v1/freezes` lists all"
         )));
@@ -93,7 +93,7 @@ pub(crate) fn list<R: Replicator>(
     lock: Option<&LockName>,
     prefix: &str,
 ) -> Vec<wire::Plan> {
-    let (plans, now_ms) = app.service.plans(&app.caller);
+    let (plans, now_ms) = app.service.plans(app.caller());
     let concerns = |(plan, _): &&(Plan, Standing)| match lock {
         Some(lock) => plan.covers.covers(lock) && !plan.except.iter().any(|it| it.covers(lock)),
         None => plan.covers.as_str().starts_with(prefix),

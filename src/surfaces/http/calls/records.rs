@@ -12,7 +12,7 @@ use oarlock_service::call::{Query, ReplyBody};
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
@@ -21,7 +21,7 @@ use crate::net::http::{answer, rfc3339};
 const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all locks together, and forgets \
                     older ones";
 
-pub(crate) async fn value<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
     let query = Query::Lock { name: lock, waiters_max: 0 };
@@ -33,7 +33,9 @@ pub(crate) async fn value<R: Replicator>(request: Request<R>) -> Result<Response
     }
 }
 
-pub(crate) async fn set_value<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn set_value<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     let wanted: wire::ValueRequest = request.json().await?;
     let lease_id = name::lease_id(&wanted.lease_id)?;
@@ -49,7 +51,7 @@ pub(crate) async fn set_value<R: Replicator>(mut request: Request<R>) -> Result<
 }
 
 pub(crate) async fn delete_value<R: Replicator>(
-    mut request: Request<R>,
+    mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     request.nothing().await?;
@@ -62,7 +64,7 @@ fn deleted(lock: &str, deleted: bool) -> Response {
     answer(&wire::ValueDeleted { lock: lock.to_owned(), deleted })
 }
 
-pub(crate) async fn history<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     let parameters = request.query(&["limit", "before", "consistency"])?;
     let limit = parameters.limit()?;
@@ -80,7 +82,7 @@ pub(crate) async fn history<R: Replicator>(request: Request<R>) -> Result<Respon
 }
 
 /// The grant that had this token, or the newest ones of many locks.
-pub(crate) async fn grant<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
         return recent(&request.app, &parameters).await;
@@ -118,10 +120,10 @@ async fn recent<R: Replicator>(app: &App<R>, parameters: &Parameters) -> Result<
     }
     let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
     let only = match &asked {
-        Asked::Prefix(prefix) => app.service.part(&app.caller, prefix)?.unwrap_or_default(),
+        Asked::Prefix(prefix) => app.service.part(app.caller(), prefix)?.unwrap_or_default(),
         Asked::Lock(_) => Vec::new(),
     };
-    let (found, age) = app.service.recent_grants(&app.caller, asked, after).await?;
+    let (found, age) = app.service.recent_grants(app.caller(), asked, after).await?;
     let (freezes, grants): (Vec<_>, Vec<_>) =
         found.grants.iter().partition(|grant| grant.name.frozen().is_some());
     let shown = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();

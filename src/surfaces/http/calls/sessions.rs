@@ -12,12 +12,12 @@ use oarlock_service::replicator::Replicator;
 
 use super::command;
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::{Refusal, unexpected};
 use crate::http::wire::{name, translate};
 use crate::net::http::{answer, encode};
 
-pub(crate) async fn open<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::SessionRequest = request.json().await?;
     let key = request.idempotency_key()?;
     let open = OpenSession {
@@ -42,7 +42,7 @@ pub(crate) async fn renew<R: Replicator>(
     Ok(encode(&translate::session(&info, now)))
 }
 
-pub(crate) async fn close<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let session_id = name::session_id(request.argument())?;
     request.nothing().await?;
     let (outcome, _) = request.app.propose(Command::CloseSession { session_id }).await?;
@@ -53,7 +53,7 @@ pub(crate) async fn close<R: Replicator>(mut request: Request<R>) -> Result<Resp
     Ok(answer(&wire::SessionClosed { closed: true, session_id, leases_ended }))
 }
 
-pub(crate) async fn look<R: Replicator>(request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) =

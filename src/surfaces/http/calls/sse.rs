@@ -37,7 +37,7 @@ pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 /// The end of a stream of that caller.
 pub(crate) fn end_of<R: Replicator>(app: &App<R>) -> StreamEnd {
-    let (service, caller) = (Arc::clone(&app.service), app.caller.clone());
+    let (service, caller) = (Arc::clone(&app.service), app.caller().clone());
     Box::pin(async move { service.streams_end(&caller).await })
 }
 

@@ -13,13 +13,13 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::auth::is_local;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::problems;
 use crate::net::http::answer;
 use crate::net::surface::Peer;
 
-pub(crate) fn list<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     let credentials = request.app.service.credentials();
     let tokens = credentials.iter().map(|(it, left_ms)| info(it, *left_ms)).collect();
@@ -42,7 +42,7 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
     }
 }
 
-pub(crate) async fn create<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn create<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: AccessTokenRequest = request.json().await?;
     if wanted.rights.is_empty() || wanted.rights.len() > RIGHTS_MAX {
         return Err(Refusal::bad_request(format!("`rights` has to name 1 to {RIGHTS_MAX} rights")));
@@ -70,7 +70,7 @@ pub(crate) async fn create<R: Replicator>(mut request: Request<R>) -> Result<Res
 }
 
 /// Creates the first token, with all rights, for a user of this node's machine.
-pub(crate) async fn init<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     if !is_local(request.peer(), request.headers()) {
         return Err(problems::FORBIDDEN.refuse(
@@ -115,21 +115,21 @@ async fn make<R: Replicator>(
         )));
     }
     let (name, expires_in_ms) = (wanted.name.clone(), wanted.ttl_ms);
-    let (token_id, key) = app.service.create_credential(&app.caller, wanted, first).await??;
-    tracing::info!(audit = true, id = token_id, name, by = app.caller.name(), "token made");
+    let (token_id, key) = app.service.create_credential(&app.request, wanted, first).await??;
+    tracing::info!(audit = true, id = token_id, name, by = app.caller().name(), "token made");
     let access_token = key.map(|key| key.word());
     Ok(answer(&AccessToken { token_id, name, access_token, expires_in_ms }))
 }
 
-pub(crate) async fn revoke<R: Replicator>(mut request: Request<R>) -> Result<Response, Refusal> {
+pub(crate) async fn revoke<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let token_id = request.argument().to_owned();
     request.nothing().await?;
-    if !request.app.service.revoke_credential(&request.app.caller, &token_id).await?? {
+    if !request.app.service.revoke_credential(&request.app.request, &token_id).await?? {
         return Err(problems::ACCESS_TOKEN_UNKNOWN.refuse(format!(
             "no access token has the id {token_id:?}; `GET /v1/tokens` lists all tokens"
         )));
     }
-    tracing::info!(audit = true, id = token_id, by = request.app.caller.name(), "token revoked");
+    tracing::info!(audit = true, id = token_id, by = request.app.caller().name(), "token revoked");
     Ok(answer(&AccessTokenRevoked { token_id, revoked: true }))
 }
 

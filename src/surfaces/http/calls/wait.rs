@@ -202,7 +202,7 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     granted: fn(&T, LeaseTime) -> B,
 ) -> Result<Response, Refusal> {
     let service = &wait.app.service;
-    let place = (service.stream_place()?, wait.app.caller.count_stream()?);
+    let place = (service.stream_place()?, wait.app.caller().count_stream()?);
     Ok(sse::respond(place, Some(wait), move |wait| async move {
         let mut wait = wait?;
         Some(match wait.step(sse::PING_EVERY).await {

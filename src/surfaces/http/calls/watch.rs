@@ -26,7 +26,7 @@ use super::command::OVERRIDE;
 use super::sse;
 use super::sse::StreamEnd;
 use crate::http::app::App;
-use crate::http::request::Request;
+use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::{problems, translate};
 
@@ -49,10 +49,10 @@ struct Watch<R: Replicator> {
     over: bool,
 }
 
-pub(crate) fn open<R: Replicator>(request: &Request<R>) -> Result<Response, Refusal> {
+pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
-    let part = request.app.service.part(&request.app.caller, &prefix)?;
+    let part = request.app.service.part(request.app.caller(), &prefix)?;
     // Subscribed before the range is read, so that no event falls in between.
     let news = request.app.service.recent().news();
     let (oldest, next) = request.app.service.recent().range();
@@ -67,7 +67,7 @@ pub(crate) fn open<R: Replicator>(request: &Request<R>) -> Result<Response, Refu
         ));
         return Err(refusal.with(|problem| problem.oldest_revision = Some(oldest)));
     }
-    let place = (request.app.service.stream_place()?, request.app.caller.count_stream()?);
+    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let ended = sse::end_of(&request.app);
     let only = part.as_ref().map(|only| sse::event("only", None, &Only { only: only.clone() }));
     let ready = only.into_iter().chain([sse::complete_to(from)]).collect();

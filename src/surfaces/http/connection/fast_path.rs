@@ -83,13 +83,16 @@ impl<R: Replicator> FastPath<'_, R> {
             };
             answer.clear();
             let bytes = request.bytes;
-            self.app.client.next_phase();
+            self.app.client.start_request();
             let answered = {
-                let call = pin!(answer_to(self.app, self.peer, &request, true));
+                let call = pin!(async {
+                    self.app.client.checked().await;
+                    answer_to(self.app, self.peer, &request, true).await
+                });
                 unless_missed(call, |context| self.stream.poll_missed(context)).await
             };
             let Some(answered) = answered else { return Ok(After::End) };
-            self.app.client.next_phase();
+            self.app.client.end_request();
             let closes = self.write(answered, &mut answer).await;
             send(self.stream, &answer).await?;
             if closes {

@@ -16,7 +16,6 @@ use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncReadExt as _;
 
 use crate::http::routes::Api;
-use crate::net::client::Client;
 use crate::net::surface::{CloseReason, Peer};
 use crate::net::timeouts::TimeoutStream;
 
@@ -42,13 +41,14 @@ pub(crate) async fn is_spoken(stream: &mut TimeoutStream) -> bool {
 
 pub(crate) async fn serve<R: Replicator>(
     stream: TimeoutStream,
-    (api, peer): (Api<R>, Peer),
+    api: Api<R>,
+    peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
     let address = peer.address;
     // The connection is never idle for its stream: clients keep one for hours, as those of Redis do, and
     // keep-alive finds dead ones.
-    api.app.client.next_phase();
+    api.app.client.start_request();
     let connection = Arc::new((api, peer));
     let service =
         service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
@@ -77,7 +77,5 @@ async fn answer<R: Replicator>(
     let (api, peer) = &*connection;
     request.extensions_mut().insert(peer.clone());
     // hyper drops the answer of a request whose client is gone. Others of the connection go on.
-    let mut api = api.clone();
-    api.app = api.app.of_client(Client::default());
     Ok(api.answer(request.map(Body::new)).await)
 }

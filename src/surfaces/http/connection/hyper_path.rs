@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -40,18 +41,29 @@ const LINGER: Duration = Duration::from_secs(2);
 /// whose probe fails.
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
+/// What the requests of a connection share.
+struct Connection<R: Replicator> {
+    api: Api<R>,
+    peer: Peer,
+    /// Whether the last answer was given before its whole request was read.
+    is_sending: AtomicBool,
+}
+
 /// Serves the rest of a connection.
 pub(crate) async fn serve<R: Replicator>(
     stream: TimeoutStream,
-    (api, peer): (Api<R>, Peer),
+    api: Api<R>,
+    peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
-    let (address, is_extra, app) = (peer.address, peer.is_extra, api.app.clone());
+    let connection = Arc::new(Connection { api, peer, is_sending: AtomicBool::new(false) });
+    let Connection { api: Api { app, .. }, peer, is_sending } = &*connection;
+    let address = peer.address;
     let stream = SharedStream::new(stream);
-    let ended = converse(&stream, (api, peer), end).await;
+    let ended = converse(&stream, Arc::clone(&connection), end).await;
     let (Some(ended), Some(stream)) = (ended, stream.into_inner()) else { return };
     let refusal = match ended {
-        Ok(()) => (is_extra && app.client.phase() == 0).then(Refusal::connections_full),
+        Ok(()) => (peer.is_extra && app.client.phase() == 0).then(Refusal::connections_full),
         Err(_) if stream.has_lost_head() => Some(Refusal::head_timeout()),
         Err(error) => {
             tracing::debug!(peer = %address, %error, "serve a connection");
@@ -59,9 +71,9 @@ pub(crate) async fn serve<R: Replicator>(
         }
     };
     if let Some(refusal) = refusal {
-        refuse(&app, stream, refusal).await;
-    } else if !close(stream, app.client.is_sending()).await {
-        app.miss_answers(address);
+        refuse(app, stream, refusal).await;
+    } else if !close(stream, is_sending.load(Ordering::Acquire)).await {
+        app.client.lose_answers(address, app.service.observer());
     }
 }
 
@@ -122,11 +134,10 @@ async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
 /// Answers requests until the connection ends; `None` if it ends without another word.
 async fn converse<R: Replicator>(
     stream: &SharedStream,
-    (api, peer): (Api<R>, Peer),
+    connection: Arc<Connection<R>>,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) -> Option<hyper::Result<()>> {
-    let (address, is_extra) = (peer.address, peer.is_extra);
-    let connection = Arc::new((api, peer));
+    let Peer { address, is_extra, .. } = connection.peer;
     let service =
         service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
     let connection = http1::Builder::new()
@@ -148,13 +159,14 @@ async fn converse<R: Replicator>(
 
 /// Answers one request.
 async fn answer<R: Replicator>(
-    connection: Arc<(Api<R>, Peer)>,
+    connection: Arc<Connection<R>>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    let (api, peer) = &*connection;
+    let Connection { api, peer, is_sending } = &*connection;
     let client = api.app.client.clone();
-    client.next_phase();
+    client.start_request();
     let phase = PhaseGuard(client.clone());
+    client.checked().await;
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;
     let answer = if peer.is_extra && !PROBES.contains(&request.uri().path()) {
@@ -163,13 +175,13 @@ async fn answer<R: Replicator>(
         api.answer(request.map(Body::new)).await
     };
     if answer.headers().contains_key(CONNECTION) {
-        client.interrupt();
+        is_sending.store(true, Ordering::Release);
     }
     if answer.body().size_hint().exact().is_some() {
         return Ok(answer);
     }
     if is_get && sse::is_stream(&answer) {
-        client.require();
+        client.need_input();
     }
     Ok(kept(answer, phase))
 }
@@ -179,7 +191,7 @@ struct PhaseGuard(Client);
 
 impl Drop for PhaseGuard {
     fn drop(&mut self) {
-        self.0.next_phase();
+        self.0.end_request();
     }
 }
 

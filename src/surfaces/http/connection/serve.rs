@@ -41,7 +41,7 @@ impl<R: Replicator> Surface for Api<R> {
         end: impl Future<Output = CloseReason> + Send,
     ) {
         let address = peer.address;
-        self.app = self.app.of_client(Client::default());
+        self.app = self.app.of_connection();
         let mut stream = TimeoutStream::new(stream, self.app.client.clone());
         let mut end = pin!(end);
         // Traces begin with headers that the fast path does not read.
@@ -63,7 +63,7 @@ impl<R: Replicator> Surface for Api<R> {
                 Ok(After::End | After::Shared { .. }) => return,
                 Err(error) => {
                     if error.kind() != io::ErrorKind::TimedOut {
-                        self.app.miss_answers(address);
+                        self.app.client.lose_answers(address, self.app.service.observer());
                     }
                     return tracing::debug!(peer = %address, %error, "serve a connection");
                 }
@@ -77,11 +77,11 @@ impl<R: Replicator> Surface for Api<R> {
                 _why = end.as_mut() => return,
             };
             if is_spoken {
-                return Box::pin(http2_path::serve(stream, (self, peer), end)).await;
+                return Box::pin(http2_path::serve(stream, self, peer, end)).await;
             }
         }
         // Most connections never come here, so their tasks have no room for it.
-        Box::pin(hyper_path::serve(stream, (self, peer), end)).await;
+        Box::pin(hyper_path::serve(stream, self, peer, end)).await;
     }
 
     fn is_clear_text(first: u8) -> bool {

@@ -59,7 +59,8 @@ pub(crate) async fn serve<R: Replicator>(
     authorization: Option<&str>,
 ) -> io::Result<()> {
     send(stream, SWITCHED).await?;
-    app.client.attendance().share();
+    let app = &app.shared();
+    let cancelled = app.cancelled();
     let (mut input, mut answers) = (Input::default(), Vec::new());
     let together = Arc::<Together>::default();
     let gathering = app.gathering(&together);
@@ -73,7 +74,14 @@ pub(crate) async fn serve<R: Replicator>(
                 {
                     // The audit log has a line for each call.
                     let is_alone = calls.requests.is_empty() && input.bytes.is_empty();
-                    let app = if is_alone || app.service.is_audited() { app } else { &gathering };
+                    let app = if app.client.may_have_given_up() {
+                        // One task that gives up leaves the connection open, so nothing shows which are still there.
+                        &cancelled
+                    } else if is_alone || app.service.is_audited() {
+                        app
+                    } else {
+                        &gathering
+                    };
                     calls.requests.push_back(Box::pin(answer(app, peer, authorization, request)));
                 }
                 let has_room = calls.requests.len() < AT_ONCE_MAX && !input.has_ended;
@@ -82,15 +90,15 @@ pub(crate) async fn serve<R: Replicator>(
                 }
             }
             if was_idle && !calls.requests.is_empty() {
-                app.client.next_phase();
+                app.client.start_request();
             }
             if input.client_is_gone {
-                app.client.attendance().leave();
+                app.client.cancel();
             }
             let is_busy = !calls.requests.is_empty();
             calls.poll(context, &mut answers);
             if is_busy && calls.requests.is_empty() {
-                app.client.next_phase();
+                app.client.end_request();
             }
             // What the client has sent by now is read above, so that it is answered.
             input.has_ended |= closing.load(Ordering::Acquire);

@@ -11,13 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use oarlock_service::caller::Caller;
-use oarlock_service::error::ServiceError;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
 use super::Node;
-use crate::net::http::{self, HttpSurface, with_type};
+use crate::net::http::{HttpRequest, HttpSurface, Identified, with_type};
 use crate::net::surface::{CloseReason, Peer, Surface as _};
 
 /// Tells who calls.
@@ -32,12 +30,8 @@ impl HttpSurface for Mirror {
         true
     }
 
-    fn answer(
-        &self,
-        caller: Result<Caller, ServiceError>,
-        _request: http::Request,
-    ) -> BoxFuture<'_, Response> {
-        let text = caller.map_or_else(|error| error.to_string(), |it| it.name().to_owned());
+    fn answer(&self, request: Identified, _http: HttpRequest) -> BoxFuture<'_, Response> {
+        let text = request.map_or_else(|error| error.to_string(), |it| it.caller.name().to_owned());
         Box::pin(async { with_type(StatusCode::OK, "text/plain", text) })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use oarlock_service::replicator::Leadership;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::sleep;
@@ -75,5 +76,24 @@ async fn a_lease_is_released_for_a_client_that_hung_up() {
         drop(client);
         node.elect().await;
         assert_eq!(node.service.node_state().totals.leases_held, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_pause_of_the_node_a_closed_side_costs_the_lock_and_no_other_answer() {
+    let look = "GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n";
+    let takes = takes().into_iter().map(|request| (request, "HTTP/1.1 503 "));
+    for (request, status) in takes.chain(both_ways(look).map(|look| (look, "HTTP/1.1 200 "))) {
+        let node = Node::new();
+        let mut watch = Box::pin(node.service.pauses.watch());
+        assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
+        sleep(Duration::from_secs(1)).await;
+        let mut client = node.connect();
+        client.write_all(request.as_bytes()).await.expect("a write");
+        client.shutdown().await.expect("the sending side is closed");
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.expect("an answer");
+        assert!(answer.starts_with(status), "{request}: {answer}");
+        assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
     }
 }

@@ -134,7 +134,7 @@ impl Subscription {
         // Subscribed before the range is read, so that no event falls in between.
         let news = service.recent().news();
         let (_, from) = service.recent().range();
-        let (ending, caller) = (Arc::clone(service), caller.unattended());
+        let (ending, caller) = (Arc::clone(service), caller.clone());
         let follower = caller.clone();
         let end: Pin<Box<dyn Future<Output = _> + Send>> =
             Box::pin(async move { ending.streams_end(&caller).await });

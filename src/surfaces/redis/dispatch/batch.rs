@@ -26,11 +26,11 @@ use crate::redis::error;
 use crate::redis::keys::answer::{Answer, wants_free_key};
 use crate::redis::keys::look::Look;
 use crate::redis::keys::space::{Key, Missing, Space};
-use crate::redis::parse::Request;
+use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{Reply, Version};
-use crate::redis::session::{DEADLINE, Session};
+use crate::redis::session::Session;
 
 /// Commands in one call to the leader.
 const WRITES_MAX: usize = 1_024;
@@ -61,11 +61,11 @@ struct Write {
     /// Transactions that the steps take.
     parts: usize,
     answer: Answer,
-    request: Request,
+    request: RawCommand,
 }
 
 impl Write {
-    fn new(steps: Vec<Step>, answer: Answer, request: Request) -> Self {
+    fn new(steps: Vec<Step>, answer: Answer, request: RawCommand) -> Self {
         let (wants_free, parts) =
             (wants_free_key(&steps), steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1));
         Self { steps, wants_free, parts, answer, request }
@@ -91,8 +91,10 @@ impl Write {
 
 impl<R: Replicator> Session<R> {
     /// Answers the commands and appends the replies. Ends early if the client says goodbye.
-    pub(crate) async fn answer(&mut self, requests: OneOrMany<Request>, out: &mut Vec<u8>) {
+    pub(crate) async fn answer(&mut self, requests: OneOrMany<RawCommand>, out: &mut Vec<u8>) {
         self.began = self.shared.clock.time();
+        self.request.begin_series();
+        self.client.checked().await;
         let mut group = Group::default();
         for request in requests {
             let refused = self.refuse(&request).map(Err);
@@ -160,7 +162,7 @@ impl<R: Replicator> Session<R> {
     }
 
     fn count_request(&self) -> Result<(), Reply> {
-        Ok(self.caller.count_request(self.shared.clock.time())?)
+        Ok(self.request.caller.count_request(self.shared.clock.time())?)
     }
 
     async fn answer_alone(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
@@ -168,7 +170,7 @@ impl<R: Replicator> Session<R> {
             return Err(error::unauthenticated());
         }
         self.count_request()?;
-        let (shared, caller) = (&self.shared, &self.caller);
+        let (shared, caller) = (&self.shared, &self.request.caller);
         let begin = || Ok(Subscription::new(&shared.service, caller, &shared.followers)?);
         if let Some(replies) = subscribe::answer(&mut self.subscription, begin, request) {
             return Ok(replies);
@@ -226,7 +228,7 @@ impl<R: Replicator> Session<R> {
             write.take_transacts(&mut transacts);
         }
         let service = &self.shared.service;
-        let mut results = service.propose_all(&self.caller, transacts, DEADLINE).await.into_iter();
+        let mut results = service.propose_all(&self.request, transacts).await.into_iter();
         for Write { wants_free, parts, answer, request, .. } in writes {
             let mut has_to_run = false;
             let replies = results.by_ref().take(parts).map(|result| match result {
@@ -250,7 +252,7 @@ impl<R: Replicator> Session<R> {
     async fn read_keys(&self, names: BTreeSet<LockName>) -> Result<Keys, ServiceError> {
         let service = &self.shared.service;
         if names.len() <= READS_MAX {
-            return service.read_keys(&self.caller, names, DEADLINE).await;
+            return service.read_keys(&self.request, names).await;
         }
         let mut left = names.into_iter();
         let mut all = Keys { views: BTreeMap::new(), now: LeaseTime::default(), age: Age::Current };
@@ -259,7 +261,7 @@ impl<R: Replicator> Session<R> {
             if names.is_empty() {
                 return Ok(all);
             }
-            let mut some = service.read_keys(&self.caller, names, DEADLINE).await?;
+            let mut some = service.read_keys(&self.request, names).await?;
             all.views.append(&mut some.views);
             all.now = some.now;
         }
@@ -322,7 +324,7 @@ impl<R: Replicator> Session<R> {
                 Err(missing) => Computed::Reads(missing.0.into_iter().collect()),
             }
         };
-        match self.shared.service.compute(&self.caller, names, DEADLINE, run).await {
+        match self.shared.service.compute(&self.request, names, run).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(rejection)) => error::rejected(&rejection),
             Err(refused) => refused.into(),

@@ -25,7 +25,7 @@ use crate::redis::plans::commands::Context;
 use crate::redis::plans::table;
 use crate::redis::reply::{Done, Reply};
 use crate::redis::script::{self, Script};
-use crate::redis::session::{DEADLINE, Session};
+use crate::redis::session::Session;
 
 /// Where loaded scripts are kept.
 const SCRIPTS: &str = "redis/scripts/";
@@ -121,7 +121,7 @@ async fn find<R: Replicator>(
     }
     let Some(name) = name_of(digest) else { return Ok(None) };
     let service = &session.shared.service;
-    let keys = service.read_keys(&session.caller, [name.clone()].into(), DEADLINE).await?;
+    let keys = service.read_keys(&session.request, [name.clone()].into()).await?;
     let Some(Key::Held { payload, .. }) = keys.views.get(&name).map(Key::of) else {
         return Ok(None);
     };
@@ -227,7 +227,7 @@ async fn keep<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
     let Ok(put) = session.context().put(text, ttl(KEPT_MS)) else { return };
     let steps = vec![step(name, Expect::Anything, put)];
     let transacts = [Transact { steps, messages: Vec::new() }].into();
-    let results = session.shared.service.propose_all(&session.caller, transacts, DEADLINE).await;
+    let results = session.shared.service.propose_all(&session.request, transacts).await;
     if let Some(Err(error)) = results.first() {
         tracing::debug!(%error, "a loaded script stays on this node alone");
     }

@@ -37,7 +37,7 @@ pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes
 }
 
 async fn pubsub<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
-    let (service, caller) = (&session.shared.service, &session.caller);
+    let (service, caller) = (&session.shared.service, &session.request.caller);
     service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("PUBSUB"))?;
     let [word, channels @ ..] = arguments else {
         return Ok(look(&session.shared.followers, name, arguments));

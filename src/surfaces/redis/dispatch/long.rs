@@ -30,7 +30,7 @@ use crate::redis::plans::commands::LeaseIds as _;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{Done, Reply};
-use crate::redis::session::{DEADLINE, Session};
+use crate::redis::session::Session;
 
 /// Longest value of a key.
 const LONG_BYTES_MAX: usize = 1024 * 1024;
@@ -225,7 +225,7 @@ async fn store<R: Replicator>(
 async fn propose<R: Replicator>(session: &Session<R>, steps: Vec<Step>) -> Result<Outcome, Reply> {
     let transact = Transact { steps, messages: Vec::new() };
     let service = &session.shared.service;
-    let result = service.propose_all(&session.caller, smallvec![transact], DEADLINE).await.pop();
+    let result = service.propose_all(&session.request, smallvec![transact]).await.pop();
     Ok(result.ok_or_else(error::other_kind)??)
 }
 
@@ -234,7 +234,7 @@ async fn read<'a, R: Replicator>(
     names: impl IntoIterator<Item = &'a LockName>,
 ) -> Result<Views, Reply> {
     let names: BTreeSet<LockName> = names.into_iter().cloned().collect();
-    Ok(session.shared.service.read_keys(&session.caller, names, DEADLINE).await?.views)
+    Ok(session.shared.service.read_keys(&session.request, names).await?.views)
 }
 
 /// The reply to GET for a key whose value may lie in parts.

@@ -17,7 +17,7 @@ use crate::redis::keys::steps::delete;
 use crate::redis::keys::value::type_of;
 use crate::redis::plans::commands::{DATABASES, prefix};
 use crate::redis::reply::{Done, Reply};
-use crate::redis::session::{DEADLINE, Session};
+use crate::redis::session::Session;
 
 const PAGE_KEYS: u32 = 1_000;
 /// Keys of one answer to SCAN and KEYS. A scan goes on behind them; KEYS fails, and names SCAN.
@@ -64,7 +64,7 @@ async fn page<R: Replicator>(
         None => Query::Locks { prefix, after, limit: PAGE_KEYS },
     };
     let service = &session.shared.service;
-    match service.call_as(&session.caller, Call::Read(query), DEADLINE).await?.body {
+    match service.call_as(&session.request, Call::Read(query)).await?.body {
         ReplyBody::KeyPage(page) => {
             let is_wanted = |view: &KeyView| match view {
                 KeyView::Free => false,
@@ -176,7 +176,7 @@ async fn flush_all<R: Replicator>(session: &Session<R>) -> Done {
 /// Deletes all keys with this prefix. Locks that are held through another protocol stay.
 pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> Done {
     let service = &session.shared.service;
-    service.permit(&session.caller, Verb::Force, Scope::Prefix(prefix))?;
+    service.permit(&session.request.caller, Verb::Force, Scope::Prefix(prefix))?;
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
@@ -184,7 +184,7 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
             let delete =
                 |name: &LockName| Transact { steps: delete([name.clone()]), messages: Vec::new() };
             let deletes = names.iter().map(delete).collect();
-            for result in service.propose_all(&session.caller, deletes, DEADLINE).await {
+            for result in service.propose_all(&session.request, deletes).await {
                 match result? {
                     Outcome::Rejected(Rejection::Unexpected { .. }) | Outcome::Transacted(_) => {}
                     other => return Err(error::refused(&other)),

@@ -20,7 +20,7 @@ use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{Done, Reply};
-use crate::redis::session::{DEADLINE, Queue, Session, Transaction};
+use crate::redis::session::{Queue, Session, Transaction};
 
 /// Bytes of all commands of one transaction.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -145,7 +145,7 @@ async fn watch<R: Replicator>(session: &mut Session<R>, name: &[u8], keys: &[Byt
         return Err(wrong_count(name));
     }
     let names: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
-    let read = session.shared.service.read_keys(&session.caller, names, DEADLINE).await?;
+    let read = session.shared.service.read_keys(&session.request, names).await?;
     for (name, view) in read.views {
         // A key that is watched already counts from the first time on.
         session.transaction.watched.entry(name).or_insert(view);

@@ -20,7 +20,7 @@ impl<R: Replicator> Session<R> {
     /// Runs a command again whenever one of its keys comes to life, until it has a reply or this time is over.
     pub(crate) async fn compute_patiently(&self, plan: &Plan, at_most: Duration) -> Reply {
         let service = &self.shared.service;
-        let place = || Ok((service.stream_place()?, self.caller.count_stream()?));
+        let place = || Ok((service.stream_place()?, self.request.caller.count_stream()?));
         let (names, mut place_kept) = (plan.names(), None);
         let mut over = std::pin::pin!(sleep(at_most));
         loop {
@@ -39,8 +39,8 @@ impl<R: Replicator> Session<R> {
             tokio::select! {
                 biased;
                 // As in Redis, the wait ends with its client: it would take the next item all the same.
-                () = self.attendance.side_closed() => return Reply::NoArray,
-                why = service.streams_end(&self.caller) => {
+                () = self.client.input_ended() => return Reply::NoArray,
+                why = service.streams_end(&self.request.caller) => {
                     return Reply::Error(format!("LOADING {why}"));
                 }
                 () = over.as_mut() => return Reply::NoArray,

@@ -6,7 +6,7 @@ use oarlock_service::Options;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
 use oarlock_service::called::tokens::Wanted;
-use oarlock_service::caller::Caller;
+use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 
 use super::{Node, Redis};
@@ -24,7 +24,7 @@ async fn a_client_without_a_credential_takes_little_memory() {
         ttl_ms: None,
         quotas: Quotas::default(),
     };
-    let made = node.service.create_credential(&Caller::default(), admin, true).await;
+    let made = node.service.create_credential(&Request::default(), admin, true).await;
     let (_, key) = made.expect("an answer").expect("the first token");
     let login = format!("auth {}\r\n", key.expect("a key").word());
     let long = format!("exists {}\r\n", ["a-key-that-nobody-has"; 1_000].join(" "));

@@ -1,4 +1,4 @@
-//! Clients that hang up while their calls wait for a leader, or while the leader has them.
+//! Requests that are cancelled while their calls wait for a leader, or while the leader has them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -6,14 +6,14 @@ use oarlock_core::command::{Change, Expect, NewTtl, Put, Step, Transact};
 use oarlock_core::ids::Payload;
 
 use super::*;
-use crate::called::attendance::Attendance;
 use crate::observer::Observer;
+use crate::request::Cancellation;
 
 #[derive(Default)]
-struct Unheard(AtomicUsize);
+struct UnreadGrants(AtomicUsize);
 
-impl Observer for Unheard {
-    fn unheard(&self) {
+impl Observer for UnreadGrants {
+    fn grant_unread(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -38,13 +38,12 @@ fn is_held(solo: &Solo) -> bool {
 
 /// Makes a call without a leader, whose client hangs up before the next one leads.
 async fn left_before(solo: &Solo, service: &Service<Solo>, call: Call) -> Result<(), ServiceError> {
-    let client = Attendance::default();
-    let caller = Caller::default().attended(&client);
+    let cancellation = Cancellation::default();
+    let request = Request::default().until(&cancellation);
     solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    let deadline = deadline_of(&call);
-    let (answer, ()) = tokio::join!(service.call_as(&caller, call, deadline), async {
+    let (answer, ()) = tokio::join!(service.call_as(&request, call), async {
         sleep(Duration::from_millis(400)).await;
-        client.leave();
+        cancellation.cancel();
         sleep(Duration::from_secs(1)).await;
         solo.set_leadership(serves(3));
     });
@@ -92,48 +91,48 @@ async fn a_lock_that_only_the_lost_answer_names_is_given_back_and_any_other_is_c
         (step(Expect::Free, put("a")), false),
     ] {
         let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-        let unheard = Arc::new(Unheard::default());
-        let observer = Arc::clone(&unheard);
+        let unread = Arc::new(UnreadGrants::default());
+        let observer = Arc::clone(&unread);
         let follower = Arc::clone(&pair.follower);
         let near = Service::new(follower, observer, counting_ids(), Options::default());
-        let client = Attendance::default();
-        let caller = Caller::default().attended(&client);
-        let (answer, ()) = tokio::join!(near.call_as(&caller, call, REQUEST_DEADLINE), async {
-            client.leave();
+        let cancellation = Cancellation::default();
+        let request = Request::default().until(&cancellation);
+        let (answer, ()) = tokio::join!(near.call_as(&request, call), async {
+            cancellation.cancel();
         });
         assert_eq!(answer.is_err_and(|error| error.is_not_done()), is_given_back);
         assert_eq!(is_held(&pair.far_solo), !is_given_back);
-        assert_eq!(unheard.0.load(Ordering::Relaxed), usize::from(!is_given_back));
+        assert_eq!(unread.0.load(Ordering::Relaxed), usize::from(!is_given_back));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_is_dropped_while_the_leader_has_it_is_counted() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
-    let unheard = Arc::new(Unheard::default());
-    let (follower, observer) = (Arc::clone(&pair.follower), Arc::clone(&unheard));
+    let unread = Arc::new(UnreadGrants::default());
+    let (follower, observer) = (Arc::clone(&pair.follower), Arc::clone(&unread));
     let near = Service::new(follower, observer, counting_ids(), Options::default());
-    let caller = Caller::default().attended(&Attendance::default());
-    let call = near.call_as(&caller, acquire(101, 0, None), REQUEST_DEADLINE);
+    let request = Request::default().until(&Cancellation::default());
+    let call = near.call_as(&request, acquire(101, 0, None));
     let _given_up = tokio::time::timeout(Duration::from_millis(400), call).await;
-    assert_eq!(unheard.0.load(Ordering::Relaxed), 1);
+    assert_eq!(unread.0.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_call_for_a_lock_begins_behind_one_that_took_all_its_time() {
     let (solo, service) = leader();
-    let client = Attendance::default();
-    let caller = Caller::default().attended(&client);
+    let patience = Duration::from_secs(2);
+    let mut request = Request::default().within(patience);
+    request.begin_series();
     solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     let began = Instant::now();
-    let patience = Duration::from_secs(2);
     for id in 101..110 {
-        let answer = service.call_as(&caller, acquire(id, 0, None), patience).await;
+        let answer = service.call_as(&request, acquire(id, 0, None)).await;
         assert_eq!(answer.map(drop), Err(ServiceError::NoLeader));
     }
     assert_eq!(began.elapsed(), patience);
-    client.begin();
+    request.begin_series();
     solo.set_leadership(serves(3));
-    service.call_as(&caller, acquire(101, 0, None), patience).await.expect("the next request");
+    service.call_as(&request, acquire(101, 0, None)).await.expect("the next request");
     assert!(is_held(&solo));
 }
