@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  surface: credential in the request -> identify -> Caller
-//!  call_as, stale_as, permit: check the rights of the Caller -> answer here, or
+//!  call_as, read_stale, permit: check the rights of the Caller -> answer here, or
 //!       forward with the id of the credential -> the leader checks again, with its newest records
 //! ```
 //! A node with old state may accept a revoked credential, but the leader then rejects the call.

@@ -104,9 +104,9 @@ pub fn deadline_of(call: &Call) -> Duration {
 
 /// The answer to a [`Call`], with the lease clock of the moment it was made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reply {
+pub struct Reply<T = ReplyBody> {
     pub now: LeaseTime,
-    pub body: ReplyBody,
+    pub body: T,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

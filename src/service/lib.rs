@@ -37,6 +37,7 @@ use crate::replicator::{Leadership, Replicator};
 use crate::wait_estimate::HoldTimes;
 
 pub mod access;
+pub mod ask;
 pub mod auth;
 pub mod break_glass;
 pub mod call;

@@ -604,10 +604,9 @@ async fn a_leader_that_drains_hands_its_waiters_to_the_next() {
 async fn a_stale_read_says_that_its_age_is_unknown() {
     let pair = follower_of(&[]);
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
-    let query = Query::Lock { name: name(), waiters_max: 0 };
-    let (reply, age) = pair.near.stale_as(&Caller::default(), query).await.expect("an answer");
-    assert_eq!(age, None);
-    assert!(matches!(reply.body, ReplyBody::Lock(_)));
+    let read = crate::ask::lock(name(), 0);
+    let (reply, age) = pair.near.read_stale(&Caller::default(), read).await.expect("an answer");
+    assert_eq!((reply.body.name, age), (name(), None));
 }
 
 #[tokio::test(start_paused = true)]

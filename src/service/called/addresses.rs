@@ -8,13 +8,12 @@
 
 use std::time::Duration;
 
-use crate::Service;
-use crate::call::{
-    Call, Join, JoinToken, MembersCall, MembersRefusal, MembersReply, REQUEST_DEADLINE, ReplyBody,
-};
+use crate::call::{Join, JoinToken, MembersCall, MembersRefusal, MembersReply};
 use crate::error::ServiceError;
 use crate::members::{NO_SECRET, known};
 use crate::replicator::{BoxFuture, Replicator};
+use crate::request::Request;
+use crate::{Service, ask};
 
 /// Pause before the node looks again whether the membership has its addresses.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -25,11 +24,8 @@ const AGAIN_OLD_LEADER: Duration = Duration::from_mins(1);
 impl<R: Replicator> Service<R> {
     /// Forwards the request of a joining machine to the leader.
     pub async fn join_elsewhere(&self, join: Join) -> Result<MembersReply, ServiceError> {
-        let call = Call::Members(MembersCall::Join(Box::new(join)));
-        match self.call(call, REQUEST_DEADLINE).await?.body {
-            ReplyBody::Members(reply) => Ok(reply),
-            _ => Err(ServiceError::unknown("another answer came back")),
-        }
+        let join = ask::members(MembersCall::Join(Box::new(join)));
+        Ok(self.ask(&Request::default(), join).await?.body)
     }
 
     /// Returns once the membership has these addresses of this node, or the leader has refused

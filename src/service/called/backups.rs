@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::Service;
-use crate::call::{Call, ReplyBody};
 use crate::error::ServiceError;
 use crate::replicator::{Backup, Replicator};
 use crate::request::Request;
+use crate::{Service, ask};
 
 /// Time between two looks at how far a backup is.
 const LOOK: Duration = Duration::from_secs(1);
@@ -27,10 +26,7 @@ impl<R: Replicator> Service<R> {
     /// Copies the state of this node, with every change that was acknowledged before the call.
     pub async fn backup(&self, request: &Request) -> Result<Backup, ServiceError> {
         let backup = async {
-            let reply = self.call_as(request, Call::Position).await?;
-            let ReplyBody::Position(applied_index) = reply.body else {
-                return Err(ServiceError::unknown("the answer fits no position"));
-            };
+            let applied_index = self.ask(request, ask::position()).await?.body;
             Ok(self.replicator.backup(applied_index).await?)
         };
         tokio::select! {

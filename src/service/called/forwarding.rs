@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cancelled::{Cancellable, call_takes_lock, takes_lock};
 use crate::Service;
+use crate::ask::Ask;
 use crate::call::{
     Call, MembersCall, NodeId, PlansCall, REQUEST_DEADLINE, Reply, ReplyBody, TokensCall,
 };
@@ -225,6 +226,16 @@ impl Drop for PendingCall<'_> {
 }
 
 impl<R: Replicator> Service<R> {
+    /// Answers the call of a request with the type that it names.
+    pub async fn ask<T>(
+        &self,
+        request: &Request,
+        ask: impl Into<Ask<T>>,
+    ) -> Result<Reply<T>, ServiceError> {
+        let Ask { call, answer } = ask.into();
+        answer.of(self.call_as(request, call).await?)
+    }
+
     /// Answers the call of a request. A surface may drop the future when its client is gone.
     pub fn call_as(
         &self,

@@ -22,7 +22,8 @@ use oarlock_core::time::LeaseTime;
 use smallvec::{SmallVec, smallvec};
 
 use crate::Service;
-use crate::call::{Call, Query, Reply, ReplyBody};
+use crate::ask::{self, InTurn};
+use crate::call::{Call, Reply};
 use crate::error::ServiceError;
 use crate::replicator::Replicator;
 use crate::request::Request;
@@ -91,18 +92,16 @@ impl<R: Replicator> Service<R> {
             // The caller may have the rights for some only.
             let each = if self.requires_credentials() { transacts.clone() } else { smallvec![] };
             let commands = transacts.into_iter().map(Command::Transact).collect();
-            let reply = self.call_as(request, Call::ProposeAll(commands)).await;
-            match reply.map(|reply| reply.body) {
-                Ok(ReplyBody::Outcomes(results)) => return results.into(),
+            match self.ask(request, ask::outcomes(commands)).await {
+                Ok(results) => return results.body.into(),
                 Err(error) if error.is_denial() && !each.is_empty() => transacts = each,
                 Err(error) => return smallvec![Err(error); count],
-                Ok(_) => return smallvec![Err(other_kind()); count],
             }
         }
         let mut results = OneOrMany::new();
         for transact in transacts {
-            let result = self.propose_as(request, Command::Transact(transact)).await;
-            results.push(result.map(as_transacted));
+            let result = self.ask(request, ask::outcome(Command::Transact(transact))).await;
+            results.push(result.map(|reply| as_transacted(reply.body)));
         }
         results
     }
@@ -113,25 +112,15 @@ impl<R: Replicator> Service<R> {
         request: &Request,
         turn: Option<u64>,
         transact: Transact,
-    ) -> Result<Reply, ServiceError> {
+    ) -> Result<Reply<InTurn>, ServiceError> {
         let command = Command::Transact(transact);
         let call = Call::InTurn { turn, command: command.clone() };
-        match self.call_as(request, call).await {
+        match self.ask(request, ask::in_turn(call)).await {
             // The leader may run an older build, which knows no turns.
-            Err(ServiceError::Overloaded(_)) => self.call_as(request, Call::Propose(command)).await,
+            Err(ServiceError::Overloaded(_)) => {
+                self.ask(request, ask::in_turn(Call::Propose(command))).await
+            }
             answer => answer,
-        }
-    }
-
-    /// Proposes a command for this caller, and returns its outcome.
-    pub async fn propose_as(
-        &self,
-        request: &Request,
-        command: Command,
-    ) -> Result<Outcome, ServiceError> {
-        match self.call_as(request, Call::Propose(command)).await?.body {
-            ReplyBody::Outcome(outcome) => Ok(outcome),
-            _ => Err(other_kind()),
         }
     }
 
@@ -141,9 +130,8 @@ impl<R: Replicator> Service<R> {
         request: &Request,
         names: BTreeSet<LockName>,
     ) -> Result<Keys, ServiceError> {
-        let call = Call::Read(Query::Keys(names.iter().cloned().collect()));
-        let reply = self.call_as(request, call).await?;
-        as_keys(names, reply, Age::Current)
+        let reply = self.ask(request, ask::keys(names.iter().cloned().collect())).await?;
+        Ok(as_keys(names, reply, Age::Current))
     }
 
     /// Runs a function over the state of these locks until its changes apply to exactly that state.
@@ -154,10 +142,11 @@ impl<R: Replicator> Service<R> {
         mut names: BTreeSet<LockName>,
         mut run: impl FnMut(&Keys) -> Computed<T> + Send,
     ) -> Result<Result<T, Rejection>, ServiceError> {
-        let query = Query::Keys(names.iter().cloned().collect());
-        let (reply, _age) = self.stale_as(&request.caller, query).await?;
-        let mut keys = as_keys(names.clone(), reply, Age::Any)?;
-        let (mut tries, mut turn) = (0, None);
+        let read = ask::keys(names.iter().cloned().collect());
+        let (reply, _age) = self.read_stale(&request.caller, read).await?;
+        let mut keys = as_keys(names.clone(), reply, Age::Any);
+        let mut tries = 0;
+        let mut turn = None;
         loop {
             match run(&keys) {
                 Computed::Reads(more) => names.extend(more),
@@ -170,18 +159,16 @@ impl<R: Replicator> Service<R> {
                     let transact = as_transact(&keys, changes);
                     let reply = self.transact_in_turn(request, turn.take(), transact).await?;
                     match reply.body {
-                        // Nothing was done: others had changed the locks. This client has the turn.
-                        ReplyBody::Turn { id, views } => {
+                        InTurn::Turn { id, views } => {
                             let views = keys.views.into_keys().zip(views).collect();
                             keys = Keys { views, now: reply.now, age: Age::Leader };
                             turn = Some(id);
                         }
-                        ReplyBody::Outcome(outcome) => match as_transacted(outcome) {
+                        InTurn::Applied(outcome) => match as_transacted(outcome) {
                             Outcome::Rejected(Rejection::Unexpected { .. }) => {}
                             Outcome::Rejected(rejection) => return Ok(Err(rejection)),
                             _ => return Ok(Ok(result)),
                         },
-                        _ => return Err(other_kind()),
                     }
                     tries += 1;
                     if tries == COMPUTE_TRIES_MAX {
@@ -258,11 +245,6 @@ fn as_transact(keys: &Keys, mut changes: Changes) -> Transact {
     Transact { steps, messages: changes.messages }
 }
 
-fn as_keys(names: BTreeSet<LockName>, reply: Reply, age: Age) -> Result<Keys, ServiceError> {
-    let ReplyBody::Keys(views) = reply.body else { return Err(other_kind()) };
-    Ok(Keys { views: names.into_iter().zip(views).collect(), now: reply.now, age })
-}
-
-fn other_kind() -> ServiceError {
-    ServiceError::unknown("the reply is of another kind")
+fn as_keys(names: BTreeSet<LockName>, reply: Reply<Vec<KeyView>>, age: Age) -> Keys {
+    Keys { views: names.into_iter().zip(reply.body).collect(), now: reply.now, age }
 }

@@ -15,14 +15,15 @@ use oarlock_core::search::TokenSearch;
 use oarlock_core::time::LeaseTime;
 use tokio::time::timeout;
 
-use crate::Service;
+use crate::ask::Read;
 use crate::auth::needs;
 use crate::auth::right::Scope;
-use crate::call::{Call, Query, Reply, ReplyBody};
+use crate::call::Reply;
 use crate::parts::{GRANTS_AT_ONCE, in_parts};
 use crate::queries::look;
 use crate::replicator::Replicator;
 use crate::request::Request;
+use crate::{Service, ask};
 
 /// How long a reply waits for entries that this node lacks. A follower learns of a committed entry
 /// within one heartbeat.
@@ -67,8 +68,9 @@ impl<R: Replicator> Service<R> {
         if lock.closed_until.is_none() || lock.holder_count > 0 {
             return false;
         }
-        let query = Query::History { name: lock.name.clone(), before: None, limit: SHARED_MAX };
-        let ReplyBody::History(page) = look(self.replicator.as_ref(), &query).await.body else {
+        let Read { query, answer } = ask::history(lock.name.clone(), None, SHARED_MAX);
+        let Ok(Reply { body: page, .. }) = answer.of(look(self.replicator.as_ref(), &query).await)
+        else {
             return false;
         };
         let Some(last) = page.grants.first() else { return false };
@@ -85,10 +87,13 @@ impl<R: Replicator> Service<R> {
     }
 
     /// The lock after a force release, if the caller may see it.
-    pub async fn look_after_force(&self, request: &Request, name: &LockName) -> Option<Reply> {
+    pub async fn look_after_force(
+        &self,
+        request: &Request,
+        name: &LockName,
+    ) -> Option<Reply<LockView>> {
         self.access.check_right(&request.caller, needs::ASK, Scope::Name(name.as_str())).ok()?;
-        let call = Call::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
-        self.call_as(&request.clone().within(LOOK_DEADLINE), call).await.ok()
+        self.ask(&request.clone().within(LOOK_DEADLINE), ask::lock(name.clone(), 0)).await.ok()
     }
 
     /// Searches the state of this node after each applied entry, until `look` returns something.

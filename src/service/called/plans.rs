@@ -2,8 +2,7 @@
 
 use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
-use crate::Service;
-use crate::call::{Call, PlansCall, PlansRefusal, PlansReply, ReplyBody, Secret};
+use crate::call::{PlansCall, PlansRefusal, PlansReply, Secret};
 use crate::caller::Caller;
 use crate::error::ServiceError;
 use crate::plans::plan::{Plan, Standing, When};
@@ -11,6 +10,7 @@ use crate::plans::{all_plans, key_of, standing};
 use crate::queries::{applied_here, record};
 use crate::replicator::Replicator;
 use crate::request::Request;
+use crate::{Service, ask};
 
 /// An odd number whose product depends on all digits of the other factor in its upper ones.
 const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
@@ -25,7 +25,7 @@ impl<R: Replicator> Service<R> {
         let key = key_of(&plan.id);
         let text = serde_json::to_string(&plan).unwrap_or_default();
         let make = PlansCall::Make { covers: plan.covers, plan: text };
-        let answer = self.ask_plans(request, make).await?;
+        let answer = self.ask(request, ask::plans(make)).await?.body;
         if answer == PlansReply::Made {
             applied_here(|| record(self.replicator.as_ref(), &key).is_some()).await;
         }
@@ -34,7 +34,8 @@ impl<R: Replicator> Service<R> {
 
     /// Removes a plan, and lifts its freeze. Returns false if there is none.
     pub async fn remove_plan(&self, request: &Request, id: &str) -> Result<bool, ServiceError> {
-        let answer = self.ask_plans(request, PlansCall::Remove { id: id.to_owned() }).await?;
+        let answer =
+            self.ask(request, ask::plans(PlansCall::Remove { id: id.to_owned() })).await?.body;
         let existed = answer == PlansReply::Removed { existed: true };
         if existed {
             let key = key_of(id);
@@ -63,18 +64,6 @@ impl<R: Replicator> Service<R> {
     /// The wall clock of this node in milliseconds since 1970.
     pub fn wall_ms(&self) -> u64 {
         self.replicator.wall_ms()
-    }
-
-    async fn ask_plans(
-        &self,
-        request: &Request,
-        call: PlansCall,
-    ) -> Result<PlansReply, ServiceError> {
-        let reply = self.call_as(request, Call::Plans(call)).await?;
-        let ReplyBody::Plans(reply) = reply.body else {
-            return Err(ServiceError::unknown("the answer fits no plan"));
-        };
-        Ok(reply)
     }
 
     /// The plans that concern locks which the caller may take or see, with how they stand, as this node knows them, and the

@@ -13,9 +13,10 @@ use oarlock_core::recent::{Asked, RecentGrants, RecentSearch};
 use oarlock_core::terms::Terms;
 
 use crate::Service;
+use crate::ask::{self, Read};
 use crate::auth::needs;
 use crate::auth::right::{Scope, Verb};
-use crate::call::{Call, Query, Reply, ReplyBody};
+use crate::call::{Call, Reply};
 use crate::caller::Caller;
 use crate::error::ServiceError;
 use crate::parts::{GRANTS_AT_ONCE, in_parts};
@@ -55,11 +56,11 @@ pub fn concerns_one(name: &LockName, beginnings: &[String]) -> bool {
 impl<R: Replicator> Service<R> {
     /// Answers a query from the state of this node, and says how old that may be; `None` if
     /// unknown.
-    pub async fn stale_as(
+    pub async fn read_stale<T>(
         &self,
         caller: &Caller,
-        query: Query,
-    ) -> Result<(Reply, Option<Duration>), ServiceError> {
+        Read { query, answer }: Read<T>,
+    ) -> Result<(Reply<T>, Option<Duration>), ServiceError> {
         let call = Call::Read(query);
         self.access
             .authorize(caller, &call)
@@ -69,7 +70,7 @@ impl<R: Replicator> Service<R> {
         let age = self.replicator.staleness();
         let mut reply = look(self.replicator.as_ref(), query).await;
         caller.redact(&mut reply);
-        Ok((reply, age))
+        Ok((answer.of(reply)?, age))
     }
 
     /// Reads a session for its owner. That never changes, so the state of this node is enough if it
@@ -84,20 +85,19 @@ impl<R: Replicator> Service<R> {
         if let SessionView::Open(_) = known {
             return Ok(known);
         }
-        let call = Call::Read(Query::Session(id));
-        let reply = self.call_as(request, call).await?;
-        Ok(match reply.body {
-            ReplyBody::Session(view) => view,
-            _ => SessionView::Unknown,
-        })
+        Ok(self.ask(request, ask::session(id)).await?.body)
     }
 
     /// A page of locks for a caller that froze them, as this node knows them once it knows that freeze. Each of them also
     /// tells who refuses the caller.
-    pub async fn frozen_locks(&self, freeze: LeaseId, query: &Query) -> Reply {
+    pub async fn frozen_locks<T>(
+        &self,
+        freeze: LeaseId,
+        read: Read<T>,
+    ) -> Result<Reply<T>, ServiceError> {
         let knows = |machine: &Machine| !matches!(machine.lease(freeze), LeaseView::Unknown);
         applied_here(|| self.replicator.with_machine(knows)).await;
-        look(self.replicator.as_ref(), query).await
+        read.answer.of(look(self.replicator.as_ref(), &read.query).await)
     }
 
     /// The part of the names with a prefix that the caller may see, as beginnings of names; `None` for all of them. Fails if

@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
-use crate::Service;
 use crate::auth::credential::{CERTIFICATE, Credential, Quotas};
 use crate::auth::key::{Hash, Key};
 use crate::auth::right::Right;
-use crate::call::{Call, ReplyBody, TokensCall, TokensRefusal, TokensReply};
+use crate::call::{TokensCall, TokensRefusal};
 use crate::credential_cache::book_of;
 use crate::error::ServiceError;
 use crate::queries::applied_here;
 use crate::replicator::Replicator;
 use crate::request::Request;
+use crate::{Service, ask};
 
 /// Longest time to live. A longer one means the same as none.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
@@ -32,10 +32,6 @@ pub struct Wanted {
     pub quotas: Quotas,
 }
 
-fn unexpected(why: &str) -> ServiceError {
-    ServiceError::Unknown(format!("a credential cannot be kept: {why}"))
-}
-
 impl<R: Replicator> Service<R> {
     /// Creates a credential. Returns its id, and its key unless it belongs to a certificate.
     pub async fn create_credential(
@@ -48,14 +44,11 @@ impl<R: Replicator> Service<R> {
         let certificate = || format!("{CERTIFICATE}{}", wanted.name);
         let id = key.as_ref().map_or_else(certificate, |key| key.id.clone());
         let call = creation(id.clone(), key.as_ref().map(Key::hash), wanted, first);
-        match self.ask_tokens(request, call).await? {
-            TokensReply::Created => {
-                applied_here(|| self.access.credentials.credential(&id).is_some()).await;
-                Ok(Ok((id, key)))
-            }
-            TokensReply::Refused(refusal) => Ok(Err(refusal)),
-            TokensReply::Revoked { .. } => Err(unexpected("another answer came back")),
+        let created = self.ask(request, ask::tokens(call)).await?.body;
+        if created.is_ok() {
+            applied_here(|| self.access.credentials.credential(&id).is_some()).await;
         }
+        Ok(created.map(|_| (id, key)))
     }
 
     /// Revokes a credential. Returns whether it existed.
@@ -64,25 +57,12 @@ impl<R: Replicator> Service<R> {
         request: &Request,
         id: &str,
     ) -> Result<Result<bool, TokensRefusal>, ServiceError> {
-        match self.ask_tokens(request, TokensCall::Revoke { id: id.to_owned() }).await? {
-            TokensReply::Revoked { existed } => {
-                applied_here(|| self.access.credentials.credential(id).is_none()).await;
-                Ok(Ok(existed))
-            }
-            TokensReply::Refused(refusal) => Ok(Err(refusal)),
-            TokensReply::Created => Err(unexpected("another answer came back")),
+        let revoke = ask::tokens(TokensCall::Revoke { id: id.to_owned() });
+        let revoked = self.ask(request, revoke).await?.body;
+        if revoked.is_ok() {
+            applied_here(|| self.access.credentials.credential(id).is_none()).await;
         }
-    }
-
-    async fn ask_tokens(
-        &self,
-        request: &Request,
-        call: TokensCall,
-    ) -> Result<TokensReply, ServiceError> {
-        match self.call_as(request, Call::Tokens(call)).await?.body {
-            ReplyBody::Tokens(reply) => Ok(reply),
-            _ => Err(unexpected("another answer came back")),
-        }
+        Ok(revoked)
     }
 
     /// The credentials as this node knows them, each with its remaining lifetime in milliseconds.

@@ -106,10 +106,10 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
     };
     service.call_as(&Request::new(ci.clone()), take_any(1)).await.expect_err("no right");
     denied("acquire", "lacks the right acquire over `deploy`");
-    let query = || Query::Lock { name: name(), waiters_max: 1 };
-    service.call_as(&Request::new(ci.clone()), Call::Read(query())).await.expect_err("no right");
+    let read = || crate::ask::lock(name(), 1);
+    service.ask(&Request::new(ci.clone()), read()).await.expect_err("no right");
     denied("read", "lacks the right inspect");
-    service.stale_as(&ci, query()).await.expect_err("no right");
+    service.read_stale(&ci, read()).await.expect_err("no right");
     denied("read", "lacks the right inspect");
     service.permit(&ci, Verb::Force, Scope::Name("deploy")).expect_err("no right");
     denied("force", "lacks the right force");

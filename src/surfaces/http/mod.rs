@@ -8,10 +8,12 @@
 //! `wire` reads requests and writes answers for all of them. No file imports a file that imports it.
 
 mod app;
+mod asking;
 mod auth;
 mod beside;
 mod calls;
 mod connection;
+mod explain;
 mod page;
 mod request;
 mod route;

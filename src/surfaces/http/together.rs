@@ -13,6 +13,7 @@ use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::Service;
+use oarlock_service::ask;
 use oarlock_service::call::{Call, Reply, ReplyBody};
 use oarlock_service::descriptor::{Descriptor, Retry};
 use oarlock_service::error::ServiceError;
@@ -74,10 +75,8 @@ pub(super) async fn propose_all<R: Replicator>(service: &Service<R>, gathered: V
     let Some(request) = gathered.first().map(|it| it.request.clone()) else { return };
     let (commands, senders): (Vec<_>, Vec<_>) =
         gathered.into_iter().map(|it| (it.command, it.answer)).unzip();
-    let answer = service.call_as(&request, Call::ProposeAll(commands)).await;
-    let (now, results) = match answer {
-        Ok(Reply { now, body: ReplyBody::Outcomes(results) }) => (now, results),
-        Ok(_) => return,
+    let (now, results) = match service.ask(&request, ask::outcomes(commands)).await {
+        Ok(Reply { now, body }) => (now, body),
         Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
     };
     for (sender, result) in senders.into_iter().zip(results) {

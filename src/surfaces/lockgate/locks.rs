@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
-use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::call::{Call, Query, ReplyBody};
+use oarlock_service::ask;
+use oarlock_service::ask::{Proposal, Ruling};
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 use oarlock_service::replicator::Replicator;
@@ -76,28 +77,28 @@ impl<R: Replicator> Locks<'_, R> {
             lock_delay: LockDelay::NONE,
         };
         let taken = || Failed::Told(TAKEN.to_owned());
-        match self.propose(Command::Acquire(acquire)).await {
-            Ok(Outcome::Granted(grant)) => Ok((grant.lease_id, grant.token)),
-            Ok(Outcome::Rejected(
+        match self.propose(ask::take(Command::Acquire(acquire))).await {
+            Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
+            Ok(Err(
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),
             )) => Err(taken()),
-            Ok(outcome) => Err(Failed::Told(unexpected(&outcome))),
+            Ok(Err(rejection)) => Err(Failed::Told(refused(&rejection))),
             Err(error @ ServiceError::OverQuota { .. }) => Err(error.into()),
             Err(error) if error.is_denial() => Err(error.into()),
             // Programs that use lockgate give up at any other text.
             Err(error) if error.is_not_done() => Err(taken()),
             Err(_perhaps_done) => {
                 // Otherwise the lock could stay taken for its TTL by a client that does not know it.
-                let _may_expire = self.propose(Command::Release { lease_id }).await;
+                let _ = self.propose(ask::release(lease_id)).await;
                 Err(taken())
             }
         }
     }
 
     pub(super) async fn renew(&self, uuid: &str, name: &LockName) -> Result<(), Failed> {
-        match self.propose_for(uuid, name, |lease_id| Command::Renew { lease_id }).await? {
-            Outcome::Renewed(_) => Ok(()),
-            outcome => Err(self.refusal(&outcome, name).await),
+        match self.propose_for(uuid, name, ask::renew).await? {
+            Ok(_) => Ok(()),
+            Err(rejection) => Err(self.refusal(&rejection, name).await),
         }
     }
 
@@ -105,9 +106,9 @@ impl<R: Replicator> Locks<'_, R> {
     pub(super) async fn release(&self, uuid: &str, name: &LockName) -> Result<(), Failed> {
         let trying = Stopwatch::start();
         loop {
-            match self.propose_for(uuid, name, |lease_id| Command::Release { lease_id }).await {
-                Ok(Outcome::Released(_)) => return Ok(()),
-                Ok(outcome) => return Err(self.refusal(&outcome, name).await),
+            match self.propose_for(uuid, name, ask::release).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(rejection)) => return Err(self.refusal(&rejection, name).await),
                 Err(error) if error.is_denial() || trying.time() > RELEASE_PATIENCE => {
                     return Err(error.into());
                 }
@@ -118,50 +119,43 @@ impl<R: Replicator> Locks<'_, R> {
         }
     }
 
-    async fn propose(&self, command: Command) -> Result<Outcome, ServiceError> {
-        self.service.propose_as(self.request, command).await
+    async fn propose<T>(&self, proposal: Proposal<T>) -> Result<Ruling<T>, ServiceError> {
+        Ok(self.service.ask(self.request, proposal).await?.body)
     }
 
     /// Proposes a command for the lease that a client names. One of another lock is unknown, like what is no
     /// lease id.
-    async fn propose_for(
+    async fn propose_for<T>(
         &self,
         uuid: &str,
         name: &LockName,
-        command: fn(LeaseId) -> Command,
-    ) -> Result<Outcome, ServiceError> {
-        let unknown = Outcome::Rejected(Rejection::LeaseUnknown);
-        let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return Ok(unknown) };
+        proposal: fn(LeaseId) -> Proposal<T>,
+    ) -> Result<Ruling<T>, ServiceError> {
+        let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return Ok(Err(Rejection::LeaseUnknown)) };
         let lease_id = LeaseId(uuid.as_u128());
-        let query = || Query::Lease(lease_id);
-        let (mut reply, _age) = self.service.stale_as(&self.request.caller, query()).await?;
-        if matches!(reply.body, ReplyBody::Lease(LeaseView::Unknown)) {
+        let (mut lease, _age) =
+            self.service.read_stale(&self.request.caller, ask::lease(lease_id)).await?;
+        if lease.body == LeaseView::Unknown {
             // This node may not have applied the grant.
-            let read = Call::Read(query());
-            reply = self.service.call_as(self.request, read).await?;
+            lease = self.service.ask(self.request, ask::lease(lease_id)).await?;
         }
-        let is_of_other_lock =
-            matches!(&reply.body, ReplyBody::Lease(LeaseView::Held(grant)) if grant.name != *name);
-        if is_of_other_lock { Ok(unknown) } else { self.propose(command(lease_id)).await }
+        if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
+            return Ok(Err(Rejection::LeaseUnknown));
+        }
+        self.propose(proposal(lease_id)).await
     }
 
-    /// What a client hears whose renewal or release had no effect. Mostly it has lost its lock.
-    async fn refusal(&self, outcome: &Outcome, name: &LockName) -> Failed {
-        let Outcome::Rejected(Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = outcome else {
-            return Failed::Told(unexpected(outcome));
+    /// The answer to a renewal or release that had no effect. Mostly the client has lost its lock.
+    async fn refusal(&self, rejection: &Rejection, name: &LockName) -> Failed {
+        let (Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = rejection else {
+            return Failed::Told(refused(rejection));
         };
-        let query = Call::Read(Query::Lock { name: name.clone(), waiters_max: 0 });
-        let reply = self.service.call_as(self.request, query).await;
-        let is_taken = reply.is_ok_and(
-            |reply| matches!(reply.body, ReplyBody::Lock(lock) if lock.holder_count > 0),
-        );
+        let lock = self.service.ask(self.request, ask::lock(name.clone(), 0)).await;
+        let is_taken = lock.is_ok_and(|lock| lock.body.holder_count > 0);
         Failed::Told(if is_taken { LOST_AND_TAKEN } else { LOST }.to_owned())
     }
 }
 
-fn unexpected(outcome: &Outcome) -> String {
-    match outcome {
-        Outcome::Rejected(rejection) => format!("refused: {}", labels::rejection(rejection)),
-        _ => "the answer is of another kind".to_owned(),
-    }
+fn refused(rejection: &Rejection) -> String {
+    format!("refused: {}", labels::rejection(rejection))
 }

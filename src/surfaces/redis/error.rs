@@ -72,12 +72,8 @@ pub(super) fn rejected(rejection: &Rejection) -> Reply {
 pub(super) fn refused(outcome: &Outcome) -> Reply {
     match outcome {
         Outcome::Rejected(rejection) => rejected(rejection),
-        _ => other_kind(),
+        _ => Reply::error("ERR the outcome is unknown: the answer is of another kind"),
     }
-}
-
-pub(super) fn other_kind() -> Reply {
-    Reply::error("ERR the outcome is unknown: the answer is of another kind")
 }
 
 /// The error for a word behind CLIENT or another such command: it is unknown, or lacks arguments.

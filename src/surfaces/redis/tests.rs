@@ -131,9 +131,8 @@ async fn a_key_is_an_ordinary_lock() {
     let mut client = node.connect();
     client.says("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
     let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("a name");
-    let query = oarlock_service::call::Query::Lock { name, waiters_max: 0 };
-    let reply = node.service.stale_as(&Caller::default(), query).await.expect("allowed").0;
-    let oarlock_service::call::ReplyBody::Lock(lock) = reply.body else { panic!("a lock") };
+    let read = oarlock_service::ask::lock(name, 0);
+    let lock = node.service.read_stale(&Caller::default(), read).await.expect("allowed").0.body;
     assert_eq!(lock.holders[0].owner.as_str(), "me 127.0.0.1:5");
     let token = lock.holders[0].token.0;
     client.says("oarlock.token a/b\r\n", &format!(":{token}\r\n")).await;

@@ -6,9 +6,8 @@ use oarlock_core::command::{Change, NewTtl};
 use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
-use oarlock_service::call::{Call, Query, ReplyBody};
+use oarlock_service::ask;
 use oarlock_service::called::keys::{Age, Keys};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 
@@ -133,18 +132,11 @@ impl<R: Replicator> Locks<'_, R> {
     }
 
     async fn page(&self, after: Option<String>, age: Age) -> Result<KeyPage, Failed> {
-        let query = Query::KeyPage { prefix: PREFIX.to_owned(), after, limit: PAGE };
-        let reply = match age {
-            Age::Any => self.service.stale_as(&self.request.caller, query).await?.0,
-            Age::Leader | Age::Current => {
-                let read = Call::Read(query);
-                self.service.call_as(self.request, read).await?
-            }
-        };
-        match reply.body {
-            ReplyBody::KeyPage(page) => Ok(page),
-            _ => Err(ServiceError::unknown("the reply is of another kind").into()),
-        }
+        let read = ask::key_page(PREFIX.to_owned(), after, PAGE);
+        Ok(match age {
+            Age::Any => self.service.read_stale(&self.request.caller, read).await?.0.body,
+            Age::Leader | Age::Current => self.service.ask(self.request, read).await?.body,
+        })
     }
 
     fn put(&self, document: &Document, payload: Payload) -> Change {

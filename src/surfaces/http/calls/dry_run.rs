@@ -10,15 +10,15 @@ use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
 use oarlock_core::terms::{Passes, Terms};
+use oarlock_service::ask;
 use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::call::{Query, ReplyBody};
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
 use super::command;
 use crate::http::app::App;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{body, contention, translate};
 use crate::net::http::encode;
 
@@ -80,16 +80,14 @@ pub(crate) async fn acquire<R: Replicator>(
 
 /// The lock as the leader knows it, once this node knows the same.
 async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, Refusal> {
-    let query = Query::Lock { name: lock.clone(), waiters_max: 0 };
     let at = |view: &LockView| {
         let holders: Vec<Token> = view.holders.iter().map(|holder| holder.token).collect();
         (holders, view.queue_length, view.closed_until)
     };
     for _ in 0..TRIES {
-        let (reply, _) = app.look(query.clone(), false).await?;
-        let ReplyBody::Lock(view) = reply.body else { return Err(unexpected()) };
-        let (here, _) = app.look(query.clone(), true).await?;
-        if matches!(&here.body, ReplyBody::Lock(here) if at(here) == at(&view)) {
+        let view = app.ask(ask::lock(lock.clone(), 0)).await?.body;
+        let (here, _) = app.read(ask::lock(lock.clone(), 0), true).await?;
+        if at(&here.body) == at(&view) {
             return Ok(view);
         }
         sleep(PAUSE).await;

@@ -5,21 +5,21 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
-use oarlock_core::command::{AcquireAs, AcquireMany, Claim, Command, ForceTarget, LeaseTerm, Mode};
+use oarlock_core::command::{AcquireAs, AcquireMany, Claim, ForceTarget, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
-use oarlock_core::outcome::Outcome;
 use oarlock_core::terms::Terms;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
+use oarlock_service::ask;
 use oarlock_service::auth::needs;
 use oarlock_service::auth::right::Scope;
-use oarlock_service::call::{Query, Reply, ReplyBody};
+use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
 use super::{command, plans};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{name, translate};
 use crate::net::http::answer;
 
@@ -104,9 +104,8 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
         metadata: command::metadata_of(Some(metadata))?,
     };
     let terms = Terms { max_hold, except, ..Terms::default() };
-    let command = Command::AcquireAs(Box::new(AcquireAs { request: asked, terms }));
-    let (outcome, now) = request.app.propose(command).await?;
-    let Outcome::Granted(grant) = outcome else { return Err(unexpected()) };
+    let freeze = ask::freeze(AcquireAs { request: asked, terms });
+    let Reply { now, body: grant } = request.app.propose(freeze).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();
     let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
@@ -121,29 +120,26 @@ async fn running<R: Replicator>(
     freeze: LeaseId,
 ) -> Vec<wire::Running> {
     let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
-    let mut query = match prefix {
-        lock if !lock.is_empty() && !lock.ends_with('/') => {
-            Query::Lock { name: covers.clone(), waiters_max: 0 }
-        }
-        prefix => Query::Locks { prefix: prefix.to_owned(), after: None, limit: LISTED },
-    };
+    let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
     let mut running = Vec::new();
+    let mut after = None;
     for _ in 0..PAGES_MAX {
-        let Reply { now, body } = app.service.frozen_locks(freeze, &query).await;
-        let (locks, next) = match body {
-            ReplyBody::Lock(lock) => (vec![lock], None),
-            ReplyBody::Locks(page) => (page.locks, page.next),
-            _ => break,
+        let page = if is_one_lock {
+            let lock = app.service.frozen_locks(freeze, ask::lock(covers.clone(), 0)).await;
+            lock.map(|lock| (lock.now, vec![lock.body], None))
+        } else {
+            let read = ask::locks(prefix.to_owned(), after.take(), LISTED);
+            let page = app.service.frozen_locks(freeze, read).await;
+            page.map(|page| (page.now, page.body.locks, page.body.next))
         };
+        let Ok((now, locks, next)) = page else { break };
         let held = locks.iter().filter_map(|it| Some((it.name.to_string(), it.holders.first()?)));
         let held = held.take(RUNNING_SHOWN_MAX - running.len());
         running.extend(held.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
-        let Some(next) = next.filter(|_| running.len() < RUNNING_SHOWN_MAX) else { break };
-        query = Query::Locks {
-            prefix: prefix.to_owned(),
-            after: Some(next.to_string()),
-            limit: LISTED,
-        };
+        after = next.map(|next| next.to_string());
+        if after.is_none() || running.len() >= RUNNING_SHOWN_MAX {
+            break;
+        }
     }
     running
 }
@@ -158,9 +154,9 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
     service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
     let only = service.part_of_freezes(caller, &prefix).filter(|_| lock.is_none());
-    let query = Query::Freezes { lock, prefix };
-    let (Reply { now, body }, staleness_ms) = request.app.look(query, parameters.stale()?).await?;
-    let ReplyBody::Freezes(freezes) = body else { return Err(unexpected()) };
+    let read = ask::freezes(lock, prefix);
+    let (Reply { now, body: freezes }, staleness_ms) =
+        request.app.read(read, parameters.stale()?).await?;
     let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
     let mut answered = wire::Freezes::new(freezes, plans);
     (answered.only, answered.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
@@ -169,14 +165,9 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
 
 pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::LiftRequest = request.json().await?;
-    let command = Command::ForceRelease {
-        name: covered(&wanted.name)?.of_freeze(),
-        target: ForceTarget::All,
-        reason: Reason::new(&wanted.reason)?,
-        lock_delay: None,
-    };
-    let (outcome, _) = request.app.propose(command).await?;
-    let Outcome::ForceReleased(ended) = outcome else { return Err(unexpected()) };
+    let name = covered(&wanted.name)?.of_freeze();
+    let lift = ask::force_release(name, ForceTarget::All, Reason::new(&wanted.reason)?, None);
+    let ended = request.app.propose(lift).await?.body;
     let lifted = u64::try_from(ended.len()).unwrap_or(u64::MAX);
     Ok(answer(&wire::Lifted { name: wanted.name, lifted }))
 }

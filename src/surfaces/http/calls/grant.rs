@@ -7,7 +7,8 @@ use oarlock_core::command::Command;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Contention, EndReason, Ended, Grant, Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::{Call, Query, Reply, ReplyBody};
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
 
@@ -21,10 +22,10 @@ const CONTENTION_DEADLINE: Duration = Duration::from_secs(1);
 /// The grant in the answer to an acquire, or why there is none.
 pub(crate) async fn granted<R: Replicator>(
     app: &App<R>,
-    Reply { now, body }: Reply,
+    Reply { now, body }: Reply<Outcome>,
 ) -> Result<(Box<Grant>, LeaseTime), Refusal> {
     match body {
-        ReplyBody::Outcome(Outcome::Granted(grant)) => Ok((grant, now)),
+        Outcome::Granted(grant) => Ok((grant, now)),
         other => Err(Box::pin(refused(app, other, now, &[])).await),
     }
 }
@@ -37,12 +38,12 @@ pub(crate) fn locks_of(acquire: &Command) -> Vec<LockName> {
 /// The grants in the answer to an acquire of several locks, or why there are none.
 pub(crate) async fn granted_many<R: Replicator>(
     app: &App<R>,
-    Reply { now, body }: Reply,
+    Reply { now, body }: Reply<Outcome>,
     asked: &[LockName],
 ) -> Result<(Vec<Grant>, LeaseTime), Refusal> {
     match body {
-        ReplyBody::Outcome(Outcome::GrantedMany(grants)) => Ok((grants, now)),
-        ReplyBody::Outcome(Outcome::Granted(grant)) => Ok((vec![*grant], now)),
+        Outcome::GrantedMany(grants) => Ok((grants, now)),
+        Outcome::Granted(grant) => Ok((vec![*grant], now)),
         other => Err(refused(app, other, now, asked).await),
     }
 }
@@ -50,11 +51,11 @@ pub(crate) async fn granted_many<R: Replicator>(
 /// The refusal of an acquire, with what is in its way. `asked` has its locks if there are several.
 async fn refused<R: Replicator>(
     app: &App<R>,
-    body: ReplyBody,
+    body: Outcome,
     now: LeaseTime,
     asked: &[LockName],
 ) -> Refusal {
-    let ReplyBody::Outcome(Outcome::Rejected(rejection)) = body else { return unexpected() };
+    let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
@@ -73,9 +74,8 @@ async fn refused<R: Replicator>(
 /// which may have been free all the time.
 async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<LockName> {
     for name in asked {
-        let query = Query::Lock { name: name.clone(), waiters_max: 0 };
-        let seen = app.service.stale_as(app.caller(), query).await;
-        let Ok((Reply { now, body: ReplyBody::Lock(view) }, _)) = seen else { continue };
+        let seen = app.service.read_stale(app.caller(), ask::lock(name.clone(), 0)).await;
+        let Ok((Reply { now, body: view }, _)) = seen else { continue };
         let why = app.why_here(&contention::of_view(&view), 0, now);
         if matches!(why.cause, Cause::Held | Cause::LockDelay) {
             return Some(name.clone());
@@ -86,14 +86,13 @@ async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<
 
 /// The refusal of a wait that timed out. It names the holders if the leader answers quickly.
 async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> Refusal {
-    let call = Call::Read(Query::Lock { name: ended.name.clone(), waiters_max: 0 });
-    match app.service.call_as(&app.request.clone().within(CONTENTION_DEADLINE), call).await {
-        Ok(Reply { now, body: ReplyBody::Lock(view) }) => {
+    let request = app.request.clone().within(CONTENTION_DEADLINE);
+    match app.service.ask(&request, ask::lock(ended.name.clone(), 0)).await {
+        Ok(Reply { now, body: view }) => {
             let contention = contention::of_view(&view);
             let why = app.why(&contention, now).await;
             Refusal::wait_timeout(ended, Some(&contention), now).because(why)
         }
-        Ok(_) => unexpected(),
         Err(_) => Refusal::wait_timeout(ended, None, LeaseTime::default()),
     }
 }

@@ -21,9 +21,10 @@ use oarlock_client::wire;
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::limits;
-use oarlock_core::outcome::{Grant, Outcome, Rejection};
+use oarlock_core::outcome::{Grant, Rejection};
+use oarlock_service::ask;
 use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::call::{Call, ReplyBody};
+use oarlock_service::call::Reply;
 use oarlock_service::labels;
 use oarlock_service::replicator::Replicator;
 use serde::de::{self, IntoDeserializer as _};
@@ -190,18 +191,14 @@ impl<R: Replicator> Hold<R> {
         let Self { app, lease_id, lock, every, ended, .. } = self;
         let renewed = async {
             tokio::time::sleep(pause).await;
-            let call = Call::Propose(Command::Renew { lease_id: *lease_id });
-            app.service.call_as(&app.request.clone().within(*every), call).await
+            app.service.ask(&app.request.clone().within(*every), ask::renew(*lease_id)).await
         };
         let reply = tokio::select! {
             biased;
             reply = renewed => reply,
             why = ended => return Err(sse::event("end", None, &End { why: why.to_owned() })),
         };
-        let Ok(ReplyBody::Outcome(Outcome::Rejected(rejection))) = reply.map(|reply| reply.body)
-        else {
-            return Ok(());
-        };
+        let Ok(Reply { body: Err(rejection), .. }) = reply else { return Ok(()) };
         let (how, reason) = match rejection {
             Rejection::LeaseGone(ended) => {
                 let reason = app.service.reason_of(&ended).await.filter(contention::is_given);

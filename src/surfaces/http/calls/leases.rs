@@ -2,16 +2,15 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName};
-use oarlock_core::outcome::Outcome;
 use oarlock_core::query::LeaseView;
-use oarlock_service::call::{Query, ReplyBody};
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{json, name, translate};
 use crate::net::http::answer;
 
@@ -20,8 +19,7 @@ pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
 ) -> Result<Vec<u8>, Refusal> {
-    let (outcome, now) = app.propose(Command::Renew { lease_id }).await?;
-    let Outcome::Renewed(grant) = outcome else { return Err(unexpected()) };
+    let Reply { now, body: grant } = app.propose(ask::renew(lease_id)).await?;
     let mut renewed = json::lease(&grant, now);
     if let Some(wanted) = wanted(app, &grant.name) {
         json::extend(&mut renewed, &wanted);
@@ -40,18 +38,15 @@ pub(crate) async fn release<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
 ) -> Result<Vec<u8>, Refusal> {
-    let (outcome, _) = app.propose(Command::Release { lease_id }).await?;
-    let Outcome::Released(ended) = outcome else { return Err(unexpected()) };
+    let ended = app.propose(ask::release(lease_id)).await?.body;
     Ok(json::released(&ended))
 }
 
 pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
-    let (reply, staleness_ms) =
-        request.app.look(Query::Lease(lease_id), parameters.stale()?).await?;
-    let ReplyBody::Lease(view) = &reply.body else { return Err(unexpected()) };
-    let state = match view {
+    let (reply, staleness_ms) = request.app.read(ask::lease(lease_id), parameters.stale()?).await?;
+    let state = match &reply.body {
         LeaseView::Held(grant) => wire::LeaseState::Held(translate::lease(grant, reply.now)),
         LeaseView::Waiting { name, owner, mode, position, waiting_ms } => {
             wire::LeaseState::Waiting {

@@ -3,13 +3,14 @@
 use axum::response::Response;
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{self, WithTerms};
-use oarlock_core::command::{Command, ForceTarget};
+use oarlock_core::command::ForceTarget;
 use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Ended, Outcome};
 use oarlock_core::time::LockDelay;
+use oarlock_service::ask;
 use oarlock_service::auth::credential::{bytes_of, hex};
-use oarlock_service::call::{Call, Query, Reply, ReplyBody};
+use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
@@ -18,7 +19,7 @@ use super::{command, grant};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::body;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{contention, json, name, problems, translate};
 use crate::net::http::{answer, encode};
 
@@ -49,15 +50,17 @@ pub(crate) async fn acquire<R: Replicator>(
     body: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
     let WithTerms { mut request, terms } = body::parse_with_terms::<wire::AcquireRequest>(body)?;
-    request.wait_ms = request.wait_ms.filter(|_| may_wait);
+    if !may_wait {
+        request.wait_ms = None;
+    }
     let acquire = command::acquire(app, lock, request, idempotency_key).await?;
     let is_queued = |id| !app.service.waiting_of_request(id).is_empty();
     if !may_wait && acquire.request_id.is_some_and(is_queued) {
         return Err(Refusal::stands_in_queue());
     }
-    let reply = app.ask(Call::Propose(command::one(acquire, &terms)?)).await?;
+    let reply = app.ask(ask::outcome(command::one(acquire, &terms)?)).await?;
     // This node may not have known yet.
-    if let ReplyBody::Outcome(Outcome::Queued(_) | Outcome::QueuedMany(_)) = &reply.body {
+    if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
         return Err(Refusal::stands_in_queue());
     }
     let (grant, now) = grant::granted(app, reply).await?;
@@ -84,9 +87,8 @@ pub(crate) async fn inspect<R: Replicator>(
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, Refusal> {
-    let query = Query::Lock { name, waiters_max: WAITERS_SHOWN_MAX };
-    let (reply, staleness) = app.look(query, is_stale).await?;
-    let ReplyBody::Lock(view) = &reply.body else { return Err(unexpected()) };
+    let (reply, staleness) = app.read(ask::lock(name, WAITERS_SHOWN_MAX), is_stale).await?;
+    let view = &reply.body;
     let mut lock = translate::lock(view, reply.now);
     let contention = contention::of_view(view);
     lock.why = Some(app.why(&contention, reply.now).await);
@@ -120,20 +122,22 @@ async fn page_of<R: Replicator>(
     let last = parts.len().saturating_sub(1);
     let is_over =
         |part: &String| after.as_ref().is_some_and(|at| at > part && !at.starts_with(part));
-    let first = parts.iter().position(|part| !is_over(part)).unwrap_or(last);
-    for (at, prefix) in parts.into_iter().enumerate().skip(first) {
-        let query = Query::Locks { prefix, after: after.clone(), limit };
-        let (reply, staleness_ms) = app.look(query, is_stale).await?;
-        let ReplyBody::Locks(page) = reply.body else { break };
-        if page.locks.is_empty() && at < last {
-            continue;
+    let mut at = parts.iter().position(|part| !is_over(part)).unwrap_or(last);
+    loop {
+        let read = ask::locks(parts.get(at).cloned().unwrap_or_default(), after.clone(), limit);
+        let (Reply { now, body: page }, staleness_ms) = app.read(read, is_stale).await?;
+        let mut next = page.next;
+        if at < last {
+            let Some(end) = page.locks.last() else {
+                at += 1;
+                continue;
+            };
+            next.get_or_insert_with(|| end.name.clone());
         }
-        let end = page.locks.last().filter(|_| at < last).map(|lock| lock.name.clone());
-        let cursor = page.next.or(end).map(|name| hex(name.as_str().as_bytes()));
-        let locks = page.locks.iter().map(|view| translate::lock(view, reply.now)).collect();
+        let cursor = next.map(|name| hex(name.as_str().as_bytes()));
+        let locks = page.locks.iter().map(|view| translate::lock(view, now)).collect();
         return Ok(wire::Locks { locks, cursor, staleness_ms });
     }
-    Err(unexpected())
 }
 
 /// Reads the last name of an earlier page. Its hexadecimal digits are safe in any URL.
@@ -177,16 +181,15 @@ pub(crate) async fn force_release<R: Replicator>(
         peer = request.peer().map(|peer| tracing::field::display(peer.address)),
         "force release"
     );
-    let command = Command::ForceRelease { name: lock.clone(), target, reason, lock_delay };
-    let (outcome, _) = request.app.propose(command).await?;
-    let Outcome::ForceReleased(ended) = outcome else { return Err(unexpected()) };
+    let force = ask::force_release(lock.clone(), target, reason, lock_delay);
+    let ended = request.app.propose(force).await?.body;
     let one = |it: &Ended| wire::Taken { token: it.token.map(|token| token.0) };
     let released = ended.iter().map(one).collect();
     let why = match request.app.service.look_after_force(&request.app.request, &lock).await {
-        Some(Reply { now, body: ReplyBody::Lock(view) }) => {
+        Some(Reply { now, body: view }) => {
             Some(request.app.why(&contention::of_view(&view), now).await)
         }
-        Some(_) | None => None,
+        None => None,
     };
     let forced = wire::ForceReleased { lock: lock.to_string(), released };
     Ok(answer(&AfterForce { forced, why }))
@@ -195,10 +198,8 @@ pub(crate) async fn force_release<R: Replicator>(
 pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&wanted.name)?;
-    let query = Query::Fence { name: lock.clone(), token: Token(wanted.token) };
-    let reply = request.app.ask(Call::Read(query)).await?;
-    let ReplyBody::Fence(held) = reply.body else { return Err(unexpected()) };
-    let Some(grant) = held else {
+    let reply = request.app.ask(ask::fence(lock.clone(), Token(wanted.token))).await?;
+    let Some(grant) = reply.body else {
         let newest = newest_token(&request.app, lock).await;
         let newest = newest.map(|newest| format!("; its newest token is {newest}"));
         let detail = format!(
@@ -224,7 +225,6 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 /// The newest token of a lock, if it is remembered and the caller may look at the lock.
 async fn newest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
-    let reply = app.ask(Call::Read(Query::Lock { name, waiters_max: 0 })).await.ok()?;
-    let ReplyBody::Lock(view) = reply.body else { return None };
+    let view = app.ask(ask::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)
 }

@@ -2,16 +2,17 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{self, WithTerms};
-use oarlock_core::command::{Command, HandOver};
-use oarlock_core::outcome::{Grant, Outcome};
+use oarlock_core::command::HandOver;
+use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::Call;
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
 use super::wait::{self, Wait};
 use super::{command, grant, sse};
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{body, name, translate};
 use crate::net::http::answer;
 
@@ -28,7 +29,7 @@ pub(crate) async fn acquire<R: Replicator>(
         return wait::respond(Wait::many(&request.app, many), |grants, now| leases_of(grants, now));
     }
     let asked = grant::locks_of(&many);
-    let reply = request.app.ask(Call::Propose(many)).await?;
+    let reply = request.app.ask(ask::outcome(many)).await?;
     let (grants, now) = grant::granted_many(&request.app, reply, &asked).await?;
     Ok(answer(&leases_of(&grants, now)))
 }
@@ -44,15 +45,14 @@ pub(crate) async fn hand_over<R: Replicator>(
     let wanted: wire::HandOverRequest = request.json().await?;
     let key = request.idempotency_key()?;
     let term = command::term(wanted.ttl_ms, wanted.session_id.as_deref())?;
-    let command = Command::HandOver(HandOver {
+    let hand_over = HandOver {
         lease_id,
         new_lease_id: request.app.service.mint_lease_id(),
         term,
         request_id: command::request_id(wanted.request_id.as_deref(), key)?,
         metadata: command::metadata_of(wanted.metadata)?,
         owner: command::owner(&request.app, wanted.owner.as_deref(), term).await?,
-    });
-    let (outcome, now) = request.app.propose(command).await?;
-    let Outcome::Granted(grant) = outcome else { return Err(unexpected()) };
+    };
+    let Reply { now, body: grant } = request.app.propose(ask::hand_over(hand_over)).await?;
     Ok(answer(&translate::lease(&grant, now)))
 }

@@ -5,7 +5,8 @@ use axum::response::Response;
 use oarlock_client::wire::{
     Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest,
 };
-use oarlock_service::call::{Call, MembersCall, MembersRefusal, MembersReply, NodeId, ReplyBody};
+use oarlock_service::ask;
+use oarlock_service::call::{MembersCall, MembersRefusal, MembersReply, NodeId};
 use oarlock_service::members::{INVITATION_MS_DEFAULT, INVITATION_MS_MAX, INVITATION_MS_MIN};
 use oarlock_service::replicator::Replicator;
 
@@ -30,8 +31,8 @@ pub(crate) async fn invite<R: Replicator>(mut request: ApiRequest<R>) -> Result<
             "`ttl_ms` of an invitation has to be {INVITATION_MS_MIN} to {INVITATION_MS_MAX}"
         )));
     }
-    let reply = change(&request.app, MembersCall::Invite { node_id, ttl_ms }).await?;
-    let MembersReply::Invited { token, expires_in_ms } = reply else { return Err(unexpected()) };
+    let invited = request.app.ask(ask::invite(node_id, ttl_ms)).await?.body;
+    let (token, expires_in_ms) = invited.map_err(|refusal| refused(&refusal))?;
     let (node_id, join_token) = (token.node_id, token.to_string());
     Ok(answer(&Invitation { node_id, join_token, expires_in_ms }))
 }
@@ -75,12 +76,10 @@ fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, Refusal> {
     id.map_err(|_| Refusal::bad_request("the id of a node has to be a number"))
 }
 
-async fn change<R: Replicator>(app: &App<R>, call: MembersCall) -> Result<MembersReply, Refusal> {
-    let reply = app.ask(Call::Members(call)).await?;
-    match reply.body {
-        ReplyBody::Members(MembersReply::Refused(refusal)) => Err(refused(&refusal)),
-        ReplyBody::Members(reply) => Ok(reply),
-        _ => Err(unexpected()),
+async fn change<R: Replicator>(app: &App<R>, call: MembersCall) -> Result<(), Refusal> {
+    match app.ask(ask::members(call)).await?.body {
+        MembersReply::Refused(refusal) => Err(refused(&refusal)),
+        MembersReply::Changed | MembersReply::Invited { .. } | MembersReply::Joined(_) => Ok(()),
     }
 }
 

@@ -4,11 +4,12 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use oarlock_client::wire::{Leader, LeaderRequest};
-use oarlock_service::call::{Call, ReplyBody, Transfer};
+use oarlock_service::ask;
+use oarlock_service::call::Transfer;
 use oarlock_service::replicator::Replicator;
 
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{problems, translate};
 use crate::net::http::{JSON, TEXT, answer, with_type};
 
@@ -79,8 +80,7 @@ pub(crate) async fn transfer_leader<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
     let LeaderRequest { node_id } = request.json().await?;
-    let reply = request.app.ask(Call::TransferLeader(node_id)).await?;
-    let ReplyBody::Transfer(transfer) = reply.body else { return Err(unexpected()) };
+    let transfer = request.app.ask(ask::transfer_leader(node_id)).await?.body;
     let problem = problems::NOT_TRANSFERRED;
     match transfer {
         Transfer::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {

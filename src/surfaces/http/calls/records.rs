@@ -2,18 +2,16 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::command::Command;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
-use oarlock_core::outcome::Outcome;
 use oarlock_core::recent::Asked;
-use oarlock_service::call::{Query, ReplyBody};
+use oarlock_service::ask;
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::{answer, rfc3339};
@@ -24,9 +22,9 @@ const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all lock
 pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
-    let query = Query::Lock { name: lock, waiters_max: 0 };
-    let (reply, staleness_ms) = request.app.look(query, parameters.stale()?).await?;
-    let ReplyBody::Lock(view) = &reply.body else { return Err(unexpected()) };
+    let read = ask::lock(lock, 0);
+    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
+    let view = &reply.body;
     match translate::lock(view, reply.now).value {
         Some(body) => Ok(answer(&wire::Aged { body, staleness_ms })),
         None => Err(problems::NO_VALUE.refuse(format!("the lock `{}` has no value", view.name))),
@@ -40,9 +38,7 @@ pub(crate) async fn set_value<R: Replicator>(
     let wanted: wire::ValueRequest = request.json().await?;
     let lease_id = name::lease_id(&wanted.lease_id)?;
     let value = wanted.value.as_deref().map(Value::new).transpose()?;
-    let command = Command::SetValue { name: lock.clone(), lease_id, value };
-    let (outcome, _) = request.app.propose(command).await?;
-    let Outcome::ValueSet(written) = outcome else { return Err(unexpected()) };
+    let written = request.app.propose(ask::set_value(lock.clone(), lease_id, value)).await?.body;
     let lock = lock.as_str();
     Ok(match written {
         Some(info) => answer(&translate::value(lock, &info, true)),
@@ -55,8 +51,7 @@ pub(crate) async fn delete_value<R: Replicator>(
 ) -> Result<Response, Refusal> {
     let lock = request.lock()?;
     request.nothing().await?;
-    let (outcome, _) = request.app.propose(Command::DeleteValue { name: lock.clone() }).await?;
-    let Outcome::ValueDeleted { existed } = outcome else { return Err(unexpected()) };
+    let existed = request.app.propose(ask::delete_value(lock.clone())).await?.body;
     Ok(deleted(lock.as_str(), existed))
 }
 
@@ -69,9 +64,9 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     let parameters = request.query(&["limit", "before", "consistency"])?;
     let limit = parameters.limit()?;
     let before = parameters.number("before", limits::TOKEN_MAX)?.map(Token);
-    let query = Query::History { name: lock.clone(), before, limit };
-    let (reply, staleness_ms) = request.app.look(query, parameters.stale()?).await?;
-    let ReplyBody::History(page) = &reply.body else { return Err(unexpected()) };
+    let read = ask::history(lock.clone(), before, limit);
+    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
+    let page = &reply.body;
     let body = wire::History {
         lock: lock.to_string(),
         grants: page.grants.iter().map(translate::past_grant).collect(),
@@ -93,9 +88,8 @@ pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
         ));
     };
     let (reply, staleness_ms) =
-        request.app.look(Query::Token(Token(token)), parameters.stale()?).await?;
-    let ReplyBody::Grant(grant) = &reply.body else { return Err(unexpected()) };
-    let Some(grant) = grant else {
+        request.app.read(ask::grant(Token(token)), parameters.stale()?).await?;
+    let Some(grant) = &reply.body else {
         return Err(problems::TOKEN_UNKNOWN.refuse(format!(
             "the cluster remembers no grant with the token {token}; the history keeps the newest grants"
         )));

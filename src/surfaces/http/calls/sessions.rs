@@ -2,18 +2,18 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::command::{Command, OpenSession};
+use oarlock_core::command::OpenSession;
 use oarlock_core::ids::{Owner, SessionId};
-use oarlock_core::outcome::Outcome;
 use oarlock_core::query::SessionView;
 use oarlock_core::time::Ttl;
-use oarlock_service::call::{Query, ReplyBody};
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
 use super::command;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::Refusal;
 use crate::http::wire::{name, translate};
 use crate::net::http::{answer, encode};
 
@@ -27,8 +27,7 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         request_id: command::request_id(wanted.request_id.as_deref(), key)?,
         metadata: command::metadata_of(wanted.metadata)?,
     };
-    let (outcome, now) = request.app.propose(Command::OpenSession(open)).await?;
-    let Outcome::SessionOpened(info) = outcome else { return Err(unexpected()) };
+    let Reply { now, body: info } = request.app.propose(ask::open_session(open)).await?;
     Ok(answer(&translate::session(&info, now)))
 }
 
@@ -37,18 +36,14 @@ pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     session_id: SessionId,
 ) -> Result<Vec<u8>, Refusal> {
-    let (outcome, now) = app.propose(Command::RenewSession { session_id }).await?;
-    let Outcome::SessionRenewed(info) = outcome else { return Err(unexpected()) };
+    let Reply { now, body: info } = app.propose(ask::renew_session(session_id)).await?;
     Ok(encode(&translate::session(&info, now)))
 }
 
 pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let session_id = name::session_id(request.argument())?;
     request.nothing().await?;
-    let (outcome, _) = request.app.propose(Command::CloseSession { session_id }).await?;
-    let Outcome::SessionClosed { session_id, leases_ended } = outcome else {
-        return Err(unexpected());
-    };
+    let leases_ended = request.app.propose(ask::close_session(session_id)).await?.body;
     let session_id = session_id.to_string();
     Ok(answer(&wire::SessionClosed { closed: true, session_id, leases_ended }))
 }
@@ -57,9 +52,8 @@ pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) =
-        request.app.look(Query::Session(session_id), parameters.stale()?).await?;
-    let ReplyBody::Session(view) = &reply.body else { return Err(unexpected()) };
-    match view {
+        request.app.read(ask::session(session_id), parameters.stale()?).await?;
+    match &reply.body {
         SessionView::Open(info) => {
             let body = translate::session(info, reply.now);
             Ok(answer(&wire::Aged { body, staleness_ms }))

@@ -15,7 +15,7 @@ use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName, RequestId, Token};
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::Call;
+use oarlock_service::ask;
 use oarlock_service::called::queue_positions::QueueSnapshot;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
@@ -72,7 +72,7 @@ impl<R: Replicator> Wait<R, Box<Grant>> {
     pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
         let (places, asks) = (places_of(&acquire), app.clone());
         Self::new(app, places, async move {
-            let reply = asks.ask(Call::Propose(acquire)).await?;
+            let reply = asks.ask(ask::outcome(acquire)).await?;
             grant::granted(&asks, reply).await
         })
     }
@@ -82,7 +82,7 @@ impl<R: Replicator> Wait<R, Vec<Grant>> {
     pub(crate) fn many(app: &App<R>, many: Command) -> Self {
         let (places, asks, asked) = (places_of(&many), app.clone(), grant::locks_of(&many));
         Self::new(app, places, async move {
-            let reply = asks.ask(Call::Propose(many)).await?;
+            let reply = asks.ask(ask::outcome(many)).await?;
             grant::granted_many(&asks, reply, &asked).await
         })
     }

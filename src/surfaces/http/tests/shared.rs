@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_core::command::Command;
 use oarlock_core::ids::LeaseId;
-use oarlock_service::call::{Call, REQUEST_DEADLINE};
+use oarlock_service::call::REQUEST_DEADLINE;
 use oarlock_service::replicator::Leadership;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -187,7 +186,7 @@ async fn a_command_whose_answer_was_lost_stays_in_doubt_if_its_repeat_is_not_don
             yield_now().await;
         }
     };
-    let renew = Call::Propose(Command::Renew { lease_id: LeaseId(7) });
+    let renew = oarlock_service::ask::renew(LeaseId(7));
     let (answer, ()) = tokio::join!(app.ask(renew), lose);
     let refusal = answer.expect_err("there is no leader");
     let problem = serde_json::to_value(refusal.problem()).expect("JSON");

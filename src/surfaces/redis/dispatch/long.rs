@@ -225,8 +225,7 @@ async fn store<R: Replicator>(
 async fn propose<R: Replicator>(session: &Session<R>, steps: Vec<Step>) -> Result<Outcome, Reply> {
     let transact = Transact { steps, messages: Vec::new() };
     let service = &session.shared.service;
-    let result = service.propose_all(&session.request, smallvec![transact]).await.pop();
-    Ok(result.ok_or_else(error::other_kind)??)
+    Ok(service.propose_all(&session.request, smallvec![transact]).await.remove(0)?)
 }
 
 async fn read<'a, R: Replicator>(

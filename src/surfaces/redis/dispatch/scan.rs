@@ -5,8 +5,8 @@ use oarlock_core::command::Transact;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
+use oarlock_service::ask;
 use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::call::{Call, Query, ReplyBody};
 use oarlock_service::replicator::Replicator;
 
 use crate::net::names;
@@ -59,28 +59,21 @@ async fn page<R: Replicator>(
     kind: Option<&Bytes>,
 ) -> Result<Page, Reply> {
     let (prefix, after) = (prefix.to_owned(), after.map(|name| name.as_str().to_owned()));
-    let query = match kind {
-        Some(_) => Query::KeyPage { prefix, after, limit: PAGE_KEYS },
-        None => Query::Locks { prefix, after, limit: PAGE_KEYS },
-    };
     let service = &session.shared.service;
-    match service.call_as(&session.request, Call::Read(query)).await?.body {
-        ReplyBody::KeyPage(page) => {
-            let is_wanted = |view: &KeyView| match view {
-                KeyView::Free => false,
-                KeyView::Held { payload, .. } => kind.is_some_and(|it| is(it, type_of(payload))),
-                KeyView::Other(_) => kind.is_some_and(|it| is(it, "string")),
-            };
-            let (seen, keys) = (page.keys.len(), page.keys.into_iter());
-            let names = keys.filter(|(_, view)| is_wanted(view)).map(|(name, _)| name).collect();
-            Ok(Page { names, seen, next: page.next })
-        }
-        ReplyBody::Locks(page) => {
-            let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
-            Ok(Page { seen: names.len(), names, next: page.next })
-        }
-        _ => Err(error::other_kind()),
-    }
+    let Some(kind) = kind else {
+        let page = service.ask(&session.request, ask::locks(prefix, after, PAGE_KEYS)).await?.body;
+        let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
+        return Ok(Page { seen: names.len(), names, next: page.next });
+    };
+    let page = service.ask(&session.request, ask::key_page(prefix, after, PAGE_KEYS)).await?.body;
+    let is_wanted = |view: &KeyView| match view {
+        KeyView::Free => false,
+        KeyView::Held { payload, .. } => is(kind, type_of(payload)),
+        KeyView::Other(_) => is(kind, "string"),
+    };
+    let seen = page.keys.len();
+    let wanted = page.keys.into_iter().filter(|(_, view)| is_wanted(view));
+    Ok(Page { names: wanted.map(|(name, _)| name).collect(), seen, next: page.next })
 }
 
 /// The key of a lock of this database, if it is one that matches.

@@ -1,0 +1,148 @@
+//! The ways in which a handler asks the service.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use oarlock_client::wire::{self};
+use oarlock_core::ids::{LeaseId, RequestId};
+use oarlock_core::query::LeaseView;
+use oarlock_observe::stopwatch::Stopwatch;
+use oarlock_service::call::{Call, Reply};
+use oarlock_service::descriptor::Descriptor;
+use oarlock_service::error::ServiceError;
+use oarlock_service::replicator::Replicator;
+
+use super::wire::error::Refusal;
+use super::wire::translate;
+
+use super::app::App;
+use oarlock_service::ask::{self, Ask, Proposal, Read};
+
+/// Time between two checks whether the request of a client that hung up is queued.
+const QUEUED_LOOK: Duration = Duration::from_millis(20);
+
+/// What finds a request in a queue.
+#[derive(Clone, Copy)]
+struct Place {
+    lease_id: LeaseId,
+    request_id: Option<RequestId>,
+}
+
+impl Place {
+    /// The place of a call that may wait in a queue.
+    fn of(call: &Call) -> Option<Self> {
+        let Call::Propose(command) = call else { return None };
+        let Descriptor { queueing, request_id, .. } = Descriptor::of(command);
+        Some(Self { lease_id: queueing?.lease_id, request_id })
+    }
+}
+
+fn request_id_of(call: &Call) -> Option<RequestId> {
+    let Call::Propose(command) = call else { return None };
+    Descriptor::of(command).request_id
+}
+
+impl<R: Replicator> App<R> {
+    /// Asks the leader. A call that waits in a queue ends with its client.
+    pub(super) async fn ask<T>(&self, ask: impl Into<Ask<T>>) -> Result<Reply<T>, Refusal> {
+        let Ask { call, answer } = ask.into();
+        Ok(answer.of(self.call(call).await?)?)
+    }
+
+    async fn call(&self, call: Call) -> Result<Reply, Refusal> {
+        if let Some(place) = Place::of(&call) {
+            // Boxed, because most calls do not wait and need not have room for this.
+            return Box::pin(self.ask_in_queue(call, place)).await;
+        }
+        let mut rest = None;
+        let mut is_in_doubt = false;
+        if let Some(together) = &self.together {
+            let stopwatch = Stopwatch::start();
+            match together.propose(&self.request, &call).await {
+                Some(Ok(reply)) => return Ok(reply),
+                Some(Err(error)) => {
+                    let left = self.request.deadline().saturating_sub(stopwatch.time());
+                    if left.is_zero() {
+                        return Err(error.into());
+                    }
+                    rest = Some(self.request.clone().within(left));
+                    is_in_doubt = !error.is_not_done();
+                }
+                None => {}
+            }
+        }
+        let request = rest.as_ref().unwrap_or(&self.request);
+        let request_id = if self.is_shared { request_id_of(&call) } else { None };
+        let asked = tokio::select! {
+            biased;
+            answer = Box::pin(self.service.call_as(request, call)) => answer,
+            () = self.until_queued(request_id) => return Err(Refusal::stands_in_queue()),
+        };
+        Ok(asked.map_err(|error| {
+            if is_in_doubt && error.is_not_done() {
+                return ServiceError::unknown(&error.to_string());
+            }
+            error
+        })?)
+    }
+
+    /// Returns once a request with this id stands in a queue. The leader lets its repeat wait there, too, and on a shared
+    /// connection all answers behind would wait as well.
+    async fn until_queued(&self, request_id: Option<RequestId>) {
+        let Some(request_id) = request_id else { return std::future::pending().await };
+        while self.service.waiting_of_request(request_id).is_empty() {
+            tokio::time::sleep(QUEUED_LOOK).await;
+        }
+    }
+
+    async fn ask_in_queue(&self, call: Call, place: Place) -> Result<Reply, Refusal> {
+        tokio::select! {
+            biased;
+            reply = self.service.call_as(&self.request, call) => Ok(reply?),
+            never = self.leave_with_client(place) => match never {},
+        }
+    }
+
+    /// Ends the connection once its client has hung up and the request is known to be queued: until
+    /// then the lock may be granted at once, and the client reads the answer.
+    async fn leave_with_client(&self, place: Place) -> Infallible {
+        self.client.input_ended().await;
+        while !self.is_queued(place).await {
+            tokio::time::sleep(QUEUED_LOOK).await;
+        }
+        self.client.need_input();
+        std::future::pending().await
+    }
+
+    /// Whether the request stands in a queue, as far as this node has applied the log.
+    async fn is_queued(&self, place: Place) -> bool {
+        let is_repeat = |id| !self.service.waiting_of_request(id).is_empty();
+        if place.request_id.is_some_and(is_repeat) {
+            return true;
+        }
+        let seen = self.service.read_stale(self.caller(), ask::lease(place.lease_id)).await;
+        seen.is_ok_and(|(reply, _)| matches!(reply.body, LeaseView::Waiting { .. }))
+    }
+
+    /// Proposes a command, and refuses the request if the lock rules reject it.
+    pub(super) async fn propose<T>(&self, proposal: Proposal<T>) -> Result<Reply<T>, Refusal> {
+        let Reply { now, body } = self.ask(proposal).await?;
+        match body {
+            Ok(body) => Ok(Reply { now, body }),
+            Err(rejection) => Err(Box::pin(self.refusal(&rejection, now)).await),
+        }
+    }
+
+    /// Reads from the leader, or from this node with the age of its state.
+    pub(super) async fn read<T>(
+        &self,
+        read: Read<T>,
+        is_stale: bool,
+    ) -> Result<(Reply<T>, Option<wire::Staleness>), Refusal> {
+        if is_stale {
+            let (reply, age) = self.service.read_stale(self.caller(), read).await?;
+            return Ok((reply, Some(translate::staleness(age))));
+        }
+        Ok((self.ask(read).await?, None))
+    }
+}

@@ -1,0 +1,74 @@
+//! Adds to a refusal what this node knows: who lost the lock, who froze it, and how long a wait may take.
+
+use oarlock_client::stream::{Cause, Why};
+use oarlock_client::wire::Freeze;
+use oarlock_core::outcome::{Contention, Ended, Rejection};
+use oarlock_core::time::LeaseTime;
+use oarlock_service::replicator::Replicator;
+
+use super::wire::error::Refusal;
+use super::wire::{contention, translate};
+
+use super::app::App;
+
+impl<R: Replicator> App<R> {
+    /// Explains to a client that does not wait yet why the lock is not available. For a closed lock it
+    /// says how the last holder lost it.
+    pub(super) async fn why(&self, contention: &Contention, now: LeaseTime) -> Why {
+        let loss = match contention.closed_until {
+            Some(until) => self.service.loss_behind(&contention.name, until).await,
+            None => None,
+        };
+        self.estimated(contention::why(contention, now, loss.as_ref()), contention, now)
+    }
+
+    /// Explains why a lock is not available to a client with `ahead` waiters before it, from the present state of this node.
+    pub(super) fn why_here(&self, contention: &Contention, ahead: u64, now: LeaseTime) -> Why {
+        let closed = contention.closed_until.is_some();
+        let loss = if closed { self.service.last_loss(&contention.name) } else { None };
+        let why = Why { ahead, ..contention::why(contention, now, loss.as_ref()) };
+        self.estimated(why, contention, now)
+    }
+
+    fn estimated(&self, why: Why, contention: &Contention, now: LeaseTime) -> Why {
+        let (freezes, _) = self.service.coordination_of(self.caller(), &contention.name);
+        if !freezes.is_empty() {
+            let freezes: Vec<_> = freezes.iter().map(|it| translate::freeze(it, now)).collect();
+            return frozen(why, &freezes);
+        }
+        let position = why.ahead.saturating_add(1);
+        let first = contention.holders.first();
+        let busy = contention.holder_count > 0 || contention.queue_length > 0;
+        let estimate = self.service.hold_times.estimate_ms(&contention.name, first, position, now);
+        // No request is granted before the lock reopens.
+        let closed_ms = why.reopens_in_ms.unwrap_or(0);
+        let estimate_ms = estimate.filter(|_| busy).map(|ms| ms.max(closed_ms));
+        Why { estimate_ms, ..why }
+    }
+
+    /// The refusal of a call. For a lease that an operator ended, it has the reason.
+    pub(super) async fn refusal(&self, rejection: &Rejection, now: LeaseTime) -> Refusal {
+        match rejection {
+            Rejection::LeaseGone(ended) => self.lease_gone(ended).await,
+            other => Refusal::of_rejection(other, now),
+        }
+    }
+
+    /// The refusal of a call with a lease that has ended.
+    pub(super) async fn lease_gone(&self, ended: &Ended) -> Refusal {
+        let refusal = Refusal::lease_gone(ended);
+        match self.service.reason_of(ended).await.filter(contention::is_given) {
+            Some(reason) => refusal.and(&reason),
+            None => refusal,
+        }
+    }
+}
+
+/// Adds who froze the lock. A freeze keeps all others out, also while the lock is held, and nothing tells when its owner
+/// will lift it.
+fn frozen(why: Why, freezes: &[Freeze]) -> Why {
+    let frozen = format!("frozen: {}", contention::frozen(freezes));
+    let text = if why.cause == Cause::Free { frozen } else { format!("{frozen}; {}", why.text) };
+    let cause = if why.cause == Cause::Held { Cause::Held } else { Cause::LockDelay };
+    Why { cause, text, ..why }
+}
