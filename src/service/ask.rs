@@ -48,9 +48,10 @@ pub struct Answer<T>(fn(ReplyBody) -> Option<T>);
 impl<T> Answer<T> {
     /// Fails if the leader has answered with another kind of reply, which is a bug of this build or of its.
     pub fn of(&self, Reply { now, body }: Reply) -> Result<Reply<T>, ServiceError> {
-        let body = (self.0)(body);
-        let body = body.ok_or_else(|| ServiceError::unknown("the answer is of another kind"))?;
-        Ok(Reply { now, body })
+        match (self.0)(body) {
+            Some(body) => Ok(Reply { now, body }),
+            None => Err(ServiceError::unknown("the answer is of another kind")),
+        }
     }
 }
 

@@ -295,7 +295,7 @@ impl<R: Replicator> Service<R> {
         if is_too_late || pending.is_cancelled() {
             return Err(ServiceError::NoLeader);
         }
-        let answer = if waits {
+        let in_time = if waits {
             let _counted = caller.count_waiting()?;
             tokio::select! {
                 biased;
@@ -307,7 +307,7 @@ impl<R: Replicator> Service<R> {
         } else {
             timeout(deadline, self.ask_leader(&mut pending)).await.map_err(|_| LATE)
         };
-        let answer = answer.unwrap_or_else(|why| {
+        let answer = in_time.unwrap_or_else(|why| {
             request.miss_deadline();
             Err(pending.given_up(why))
         });

@@ -59,11 +59,9 @@ pub(crate) async fn serve<R: Replicator>(
     authorization: Option<&str>,
 ) -> io::Result<()> {
     send(stream, SWITCHED).await?;
-    let app = &app.shared();
-    let cancelled = app.cancelled();
     let (mut input, mut answers) = (Input::default(), Vec::new());
     let together = Arc::<Together>::default();
-    let gathering = app.gathering(&together);
+    let apps = Apps::new(app, &together);
     let mut calls = Calls::new(&app.service, &together);
     loop {
         poll_fn(|context| {
@@ -72,16 +70,8 @@ pub(crate) async fn serve<R: Replicator>(
                 while calls.requests.len() < AT_ONCE_MAX
                     && let Some(request) = input.next()
                 {
-                    // The audit log has a line for each call.
                     let is_alone = calls.requests.is_empty() && input.bytes.is_empty();
-                    let app = if app.client.may_have_given_up() {
-                        // One task that gives up leaves the connection open, so nothing shows which are still there.
-                        &cancelled
-                    } else if is_alone || app.service.is_audited() {
-                        app
-                    } else {
-                        &gathering
-                    };
+                    let app = apps.for_request(is_alone);
                     calls.requests.push_back(Box::pin(answer(app, peer, authorization, request)));
                 }
                 let has_room = calls.requests.len() < AT_ONCE_MAX && !input.has_ended;
@@ -122,6 +112,29 @@ pub(crate) async fn serve<R: Replicator>(
     match input.error {
         Some(error) => Err(error),
         None => close(stream).await,
+    }
+}
+
+/// The ways in which a request of the connection is served.
+struct Apps<R: Replicator> {
+    alone: App<R>,
+    gathering: App<R>,
+    cancelled: App<R>,
+}
+
+impl<R: Replicator> Apps<R> {
+    fn new(app: &App<R>, together: &Arc<Together>) -> Self {
+        let alone = app.shared();
+        Self { gathering: alone.gathering(together), cancelled: alone.cancelled(), alone }
+    }
+
+    fn for_request(&self, is_alone: bool) -> &App<R> {
+        if self.alone.client.may_have_given_up() {
+            // A task that gives up leaves the connection open, so nothing shows which tasks are still there.
+            return &self.cancelled;
+        }
+        // The audit log has a line for each call.
+        if is_alone || self.alone.service.is_audited() { &self.alone } else { &self.gathering }
     }
 }
 
