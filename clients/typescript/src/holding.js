@@ -40,7 +40,7 @@ const RENEW_PAUSE_LEAST = 5;
  */
 const FRESH_PARTS = [0.9, 0.5, 0.25];
 /** A renewal that is not answered within this part of the TTL goes to the next node, too. */
-const PATIENCE = { part: 1 / 10, least: 10, most: 2_000 };
+export const PATIENCE = { part: 1 / 10, least: 10, most: 2_000 };
 
 /** Refusals after which no renewal can succeed. */
 const FINAL = ["lease-gone", "lease-unknown"];
