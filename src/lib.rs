@@ -12,7 +12,8 @@
 //!  oarlock-core                                        the rules of locks, pure
 //! ```
 //!
-//! Each is a package in a folder of `src`. Beside them stand `oarlock-tls`, `oarlock-observe` and `oarlock-client`.
+//! Each is a package in a folder of `src`. Beside them stand `oarlock-text`, `oarlock-tls`, `oarlock-observe` and
+//! `oarlock-client`.
 
 pub mod bench;
 pub mod cli;

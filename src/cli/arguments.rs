@@ -1,7 +1,7 @@
 //! Arguments that are checked before anything is sent, so that the error names the argument.
 
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
-use oarlock_core::text;
+use oarlock_text::text;
 
 /// Reads the name of a lock. Nodes refuse names whose parts proxies would rewrite in a path.
 pub(super) fn lock_name(given: &str) -> Result<String, String> {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use oarlock_client::{Certified, Client, Identity, Options};
-use oarlock_core::{pem, text};
 use oarlock_node::config::Config;
+use oarlock_text::{pem, text};
 use serde::Serialize;
 
 use crate::cli::{Failure, print, print_text, ready, time};

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ::time::OffsetDateTime;
-use oarlock_core::text;
 pub(super) use oarlock_core::time::ms;
+use oarlock_text::text;
 
 /// Units from the longest to the shortest, in milliseconds.
 const UNITS: [(u64, &str); 5] =

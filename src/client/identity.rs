@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
-use oarlock_core::text::{self, Unreadable};
+use oarlock_text::text::{self, Unreadable};
 use rustls::ClientConfig;
 
 use crate::error::BadIdentity;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use oarlock_core::text;
+use oarlock_text::text;
 use tokio::time::Instant;
 
 use crate::connection::{Connection, Lost, Purpose};

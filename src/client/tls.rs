@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
-use oarlock_core::{pem, text};
+use oarlock_text::{pem, text};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

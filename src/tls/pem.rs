@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use oarlock_core::pem;
+use oarlock_text::pem;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 

@@ -13,6 +13,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_storage::", "storage"),
     ("oarlock_client::", "client"),
     ("oarlock_service::", "service"),
+    ("oarlock_text::", "text"),
     ("oarlock_tls::", "tls"),
     ("oarlock_observe::", "observe"),
     ("oarlock_raft::", "raft"),

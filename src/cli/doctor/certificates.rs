@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use oarlock_core::text;
 use oarlock_node::config::Config;
 use oarlock_node::{api_files, peer_files};
+use oarlock_text::text;
 use oarlock_tls::material::{Callers, Files, Material, judge};
 use oarlock_tls::validity::{Validity, now_s};
 use oarlock_tls::{name, revoked};

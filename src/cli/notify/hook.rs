@@ -17,7 +17,7 @@ use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::client::legacy::{Client, ResponseFuture};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
-use oarlock_core::text;
+use oarlock_text::text;
 use rustls::crypto::ring::default_provider;
 use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};

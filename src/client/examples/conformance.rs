@@ -17,7 +17,7 @@ use std::time::Duration;
 use oarlock_client::{
     Certified, Client, ClientError, Identity, LockBuilder, LockGuard, Options, since_boot,
 };
-use oarlock_core::text;
+use oarlock_text::text;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

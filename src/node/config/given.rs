@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use oarlock_core::text;
+use oarlock_text::text;
 use toml::{Table, Value};
 
 /// Prefix of the environment variables that override the file.

@@ -13,7 +13,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use oarlock_core::text;
+use oarlock_text::text;
 use serde::{Deserialize, Serialize};
 
 pub use given::ENVIRONMENT_PREFIX;

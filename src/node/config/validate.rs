@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use oarlock_core::text;
 use oarlock_service::traces;
+use oarlock_text::text;
 
 use crate::config::{Config, MemberConfig};
 

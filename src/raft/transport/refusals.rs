@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_core::text;
+use oarlock_text::text;
 
 /// Most hosts that are remembered. There may be more, so the memory is cleared when it is full.
 const HOSTS_MAX: usize = 256;

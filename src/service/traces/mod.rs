@@ -29,7 +29,7 @@ mod off;
 pub use off::{Entrance, Span, Traces, carried, step, tell};
 
 use oarlock_core::ids::LockName;
-use oarlock_core::text;
+use oarlock_text::text;
 
 /// Whether this build can trace.
 pub const IS_BUILT_IN: bool = cfg!(feature = "otel");

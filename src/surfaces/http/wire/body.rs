@@ -3,7 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use oarlock_client::wire::{Nothing, Terms, WithTerms};
-use oarlock_core::text;
+use oarlock_text::text;
 use serde::de::DeserializeOwned;
 
 use super::error::Refusal;

@@ -1,7 +1,7 @@
 //! Lock names and ids as they come in paths and bodies.
 
 use oarlock_core::ids::{Invalid, LeaseId, LockName, RequestId, SessionId};
-use oarlock_core::text;
+use oarlock_text::text;
 
 use super::error::Refusal;
 use super::problems;

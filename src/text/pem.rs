@@ -4,8 +4,6 @@
 //! which may be a whole private key. [`clean`] writes the sections anew, so that a text whose line ends were lost or
 //! became the two characters `\n` is read as well, and what it cannot repair is refused without a quotation.
 
-use alloc::vec::Vec;
-
 use crate::text::Unreadable;
 
 const BEGIN: &[u8] = b"-----BEGIN ";
@@ -16,8 +14,8 @@ const DASHES: &[u8] = b"-----";
 /// left out, and so are spaces, line ends and byte order marks in them.
 pub fn clean(bytes: &[u8]) -> Result<Vec<u8>, Unreadable> {
     // UTF-16 puts a zero byte beside each of these characters.
-    let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
-    let text = with_line_ends(&text);
+    let narrow: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
+    let text = with_line_ends(&narrow);
     let mut clean = Vec::with_capacity(text.len());
     let mut rest = text.as_slice();
     while let Some((_, after)) = split(rest, BEGIN) {
@@ -89,7 +87,6 @@ fn push_visible(clean: &mut Vec<u8>, content: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use alloc::string::{String, ToString as _};
 
     use super::*;
 

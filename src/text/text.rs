@@ -4,9 +4,7 @@
 //! not see. [`decode`], [`value`], [`list`], [`truth`], [`access_token`] and [`pem::clean`](crate::pem::clean) remove
 //! these in one place, and name an encoding that they cannot read.
 
-use alloc::string::String;
-use alloc::vec::Vec;
-use core::fmt;
+use std::fmt;
 
 /// The byte order mark as Windows tools write it at the start of a UTF-8 file.
 const MARK: char = '\u{feff}';
@@ -39,15 +37,15 @@ impl fmt::Display for Unreadable {
     }
 }
 
-impl core::error::Error for Unreadable {}
+impl std::error::Error for Unreadable {}
 
 /// Decodes UTF-8, with or without a byte order mark. White space stays.
 pub fn decode(bytes: &[u8]) -> Result<&str, Unreadable> {
     if is_utf16(bytes) {
         return Err(Unreadable::Utf16);
     }
-    let text = core::str::from_utf8(bytes);
-    let text = text.map_err(|error| Unreadable::NotUtf8 { at: error.valid_up_to() })?;
+    let text = std::str::from_utf8(bytes)
+        .map_err(|error| Unreadable::NotUtf8 { at: error.valid_up_to() })?;
     Ok(text.strip_prefix(MARK).unwrap_or(text))
 }
 
