@@ -11,6 +11,6 @@ pub mod replicator;
 pub mod settings;
 mod size;
 #[cfg(test)]
-mod stepped;
+mod stepped_raft;
 mod successors;
 pub mod transport;

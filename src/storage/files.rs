@@ -1,10 +1,8 @@
 //! The file layer under the log and the snapshots. Everything that decides durability is one of
 //! these calls, so a test can fail or crash at each of them.
 //!
-//! [`Disk`] is a real directory. [`memory::MemoryFiles`], for tests, keeps synced and unsynced data
-//! apart.
-
-pub mod memory;
+//! [`Disk`] is a real directory. [`MemoryFiles`](crate::kit::MemoryFiles), for tests, keeps synced and
+//! unsynced data apart.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;

@@ -10,14 +10,15 @@ mod block;
 pub mod blocking;
 pub mod codec;
 #[cfg(test)]
-mod conformance;
+mod conformance_tests;
 #[cfg(test)]
-mod crash;
+mod crash_tests;
 pub mod directory;
 #[cfg(feature = "proof")]
 pub mod faults;
 pub mod files;
 pub mod identity;
+pub mod kit;
 pub mod log;
 pub mod machine;
 mod memory_tree;
@@ -36,7 +37,6 @@ pub mod source;
 pub mod start;
 pub mod starts;
 mod state;
-pub mod stepped;
 mod stopped_node;
 mod tree_threads;
 pub mod trees;

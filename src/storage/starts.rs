@@ -118,7 +118,7 @@ impl Starts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::memory::MemoryFiles;
+    use crate::kit::MemoryFiles;
 
     #[test]
     fn a_node_comes_after_its_own_starts_and_not_after_those_of_a_copy() {

@@ -22,13 +22,13 @@ use oarlock_service::replicator::{Replicator, Upcalls};
 use oarlock_service::{Options, Service};
 use oarlock_storage::blocking::work_in_place;
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::stepped as stepped_log;
-use oarlock_storage::log::stepped::SteppedLog;
+use oarlock_storage::kit::stepped_view::{self, SteppedView};
+use oarlock_storage::log::stepped_log;
+use oarlock_storage::log::stepped_log::SteppedLog;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore, Synced};
 use oarlock_storage::machine::{MachineHandle, StateMachine};
 use oarlock_storage::start::LogFacts;
 use oarlock_storage::starts::Starts;
-use oarlock_storage::stepped::{self, SteppedView};
 use oarlock_storage::types::{Member, Vote};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogReader;
@@ -199,7 +199,7 @@ impl Process {
         let files =
             (Arc::new(hardware.snapshots.clone()) as _, Arc::new(hardware.views.clone()) as _);
         let facts = LogFacts { has: &|id| log.has(id), last_purged: log.bounds().1 };
-        let (state, machine, keeper) = stepped::open(files, cluster_id, &facts, end)?;
+        let (state, machine, keeper) = stepped_view::open(files, cluster_id, &facts, end)?;
         let starts = Starts::begin(&hardware.log, random.next())?;
         let low = Arc::clone(&hardware.low_of);
         let plan = Plan { home, common, low, ended: &fatal, starts };

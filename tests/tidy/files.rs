@@ -32,7 +32,7 @@ impl File {
     pub(crate) fn is_production(&self) -> bool {
         let is_test = |part: &str| {
             matches!(part, "tests" | "examples" | "benches" | "tests.rs")
-                || part.ends_with("_tests.rs")
+                || part.trim_end_matches(".rs").ends_with("_tests")
         };
         self.is_rust() && !self.path.split('/').any(is_test)
     }

@@ -8,7 +8,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderIdExt;
 
 use super::*;
-use crate::stepped::{SteppedRaft, settle};
+use crate::stepped_raft::{SteppedRaft, settle};
 
 #[tokio::test]
 async fn a_log_counts_as_used_once_an_entry_is_on_the_disk() {

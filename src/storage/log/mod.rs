@@ -4,18 +4,16 @@
 //! preallocated and zeroed, so that a sync has no blocks to allocate. A record is acknowledged only
 //! after it is synced. This module decides nothing about Raft.
 
-#[cfg(test)]
-pub(crate) mod driven;
 mod record;
 mod recovery;
 mod segment;
 mod shared;
-pub mod stepped;
+pub mod stepped_log;
 mod stopped;
 mod summary;
 mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod writer;
 
 use std::fmt::Debug;

@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+pub(crate) mod driver;
 mod full;
 mod golden;
 mod suite;
@@ -19,7 +20,7 @@ use openraft::{RaftLogReader, RaftTypeConfig};
 
 use super::*;
 use crate::files::FileHandle;
-use crate::files::memory::{self, MemoryFiles};
+use crate::kit::{MemoryFiles, Survival};
 use crate::log::segment::segment_name;
 use crate::types::Proposal;
 
@@ -266,7 +267,7 @@ fn the_first_error_is_final_and_ends_the_process() {
         save_vote(&store, 1).unwrap();
         append_range(&store, 1, 0..=3);
         // Wait until the writer is idle, so that the write (1) and its sync (2) are the next calls.
-        while files.crash(memory::Survival::Synced).image().len() < 2 || !ends_in_witness(&files) {
+        while files.crash(Survival::Synced).image().len() < 2 || !ends_in_witness(&files) {
             std::thread::yield_now();
         }
         files.fail_only(nth);
@@ -275,7 +276,7 @@ fn the_first_error_is_final_and_ends_the_process() {
         assert!(save_vote(&store, 2).is_err());
         drop(store);
         assert_eq!(ended.load(Ordering::SeqCst), 1);
-        assert_eq!(ids(&open(&files.crash(memory::Survival::Synced))).len(), 4);
+        assert_eq!(ids(&open(&files.crash(Survival::Synced))).len(), 4);
     }
 }
 
@@ -296,7 +297,7 @@ async fn the_end_of_a_log_is_durably_gone_when_its_cut_is_answered() {
     let files = MemoryFiles::new();
     let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));
     let (store, mut disk) =
-        stepped::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
+        stepped_log::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
     let mut log = store.clone();
     store.shared.submit(Record::vote(vote(1)), Done::Unawaited).expect("queued");
     let entries = (0..=5).map(|index| blank(1, index)).collect();
@@ -309,5 +310,5 @@ async fn the_end_of_a_log_is_durably_gone_when_its_cut_is_answered() {
     assert!(disk.begin(), "the cut waits for the disk");
     disk.finish();
     cut.await.expect("it is answered");
-    assert_eq!(ids(&open(&files.crash(memory::Survival::Synced))).len(), 4);
+    assert_eq!(ids(&open(&files.crash(Survival::Synced))).len(), 4);
 }

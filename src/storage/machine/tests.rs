@@ -26,8 +26,8 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 
 use crate::codec;
-use crate::files::memory::MemoryFiles;
 use crate::files::{Disk, Files};
+use crate::kit::MemoryFiles;
 use crate::machine::{MachineHandle, StateMachine, compared_at};
 use crate::options::Options;
 use crate::sled_trees::{SledTrees, open_unlocked};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oarlock_storage::directory::on_disk;
-use oarlock_storage::files::memory::MemoryFiles;
+use oarlock_storage::kit::MemoryFiles;
 use oarlock_storage::log::{LogOptions, LogStore};
 use oarlock_storage::snapshots::Snapshots;
 use oarlock_storage::types::SnapshotMeta;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use oarlock_core::machine::Machine;
-use oarlock_storage::files::memory::MemoryFiles;
+use oarlock_storage::kit::MemoryFiles;
 use oarlock_storage::snapshots::Snapshots;
 use oarlock_storage::types::{
     LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote,
@@ -13,7 +13,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderIdExt;
 use openraft::{EntryPayload, Membership};
 
-use crate::stepped::{CLUSTER, SteppedRaft, settle};
+use crate::stepped_raft::{CLUSTER, SteppedRaft, settle};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::Request;
 

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use super::memory::Survival;
 use super::*;
 
 #[derive(Debug, Clone, Copy)]

@@ -36,7 +36,7 @@ fn a_tail_torn_at_any_byte_loses_only_the_last_record() {
     let whole = written(25);
     let (name, end) = last_used(&whole);
     for cut in 1..40 {
-        let files = whole.crash(memory::Survival::Everything);
+        let files = whole.crash(Survival::Everything);
         // A cut in the middle of the last write: it has no witness yet.
         files.damage(&name, |bytes| bytes[end - cut..].fill(0));
         let store = open(&files);
@@ -76,13 +76,13 @@ fn a_flipped_bit_before_later_records_is_refused() {
     let whole = written(60);
     let names: Vec<String> = whole.image().into_keys().collect();
     for (name, at) in [(&names[0], 3), (&names[0], 60), (&names[1], 0), (&names[1], 400)] {
-        let files = whole.crash(memory::Survival::Everything);
+        let files = whole.crash(Survival::Everything);
         files.damage(name, |bytes| bytes[at] ^= 4);
         refused(&files, name);
     }
     let (name, end) = last_used(&whole);
     for at in (0..end - 80).step_by(7) {
-        let files = whole.crash(memory::Survival::Everything);
+        let files = whole.crash(Survival::Everything);
         files.damage(&name, |bytes| bytes[at] ^= 1);
         refused(&files, &name);
     }
@@ -101,7 +101,7 @@ fn a_missing_segment_is_refused_wherever_it_was() {
     let whole = written(60);
     let (last, _) = last_used(&whole);
     for name in whole.image().into_keys().filter(|name| *name <= last) {
-        let files = whole.crash(memory::Survival::Everything);
+        let files = whole.crash(Survival::Everything);
         files.remove(&name).unwrap();
         if name == last {
             // Without the prepared segment only the seal before it shows that one is missing.

@@ -8,9 +8,9 @@ use std::sync::{Arc, OnceLock};
 use futures_util::FutureExt;
 
 use super::*;
-use crate::files::memory::{MemoryFiles, Random, Survival};
+use crate::kit::stepped_view::{self, SteppedView};
+use crate::kit::{MemoryFiles, Random, Survival};
 use crate::machine::SnapshotBuilder;
-use crate::stepped::{self, SteppedView};
 
 /// Steps in one order, so that all orders take a second.
 const STEPS: u32 = 5;
@@ -89,7 +89,7 @@ impl Driven {
         let files = (Arc::new(snapshots.clone()) as _, Arc::new(views.clone()) as _);
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let (machine, handle, keeper) =
-            stepped::open(files, CLUSTER, &facts, fatal).expect("it opens");
+            stepped_view::open(files, CLUSTER, &facts, fatal).expect("it opens");
         let applied = handle.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
         let found = handle.with(image);
         assert!(found == rows_at(applied), "not the rows at entry {applied}");

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 
 use super::orders::{Driven, index_of, judge};
 use super::*;
-use crate::files::memory::MemoryFiles;
+use crate::kit::MemoryFiles;
 
 thread_local! {
     static IS_SCHEDULED: Cell<bool> = const { Cell::new(false) };

@@ -12,8 +12,8 @@ use super::oracle::State;
 use super::recorder::{Image, Progress, Recorder};
 use super::script::{Script, record};
 use super::settings;
-use crate::files::memory::Random;
-use crate::log::driven::Contents;
+use crate::kit::Random;
+use crate::log::tests::driver::Contents;
 
 /// Bytes of a record before its body: version, kind, length, and `durable_upto`.
 const HEAD_BYTES: usize = 14;
@@ -149,7 +149,7 @@ impl Flips {
                     (&self.log.script.name, settings::seed(), settings::flips());
                 panic!(
                     "{script}, bit {bit} of {name}: {why}\n  OARLOCK_CRASH_SEED={seed} \
-                     OARLOCK_FLIPS={flips} cargo test -p oarlock-storage crash::flips"
+                     OARLOCK_FLIPS={flips} cargo test -p oarlock-storage crash_tests::flips"
                 )
             });
         }

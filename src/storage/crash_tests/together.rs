@@ -15,7 +15,7 @@ use super::settings;
 use super::snapshots::{content, receive};
 use super::sweep::{Subject, run};
 use crate::log::LogOptions;
-use crate::log::driven::{Contents, DrivenLog, Preparation, Step};
+use crate::log::tests::driver::{Contents, DrivenLog, Preparation, Step};
 use crate::snapshot::SnapshotFile;
 use crate::snapshots::Snapshots;
 use crate::types::{LogId, SnapshotMeta, StoredMembership};

@@ -7,9 +7,9 @@ use openraft::entry::RaftEntry;
 use openraft::vote::{RaftLeaderId, RaftLeaderIdExt, RaftVote};
 
 use super::recorder::{Recorder, Trace};
-use crate::files::memory::Random;
+use crate::kit::Random;
 use crate::log::LogOptions;
-use crate::log::driven::{DrivenLog, Preparation, Step};
+use crate::log::tests::driver::{DrivenLog, Preparation, Step};
 use crate::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;

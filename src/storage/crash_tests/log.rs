@@ -6,7 +6,7 @@ use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::{Script, entry, record, vote};
 use super::settings;
 use super::sweep::{Subject, run};
-use crate::log::driven::{Contents, Step};
+use crate::log::tests::driver::{Contents, Step};
 
 /// A script with the model of its results.
 pub(super) struct Log {

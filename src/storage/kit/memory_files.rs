@@ -1,5 +1,4 @@
-//! A directory in memory that can lose power and fill up. The tests of the log and the simulation
-//! in `tests/sim` use it; no node does.
+//! A directory in memory that can lose power and fill up.
 //!
 //! It keeps synced and unsynced data apart, for contents and for names, so that
 //! [`MemoryFiles::crash`] can return a disk as a power loss might leave it. It can fail any one
@@ -9,7 +8,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{FileHandle, Files};
+use crate::files::{FileHandle, Files};
+use crate::kit::random::Random;
 
 /// Bytes that a crash keeps or loses as a whole. Real sectors are larger; small ones tear the small
 /// records of tests in more ways.
@@ -191,32 +191,6 @@ impl Content {
             }
         }
         bytes
-    }
-}
-
-/// A small generator (splitmix64): the same seed gives the same crash.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// A number below `bound`.
-    pub fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.number() % bound as u64).unwrap_or(0)
-    }
-
-    fn coin(&mut self) -> bool {
-        self.number() & 1 == 1
     }
 }
 

@@ -1,5 +1,5 @@
 //! The log without its threads, for tests that must repeat exactly. The caller runs the writer of
-//! the real store one group at a time. Test code only.
+//! the real store one group at a time.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use crate::files::{Files, preallocate};
 use crate::log::record::Record;
 use crate::log::shared::Done;
-use crate::log::stepped::{PREPARE_AT_ONCE, open_with};
+use crate::log::stepped_log::{PREPARE_AT_ONCE, open_with};
 use crate::log::writer::{Prepare, Writer};
 use crate::log::{LogOptions, LogStore};
 use crate::types::{LogEntry, LogId, Vote};

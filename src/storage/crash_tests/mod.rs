@@ -1,4 +1,4 @@
-//! Power cuts at every call to the disk, and flipped bits. Tests only.
+//! Power cuts at every call to the disk, and flipped bits.
 //!
 //! ```text
 //!  script -> real store on a recorder -> trace of calls        (recorder, script)

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use oarlock_service::call::NodeId;
-use oarlock_storage::files::memory::MemoryFiles;
-use oarlock_storage::log::stepped::{self as stepped_log, SteppedLog};
+use oarlock_storage::kit::MemoryFiles;
+use oarlock_storage::kit::stepped_view::{self, SteppedView};
+use oarlock_storage::log::stepped_log::{self, SteppedLog};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::machine::{MachineHandle, RaftHandle};
 use oarlock_storage::start::LogFacts;
-use oarlock_storage::stepped::{self, SteppedView};
 use tokio::task::JoinHandle;
 
 use crate::settings::{self, Timing};
@@ -54,7 +54,7 @@ impl SteppedRaft {
         let log = stepped_log::open(files(), options, Arc::clone(&fatal));
         let (log, writer) = log.expect("a log");
         let facts = LogFacts { has: &|id| log.has(id), last_purged: None };
-        let state = stepped::open((files(), files()), CLUSTER, &facts, fatal);
+        let state = stepped_view::open((files(), files()), CLUSTER, &facts, fatal);
         let (state, machine, keeper) = state.expect("a state");
         let peers = Peers::new(Local::new(node_id, Vec::new(), None), Arc::new(Refusing));
         let network = NetworkFactory::new(peers, log.newest());

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::recorder::Progress;
-use crate::log::driven::{Contents, Step};
+use crate::log::tests::driver::{Contents, Step};
 use crate::types::{LogEntry, LogId, Vote};
 
 /// Contents of a log after some of the steps.
