@@ -10,7 +10,6 @@
 
 #![expect(clippy::print_stderr, reason = "a run says how much it tried")]
 
-mod files;
 #[path = "fuzz_targets/mod.rs"]
 mod fuzz_targets;
 mod mutate;
@@ -21,7 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use fuzz_targets::{codec, config, http, image, log, names, peers, redis, scripts, snapshot};
-use mutate::Chance;
+use mutate::mutant;
+use oarlock_storage::kit::Random;
 
 /// Inputs for each target. All targets together take some seconds.
 const RUNS: u64 = 2_000;
@@ -61,7 +61,7 @@ fn fuzz(target: &str, run: fn(&[u8]), seeds: Vec<Vec<u8>>) {
     for input in &inputs {
         one(target, run, input);
     }
-    let mut chance = Chance::new(number("OARLOCK_FUZZ_SEED", SEED));
+    let mut random = Random::new(number("OARLOCK_FUZZ_SEED", SEED));
     let seconds =
         std::env::var_os("OARLOCK_FUZZ_SECONDS").map(|_| number("OARLOCK_FUZZ_SECONDS", 0));
     let (begun, mut runs) = (Instant::now(), 0);
@@ -70,7 +70,7 @@ fn fuzz(target: &str, run: fn(&[u8]), seeds: Vec<Vec<u8>>) {
         None => runs < number("OARLOCK_FUZZ_RUNS", RUNS),
     };
     while goes_on(runs) {
-        one(target, run, &chance.mutant(&inputs));
+        one(target, run, &mutant(&mut random, &inputs));
         runs += 1;
     }
     eprintln!("{target}: {runs} inputs in {:.1?}", begun.elapsed());

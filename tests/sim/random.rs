@@ -1,13 +1,14 @@
-//! The only source of randomness in a simulation: splitmix64. One seed always gives the same
-//! numbers.
+//! The only source of randomness in a simulation. One seed always gives the same numbers.
+
+use oarlock_storage::kit;
 
 /// A stream of random numbers.
 #[derive(Debug, Clone)]
-pub(crate) struct Random(u64);
+pub(crate) struct Random(kit::Random);
 
 impl Random {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut random = Self(seed ^ 0x6f61_726c_6f63_6b00);
+        let mut random = Self(kit::Random::new(seed ^ 0x6f61_726c_6f63_6b00));
         random.next();
         random
     }
@@ -18,11 +19,7 @@ impl Random {
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.number()
     }
 
     pub(crate) fn next_u128(&mut self) -> u128 {

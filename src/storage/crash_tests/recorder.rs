@@ -131,13 +131,17 @@ impl State {
 
 /// Records the calls to a directory. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct Recorder(Arc<Mutex<State>>);
+pub(super) struct Recorder {
+    state: Arc<Mutex<State>>,
+    /// Starts the names of this directory, if several are recorded together.
+    prefix: String,
+}
 
 impl Recorder {
     pub(super) fn new(start: Image) -> Self {
         let content = Content::of(&start);
         let trace = Trace { start, ..Trace::default() };
-        Self(Arc::new(Mutex::new(State { content, trace })))
+        Self { state: Arc::new(Mutex::new(State { content, trace })), prefix: String::new() }
     }
 
     /// Returns the disk of a process that was killed after `count` calls, while the machine runs
@@ -161,7 +165,7 @@ impl Recorder {
         calls.reverse();
         let progress = vec![Progress::default(); calls.len()];
         let trace = Trace { start: trace.start.clone(), calls, progress, ..Trace::default() };
-        Self(Arc::new(Mutex::new(State { content, trace })))
+        Self { state: Arc::new(Mutex::new(State { content, trace })), prefix: String::new() }
     }
 
     pub(super) fn submitted(&self, steps: usize) {
@@ -180,94 +184,58 @@ impl Recorder {
         self.state().content.image()
     }
 
-    fn sync_names(&self, prefix: &str) {
-        self.state().call(Call::SyncDir { prefix: prefix.to_owned() });
+    /// Returns one of several directories whose calls go into this trace.
+    pub(super) fn folder(&self, name: &str) -> Self {
+        Self { state: Arc::clone(&self.state), prefix: format!("{name}/") }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Files for Recorder {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.state().content.names.keys().cloned().collect())
+        let own = |path: &String| path.strip_prefix(&self.prefix).map(str::to_owned);
+        Ok(self.state().content.names.keys().filter_map(own).collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        let file = self.state().named(name)?;
+        let file = self.state().named(&self.path(name))?;
         Ok(Arc::new(Handle { recorder: self.clone(), file }))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
         let mut state = self.state();
-        if state.content.names.contains_key(name) {
+        if state.content.names.contains_key(&self.path(name)) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let file = state.content.files.len();
         state.content.files.insert(file, Vec::new());
-        state.call(Call::Create { file, name: name.to_owned() });
+        state.call(Call::Create { file, name: self.path(name) });
         Ok(Arc::new(Handle { recorder: self.clone(), file }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state();
-        let file = state.named(from)?;
-        state.call(Call::Rename { file, from: from.to_owned(), to: to.to_owned() });
+        let file = state.named(&self.path(from))?;
+        state.call(Call::Rename { file, from: self.path(from), to: self.path(to) });
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.named(name)?;
-        state.call(Call::Remove { name: name.to_owned() });
+        state.named(&self.path(name))?;
+        state.call(Call::Remove { name: self.path(name) });
         Ok(())
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        self.sync_names("");
-        Ok(())
-    }
-}
-
-/// One of several directories that are recorded together. Its name is the prefix of its files.
-#[derive(Clone)]
-pub(super) struct Folder {
-    pub(super) recorder: Recorder,
-    pub(super) name: &'static str,
-}
-
-impl Folder {
-    fn path(&self, name: &str) -> String {
-        format!("{}/{name}", self.name)
-    }
-}
-
-impl Files for Folder {
-    fn list(&self) -> io::Result<Vec<String>> {
-        let all = self.recorder.list()?;
-        let prefix = self.path("");
-        Ok(all.iter().filter_map(|name| Some(name.strip_prefix(&prefix)?.to_owned())).collect())
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.recorder.open(&self.path(name))
-    }
-
-    fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.recorder.create(&self.path(name))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.recorder.rename(&self.path(from), &self.path(to))
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.recorder.remove(&self.path(name))
-    }
-
-    fn sync_dir(&self) -> io::Result<()> {
-        self.recorder.sync_names(&self.path(""));
+        self.state().call(Call::SyncDir { prefix: self.prefix.clone() });
         Ok(())
     }
 }

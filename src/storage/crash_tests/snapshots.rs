@@ -10,8 +10,8 @@ use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::id;
 use super::settings;
 use super::sweep::{Subject, run};
-use crate::files::{FileHandle, Files};
-use crate::kit::Random;
+use crate::files::Files as _;
+use crate::kit::{Hooks, MemoryFiles, Random};
 use crate::snapshot::SnapshotFile;
 use crate::snapshots::Snapshots;
 use crate::types::{LogId, SnapshotMeta, StoredMembership};
@@ -290,26 +290,11 @@ fn a_flipped_bit_in_a_snapshot_makes_the_one_before_it_count() {
 }
 
 /// A directory whose files cannot be opened.
-struct Unreadable(Recorder);
+struct Unreadable;
 
-impl Files for Unreadable {
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.0.list()
-    }
-    fn open(&self, _name: &str) -> io::Result<Arc<dyn FileHandle>> {
+impl Hooks for Unreadable {
+    fn opened(&self) -> io::Result<()> {
         Err(io::Error::other("the disk does not read"))
-    }
-    fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.0.create(name)
-    }
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
-    }
-    fn sync_dir(&self) -> io::Result<()> {
-        self.0.sync_dir()
     }
 }
 
@@ -320,10 +305,12 @@ fn a_snapshot_that_cannot_be_read_now_is_not_set_aside() {
     let snapshots = open(&recorder, None).expect("it opens");
     script.step(&snapshots, 1, Way::Built).expect("no disk fails");
     let whole = recorder.image();
-    let files = Arc::new(Unreadable(recorder.clone()));
-    let error = Snapshots::open_in(files, CLUSTER, None).err().expect("it is refused");
+    let (name, bytes) = whole.first_key_value().expect("a file");
+    let files = MemoryFiles::with_file(name, bytes.clone()).with_hooks(Arc::new(Unreadable));
+    let error =
+        Snapshots::open_in(Arc::new(files.clone()), CLUSTER, None).err().expect("it is refused");
     assert!(error.to_string().contains("the disk does not read"), "{error}");
-    assert_eq!(recorder.image(), whole);
+    assert_eq!(files.image(), whole);
 
     let mut image = whole.clone();
     let bytes = image.values_mut().next().expect("a file");

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::oracle::{Oracle, State};
-use super::recorder::{Folder, Image, Progress, Recorder, Trace};
+use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::{entry, id, vote};
 use super::settings;
 use super::snapshots::{content, receive};
@@ -60,7 +60,7 @@ fn purge(upto: LogId) -> Does {
 impl Stores {
     /// Opens the stores as a node does: first the log, then the snapshots that match it.
     fn open(recorder: &Recorder) -> Result<Self, String> {
-        let folder = |name| Arc::new(Folder { recorder: recorder.clone(), name });
+        let folder = |name| Arc::new(recorder.folder(name));
         let options = LogOptions { segment_bytes: 512, cache_bytes: 300 };
         let log = DrivenLog::open(folder("log"), options, Preparation::Early).map_err(text)?;
         let purged = log.contents().map_err(text)?.purged;
@@ -82,7 +82,7 @@ impl Stores {
                 self.snapshots.put(&built).map_err(text)
             }
             Does::Receives(at) => {
-                let disk = Folder { recorder: Recorder::default(), name: "elsewhere" };
+                let disk = Recorder::default();
                 let elsewhere = Snapshots::open_in(Arc::new(disk), CLUSTER, None).map_err(text)?;
                 receive(&self.snapshots, &content(&build(&elsewhere, *at)?)?, true)
             }

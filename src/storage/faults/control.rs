@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::codec::invalid;
+use crate::kit::Random;
 use crate::mutex::lock;
 
 /// Age at which orders are read again. Reading them takes some microseconds.
@@ -106,16 +107,16 @@ struct Inner {
     read_at: Instant,
     evidence: Evidence,
     told: Evidence,
-    chance: u64,
+    random: Random,
 }
 
 impl Control {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let orders = Orders::parse(&std::fs::read_to_string(path)?)?;
-        let chance = u64::from(std::process::id()).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+        let random = Random::new(u64::from(std::process::id()));
         let (evidence, told) =
             (Evidence::default(), Evidence { syncs_held: 1, ..Default::default() });
-        let inner = Inner { orders, read_at: Instant::now(), evidence, told, chance };
+        let inner = Inner { orders, read_at: Instant::now(), evidence, told, random };
         let control = Self { path: path.to_owned(), inner: Mutex::new(inner) };
         control.tell(&mut lock(&control.inner));
         Ok(control)
@@ -148,13 +149,9 @@ impl Control {
         note(&mut lock(&self.inner).evidence);
     }
 
-    /// Returns a random number below 256, by Marsaglia's xorshift64.
+    /// Returns a random number below 256.
     pub(super) fn chance(&self) -> u8 {
-        let mut inner = lock(&self.inner);
-        inner.chance ^= inner.chance << 13;
-        inner.chance ^= inner.chance >> 7;
-        inner.chance ^= inner.chance << 17;
-        inner.chance.to_le_bytes()[3]
+        lock(&self.inner).random.number().to_le_bytes()[0]
     }
 
     fn tell(&self, inner: &mut Inner) {

@@ -37,10 +37,27 @@ enum Fault {
     From(u64),
 }
 
+/// Lets a test fail or delay single kinds of calls. Each hook runs after its call took effect.
+pub trait Hooks: Send + Sync {
+    fn opened(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn created(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`Files::make_room`].
+    fn make_room(&self) -> bool {
+        false
+    }
+}
+
 /// Files in memory. Clones share one disk.
 #[derive(Clone, Default)]
 pub struct MemoryFiles {
     disk: Arc<Mutex<Disk>>,
+    hooks: Option<Arc<dyn Hooks>>,
 }
 
 #[derive(Default)]
@@ -83,6 +100,26 @@ impl MemoryFiles {
         Self::default()
     }
 
+    /// Returns a disk with one synced file.
+    pub fn with_file(name: &str, bytes: Vec<u8>) -> Self {
+        let names = BTreeMap::from([(name.to_owned(), 0)]);
+        Self::synced(names, BTreeMap::from([(0, bytes)]), 1)
+    }
+
+    fn synced(names: BTreeMap<String, u64>, files: BTreeMap<u64, Vec<u8>>, next_id: u64) -> Self {
+        let content = |live: Vec<u8>| Content { synced: live.clone(), live, pending: Vec::new() };
+        let contents = files.into_iter().map(|(id, bytes)| (id, content(bytes))).collect();
+        let disk =
+            Disk { names_synced: names.clone(), names, contents, next_id, ..Disk::default() };
+        Self { disk: Arc::new(Mutex::new(disk)), hooks: None }
+    }
+
+    /// Returns the same disk, with hooks on the calls through the returned value.
+    #[must_use]
+    pub fn with_hooks(&self, hooks: Arc<dyn Hooks>) -> Self {
+        Self { disk: Arc::clone(&self.disk), hooks: Some(hooks) }
+    }
+
     /// Fails the `nth` changing call from now on (the first is 1), and only that one.
     pub fn fail_only(&self, nth: u64) {
         let mut disk = self.disk();
@@ -111,9 +148,9 @@ impl MemoryFiles {
     pub fn crash(&self, survival: Survival) -> Self {
         let disk = self.disk();
         let (mut names, mut random) = match survival {
-            Survival::Everything => (disk.names.clone(), Random(0)),
-            Survival::Synced | Survival::Prefix(_) => (disk.names_synced.clone(), Random(0)),
-            Survival::Sectors(seed) => (disk.names_synced.clone(), Random(seed)),
+            Survival::Everything => (disk.names.clone(), Random::new(0)),
+            Survival::Synced | Survival::Prefix(_) => (disk.names_synced.clone(), Random::new(0)),
+            Survival::Sectors(seed) => (disk.names_synced.clone(), Random::new(seed)),
         };
         if let Survival::Sectors(_) = survival {
             // Decide for each name alone: a directory may forget one removal and remember the next.
@@ -130,14 +167,9 @@ impl MemoryFiles {
             .contents
             .iter()
             .filter(|(id, _)| names.values().any(|named| named == *id))
-            .map(|(id, content)| {
-                let bytes = content.after_crash(survival, &mut random);
-                (*id, Content { live: bytes.clone(), synced: bytes, pending: Vec::new() })
-            })
+            .map(|(id, content)| (*id, content.after_crash(survival, &mut random)))
             .collect();
-        let (names_synced, next_id) = (names.clone(), disk.next_id);
-        let left = Disk { names, names_synced, contents, next_id, ..Disk::default() };
-        Self { disk: Arc::new(Mutex::new(left)) }
+        Self::synced(names, contents, disk.next_id)
     }
 
     /// Ends all injected failures, as for a new process on this disk.
@@ -232,6 +264,7 @@ impl Files for MemoryFiles {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
         let id = *self.disk().names.get(name).ok_or_else(|| not_found(name))?;
+        self.hooks.iter().try_for_each(|hooks| hooks.opened())?;
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
 
@@ -246,7 +279,9 @@ impl Files for MemoryFiles {
         disk.next_id += 1;
         disk.contents.insert(id, Content::default());
         disk.names.insert(name.into(), id);
+        drop(disk);
         outcome?;
+        self.hooks.iter().try_for_each(|hooks| hooks.created())?;
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
 
@@ -269,6 +304,10 @@ impl Files for MemoryFiles {
         disk.count_operation()??;
         disk.names_synced = disk.names.clone();
         Ok(())
+    }
+
+    fn make_room(&self) -> io::Result<bool> {
+        Ok(self.hooks.as_ref().is_some_and(|hooks| hooks.make_room()))
     }
 }
 

@@ -8,5 +8,5 @@ mod memory_files;
 mod random;
 pub mod stepped_view;
 
-pub use self::memory_files::{MemoryFiles, Survival};
+pub use self::memory_files::{Hooks, MemoryFiles, Survival};
 pub use self::random::Random;

@@ -1,6 +1,7 @@
 //! Random numbers that a seed repeats: splitmix64. Not for secrets.
 
 /// A stream of random numbers.
+#[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
@@ -16,9 +17,9 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`.
+    /// A number below `bound`, or zero if that is zero.
     pub fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.number() % bound as u64).unwrap_or(0)
+        usize::try_from(self.number() % bound.max(1) as u64).unwrap_or(0)
     }
 
     pub(super) fn coin(&mut self) -> bool {

@@ -19,7 +19,6 @@ use openraft::vote::{RaftLeaderId, RaftLeaderIdExt, RaftVote};
 use openraft::{RaftLogReader, RaftTypeConfig};
 
 use super::*;
-use crate::files::FileHandle;
 use crate::kit::{MemoryFiles, Survival};
 use crate::log::segment::segment_name;
 use crate::types::Proposal;

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use oarlock_storage::kit::MemoryFiles;
 use oarlock_storage::log::{LogOptions, LogStore};
 use oarlock_storage::types::{LogEntry, LogId, Vote};
 use openraft::RaftLogReader as _;
@@ -11,16 +12,14 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::vote::{RaftLeaderId as _, RaftVote as _};
 
-use crate::files::Memory;
-
 const SEGMENT: &str = "log-0000000000000001.seg";
 const SEGMENT_BYTES: u64 = 2048;
 const WRITTEN: u64 = 12;
 
-fn open(files: &Arc<Memory>) -> std::io::Result<LogStore> {
+fn open(files: &MemoryFiles) -> std::io::Result<LogStore> {
     let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
     let fatal = Arc::new(|why: &str| panic!("the log gave up: {why}"));
-    LogStore::open(Arc::clone(files) as _, options, Box::new(|_, _| {}), fatal)
+    LogStore::open(Arc::new(files.clone()), options, Box::new(|_, _| {}), fatal)
 }
 
 fn entry(term: u64, index: u64) -> LogEntry {
@@ -46,12 +45,12 @@ fn entries(store: &mut LogStore) -> Vec<LogEntry> {
 pub(crate) fn run(data: &[u8]) {
     let mut segment = data.to_vec();
     segment.resize(usize::try_from(SEGMENT_BYTES).unwrap_or(0), 0);
-    let files = Memory::with(SEGMENT, segment.clone());
+    let files = MemoryFiles::with_file(SEGMENT, segment.clone());
     let mut store = match open(&files) {
         Ok(store) => store,
         Err(refused) => {
             assert!(refused.to_string().len() > 20, "{refused}");
-            assert_eq!(files.bytes(SEGMENT), segment, "a refused log was changed");
+            assert_eq!(files.image()[SEGMENT], segment, "a refused log was changed");
             return;
         }
     };
@@ -71,14 +70,14 @@ pub(crate) fn run(data: &[u8]) {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     static SEED: OnceLock<Vec<u8>> = OnceLock::new();
     let written = || {
-        let files = Arc::new(Memory::default());
+        let files = MemoryFiles::new();
         let mut store = open(&files).expect("a new log");
         vote(&mut store, 1);
         for index in 0..WRITTEN {
             now(store.blocking_append([entry(1, index)])).expect("it is written");
         }
         drop(store);
-        let mut bytes = files.bytes(SEGMENT);
+        let mut bytes = files.image()[SEGMENT].clone();
         bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         bytes
     };

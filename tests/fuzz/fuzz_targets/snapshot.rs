@@ -6,9 +6,8 @@ use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
 use oarlock_storage::codec;
 use oarlock_storage::files::Files;
+use oarlock_storage::kit::MemoryFiles;
 use oarlock_storage::snapshot::{Header, SnapshotFile, SnapshotWriter};
-
-use crate::files::Memory;
 
 const CLUSTER: u128 = 7;
 const NAME: &str = "snapshot";
@@ -21,8 +20,8 @@ fn rows() -> Vec<(RowKey, Row)> {
 }
 
 pub(crate) fn run(data: &[u8]) {
-    let files = Memory::with(NAME, data.to_vec());
-    let opened = match SnapshotFile::open(&*files, NAME, CLUSTER) {
+    let files = MemoryFiles::with_file(NAME, data.to_vec());
+    let opened = match SnapshotFile::open(&files, NAME, CLUSTER) {
         Ok(opened) => opened,
         Err(refused) => return assert!(refused.to_string().len() > 5, "{refused}"),
     };
@@ -32,13 +31,13 @@ pub(crate) fn run(data: &[u8]) {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let memory = Arc::new(Memory::default());
-    let files: Arc<dyn Files> = Arc::clone(&memory) as _;
+    let memory = MemoryFiles::new();
+    let files: Arc<dyn Files> = Arc::new(memory.clone());
     let rows = rows();
     let header = Header::new(CLUSTER, openraft::SnapshotMeta::default(), rows.len() as u64);
     let writer = SnapshotWriter::create(&files, NAME.to_owned(), header).expect("a writer");
     let finished = writer.write_all(rows.into_iter()).expect("a snapshot");
-    let bytes = memory.bytes(NAME);
+    let bytes = memory.image()[NAME].clone();
     drop(finished);
     vec![bytes]
 }

@@ -3,82 +3,55 @@
 use std::sync::atomic::AtomicBool;
 
 use super::*;
-use crate::files::Files;
+use crate::kit::Hooks;
 
-/// Files on a disk that is full: the next file cannot be created, and an empty one is left.
-struct Fillable {
-    files: MemoryFiles,
+/// A disk that is full: the next file cannot be created, and an empty one is left.
+struct FullDisk {
     full: AtomicBool,
     /// Whether the disk has a reserve, and is full until it is taken.
     reserve: AtomicBool,
 }
 
-impl Fillable {
-    fn new(has_reserve: bool) -> Arc<Self> {
-        let (full, reserve) = (AtomicBool::new(false), AtomicBool::new(has_reserve));
-        Arc::new(Self { files: MemoryFiles::new(), full, reserve })
-    }
-}
-
-impl Files for Fillable {
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.files.list()
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.files.open(name)
-    }
-
-    fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        let file = self.files.create(name)?;
+impl Hooks for FullDisk {
+    fn created(&self) -> io::Result<()> {
         if self.reserve.load(Ordering::SeqCst) && self.full.load(Ordering::SeqCst)
             || self.full.swap(false, Ordering::SeqCst)
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(file)
+        Ok(())
     }
 
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.files.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.files.remove(name)
-    }
-
-    fn sync_dir(&self) -> io::Result<()> {
-        self.files.sync_dir()
-    }
-
-    fn make_room(&self) -> io::Result<bool> {
-        Ok(self.reserve.swap(false, Ordering::SeqCst) && self.full.swap(false, Ordering::SeqCst))
+    fn make_room(&self) -> bool {
+        self.reserve.swap(false, Ordering::SeqCst) && self.full.swap(false, Ordering::SeqCst)
     }
 }
 
 #[test]
 fn a_segment_that_could_not_be_prepared_is_made_once_there_is_room() {
-    write_on_a_full_disk(&Fillable::new(false));
+    write_on_a_full_disk(false);
 }
 
 #[test]
 fn a_segment_takes_the_reserve_of_a_disk_that_another_program_filled() {
-    write_on_a_full_disk(&Fillable::new(true));
+    write_on_a_full_disk(true);
 }
 
-fn write_on_a_full_disk(files: &Arc<Fillable>) {
+fn write_on_a_full_disk(has_reserve: bool) {
+    let disk = Arc::new(FullDisk { full: false.into(), reserve: has_reserve.into() });
+    let files = MemoryFiles::new().with_hooks(disk.clone());
     let fatal: Fatal = Arc::new(|why| panic!("the log gave up: {why}"));
     // Large enough for any record here: a segment for one larger record would need its space at
     // once.
     let options = LogOptions { segment_bytes: 8192, ..SMALL };
     let store =
-        LogStore::open(Arc::clone(files) as _, options, Box::new(|_, _| {}), fatal).unwrap();
+        LogStore::open(Arc::new(files.clone()), options, Box::new(|_, _| {}), fatal).unwrap();
     save_vote(&store, 1).unwrap();
-    files.full.store(true, Ordering::SeqCst);
+    disk.full.store(true, Ordering::SeqCst);
     for first in (0..1000).step_by(10) {
         append_range(&store, 1, first..=first + 9);
     }
-    assert!(!files.full.load(Ordering::SeqCst), "a segment could not be made");
+    assert!(!disk.full.load(Ordering::SeqCst), "a segment could not be made");
     drop(store);
-    assert_eq!(ids(&open(&files.files)).len(), 1000);
+    assert_eq!(ids(&open(&files)).len(), 1000);
 }

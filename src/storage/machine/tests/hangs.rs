@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use super::*;
-use crate::files::FileHandle;
+use crate::kit::Hooks;
 use crate::mutex::lock;
 use crate::tree_threads::TreeThreads;
 use crate::trees::{Change, Rows, Tree};
@@ -158,36 +158,16 @@ async fn a_node_starts_although_its_view_cannot_be_opened_or_read() {
 
 /// A disk that answers only when the test lets it.
 struct SilentDisk {
-    files: MemoryFiles,
     asked: SyncSender<()>,
     answers: Mutex<Receiver<()>>,
 }
 
-impl Files for SilentDisk {
-    fn list(&self) -> io::Result<Vec<String>> {
-        self.files.list()
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.files.open(name)
-    }
-
-    fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        let _the_test_looks_once = self.asked.try_send(());
-        let _the_test_has_ended = lock(&self.answers).recv();
-        self.files.create(name)
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.files.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.files.remove(name)
-    }
-
-    fn sync_dir(&self) -> io::Result<()> {
-        self.files.sync_dir()
+impl Hooks for SilentDisk {
+    fn created(&self) -> io::Result<()> {
+        // The test takes only the first signal, and answers by dropping its sender.
+        let _ = self.asked.try_send(());
+        let _ = lock(&self.answers).recv();
+        Ok(())
     }
 }
 
@@ -195,7 +175,8 @@ impl Files for SilentDisk {
 fn sled_is_not_given_up_while_the_disk_itself_hangs() {
     let dir = directory();
     let ((asked, is_asked), (answer, answers)) = (sync_channel(1), sync_channel::<()>(1));
-    let disk = SilentDisk { files: MemoryFiles::new(), asked, answers: Mutex::new(answers) };
+    let disk =
+        MemoryFiles::new().with_hooks(Arc::new(SilentDisk { asked, answers: Mutex::new(answers) }));
     let snapshots = Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("snapshots");
     let (calls, hang) = Calls::new();
     let trees = Arc::new(HangingTrees(trees(dir.path()), calls));
