@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use oarlock_observe::audit::chain::{self, Head};
+use oarlock_observe::audit::chain::{self, Broken, Head, VerifyError};
 use serde::Serialize;
 
 use crate::cli::Failure;
@@ -48,10 +48,11 @@ pub(super) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
         let name = path.display();
         let unreadable = |error| Failure::usage(format!("read {name}: {error}"));
         let file = BufReader::new(File::open(path).map_err(unreadable)?);
-        let verified = chain::verify(file, before.as_ref()).map_err(unreadable)?;
-        let verified = verified.map_err(|broken| {
-            let (line, why) = (broken.line_in_file, broken.why);
-            Failure::refused(format!("{name}: line {line} is the first that is broken: {why}"))
+        let verified = chain::verify(file, before.as_ref()).map_err(|error| match error {
+            VerifyError::Unreadable(error) => unreadable(error),
+            VerifyError::Broken(Broken { line_in_file: line, why }) => {
+                Failure::refused(format!("{name}: line {line} is the first that is broken: {why}"))
+            }
         })?;
         // Empty files have no first line.
         if shown.first_line == 0 {

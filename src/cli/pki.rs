@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_service::auth::credential::{bytes_of, hex, is_name};
-use oarlock_tls::material::judge;
+use oarlock_tls::material::{NotAccepted, judge};
 use oarlock_tls::pem::{Unusable, certificates};
 use oarlock_tls::validity::Validity;
 use oarlock_tls::{name, revoked};
@@ -268,14 +268,14 @@ fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
     // revoked.
     let from_s = chain.first().and_then(Validity::of).map(|it| it.from_s);
     let from = Duration::from_secs(from_s.and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
-    let judged = judge(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(unusable)?;
-    judged.map_err(|error| {
-        Failure::usage(format!(
+    judge(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
+        NotAccepted::Authority(error) => unusable(error),
+        NotAccepted::Certificate(error) => Failure::usage(format!(
             "{} was not signed by the authority in {} for a node or a client ({error}): revoke it \
              where it was made (--dir)",
             path.display(),
             dir.display()
-        ))
+        )),
     })?;
     let serial = chain.first().and_then(revoked::serial);
     let serial = serial.ok_or_else(|| failed(&path.display().to_string(), "it has no number"))?;

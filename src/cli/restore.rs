@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use oarlock_node::config::Config;
-use oarlock_node::{Given, Origin, Source, Step, Summary};
+use oarlock_node::{Given, Origin, RestoreStep, Source, Summary};
 use serde::Serialize;
 
 use crate::cli::target::Target;
@@ -183,23 +183,23 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
 }
 
 /// Shows the progress to a user at a terminal.
-fn progress() -> impl Fn(Step) {
+fn progress() -> impl Fn(RestoreStep) {
     let begun = Instant::now();
     let told = Cell::new(begun);
     move |step| {
         let mut terminal = std::io::stderr();
-        let is_due = matches!(step, Step::Reading) || told.get().elapsed() >= PROGRESS_EVERY;
+        let is_due = matches!(step, RestoreStep::Reading) || told.get().elapsed() >= PROGRESS_EVERY;
         if !is_due || !terminal.is_terminal() {
             return;
         }
         told.set(Instant::now());
         let seconds = begun.elapsed().as_secs();
         let _closed = match step {
-            Step::Reading => writeln!(terminal, "reading the state"),
-            Step::Applied { index, last } => {
+            RestoreStep::Reading => writeln!(terminal, "reading the state"),
+            RestoreStep::Applied { index, last } => {
                 writeln!(terminal, "entry {index} of {last} after {seconds} s")
             }
-            Step::Written { rows, of } => {
+            RestoreStep::Written { rows, of } => {
                 writeln!(terminal, "{rows} of {of} rows written after {seconds} s")
             }
         };

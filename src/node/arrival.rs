@@ -38,8 +38,8 @@ impl FirstStart {
         if let Some(identity) = identity {
             return Ok((identity.node_id, None));
         }
-        let token = self.join_token.as_deref().map(str::parse::<JoinToken>).transpose();
-        let token = token.map_err(|why| NodeError::Refused(why.to_owned()))?;
+        let parsed = self.join_token.as_deref().map(str::parse::<JoinToken>).transpose();
+        let token = parsed.map_err(|why| NodeError::Refused(why.to_owned()))?;
         Ok((token.as_ref().map_or(config.node_id, |token| token.node_id), token))
     }
 
@@ -81,23 +81,23 @@ pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, Node
 /// The addresses of this node as its configuration gives them to the others, if it does. The list
 /// `members` may have them under its number.
 pub(super) fn own_addresses(config: &Config, node_id: NodeId) -> Option<Member> {
-    let mut listed = first_members(config);
-    let listed = listed.remove(&node_id).or_else(|| listed.remove(&config.node_id));
+    let mut members = first_members(config);
+    let listed = members.remove(&node_id).or_else(|| members.remove(&config.node_id));
     listed.or_else(|| advertised(config).ok())
 }
 
 /// Says so if others are told another port than this node listens on. Behind a proxy or in a container that
 /// is meant, elsewhere `api_address` or `peer_address` was forgotten.
-pub(super) fn tell_other_ports(config: &Config, told: Option<&Member>) {
-    let Some(told) = told else { return };
+pub(super) fn warn_of_other_ports(config: &Config, advertised: Option<&Member>) {
+    let Some(advertised) = advertised else { return };
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-    for (setting, listens, told) in [
-        ("api_address", &config.api_address, &told.api_address),
-        ("peer_address", &config.peer_address, &told.peer_address),
+    for (setting, listens, advertised) in [
+        ("api_address", &config.api_address, &advertised.api_address),
+        ("peer_address", &config.peer_address, &advertised.peer_address),
     ] {
-        if port(listens) != port(told) {
+        if port(listens) != port(advertised) {
             tracing::warn!(
-                %listens, %told,
+                %listens, "told" = %advertised,
                 "others are told another port than this node listens on: forward it, or set {setting}"
             );
         }

@@ -31,7 +31,7 @@ use oarlock_storage::files::DirectoryLock;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{LogStore, Synced};
 use oarlock_storage::machine::{MachineHandle, RaftHandle};
-use oarlock_storage::progress::Tell;
+use oarlock_storage::progress::OnProgress;
 use oarlock_storage::reserve::{DiskReserve, DiskState};
 use oarlock_storage::restore;
 use oarlock_storage::restore::{Given, Prepared};
@@ -47,15 +47,15 @@ use crate::break_glass;
 use crate::config::Config;
 use crate::disk;
 use crate::error::{NodeError, because};
-use crate::listeners::{Listeners, Secure, serve_clients};
+use crate::listeners::{Backend, Listeners, Secure, serve_clients};
 use crate::store::{Store, first_members, state_options};
 
 /// Longest time for writing the state to disk at a stop. The next start does the rest.
 const VIEW_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Reads and verifies a whole backup, or all that a stopped node has, and returns what it holds.
-pub fn inspect(source: &Source<'_>, tell: Tell<'_>) -> Result<Summary, NodeError> {
-    source.inspect(tell).map_err(because("read the state"))
+pub fn inspect(source: &Source<'_>, on_progress: OnProgress<'_>) -> Result<Summary, NodeError> {
+    source.inspect(on_progress).map_err(because("read the state"))
 }
 
 /// Prepares the state of a source, so that this node forms a new cluster with it at its first start.
@@ -63,14 +63,14 @@ pub fn restore(
     config: &Config,
     source: &Source<'_>,
     given: Given,
-    tell: Tell<'_>,
+    on_progress: OnProgress<'_>,
 ) -> Result<Prepared, NodeError> {
     let dir = &config.data_dir;
     restore::refuse_unless_lowest(config.node_id, &first_members(config))
         .and_then(|()| source.create_target(dir))
         .map_err(because("restore"))?;
-    let _directory = DirectoryLock::take(dir).map_err(because("open the data directory"))?;
-    restore::prepare(dir, source, given, tell).map_err(because("restore"))
+    let _directory_lock = DirectoryLock::take(dir).map_err(because("open the data directory"))?;
+    restore::prepare(dir, source, given, on_progress).map_err(because("restore"))
 }
 
 /// Runs a node until `stop`. The future is boxed, so that a node is compiled for this package alone.
@@ -93,7 +93,7 @@ async fn run_all(
     oarlock_storage::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
         .map_err(because("read the orders to fail"))?;
     let dir = config.data_dir.clone();
-    let _directory = DirectoryLock::take(&dir).map_err(because("open the data directory"))?;
+    let _directory_lock = DirectoryLock::take(&dir).map_err(because("open the data directory"))?;
     let (listeners, peer_listener) = Listeners::bind(&config).await?;
     let secure = Secure::read(&config)?;
     let metrics = Metrics::new();
@@ -113,21 +113,20 @@ async fn run_all(
     let arriving = first_start.arrive(&config, token, &store, &peers, &handlers);
     let Some(arrived) = stop.run_until_cancelled(arriving).await else { return Ok(()) };
     let identity = arrived.map_err(because("become part of a cluster"))?;
-    tracing::info!(
-        cluster = format!("{:032x}", identity.cluster_id),
-        "this node is part of a cluster"
-    );
+    let cluster = format!("{:032x}", identity.cluster_id);
+    tracing::info!(cluster, "this node is part of a cluster");
 
-    let (log, reserve) = (store.log.clone(), Arc::clone(&store.reserve));
+    let log = store.log.clone();
+    let reserve = Arc::clone(&store.reserve);
     let identity = begin_restored(identity, &log, &dir, &local).await?;
     let (raft, machine, audit) = start_raft(&config, store, &identity, &peers, &metrics).await?;
     presence::greet(&identity, &peers, &machine).await?;
     reserve.begin().map_err(because("take the disk reserve"))?;
-    let parts = (raft.clone(), machine.clone(), Arc::clone(&reserve));
-    let replicator = replicator(&config, parts, &peers, &metrics);
-    let (observer, ids) = (Arc::clone(&metrics), Box::new(random_u128));
+    let replicator =
+        replicator(&config, raft.clone(), machine.clone(), Arc::clone(&reserve), &peers, &metrics);
     let options = Options { auth_required: config.auth_required, ..Options::default() };
-    let service = Service::new(Arc::clone(&replicator), observer, ids, options);
+    let service =
+        Service::new(Arc::clone(&replicator), metrics.clone(), Box::new(random_u128), options);
     let reached = (raft.clone(), machine.snapshots(), log.synced());
     wire(&handlers, traces, &machine, &service, &replicator, reached);
     settings::run(&raft, random_u64(), machine.snapshots(), log.bytes()).await;
@@ -135,18 +134,19 @@ async fn run_all(
     let serving = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
     tasks.spawn(presence::stop_if_refused(Arc::clone(&local), raft.clone(), stop.clone()));
     let addresses = own_addresses(&config, node_id);
-    arrival::tell_other_ports(&config, addresses.as_ref());
+    arrival::warn_of_other_ports(&config, addresses.as_ref());
     look_after_place(&mut tasks, &service, &replicator, &peers, addresses);
     keep_up(&mut tasks, &service, &audit);
     break_glass::keep(&mut tasks, &config, &service, &audit);
     tasks.spawn(disk::watch(reserve, Arc::clone(&replicator), Arc::clone(&metrics)));
-    let (raft, synced, known) = (replicator.raft().clone(), log.synced(), Arc::clone(&local));
+
+    let known = Arc::clone(&local);
     let save = move || save_joined(&identity, &dir, &known).map(drop);
-    tasks.spawn(remember_joining(Arc::clone(&local), raft, synced, save));
+    tasks.spawn(remember_joining(Arc::clone(&local), raft.clone(), log.synced(), save));
     tasks.spawn(disk::measure(log, machine.snapshots(), Arc::clone(&metrics)));
     tracing::info!(api = %config.api_address, peers = %config.peer_address, "serving");
-    let parts = (&service, &metrics, traces);
-    let answers = serve_clients(listeners, secure.api, &config, parts, &replicator, &stop);
+    let backend = Backend { service: &service, replicator: &replicator, metrics: &metrics, traces };
+    let answers = serve_clients(listeners, secure.api, &config, backend, &stop);
     let attended = attend(&mut tasks, &stop, answers).await;
     shut_down(&replicator, &mut tasks, machine, &audit).await?;
     serving.await.map_err(|error| NodeError::Failed(format!("run Raft: {error}")))??;
@@ -182,7 +182,8 @@ fn keep_up(tasks: &mut JoinSet<()>, service: &Arc<Service<RaftReplicator>>, audi
         let observer = Arc::clone(audit);
         service.on_call(Box::new(move |called| observer.called(called, clock::wall_ms())));
     }
-    let (expires, credentials) = (Arc::clone(service), Arc::clone(service));
+    let expires = Arc::clone(service);
+    let credentials = Arc::clone(service);
     let pauses = Arc::clone(&service.pauses);
     tasks.spawn(async move { expires.expire().await });
     tasks.spawn(async move { credentials.watch_credentials().await });
@@ -198,7 +199,8 @@ fn look_after_place(
     addresses: Option<Member>,
 ) {
     if let Some(Member { peer_address, api_address, .. }) = addresses {
-        let (service, peers) = (Arc::clone(service), Arc::clone(peers));
+        let service = Arc::clone(service);
+        let peers = Arc::clone(peers);
         let through_members = move |join| -> BoxFuture<_> {
             let peers = Arc::clone(&peers);
             Box::pin(async move { peers.join_through_any(join).await })
@@ -247,7 +249,9 @@ async fn until_stopped(
 
 fn replicator(
     config: &Config,
-    (raft, machine, reserve): (RaftHandle, MachineHandle, Arc<DiskReserve>),
+    raft: RaftHandle,
+    machine: MachineHandle,
+    reserve: Arc<DiskReserve>,
     peers: &Arc<Peers>,
     metrics: &Arc<Metrics>,
 ) -> Arc<RaftReplicator> {
@@ -289,7 +293,7 @@ async fn start_raft(
     let (machine, handle) = opened.map_err(because("open the state"))?;
     let audit =
         audit(config, identity.cluster_id, &handle, metrics).map_err(because("open audit_file"))?;
-    let raft = settings::build(
+    let building = settings::build(
         identity.node_id,
         random_u64(),
         Timing {
@@ -302,7 +306,7 @@ async fn start_raft(
         log,
         machine,
     );
-    let raft = raft.await.map_err(|error| NodeError::Failed(format!("start Raft: {error}")))?;
+    let raft = building.await.map_err(|error| NodeError::Failed(format!("start Raft: {error}")))?;
     Ok((raft, handle, audit))
 }
 
@@ -320,7 +324,7 @@ fn audit(
     let audit = Audit::start(&config.audit_file, cluster_id, applied, Arc::clone(metrics))?;
     let observer = Arc::clone(&audit);
     machine.on_entries(Box::new(move |entry, applied| {
-        observer.tell(entry.log_id.index, &for_observers(entry, applied));
+        observer.record_entry(entry.log_id.index, &for_observers(entry, applied));
     }));
     Ok(audit)
 }
@@ -341,14 +345,15 @@ fn wire(
             upcalls.applied(events, outcomes);
         }
     }));
-    let (upcalls, traces) = (Arc::clone(service), traces.clone());
+    let upcalls = Arc::clone(service);
+    let traces = traces.clone();
     let answer = move |by, call| traces.forwarded(Upcalls::call(&*upcalls, by, call));
-    let _only_once = handlers.call.set(Box::new(answer));
+    let _ = handlers.call.set(Box::new(answer));
     let receiver = Arc::clone(replicator);
-    let _only_once = handlers.beacon.set(Box::new(move |beacon| receiver.hear(beacon)));
-    let _only_once = handlers.raft.set(Arc::new(raft));
+    let _ = handlers.beacon.set(Box::new(move |beacon| receiver.receive_beacon(beacon)));
+    let _ = handlers.raft.set(Arc::new(raft));
     let asks = Arc::downgrade(service);
-    let _only_once = handlers.join.set(Box::new(move |join| {
+    let _ = handlers.join.set(Box::new(move |join| {
         let asks = Weak::clone(&asks);
         Box::pin(async move {
             let service = asks.upgrade().ok_or("it is stopping")?;
@@ -415,8 +420,8 @@ mod tests {
         let peers = Peers::new(local, Secure::read(&config).expect("no certificates").connector());
         let raft = start_raft(&config, store, &identity, &peers, &metrics).await;
         let (raft, machine, _) = raft.expect("Raft starts");
-        let parts = (raft.clone(), machine.clone(), reserve);
-        let replicator = replicator(&config, parts, &peers, &metrics);
+        let replicator =
+            replicator(&config, raft.clone(), machine.clone(), reserve, &peers, &metrics);
         settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
         Alone { _dir: dir, raft, machine, replicator, synced }
     }

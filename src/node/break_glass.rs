@@ -22,7 +22,8 @@ pub(super) fn keep(
     let observer = Arc::clone(audit);
     service.on_break_glass(Box::new(move |asked| observer.break_glass(asked)));
     set(service, config);
-    let (service, source) = (Arc::clone(service), config.source.clone());
+    let service = Arc::clone(service);
+    let source = config.source.clone();
     tasks.spawn(async move {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
         while hangup.recv().await.is_some() {

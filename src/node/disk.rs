@@ -45,8 +45,8 @@ pub(super) async fn watch(
                 looking.release()?;
             }
             Ok::<_, io::Error>(state)
-        });
-        let looked = looked.await;
+        })
+        .await;
         metrics.disk_low(reserve.state() == DiskState::Low);
         match looked {
             Ok(Ok(DiskState::Low)) => offers.make(&replicator).await,
@@ -78,7 +78,8 @@ impl Offers {
         self.pause = PAUSE.saturating_mul(1 << self.made.min(16)).min(PAUSE_MAX);
         self.made += 1;
         let transfer = replicator.transfer(Some(to), "its disk is nearly full");
-        let _in_time_or_by_election = tokio::time::timeout(HAND_OVER_DEADLINE, transfer).await;
+        // If the transfer takes too long, an election follows.
+        let _ = tokio::time::timeout(HAND_OVER_DEADLINE, transfer).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 
-use oarlock_raft::presence::Refusal;
+use oarlock_raft::presence::ClusterRefusal;
 
 /// Why a node cannot run; the text says what to do.
 #[derive(Debug)]
@@ -23,8 +23,8 @@ impl fmt::Display for NodeError {
 
 impl std::error::Error for NodeError {}
 
-impl From<Refusal> for NodeError {
-    fn from(refusal: Refusal) -> Self {
+impl From<ClusterRefusal> for NodeError {
+    fn from(refusal: ClusterRefusal) -> Self {
         Self::Refused(refusal.0)
     }
 }
@@ -32,6 +32,6 @@ impl From<Refusal> for NodeError {
 pub(crate) fn because(what: &str) -> impl FnOnce(io::Error) -> NodeError {
     move |error| {
         let why = format!("{what}: {error}");
-        if Refusal::is_in(&error) { NodeError::Refused(why) } else { NodeError::Failed(why) }
+        if ClusterRefusal::is_in(&error) { NodeError::Refused(why) } else { NodeError::Failed(why) }
     }
 }

@@ -15,6 +15,6 @@ pub use arrival::{FirstStart, node_id};
 pub use assembly::{inspect, restore, run};
 pub use error::NodeError;
 pub use listeners::{api_files, peer_files};
-pub use oarlock_storage::progress::Step;
+pub use oarlock_storage::progress::RestoreStep;
 pub use oarlock_storage::restore::{Given, Prepared};
 pub use oarlock_storage::source::{Origin, Source, Summary};

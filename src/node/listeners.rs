@@ -21,7 +21,7 @@ use oarlock_surfaces::http;
 use oarlock_surfaces::net::browser::Names;
 use oarlock_surfaces::net::listener::{self, Limits};
 use oarlock_surfaces::redis::Redis;
-use oarlock_tls::material::{Callers, Files, Material};
+use oarlock_tls::material::{Callers, Material, TlsPaths};
 use oarlock_tls::name;
 use oarlock_tls::pem::Unusable;
 use oarlock_tls::validity::now_s;
@@ -46,14 +46,15 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const ADMIN_CONNECTIONS_MAX: usize = 256;
 
 /// The files of the certificate for clients, if one is configured.
-pub fn api_files(config: &Config) -> Option<Files> {
-    Files::of(&config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.tls_revoked)
+pub fn api_files(config: &Config) -> Option<TlsPaths> {
+    TlsPaths::of(&config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.tls_revoked)
 }
 
 /// The files of the certificate for peers, if one is configured.
-pub fn peer_files(config: &Config) -> Option<Files> {
-    let (certificate, key) = (&config.peer_tls_cert, &config.peer_tls_key);
-    Files::of(certificate, key, &config.peer_tls_ca, &config.peer_tls_revoked)
+pub fn peer_files(config: &Config) -> Option<TlsPaths> {
+    let certificate = &config.peer_tls_cert;
+    let key = &config.peer_tls_key;
+    TlsPaths::of(certificate, key, &config.peer_tls_ca, &config.peer_tls_revoked)
 }
 
 /// The certificates of the listeners, if they are configured.
@@ -79,8 +80,8 @@ impl Secure {
         let peers = peer_files(config)
             .map(|files| Material::read(files, Callers::Certified, &[b"oarlock/1"]));
         let cluster_name = config.cluster_name.as_str().into();
-        let peers = peers.transpose().map_err(unusable)?;
-        let peers = peers.map(|material| Secured { material, cluster_name });
+        let peer_material = peers.transpose().map_err(unusable)?;
+        let peers = peer_material.map(|material| Secured { material, cluster_name });
         let admits_own_nodes = config.auth_required
             && !config.insecure_peers
             && peers.is_none()
@@ -156,7 +157,8 @@ impl Secure {
         handlers: &Arc<Handlers>,
         metrics: &Arc<Metrics>,
     ) {
-        let (local, handlers) = (Arc::clone(local), Arc::clone(handlers));
+        let local = Arc::clone(local);
+        let handlers = Arc::clone(handlers);
         if let Some(secured) = self.peers.clone() {
             let listener = SecuredListener::new(listener, secured);
             tasks.spawn(inbound::listen(listener, local, handlers));
@@ -165,9 +167,9 @@ impl Secure {
         } else {
             tasks.spawn(inbound::listen(listener, local, handlers));
         }
-        let peers = self.peers.iter().map(|secured| ("peers", Arc::clone(&secured.material)));
-        let api = self.api.iter().map(|material| ("api", Arc::clone(material)));
-        let all: Vec<_> = api.chain(peers).map(Watched::new).collect();
+        let peers = self.peers.iter().map(|secured| Watched::new("peers", &secured.material));
+        let api = self.api.iter().map(|material| Watched::new("api", material));
+        let all: Vec<_> = api.chain(peers).collect();
         // Needed even without certificates: without a handler SIGHUP would end the node.
         tasks.spawn(refresh(all, Arc::clone(metrics)));
     }
@@ -180,12 +182,12 @@ struct Watched {
     /// Why the newest files cannot be used.
     complaint: String,
     /// The days that were left at the last warning.
-    told_days: Option<i64>,
+    warned_days: Option<i64>,
 }
 
 impl Watched {
-    fn new((of, material): (&'static str, Arc<Material>)) -> Self {
-        Self { of, material, complaint: String::new(), told_days: None }
+    fn new(of: &'static str, material: &Arc<Material>) -> Self {
+        Self { of, material: Arc::clone(material), complaint: String::new(), warned_days: None }
     }
 
     async fn look(&mut self) {
@@ -215,7 +217,7 @@ impl Watched {
         let left_s = validity.left_s(now_s);
         metrics.certificate(self.of, left_s);
         let days = left_s.div_euclid(86_400);
-        let is_news = self.told_days.is_none_or(|told| days != told);
+        let is_news = self.warned_days.is_none_or(|warned| days != warned);
         let certificate = self.material.path().display();
         if left_s <= 0 && is_news {
             tracing::error!(
@@ -236,7 +238,7 @@ impl Watched {
         } else {
             return;
         }
-        self.told_days = Some(days);
+        self.warned_days = Some(days);
     }
 }
 
@@ -293,17 +295,24 @@ async fn bind(address: &str, setting: &str) -> Result<TcpListener, NodeError> {
     })
 }
 
+/// The parts of a node that answer its clients.
+pub(super) struct Backend<'a> {
+    pub(super) service: &'a Arc<Service<RaftReplicator>>,
+    pub(super) replicator: &'a Arc<RaftReplicator>,
+    pub(super) metrics: &'a Arc<Metrics>,
+    pub(super) traces: &'a Traces,
+}
+
 /// Serves clients until the node stops. Then hands over leadership while open calls are answered.
 pub(super) async fn serve_clients(
     Listeners { api, admin, redis }: Listeners,
     tls: Option<Arc<Material>>,
     config: &Config,
-    (service, metrics, traces): (&Arc<Service<RaftReplicator>>, &Arc<Metrics>, &Traces),
-    replicator: &Arc<RaftReplicator>,
+    Backend { service, replicator, metrics, traces }: Backend<'_>,
     stop: &CancellationToken,
 ) {
-    let page = Arc::clone(metrics);
-    let page = Arc::new(move |state: &NodeState| page.render(state));
+    let rendered = Arc::clone(metrics);
+    let page = Arc::new(move |state: &NodeState| rendered.render(state));
     let entrance =
         |listener: &TcpListener| traces.entrance(tls.is_some(), listener.local_addr().ok());
     let names = Names::new(config.known_names());

@@ -17,12 +17,12 @@ pub(super) struct OwnNodes {
     listener: TcpListener,
     /// Whether the connection between these addresses comes from a process of the same user.
     is_own: fn(SocketAddr, SocketAddr) -> bool,
-    has_told: bool,
+    has_warned: bool,
 }
 
 impl OwnNodes {
     pub(super) fn new(listener: TcpListener) -> Self {
-        Self { listener, is_own: neighbour::is_own, has_told: false }
+        Self { listener, is_own: neighbour::is_own, has_warned: false }
     }
 }
 
@@ -32,14 +32,15 @@ impl Acceptor for OwnNodes {
             let at = self.listener.local_addr()?;
             loop {
                 let (stream, from) = Acceptor::accept(&mut self.listener).await?;
-                let (is_own, address) = (self.is_own, from.parse().map_err(io::Error::other)?);
+                let is_own = self.is_own;
+let address = from.parse().map_err(io::Error::other)?;
                 // It reads a table of the kernel.
                 let looked = tokio::task::spawn_blocking(move || is_own(address, at)).await;
                 if looked.map_err(io::Error::other)? {
                     return Ok((stream, from));
                 }
                 // Nodes try again all the time.
-                if !std::mem::replace(&mut self.has_told, true) {
+                if !std::mem::replace(&mut self.has_warned, true) {
                     tracing::warn!(
                         from,
                         "a process of another user wants to speak as a node, and is refused: run all nodes \

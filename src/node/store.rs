@@ -54,10 +54,10 @@ impl Store {
             .map_err(because("open the log directory"))?;
         let options =
             LogOptions { segment_bytes: config.log_segment_bytes, ..LogOptions::default() };
-        let observe = Arc::clone(metrics);
-        let observe = Box::new(move |took, _bytes| observe.fsync(took));
-        let log = LogStore::open(files, options, observe, Arc::clone(&fatal));
-        let log = log.map_err(because("open the log"))?;
+        let observer = Arc::clone(metrics);
+        let observe = Box::new(move |took, _bytes| observer.fsync(took));
+        let log = LogStore::open(files, options, observe, Arc::clone(&fatal))
+            .map_err(because("open the log"))?;
         match &identity {
             None if !log.is_empty() => Err(NodeError::Failed(format!(
                 "{} holds a log and no identity: the identity file was removed; restore it, or \
@@ -71,14 +71,15 @@ impl Store {
                 dir.display()
             ))),
             Some(_) | None => {
-                let part_of_one = identity.as_ref().filter(|_| !is_restored);
-                let snapshots = part_of_one.map(|identity| {
+                let part_of_one = if is_restored { None } else { identity.as_ref() };
+                let opened = part_of_one.map(|identity| {
                     start::open_snapshots(&state_options(config, identity), log.bounds().1)
                 });
-                let snapshots = snapshots.transpose().map_err(because("open the snapshots"))?;
+                let snapshots = opened.transpose().map_err(because("open the snapshots"))?;
                 let files = on_disk(dir, Some(Arc::clone(&reserve)));
-                let starts = files.and_then(|files| Starts::begin(&*files, random_u64()));
-                let starts = starts.map_err(because("note this start"))?;
+                let starts = files
+                    .and_then(|files| Starts::begin(&*files, random_u64()))
+                    .map_err(because("note this start"))?;
                 Ok(Self { identity, log, reserve, snapshots, is_restored, fatal, starts })
             }
         }
@@ -90,9 +91,9 @@ impl Store {
 pub(super) fn identity(config: &Config) -> Result<Option<Identity>, NodeError> {
     let identity = Identity::load(&config.data_dir).map_err(because("read the identity"))?;
     let Some(identity) = identity.filter(|it| !it.is_pending()) else { return Ok(None) };
-    let number =
+    let stored =
         load_number(&config.data_dir).map_err(because("read the number of this machine"))?;
-    let number = number.filter(|_| identity.invited);
+    let number = if identity.invited { stored } else { None };
     if [Some(identity.node_id), number].contains(&Some(config.node_id)) {
         return Ok(Some(identity));
     }

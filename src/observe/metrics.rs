@@ -28,7 +28,7 @@ type Number = Gauge<u64, AtomicU64>;
 type Label = [(&'static str, &'static str); 1];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answer {
+struct ResponseLabels {
     route: &'static str,
     status: u16,
 }
@@ -57,7 +57,7 @@ pub struct Metrics {
     hold_seconds: Histogram,
     estimate_ratio: Histogram,
     leaderships: Counter,
-    requests: Family<Answer, Counter>,
+    requests: Family<ResponseLabels, Counter>,
     request_seconds: Histogram,
     redis_replies: Family<Label, Counter>,
     /// The counter of `redis_replies` that most replies increase, so that it is looked up once.
@@ -206,7 +206,7 @@ impl Metrics {
         let mut page = String::with_capacity(8 * 1024);
         if text::encode(&mut page, &self.registry).is_err() {
             // Writing to a string does not fail; a page that says so beats a silent half.
-            let _infallible = writeln!(page, "# the metrics could not be written");
+            let _ = writeln!(page, "# the metrics could not be written");
         }
         page
     }
@@ -299,7 +299,7 @@ impl Observer for Metrics {
     }
 
     fn answered(&self, route: &'static str, status: u16, took: Duration) {
-        self.requests.get_or_create(&Answer { route, status }).inc();
+        self.requests.get_or_create(&ResponseLabels { route, status }).inc();
         self.request_seconds.observe(took.as_secs_f64());
     }
 }

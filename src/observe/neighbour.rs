@@ -29,7 +29,8 @@ const ESTABLISHED: &str = "01";
 fn owner(table: &str, from: SocketAddr, at: SocketAddr) -> Option<u32> {
     table.lines().skip(1).find_map(|line| {
         let mut columns = line.split_ascii_whitespace().skip(1);
-        let (own, other) = (end(columns.next()?)?, end(columns.next()?)?);
+        let own = end(columns.next()?)?;
+        let other = end(columns.next()?)?;
         if (own, other) != (from, at) || columns.next()? != ESTABLISHED {
             return None;
         }

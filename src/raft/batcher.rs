@@ -30,7 +30,8 @@ use crate::clock::{self, LeaseClock};
 use crate::size::{ENTRY_BYTES_MAX, command_bytes};
 use crate::transport::levels;
 
-/// Most entries in flight. With one the disk would idle while the followers' responses travel.
+/// Maximum number of entries in flight. With one the disk would idle while the followers' responses
+/// travel.
 const ENTRIES_IN_FLIGHT_MAX: usize = 3;
 
 /// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 400
@@ -47,11 +48,11 @@ const GATHER_TURNS: usize = 4;
 /// an entry of each renewal, and the release of a busy lock would wait behind an entry with one more waiter.
 const PATIENT_APART: Duration = Duration::from_millis(5);
 
-/// Most commands waiting for an entry. At 30,000 a second this is a backlog of several seconds:
-/// later commands are better rejected than delayed past their deadlines.
+/// Maximum number of commands waiting for an entry. At 30,000 a second this is a backlog of several
+/// seconds: later commands are better rejected than delayed past their deadlines.
 const QUEUED_COMMANDS_MAX: usize = 100_000;
 
-/// Most encoded bytes of commands waiting for an entry.
+/// Maximum encoded bytes of commands waiting for an entry.
 const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The log to which the batcher writes.
@@ -199,19 +200,20 @@ impl Batcher {
         base: LeaseTime,
         level: u16,
     ) -> oneshot::Receiver<Result<Outcome, ProposeError>> {
-        let (reply, heard) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         let until = (self.counts_until)();
         let mut inbox = lock(&self.inbox);
         debug_assert!(inbox.items.is_empty(), "the former leadership was ended");
         inbox.leader = Some(leader);
         inbox.level = level;
         inbox.clock.start(base, clock::now(), until);
-        let (command, reply) = (Command::DetachAll, Some(reply));
+        let command = Command::DetachAll;
+        let reply = Some(reply);
         let bytes = command_bytes(&command);
         inbox.push(Item { at: base, command, bytes, is_patient: false, reply });
         drop(inbox);
         self.wake.notify_one();
-        heard
+        reply_rx
     }
 
     /// Accepts commands from now on: the first command of `leader` is applied.
@@ -226,9 +228,9 @@ impl Batcher {
         let until = (self.counts_until)();
         let mut inbox = lock(&self.inbox);
         let now = inbox.clock.read(clock::now(), until);
-        let Some(at) = now.filter(|_| inbox.leader == Some(leader)) else {
+        let Some(at) = (if inbox.leader == Some(leader) { now } else { None }) else {
             drop(inbox);
-            return tell(reply, Err(ProposeError::NotLeader(None)));
+            return send_reply(reply, Err(ProposeError::NotLeader(None)));
         };
         let command = Command::DetachAll;
         let bytes = command_bytes(&command);
@@ -247,7 +249,7 @@ impl Batcher {
         let dropped = std::mem::take(&mut inbox.items);
         drop(inbox);
         for item in dropped {
-            tell(item.reply, Err(ProposeError::NotLeader(None)));
+            send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
     }
 
@@ -266,7 +268,7 @@ impl Batcher {
         inbox.items = kept;
         drop(inbox);
         for item in refused {
-            tell(item.reply, Err(ProposeError::NotLeader(None)));
+            send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
     }
 
@@ -324,7 +326,8 @@ impl Batcher {
         let all = || commands.as_ref().iter().map(|(command, _)| command);
         let needed = all().map(Command::level).max().unwrap_or(levels::FIRST);
         let known_to_all = if needed > levels::FIRST { (self.level)() } else { levels::FIRST };
-        let (until, count) = ((self.counts_until)(), commands.as_ref().len());
+        let until = (self.counts_until)();
+        let count = commands.as_ref().len();
         let bytes: usize = all().map(command_bytes).sum();
         // Detaches are bounded by the calls that wait here, and a lost one would keep a dead
         // waiter. There is one advance at a time, and without it no space becomes free.
@@ -393,7 +396,7 @@ impl Batcher {
         match within {
             None => notified.await,
             Some(within) => {
-                let _either = tokio::time::timeout(within, notified).await;
+                let _ = tokio::time::timeout(within, notified).await;
             }
         }
         for _ in 0..GATHER_TURNS {
@@ -437,14 +440,14 @@ impl Flight {
                     if outcome == Outcome::DetachedSome {
                         self.batcher.detach_others(self.leader, reply);
                     } else {
-                        tell(reply, Ok(outcome));
+                        send_reply(reply, Ok(outcome));
                     }
                 }
             }
             Err(error) => {
                 let error = propose_error(&error);
                 for reply in replies {
-                    tell(reply, Err(error.clone()));
+                    send_reply(reply, Err(error.clone()));
                 }
             }
         }
@@ -458,9 +461,10 @@ impl Drop for Flight {
     }
 }
 
-fn tell(reply: Option<ReplySender>, result: Result<Outcome, ProposeError>) {
+fn send_reply(reply: Option<ReplySender>, result: Result<Outcome, ProposeError>) {
     if let Some(reply) = reply {
-        let _caller_may_be_gone = reply.send(result);
+        // The caller may be gone.
+        let _ = reply.send(result);
     }
 }
 

@@ -70,13 +70,13 @@ pub async fn await_birth(
     handlers: &Handlers,
 ) -> io::Result<Identity> {
     let (offered, offers) = mpsc::channel(OFFERS_MAX);
-    let _only_once = handlers.birth.set(Box::new(move |identity| {
+    let _ = handlers.birth.set(Box::new(move |identity| {
         let offered = offered.clone();
         Box::pin(async move {
-            let (reply, heard) = oneshot::channel();
+            let (reply, reply_rx) = oneshot::channel();
             let sent = offered.send((identity, reply)).await;
             sent.map_err(|_| "it has an identity by now")?;
-            heard.await.unwrap_or_else(|_| Err("it has an identity by now".to_owned()))
+            reply_rx.await.unwrap_or_else(|_| Err("it has an identity by now".to_owned()))
         })
     }));
     tokio::select! {
@@ -94,7 +94,8 @@ async fn look_for_others(expecting: &Expecting<'_>, peers: &Peers) -> io::Result
     let Expecting { first_members, is_asked_for, leader_lease, save, random } = *expecting;
     let local = &peers.local;
     let lowest = first_members.keys().next() == Some(&local.node_id);
-    let (mut rounds, mut minted) = (0_u32, None);
+    let mut rounds = 0_u32;
+    let mut minted = None;
     // Since when all first members are there and empty.
     let mut agreed_at: Option<Instant> = None;
     loop {
@@ -111,10 +112,10 @@ async fn look_for_others(expecting: &Expecting<'_>, peers: &Peers) -> io::Result
         let now = clock::timer_now();
         let listened = now - *agreed_at.get_or_insert(now);
         if lowest && (is_asked_for || listened >= 2 * leader_lease + LISTEN) {
-            let begun = answers.iter().find_map(|answer| answer.identity.clone());
-            let begun = begun.filter(|identity| !identity.joined).or(minted);
-            let identity = begun.unwrap_or_else(|| mint(first_members, is_asked_for, random));
-            let identity = Identity { node_id: local.node_id, joined: false, ..identity };
+            let found = answers.iter().find_map(|answer| answer.identity.clone());
+            let begun = found.filter(|identity| !identity.joined).or(minted);
+            let chosen = begun.unwrap_or_else(|| mint(first_members, is_asked_for, random));
+            let identity = Identity { node_id: local.node_id, joined: false, ..chosen };
             minted = Some(identity.clone());
             if offer_all(peers, &identity, is_asked_for).await {
                 save(identity.clone()).await?;
@@ -143,14 +144,16 @@ async fn take_offers(
                     Ok(()) => {
                         local.set_identity(identity.clone());
                         announce(is_asked_for);
-                        let _gave_up = reply.send(Ok(()));
+                        // The caller may have given up.
+                        let _ = reply.send(Ok(()));
                         return Ok(identity);
                     }
                     Err(error) => format!("it cannot write its identity: {error}"),
                 }
             }
         };
-        let _gave_up = reply.send(Err(refusal));
+        // The caller may have given up.
+        let _ = reply.send(Err(refusal));
     }
     Err(io::Error::other("no node can offer an identity"))
 }

@@ -23,7 +23,7 @@ use oarlock_storage::types::Member;
 
 use crate::applied::member_of;
 use crate::birth::{self, Expecting, random_u128};
-use crate::presence::{self, Refusal, WITH_TOKEN};
+use crate::presence::{self, ClusterRefusal, WITH_TOKEN};
 use crate::successors;
 use crate::transport::Peers;
 use crate::transport::inbound::Handlers;
@@ -60,7 +60,7 @@ impl Newcomer<'_> {
         match (known, self.token) {
             (Some(identity), _) => Ok(identity),
             (None, Some(token)) => {
-                let address = self.address.map_err(Refusal)?;
+                let address = self.address.map_err(ClusterRefusal)?;
                 refuse_if_taken(peers, self.number, &self.first_members).await?;
                 let identity = begin(self.dir, &token, &address, self.number)?;
                 await_invitation(self.dir, peers, &token, &address, identity).await
@@ -90,7 +90,7 @@ impl Newcomer<'_> {
 
 /// The error of a start that cannot succeed before an operator changes something.
 fn refused(why: impl Display) -> io::Error {
-    Refusal(why.to_string()).into()
+    ClusterRefusal(why.to_string()).into()
 }
 
 /// Fails if another node answers where `members` has the machine with this number: the others
@@ -101,7 +101,10 @@ async fn refuse_if_taken(
     first_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<()> {
     let own = peers.local.node_id;
-    let Some(listed) = first_members.get(&number).filter(|_| number != own) else { return Ok(()) };
+    if number == own {
+        return Ok(());
+    }
+    let Some(listed) = first_members.get(&number) else { return Ok(()) };
     // This node itself refuses the probe, because its id is another one.
     match successors::probe(peers, number).await {
         Ok(there) => Err(refused(format!(

@@ -46,25 +46,25 @@ pub fn show(log: &LogStore, snapshots: Option<Arc<Snapshots>>, local: &Local, st
 
 /// Why the cluster refuses this node, now and at every later start. The text says what to do.
 #[derive(Debug)]
-pub struct Refusal(pub String);
+pub struct ClusterRefusal(pub String);
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ClusterRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ClusterRefusal {}
 
-impl Refusal {
+impl ClusterRefusal {
     /// Whether an error stands for a refusal.
     pub fn is_in(error: &io::Error) -> bool {
         matches!(error.get_ref(), Some(inner) if inner.is::<Self>())
     }
 }
 
-impl From<Refusal> for io::Error {
-    fn from(refusal: Refusal) -> Self {
+impl From<ClusterRefusal> for io::Error {
+    fn from(refusal: ClusterRefusal) -> Self {
         Self::other(refusal)
     }
 }
@@ -75,7 +75,7 @@ pub async fn greet(
     identity: &Identity,
     peers: &Peers,
     machine: &MachineHandle,
-) -> Result<(), Refusal> {
+) -> Result<(), ClusterRefusal> {
     if identity.joined {
         know_members(peers, machine);
         let members = machine.with_position(|_, at| at.last_membership.clone());
@@ -108,12 +108,12 @@ pub(crate) fn know_members(peers: &Peers, machine: &MachineHandle) {
 }
 
 /// Fails if this node must not go on, because its disk lacks what it promised to keep or because it was removed.
-pub fn refused(local: &Local) -> Result<(), Refusal> {
+pub fn refused(local: &Local) -> Result<(), ClusterRefusal> {
     let Some(why) = local.marks.refusal() else { return Ok(()) };
     if is_giving_way(&why) {
-        return Err(Refusal(why));
+        return Err(ClusterRefusal(why));
     }
-    Err(Refusal(if is_removal(&why) && local.identity().is_none() {
+    Err(ClusterRefusal(if is_removal(&why) && local.identity().is_none() {
         format!(
             "a peer refused this node: {why}. This machine has no data: to let it join under a new id, \
              start it {WITH_TOKEN}; node_id may stay as it is"
@@ -153,7 +153,7 @@ pub async fn stop_if_refused(local: Arc<Local>, raft: RaftHandle, stop: Cancella
 /// one of them calls now. Two clusters would give out the same locks and tokens. A cluster for which
 /// a person asked goes on, and so does one that is no longer young.
 pub async fn give_way(local: Arc<Local>, age: impl Fn() -> LeaseTime) {
-    let Claim { cluster_id, by } = local.claims.heard().await;
+    let Claim { cluster_id, by } = local.claims.wait_for_first().await;
     let own = local.identity().unwrap_or_default();
     let formed_by_itself = own.cluster_id & 1 == 0 && !own.invited;
     if formed_by_itself && age() < YOUNG {

@@ -18,7 +18,7 @@ use oarlock_storage::types::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftDataMetrics;
 
-use crate::replicator::heard_lately;
+use crate::replicator::acknowledged_within;
 
 /// What the log may take on disk for members that receive a snapshot, unless the snapshot is larger. Beyond that,
 /// another snapshot is cheaper, and a member that cannot install any must not fill the disk of the leader.
@@ -36,8 +36,9 @@ pub(crate) async fn purge(
     let mut newest = snapshots.watch();
     while newest.changed().await.is_ok() {
         let room = newest.borrow().as_ref().map_or(0, SnapshotFile::bytes).max(ROOM_MIN);
-        let heard = heard_lately(&raft, SILENCE_MAX);
-        if log_bytes() < room && needs_snapshot(&raft.data_metrics().borrow_watched(), &heard) {
+        let responsive = acknowledged_within(&raft, SILENCE_MAX);
+        if log_bytes() < room && needs_snapshot(&raft.data_metrics().borrow_watched(), &responsive)
+        {
             continue;
         }
         let upto = match snapshots.index_before() {
@@ -77,8 +78,8 @@ mod tests {
         let replication = BTreeMap::from([(1, id(90)), (2, id(50)), (3, id(49)), (4, None)]);
         let replication = Some(replication);
         let mut metrics = RaftDataMetrics { purged: id(50), replication, ..Default::default() };
-        for (heard, needed) in [(vec![1, 2], false), (vec![1, 3], true), (vec![4], true)] {
-            assert_eq!(needs_snapshot(&metrics, &heard), needed, "{heard:?}");
+        for (responsive, needed) in [(vec![1, 2], false), (vec![1, 3], true), (vec![4], true)] {
+            assert_eq!(needs_snapshot(&metrics, &responsive), needed, "{responsive:?}");
         }
         metrics.purged = None;
         assert!(!needs_snapshot(&metrics, &[1, 2, 3, 4]), "the log has everything");

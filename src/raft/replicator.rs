@@ -43,7 +43,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::agreement::Verdict;
 use self::beacons::Beacons;
-pub(crate) use self::transfer::heard_lately;
+pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
 use crate::size::takes_room;
@@ -93,10 +93,12 @@ pub struct RaftReplicator {
 impl RaftReplicator {
     /// Builds the replicator. Nothing runs before [`Self::run`].
     pub fn new(parts: Parts) -> Arc<Self> {
-        let (node_id, leader_lease) = (parts.peers.local.node_id, parts.election_timeout_max);
+        let node_id = parts.peers.local.node_id;
+        let leader_lease = parts.election_timeout_max;
         let alone = Arc::new(AtomicBool::new(false));
         let counts_until = {
-            let (raft, alone) = (parts.raft.clone(), Arc::clone(&alone));
+            let raft = parts.raft.clone();
+            let alone = Arc::clone(&alone);
             let metrics = raft.data_metrics();
             Box::new(move || {
                 if alone.load(Ordering::Acquire) {
@@ -110,19 +112,21 @@ impl RaftReplicator {
         };
         let lease_clock = LeaseClock::new(parts.election_timeout_min);
         let level = {
-            let (raft, peers) = (parts.raft.clone(), Arc::clone(&parts.peers));
+            let raft = parts.raft.clone();
+            let peers = Arc::clone(&parts.peers);
             Box::new(move || {
                 peers.local.levels.to_write(|| {
-                    let here = heard_lately(&raft, leader_lease);
-                    let metrics = raft.server_metrics();
-                    let metrics = metrics.borrow_watched();
+                    let here = acknowledged_within(&raft, leader_lease);
+                    let watched = raft.server_metrics();
+                    let metrics = watched.borrow_watched();
                     let members = metrics.membership_config.nodes().map(|(id, _)| *id);
                     let others = members.filter(|id| *id != node_id);
                     others.map(|id| here.contains(&id).then_some(id)).collect()
                 })
             })
         };
-        let (wall_ms, observe) = (parts.wall_ms, parts.observe_commit);
+        let wall_ms = parts.wall_ms;
+        let observe = parts.observe_commit;
         let machine = parts.machine.clone();
         let would_queue =
             Box::new(move |acquire: &Acquire| machine.with(|machine| machine.would_queue(acquire)));
@@ -153,8 +157,8 @@ impl RaftReplicator {
     }
 
     /// Stores a beacon of the leader: its clock, quorum and state.
-    pub fn hear(&self, beacon: Beacon) {
-        lock(&self.beacons).hear(beacon, clock::now());
+    pub fn receive_beacon(&self, beacon: Beacon) {
+        lock(&self.beacons).receive_beacon(beacon, clock::now());
     }
 
     /// The age of the cluster, as far as this node knows.
@@ -176,11 +180,11 @@ impl RaftReplicator {
             () = self.finish_changes() => {}
             () = self.look_around() => {}
             () = self.keep_comparing() => {}
-            () = self.tell_leaders() => {}
+            () = self.log_leaders() => {}
             () = self.record_starts() => {}
             () = self.report_disk() => {}
         }
-        self.tell_end();
+        self.log_end();
         self.batcher.end();
         self.leadership.send_modify(|known| {
             *known = Leadership { leader_id: None, serving_here: false, ..*known };
@@ -205,7 +209,7 @@ impl RaftReplicator {
                     applied_index: self.applied_index(),
                 };
                 self.peers.broadcast_beacon(&beacon);
-                self.hear(beacon);
+                self.receive_beacon(beacon);
             }
         }
     }
@@ -296,7 +300,7 @@ impl RaftReplicator {
 
     /// Returns the greatest age of this node's state while it does not lead: that of the newest beacon
     /// whose state it has applied.
-    fn heard_age(&self) -> Option<Duration> {
+    fn beacon_age(&self) -> Option<Duration> {
         let applied = self.applied_index();
         let mut beacons = lock(&self.beacons);
         let (beacon, sent_at) = beacons.reached(applied)?;
@@ -358,7 +362,7 @@ impl Replicator for RaftReplicator {
 
     fn propose_detached(&self, command: Command) {
         // If this node does not lead, the next leader detaches all waiters anyway.
-        let _not_leading = self.batcher.submit(command, None);
+        let _ = self.batcher.submit(command, None);
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {
@@ -396,7 +400,7 @@ impl Replicator for RaftReplicator {
         applied.wait_for(|id| reached(*id)).await.map_err(|_| stopping())?;
         let snapshots = self.machine.snapshots();
         let newest = || snapshots.current().filter(|file| reached(file.meta().last_log_id));
-        let _hurries = self.machine.await_snapshot();
+        let _hurry_guard = self.machine.await_snapshot();
         loop {
             if let Some(file) = newest() {
                 return Ok(as_backup(file));
@@ -445,8 +449,8 @@ impl Replicator for RaftReplicator {
         let quorum_age = self.staleness();
         // This one may wait for the log.
         let cluster_id = self.peers.local.identity().map(|identity| identity.cluster_id);
-        let data = self.raft.data_metrics();
-        let data = data.borrow_watched();
+        let watched = self.raft.data_metrics();
+        let data = watched.borrow_watched();
         ClusterStatus {
             cluster_id,
             node_id: self.node_id,
@@ -471,7 +475,7 @@ impl Replicator for RaftReplicator {
     }
 
     fn staleness(&self) -> Option<Duration> {
-        self.quorum_age().or_else(|| self.heard_age())
+        self.quorum_age().or_else(|| self.beacon_age())
     }
 }
 

@@ -8,7 +8,7 @@ use oarlock_core::command::{Command, Step};
 use oarlock_core::ids::{Metadata, RequestId};
 use oarlock_service::descriptor::Descriptor;
 
-/// Most encoded bytes of commands in one entry. A single larger command gets an entry of its own.
+/// Maximum encoded bytes of commands in one entry. A single larger command gets an entry of its own.
 /// Larger entries delay all later ones at disk and network; smaller ones split a burst into more
 /// entries.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -54,12 +54,12 @@ impl SteppedRaft {
         let log = stepped_log::open(files(), options, Arc::clone(&fatal));
         let (log, writer) = log.expect("a log");
         let facts = LogFacts { has: &|id| log.has(id), last_purged: None };
-        let state = stepped_view::open((files(), files()), CLUSTER, &facts, fatal);
+        let state = stepped_view::open(files(), files(), CLUSTER, &facts, fatal);
         let (state, machine, keeper) = state.expect("a state");
         let peers = Peers::new(Local::new(node_id, Vec::new(), None), Arc::new(Refusing));
         let network = NetworkFactory::new(peers, log.newest());
-        let raft = settings::build(node_id, 7, NEVER, 1_000, network, log.clone(), state);
-        let raft = raft.await.expect("Raft");
+        let building = settings::build(node_id, 7, NEVER, 1_000, network, log.clone(), state);
+        let raft = building.await.expect("Raft");
         settings::run(&raft, 7, machine.snapshots(), log.bytes()).await;
         Self { raft, machine, log, writer, keeper }
     }

@@ -101,7 +101,7 @@ pub struct Frame<'a> {
     pub payload: &'a [u8],
     /// Bytes of the whole frame.
     pub bytes: usize,
-    /// Its checksum, to seed the next one.
+    /// Checksum of the frame, which seeds that of the next one.
     pub checksum: u32,
 }
 

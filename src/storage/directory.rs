@@ -14,7 +14,8 @@ pub fn on_disk(dir: &Path, reserve: Option<Arc<DiskReserve>>) -> io::Result<Arc<
     let make_room = reserve.map(|reserve| -> MakeRoom { Box::new(move || reserve.release()) });
     let disk = Disk { make_room, ..Disk::open(dir)? };
     if disk.make_room.is_some() {
-        let _most_file_systems_do_so_anyway = write_in_place(dir);
+        // Most file systems write in place anyway.
+        let _ = write_in_place(dir);
     }
     #[cfg(feature = "proof")]
     let disk = crate::faults::disk(disk)?;

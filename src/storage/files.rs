@@ -256,10 +256,14 @@ impl DirectoryLock {
     pub fn take(dir: &Path) -> io::Result<Self> {
         create_dir(dir)?;
         let path = dir.join("LOCK");
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-        let file = file.map_err(|error| not_own(&path, error))?;
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path)
+            .map_err(|error| not_own(&path, error))?;
         // The service may run as this user, and some file systems know no other.
-        let _stays_with_root = inherit_owner(&path);
+        let _ = inherit_owner(&path);
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(std::fs::TryLockError::WouldBlock) => Err(io::Error::other(format!(

@@ -27,6 +27,7 @@ pub mod mutex;
 mod old_view;
 pub mod options;
 pub mod progress;
+mod random;
 pub mod reserve;
 pub mod restore;
 mod row_sum;

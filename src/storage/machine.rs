@@ -32,7 +32,7 @@ use crate::monitor::{Guard, Monitor};
 use crate::mutex::lock;
 use crate::snapshot::SnapshotFile;
 use crate::snapshots::Snapshots;
-use crate::state::{State, Work};
+use crate::state::{MachineState, Work};
 use crate::types::{LogEntry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::writer_thread::WriterThread;
 
@@ -50,8 +50,8 @@ pub type EventSink = Box<dyn Fn(Vec<Event>, &[Outcome]) + Send + Sync>;
 /// Receives every applied entry with its results, in log order, on every node. Must not block.
 pub type EntrySink = Box<dyn Fn(&LogEntry, &Applied) + Send + Sync>;
 
-pub(crate) struct Shared {
-    state: Monitor<State>,
+pub(crate) struct SharedMachine {
+    state: Monitor<MachineState>,
     applied: watch::Sender<Option<LogId>>,
     sink: OnceLock<EventSink>,
     entry_sink: OnceLock<EntrySink>,
@@ -80,9 +80,9 @@ fn compared_at(row_version: u8, index: u64) -> u64 {
 /// The newest sums that a node remembers: those of some seconds.
 const SUMS_KEPT: usize = 64;
 
-impl Shared {
+impl SharedMachine {
     pub(crate) fn new(
-        state: State,
+        state: MachineState,
         snapshots: Arc<Snapshots>,
         fatal: Fatal,
         rebuilt: bool,
@@ -103,7 +103,7 @@ impl Shared {
         })
     }
 
-    pub(crate) fn lock(&self) -> Guard<'_, State> {
+    pub(crate) fn lock(&self) -> Guard<'_, MachineState> {
         self.state.lock()
     }
 
@@ -173,10 +173,10 @@ impl Shared {
 
     /// Asks the writer for a snapshot of this log position or a later one.
     fn want_snapshot(&self) -> oneshot::Receiver<io::Result<SnapshotFile>> {
-        let (reply, heard) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         self.lock().want_snapshot(reply);
         self.state.notify();
-        heard
+        reply_rx
     }
 
     /// Replaces the whole state by a snapshot. The view follows later: the durable file is enough to
@@ -187,7 +187,8 @@ impl Shared {
         let before = self.lock().replace(machine, file.clone());
         self.state.notify();
         self.applied.send_replace(file.meta().last_log_id);
-        let (position, rows) = (file.meta().last_log_id, file.row_count());
+        let position = file.meta().last_log_id;
+        let rows = file.row_count();
         tracing::info!(?position, rows, "snapshot installed");
         // This frees a large state, without the lock.
         drop(before);
@@ -213,7 +214,7 @@ impl Shared {
 }
 
 /// Applies one entry to the state. The error says what to do.
-pub(crate) fn apply_to(state: &mut State, entry: &LogEntry) -> Result<Applied, String> {
+pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<Applied, String> {
     let log_id = entry.log_id;
     if state.is_broken() {
         return Err("an earlier entry could not be applied".to_owned());
@@ -250,7 +251,7 @@ pub(crate) fn apply_to(state: &mut State, entry: &LogEntry) -> Result<Applied, S
 /// A shared handle to read the state machine.
 #[derive(Clone)]
 pub struct MachineHandle {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedMachine>,
 }
 
 impl MachineHandle {
@@ -287,12 +288,12 @@ impl MachineHandle {
 
     /// Sets the receiver of events. Call it once, before Raft runs.
     pub fn on_events(&self, sink: EventSink) {
-        let _only_once = self.shared.sink.set(sink);
+        let _ = self.shared.sink.set(sink);
     }
 
     /// Sets the receiver of applied entries. Call it once, before Raft runs.
     pub fn on_entries(&self, sink: EntrySink) {
-        let _only_once = self.shared.entry_sink.set(sink);
+        let _ = self.shared.entry_sink.set(sink);
     }
 
     /// Returns the newest sums of the rows on disk, the oldest first.
@@ -333,7 +334,7 @@ impl MachineHandle {
 }
 
 /// Marks that a caller waits for a snapshot, until it is dropped.
-pub struct Awaited(Arc<Shared>);
+pub struct Awaited(Arc<SharedMachine>);
 
 impl Drop for Awaited {
     fn drop(&mut self) {
@@ -343,7 +344,7 @@ impl Drop for Awaited {
 
 /// The state machine that openraft owns. Dropping it lets the writer finish and stop.
 pub struct StateMachine {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedMachine>,
 }
 
 /// Handle of openraft over our state machine.
@@ -357,7 +358,7 @@ impl Drop for StateMachine {
 
 /// Waits for a snapshot of the log position at which this builder was created, or of a later one.
 pub struct SnapshotBuilder {
-    shared: Arc<Shared>,
+    shared: Arc<SharedMachine>,
     reply: oneshot::Receiver<io::Result<SnapshotFile>>,
 }
 
@@ -372,12 +373,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf, io::Error> {
         let stopping = |_| io::Error::other("the state machine is stopping");
-        let mut is_told = false;
+        let mut is_logged = false;
         loop {
             match (&mut self.reply).await.map_err(stopping)? {
                 // An error here would end Raft; a full disk must not.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::warn!(%error, "no room for a snapshot; trying again until there is");
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;
@@ -433,12 +434,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if meta != snapshot.meta() {
             return Err(io::Error::other("the snapshot is not the one that was announced"));
         }
-        let mut is_told = false;
+        let mut is_logged = false;
         loop {
-            let (shared, file) = (Arc::clone(&self.shared), snapshot.clone());
+            let shared = Arc::clone(&self.shared);
+            let file = snapshot.clone();
             match blocking(move || shared.install(&file)).await {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::warn!(%error, "no room to install a snapshot; trying again until there is");
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;

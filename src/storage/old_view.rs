@@ -39,7 +39,8 @@ pub(crate) fn read(tree: &dyn Tree, cluster_id: u128) -> io::Result<Option<OldRo
     if tree.get(META_UNFINISHED)?.is_some() {
         return Ok(None);
     }
-    let (mut sum, mut rows) = (RowSum::default(), Vec::new());
+    let mut sum = RowSum::default();
+    let mut rows = Vec::new();
     tree.for_each(&mut |key, value| {
         if let Some((&ROW, name)) = key.split_first() {
             sum.set(name, value, 0);
@@ -57,7 +58,8 @@ pub(crate) fn read(tree: &dyn Tree, cluster_id: u128) -> io::Result<Option<OldRo
     if get(META_CLUSTER)? != cluster_id.to_le_bytes() {
         return Err(invalid("it belongs to another cluster"));
     }
-    let (applied, membership) = (get(META_APPLIED)?, get(META_MEMBERSHIP)?);
+    let applied = get(META_APPLIED)?;
+    let membership = get(META_MEMBERSHIP)?;
     let written: (u64, u64, u64) = codec::decode(&get(META_CHECKSUM)?)?;
     let found = (sum.count(), sum.sum, hash(&[&applied, &membership]));
     if written != found {

@@ -10,9 +10,9 @@ const CACHE_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 /// longer one would block apply for longer while rows are made.
 const BATCH_INTERVAL_DEFAULT: Duration = Duration::from_millis(200);
 
-/// Most changed rows taken at once, under the lock that apply waits for: some milliseconds of work. On
-/// a busy machine seconds pass between two log positions of the view, and taking all rows of that time
-/// at once would last as long as an election.
+/// Maximum number of changed rows taken at once, under the lock that apply waits for: some milliseconds
+/// of work. On a busy machine seconds pass between two log positions of the view, and taking all rows
+/// of that time at once would last as long as an election.
 const TAKEN_ROWS_MAX: usize = 2_048;
 
 /// Location and settings of the state.
@@ -32,7 +32,12 @@ pub struct Options {
 impl Options {
     /// Returns the default settings.
     pub fn new(dir: PathBuf, cluster_id: u128) -> Self {
-        let (cache_bytes, batch_interval) = (CACHE_BYTES_DEFAULT, BATCH_INTERVAL_DEFAULT);
-        Self { dir, cluster_id, cache_bytes, batch_interval, taken_rows_max: TAKEN_ROWS_MAX }
+        Self {
+            dir,
+            cluster_id,
+            cache_bytes: CACHE_BYTES_DEFAULT,
+            batch_interval: BATCH_INTERVAL_DEFAULT,
+            taken_rows_max: TAKEN_ROWS_MAX,
+        }
     }
 }

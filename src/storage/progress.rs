@@ -2,7 +2,7 @@
 
 /// A step of a restore, which takes long if the state is large.
 #[derive(Debug, Clone, Copy)]
-pub enum Step {
+pub enum RestoreStep {
     Reading,
     /// The node's log is applied up to this entry.
     Applied {
@@ -15,5 +15,5 @@ pub enum Step {
     },
 }
 
-/// Learns how far a restore is, very often.
-pub type Tell<'a> = &'a dyn Fn(Step);
+/// Receives the progress of a restore, very often.
+pub type OnProgress<'a> = &'a dyn Fn(RestoreStep);

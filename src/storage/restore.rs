@@ -24,10 +24,10 @@ use openraft::vote::RaftLeaderId;
 use crate::files::{Disk, Files, create_dir, inherit_owner};
 use crate::identity::Identity;
 use crate::log::LogStore;
-use crate::progress::{Step, Tell};
+use crate::progress::{OnProgress, RestoreStep};
 use crate::snapshot::{Header, SnapshotWriter};
 use crate::snapshots::Snapshots;
-use crate::source::{Source, State, Summary, open_backup, refused};
+use crate::source::{Source, SourceState, Summary, open_backup, refused};
 use crate::types::{LogId, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
 
 /// Directory in the data directory in which a restored snapshot waits for the first start.
@@ -64,13 +64,13 @@ pub fn prepare(
     dir: &Path,
     source: &Source<'_>,
     given: Given,
-    tell: Tell<'_>,
+    on_progress: OnProgress<'_>,
 ) -> io::Result<Prepared> {
     refuse_unless_empty(dir)?;
     let folder = dir.join(FOLDER);
     create_dir(&folder)?;
     inherit_owner(&folder)?;
-    let State { mut machine, position, summary, closed_locks } = source.read(tell)?;
+    let SourceState { mut machine, position, summary, closed_locks } = source.read(on_progress)?;
     let above = match given {
         Given::UpTo(token) => Token(token),
         Given::FirstRestore => machine.token_ceiling(),
@@ -82,7 +82,7 @@ pub fn prepare(
         ))
     })?;
     let header = Header::new(summary.cluster_id, position, machine.rows().count() as u64);
-    write(&folder, header, &machine, tell).map_err(|error| match error.kind() {
+    write(&folder, header, &machine, on_progress).map_err(|error| match error.kind() {
         io::ErrorKind::StorageFull => {
             let why = format!(
                 "{} has no room for the state, of which the first start needs a second copy; free space, then \
@@ -97,7 +97,12 @@ pub fn prepare(
 }
 
 /// Writes the restored snapshot into a directory of its own.
-fn write(folder: &Path, header: Header, machine: &Machine, tell: Tell<'_>) -> io::Result<()> {
+fn write(
+    folder: &Path,
+    header: Header,
+    machine: &Machine,
+    on_progress: OnProgress<'_>,
+) -> io::Result<()> {
     let files: Arc<dyn Files> = Arc::new(Disk::open(folder)?);
     if files.list()?.iter().any(|name| name == UNFINISHED) {
         files.remove(UNFINISHED)?;
@@ -105,7 +110,7 @@ fn write(folder: &Path, header: Header, machine: &Machine, tell: Tell<'_>) -> io
     let of = header.row_count;
     let restored = SnapshotWriter::create(&files, UNFINISHED.to_owned(), header)?;
     let rows = machine.rows().zip(1..).map(|(row, rows)| {
-        tell(Step::Written { rows, of });
+        on_progress(RestoreStep::Written { rows, of });
         row
     });
     restored.write_all(rows)?.persist(RESTORED)?;

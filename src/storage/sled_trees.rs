@@ -17,16 +17,17 @@ use crate::trees::{Change, ROWS_AT_ONCE, Rows, Tree, Trees};
 /// Pause between two tries to open a sled that is still closing.
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
-/// Most tries to open a sled that is still closing: ten seconds in all, far more than its jobs
-/// take.
+/// Maximum number of tries to open a sled that is still closing: ten seconds in all, far more than its
+/// jobs take.
 const LOCKED_TRIES_MAX: u32 = 500;
 
 /// Runs a call into sled, and turns a panic into an error. `StorageFull` means that the same call
 /// may succeed later. Any other error is `InvalidData`: the tree cannot be used.
 fn guard<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        let formatted = panic.downcast_ref::<String>().map(String::as_str);
+        let text =
+            formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
         Err(invalid(format!("sled panicked: {text}")))
     });
     result.map_err(quota_as_full).map_err(|error| match error.kind() {
@@ -99,8 +100,8 @@ impl Tree for SledTree {
 
     fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
         self.guarded(|db| {
-            let rows = db.range::<&[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-            let rows = rows.take(ROWS_AT_ONCE).map(|row| {
+            let after = db.range::<&[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+            let rows = after.take(ROWS_AT_ONCE).map(|row| {
                 let (key, value) = row?;
                 Ok((key.to_vec(), value.to_vec()))
             });

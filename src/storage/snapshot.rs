@@ -92,9 +92,18 @@ impl SnapshotWriter {
     pub fn create(files: &Arc<dyn Files>, name: String, header: Header) -> io::Result<Self> {
         let (file, name) = create_temporary(files, name)?;
         let begun = Instant::now();
-        let (offset, chain, rows, sum) = (0, SEED, 0, 0);
-        let mut writer =
-            Self { file, name, header, offset, chain, block: Vec::new(), rows, sum, begun };
+
+        let mut writer = Self {
+            file,
+            name,
+            header,
+            offset: 0,
+            chain: SEED,
+            block: Vec::new(),
+            rows: 0,
+            sum: 0,
+            begun,
+        };
         let header = codec::encode(&writer.header);
         writer.frame(KIND_HEADER, &header)?;
         Ok(writer)
@@ -143,9 +152,15 @@ impl SnapshotWriter {
         let trailer = Trailer { row_count: self.rows, row_sum: self.sum, offset: self.offset };
         self.frame(KIND_TRAILER, &codec::encode(&trailer))?;
         self.file.sync()?;
-        let (header, len, row_sum) = (self.header, self.offset, self.sum);
-        let (temporary, machine) = (Mutex::new(Some(self.name)), Mutex::default());
-        let inner = Inner { file: self.file, header, len, row_sum, temporary, machine };
+        let temporary = Mutex::new(Some(self.name));
+        let inner = Inner {
+            file: self.file,
+            header: self.header,
+            len: self.offset,
+            row_sum: self.sum,
+            temporary,
+            machine: Mutex::default(),
+        };
         Ok(SnapshotFile(Arc::new(inner)))
     }
 
@@ -176,7 +191,7 @@ struct Removable {
 impl Drop for Removable {
     fn drop(&mut self) {
         // The file may be renamed already. If it cannot be removed, the next start does so.
-        let _gone = self.files.remove(&self.name);
+        let _ = self.files.remove(&self.name);
     }
 }
 
@@ -231,8 +246,9 @@ impl SnapshotFile {
             return Err(bad("it belongs to another cluster"));
         }
         while reader.next_row()?.is_some() {}
-        let (header, row_sum) = (reader.header, reader.sum);
-        let (temporary, machine) = (Mutex::new(name), Mutex::default());
+        let Reader { header, sum: row_sum, .. } = reader;
+        let temporary = Mutex::new(name);
+        let machine = Mutex::default();
         Ok(Self(Arc::new(Inner { file, header, len, row_sum, temporary, machine })))
     }
 
@@ -334,9 +350,8 @@ impl<'a> Reader<'a> {
             return Err(newer(format!("format {} is not known", header.format)));
         }
         let offset = (payload.len() + FRAME_BYTES) as u64;
-        let (at, rows, sum) = (0, 0, 0);
         let block = Vec::new();
-        Ok(Self { file, len, header, offset, chain, block, at, rows, sum, ended: false })
+        Ok(Self { file, len, header, offset, chain, block, at: 0, rows: 0, sum: 0, ended: false })
     }
 
     /// Returns the next row, or `None` after it has read and checked the trailer.
@@ -400,7 +415,8 @@ fn read_frame(
             bad(format!("at {offset}: {error}"))
         }
     })?;
-    let (kind, checksum) = (frame.kind, frame.checksum);
+    let kind = frame.kind;
+    let checksum = frame.checksum;
     bytes.truncate(bytes.len() - 4);
     bytes.drain(..6);
     Ok((kind, bytes, checksum))

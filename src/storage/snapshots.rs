@@ -52,9 +52,13 @@ impl Snapshots {
         cluster_id: u128,
         last_purged: Option<LogId>,
     ) -> io::Result<Self> {
-        let (current, changing) = (watch::Sender::new(None), Mutex::new(()));
-        let snapshots =
-            Self { files, cluster_id, current, changing, temporaries: AtomicU64::new(0) };
+        let snapshots = Self {
+            files,
+            cluster_id,
+            current: watch::Sender::new(None),
+            changing: Mutex::new(()),
+            temporaries: AtomicU64::new(0),
+        };
         for name in names(&*snapshots.files, ".tmp")? {
             snapshots.files.remove(&name)?;
         }
@@ -104,7 +108,7 @@ impl Snapshots {
         why: &io::Error,
         last_purged: Option<LogId>,
     ) -> io::Result<()> {
-        let _changing = lock(&self.changing);
+        let _change_guard = lock(&self.changing);
         self.rename_bad(&name_of(file), why)?;
         self.files.sync_dir()?;
         self.choose(last_purged)
@@ -139,7 +143,7 @@ impl Snapshots {
     /// Gives a finished file its final name, durably, and makes it the current snapshot unless there
     /// is a newer one. Removes all but the newest `KEPT`.
     pub fn put(&self, file: &SnapshotFile) -> io::Result<()> {
-        let _changing = lock(&self.changing);
+        let _change_guard = lock(&self.changing);
         if file.persist(&name_of(file))? {
             self.files.sync_dir()?;
         }

@@ -10,7 +10,7 @@ use oarlock_core::machine::Machine;
 
 use crate::codec::invalid;
 use crate::files::create_dir_for;
-use crate::progress::{Step, Tell};
+use crate::progress::{OnProgress, RestoreStep};
 use crate::snapshot::SnapshotFile;
 use crate::stopped_node::{self, StoppedNode};
 use crate::types::{NodeId, SnapshotMeta};
@@ -76,7 +76,7 @@ fn checked(machine: Machine) -> io::Result<Machine> {
 }
 
 /// The state of a source.
-pub(crate) struct State {
+pub(crate) struct SourceState {
     pub(crate) machine: Machine,
     pub(crate) position: SnapshotMeta,
     pub(crate) summary: Summary,
@@ -84,7 +84,7 @@ pub(crate) struct State {
     pub(crate) closed_locks: u64,
 }
 
-impl State {
+impl SourceState {
     fn new(cluster_id: u128, machine: Machine, position: SnapshotMeta, origin: Origin) -> Self {
         let (term, applied_index) =
             position.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
@@ -106,9 +106,9 @@ impl State {
         Ok(Self::new(file.cluster_id(), checked(file.machine()?)?, file.meta().clone(), origin))
     }
 
-    fn of_node(dir: &Path, tell: Tell<'_>) -> io::Result<Self> {
+    fn of_node(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Self> {
         let StoppedNode { cluster_id, node_id, machine, position, written_wall_ms } =
-            stopped_node::read(dir, tell)?;
+            stopped_node::read(dir, on_progress)?;
         let origin = Origin::Node { id: node_id, written_wall_ms };
         Ok(Self::new(cluster_id, checked(machine)?, position, origin))
     }
@@ -128,21 +128,21 @@ impl State {
 }
 
 impl Source<'_> {
-    pub(crate) fn read(&self, tell: Tell<'_>) -> io::Result<State> {
+    pub(crate) fn read(&self, on_progress: OnProgress<'_>) -> io::Result<SourceState> {
         match *self {
             Self::Backup { file, others } => {
-                tell(Step::Reading);
-                let mut state = State::of_backup(file)?;
+                on_progress(RestoreStep::Reading);
+                let mut state = SourceState::of_backup(file)?;
                 others.iter().try_for_each(|other| state.protect(other))?;
                 Ok(state)
             }
-            Self::Node(dir) => State::of_node(dir, tell),
+            Self::Node(dir) => SourceState::of_node(dir, on_progress),
         }
     }
 
     /// Reads and verifies all of it.
-    pub fn inspect(&self, tell: Tell<'_>) -> io::Result<Summary> {
-        self.read(tell).map(|state| state.summary)
+    pub fn inspect(&self, on_progress: OnProgress<'_>) -> io::Result<Summary> {
+        self.read(on_progress).map(|state| state.summary)
     }
 
     /// Creates the data directory of a new cluster if it is missing, for the owner of the stopped node's:

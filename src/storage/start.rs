@@ -13,12 +13,12 @@ use oarlock_core::machine::Machine;
 
 use crate::codec::invalid;
 use crate::log::Fatal;
-use crate::machine::{MachineHandle, Shared, StateMachine};
+use crate::machine::{MachineHandle, SharedMachine, StateMachine};
 use crate::mutex::lock;
 use crate::options::Options;
 use crate::sled_trees::SledTrees;
 use crate::snapshots::Snapshots;
-use crate::state::{State, ViewState};
+use crate::state::{MachineState, ViewState};
 use crate::tree_threads::{STEP, TreeThreads};
 use crate::trees::Trees;
 use crate::types::{LogId, SnapshotMeta};
@@ -48,8 +48,8 @@ pub fn open(
     log: &LogFacts<'_>,
     fatal: Fatal,
 ) -> io::Result<(StateMachine, MachineHandle)> {
-    let trees = SledTrees::open(&options.dir.join("state"), options.cache_bytes)?;
-    let trees = TreeThreads::new(Arc::new(trees), Arc::clone(&snapshots), STEP);
+    let sled = SledTrees::open(&options.dir.join("state"), options.cache_bytes)?;
+    let trees = TreeThreads::new(Arc::new(sled), Arc::clone(&snapshots), STEP);
     let writer = open_in(Box::new(trees), options, snapshots, log, fatal)?;
     let shared = Arc::clone(&writer.shared);
     *lock(&shared.writer) = Some(WriterThread::spawn(|| writer.run())?);
@@ -72,14 +72,14 @@ pub(crate) fn open_in(
     let (state, view) = match found.view {
         Some((view, machine)) => {
             let position = view.position.clone();
-            (State::new(machine, position, ViewState::Ready, taken), Some(view))
+            (MachineState::new(machine, position, ViewState::Ready, taken), Some(view))
         }
         None => (rebuild(&snapshots, log, taken)?, None),
     };
     if rebuilt && found.old.is_none() {
         tracing::info!(from = ?state.position.last_log_id, "there is no view of the state: it is built anew");
     }
-    let shared = Shared::new(state, snapshots, fatal, rebuilt);
+    let shared = SharedMachine::new(state, snapshots, fatal, rebuilt);
     if let Some(view) = &view {
         shared.note_sum(&view.position, view.row_sum());
         shared.note_left(view.row_count());
@@ -89,7 +89,7 @@ pub(crate) fn open_in(
 }
 
 /// What is left of the view of an earlier run.
-struct Found {
+struct EarlierView {
     view: Option<(View, Machine)>,
     /// A view that is incomplete or outdated, but not damaged.
     old: Option<OldView>,
@@ -100,17 +100,17 @@ fn find(
     options: &Options,
     snapshots: &Snapshots,
     log: &LogFacts<'_>,
-) -> io::Result<Found> {
+) -> io::Result<EarlierView> {
     let is_young = snapshots.current().is_none() && log.last_purged.is_none();
     let Some(name) = view_dirs.current(is_young)? else {
-        return Ok(Found { view: None, old: None });
+        return Ok(EarlierView { view: None, old: None });
     };
     let tree = view_dirs.trees.open(&name);
     let loaded = tree.and_then(|tree| View::load(name.clone(), tree, options.cluster_id));
     let snapshot = snapshots.current().and_then(|file| file.meta().last_log_id);
     let why = match loaded {
         Ok(Some((view, machine))) => match distrust(&view.position, snapshot, log)? {
-            None => return Ok(Found { view: Some((view, machine)), old: None }),
+            None => return Ok(EarlierView { view: Some((view, machine)), old: None }),
             Some(why) => why,
         },
         Ok(None) => Distrust::Old("the process ended before it had a log position"),
@@ -119,11 +119,11 @@ fn find(
     match why {
         Distrust::Old(why) => {
             tracing::info!(name, why, "the view is built anew");
-            Ok(Found { view: None, old: Some(OldView { name, damage: None }) })
+            Ok(EarlierView { view: None, old: Some(OldView { name, damage: None }) })
         }
         Distrust::Damaged(why) => {
             view_dirs.set_aside(&name, &why)?;
-            Ok(Found { view: None, old: None })
+            Ok(EarlierView { view: None, old: None })
         }
     }
 }
@@ -153,13 +153,13 @@ fn distrust(
 }
 
 /// Returns the state of the newest good snapshot, or an empty one.
-fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Result<State> {
+fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Result<MachineState> {
     while let Some(file) = snapshots.current() {
         match file.machine() {
             Ok(machine) => {
                 let position = file.meta().clone();
                 let view = ViewState::Missing(Some(file));
-                return Ok(State::new(machine, position, view, taken));
+                return Ok(MachineState::new(machine, position, view, taken));
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 snapshots.set_aside(&file, &error, log.last_purged)?;
@@ -169,8 +169,9 @@ fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Resul
     }
     match log.last_purged {
         None => {
-            let (position, view) = (SnapshotMeta::default(), ViewState::Missing(None));
-            Ok(State::new(Machine::new(), position, view, taken))
+            let position = SnapshotMeta::default();
+            let view = ViewState::Missing(None);
+            Ok(MachineState::new(Machine::new(), position, view, taken))
         }
         Some(purged) => Err(invalid(format!(
             "this node has neither a usable view nor a snapshot from which its log goes on (the \

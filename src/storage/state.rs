@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, SnapshotMeta};
 
-/// Most batches that wait for the writer, unless a snapshot does. Further changes stay marks, which
-/// cost almost nothing.
+/// Maximum number of batches that wait for the writer, unless a snapshot does. Further changes stay
+/// marks, which cost almost nothing.
 const BATCHES_WAITING_MAX: usize = 4;
 
 /// A batch ends, if it can, at each entry whose index is a multiple of this. So the members know the
@@ -36,11 +36,11 @@ pub(crate) type ChangedRow = (RowKey, Option<Row>);
 pub(crate) struct Batch {
     pub(crate) rows: Vec<ChangedRow>,
     /// Present if the view has all changes up to a log position afterwards.
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<BatchEnd>,
 }
 
 /// A log position at which the view is the state.
-pub(crate) struct End {
+pub(crate) struct BatchEnd {
     pub(crate) position: SnapshotMeta,
     /// Callers that wait for a snapshot of this position or a later one.
     pub(crate) replies: Vec<Reply>,
@@ -63,7 +63,7 @@ pub(crate) enum ViewState {
     Ready,
 }
 
-pub(crate) struct State {
+pub(crate) struct MachineState {
     pub(crate) machine: Machine,
     pub(crate) position: SnapshotMeta,
     taken_rows_max: usize,
@@ -92,7 +92,7 @@ enum Phase {
     Broken,
 }
 
-impl State {
+impl MachineState {
     pub(crate) fn new(
         machine: Machine,
         position: SnapshotMeta,
@@ -160,8 +160,9 @@ impl State {
             return;
         }
         let rows = self.machine.take_changes();
-        let (position, replies) = (self.position.clone(), std::mem::take(&mut self.replies));
-        self.batches.push_back(Batch { rows, end: Some(End { position, replies }) });
+        let position = self.position.clone();
+        let replies = std::mem::take(&mut self.replies);
+        self.batches.push_back(Batch { rows, end: Some(BatchEnd { position, replies }) });
         (self.is_wanted, self.is_changed) = (false, false);
     }
 

@@ -19,10 +19,10 @@ use crate::files::{DirectoryLock, ReadOnly, if_exists};
 use crate::identity::Identity;
 use crate::log::StoppedLog;
 use crate::machine::apply_to;
-use crate::progress::{Step, Tell};
+use crate::progress::{OnProgress, RestoreStep};
 use crate::snapshot::SnapshotFile;
 use crate::snapshots;
-use crate::state::{State, ViewState};
+use crate::state::{MachineState, ViewState};
 use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta};
 
 pub(crate) struct StoppedNode {
@@ -35,8 +35,8 @@ pub(crate) struct StoppedNode {
 }
 
 /// Reads the whole state. Fails if the node runs, or if acknowledged data is missing.
-pub(crate) fn read(dir: &Path, tell: Tell<'_>) -> io::Result<StoppedNode> {
-    read_all(dir, tell).map_err(|error| {
+pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
+    read_all(dir, on_progress).map_err(|error| {
         let dir = dir.display();
         let advice = match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => format!(
@@ -52,8 +52,8 @@ pub(crate) fn read(dir: &Path, tell: Tell<'_>) -> io::Result<StoppedNode> {
     })
 }
 
-fn read_all(dir: &Path, tell: Tell<'_>) -> io::Result<StoppedNode> {
-    let _down = DirectoryLock::keep_down(dir)?;
+fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
+    let _directory_lock = DirectoryLock::keep_down(dir)?;
     let identity = Identity::load(dir).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => invalid("the file `identity` is damaged"),
         _ => error,
@@ -68,14 +68,14 @@ fn read_all(dir: &Path, tell: Tell<'_>) -> io::Result<StoppedNode> {
     };
     // A node without a snapshot may lack the directory in a copy.
     let snapshots = ReadOnly(dir.join("snapshots"));
-    tell(Step::Reading);
+    on_progress(RestoreStep::Reading);
     let good = if_exists(snapshots::newest_good(&snapshots, identity.cluster_id))?.flatten();
     let newest = if_exists(snapshots::newest_position(&snapshots))?.unwrap_or_default();
     let mut state = begin(good, log.purged())?;
     let next = state.position.last_log_id.map_or(0, |id| id.index + 1);
     for entry in log.entries(next) {
         let entry = entry?;
-        tell(Step::Applied { index: entry.log_id.index, last: last.index });
+        on_progress(RestoreStep::Applied { index: entry.log_id.index, last: last.index });
         apply_to(&mut state, &entry).map_err(|why| {
             io::Error::other(format!("use the release that the node ran, or a later one: {why}"))
         })?;
@@ -88,13 +88,18 @@ fn read_all(dir: &Path, tell: Tell<'_>) -> io::Result<StoppedNode> {
         )));
     }
     let written_wall_ms = log.entries(log.first()).rev().find_map(|entry| wall_ms(&entry.ok()?));
-    let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
-    let State { machine, position, .. } = state;
-    Ok(StoppedNode { cluster_id, node_id, machine, position, written_wall_ms })
+    let MachineState { machine, position, .. } = state;
+    Ok(StoppedNode {
+        cluster_id: identity.cluster_id,
+        node_id: identity.node_id,
+        machine,
+        position,
+        written_wall_ms,
+    })
 }
 
 /// Returns the state from which the log goes on.
-fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Result<State> {
+fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Result<MachineState> {
     let (machine, position) = good.map_or_else(
         || (Machine::new(), SnapshotMeta::default()),
         |(file, machine)| (machine, file.meta().clone()),
@@ -105,7 +110,7 @@ fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Re
             "the log begins with entry {from}, and no good snapshot has those before"
         )));
     }
-    Ok(State::new(machine, position, ViewState::Missing(None), usize::MAX))
+    Ok(MachineState::new(machine, position, ViewState::Missing(None), usize::MAX))
 }
 
 fn wall_ms(entry: &LogEntry) -> Option<u64> {

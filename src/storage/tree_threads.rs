@@ -54,20 +54,23 @@ impl Trees for TreeThreads {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn Tree>> {
         self.patience.lasts()?;
-        let (trees, name) = (Arc::clone(&self.trees), name.to_owned());
+        let trees = Arc::clone(&self.trees);
+        let name = name.to_owned();
         let (jobs, inbox) = mpsc::sync_channel::<Job>(1);
         let (opened, answer) = mpsc::sync_channel(1);
         let (alive, ended) = mpsc::sync_channel(1);
         let run = move || {
-            let _until_the_tree_is_closed = alive;
+            let _alive_guard = alive;
             let tree = match trees.open(&name) {
                 Ok(tree) => tree,
                 Err(error) => {
-                    let _caller_may_have_given_up = opened.send(Err(error));
+                    // The caller may have given up.
+                    let _ = opened.send(Err(error));
                     return;
                 }
             };
-            let _caller_may_have_given_up = opened.send(Ok(()));
+            // The caller may have given up.
+            let _ = opened.send(Ok(()));
             for job in inbox {
                 job(&*tree);
             }
@@ -110,7 +113,7 @@ impl Patience {
         for step in 0..STEPS {
             if step > 0 {
                 // A slow disk makes the steps longer, and one that hangs does not let them pass.
-                let _also_an_error_is_an_answer = self.snapshots.try_disk();
+                let _ = self.snapshots.try_disk();
             }
             match answer.recv_timeout(self.step) {
                 Err(RecvTimeoutError::Timeout) => {}
@@ -146,10 +149,11 @@ impl ThreadedTree {
         self.patience.lasts()?;
         let (reply, answer) = mpsc::sync_channel(1);
         let job: Job = Box::new(move |tree| {
-            let _caller_may_have_given_up = reply.send(call(tree));
+            // The caller may have given up.
+            let _ = reply.send(call(tree));
         });
         // Without a thread the job is dropped, and the answer with it.
-        let _heard = self.jobs.as_ref().map(|jobs| jobs.send(job));
+        let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
         self.patience.wait(&answer)
     }
 }
@@ -157,7 +161,8 @@ impl ThreadedTree {
 impl Tree for ThreadedTree {
     fn write(&self, changes: Vec<Change>) -> io::Result<()> {
         self.ask(move |tree| {
-            let _the_writer_has_told = yield_to_others();
+            // The writer thread has logged a failure of this call already.
+            let _ = yield_to_others();
             tree.write(changes)
         })
     }
@@ -181,7 +186,8 @@ impl Drop for ThreadedTree {
     fn drop(&mut self) {
         self.jobs = None;
         if !self.patience.is_over() {
-            let _closed_or_given_up = self.patience.wait(&self.ended);
+            // The wait ends when the tree is closed, or the patience is used up.
+            let _ = self.patience.wait(&self.ended);
         }
     }
 }

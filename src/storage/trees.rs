@@ -12,7 +12,8 @@ pub type Change = (Vec<u8>, Option<Vec<u8>>);
 /// Keys with their values, in the order of the keys.
 pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Most rows of one answer. Each call into a tree is a small piece of work, so one that takes long hangs.
+/// Maximum number of rows of one answer. Each call into a tree is a small piece of work, so one that
+/// takes long hangs.
 pub const ROWS_AT_ONCE: usize = 512;
 
 /// Receives a key and its value.

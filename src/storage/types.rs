@@ -93,9 +93,9 @@ pub type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<T
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> Callback<T> {
-    /// `tell` runs inside `apply`: it must be short and must not block.
-    pub fn new(tell: impl FnOnce(T) + Send + 'static) -> Self {
-        Self(Box::new(tell))
+    /// `callback` runs inside `apply`: it must be short and must not block.
+    pub fn new(callback: impl FnOnce(T) + Send + 'static) -> Self {
+        Self(Box::new(callback))
     }
 }
 

@@ -33,7 +33,7 @@ const SEED: u32 = 0x5649_4557;
 /// Bytes of rows after which a block ends. sled keeps up to 17 items in a page, and a page of more than 128 KiB in a file
 /// of its own.
 const BLOCK_BYTES: usize = 5 * 1024;
-/// Most blocks in one write. sled frees nothing that a write replaces before it ends.
+/// Maximum number of blocks in one write. sled frees nothing that a write replaces before it ends.
 const WRITTEN_BLOCKS_MAX: usize = 12;
 /// Old versions that a view may have beside as many as there are rows.
 const OLD_VERSIONS_MAX: u64 = 1_000;
@@ -43,7 +43,7 @@ type EachVersion<'a> = dyn FnMut(u64, &[u8], &[u8]) -> io::Result<()> + 'a;
 
 /// Persisted with each log position.
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
+struct ViewRecord {
     /// Members compare the sums of their rows, so a view has rows of one version only.
     row_version: u8,
     cluster_id: u128,
@@ -75,8 +75,8 @@ impl View {
     }
 
     fn new(name: String, tree: Box<dyn Tree>, cluster_id: u128) -> Self {
-        let (sum, position) = (RowSum::default(), SnapshotMeta::default());
-        Self { name, tree, cluster_id, sum, blocks: 0, versions: 0, position }
+        let position = SnapshotMeta::default();
+        Self { name, tree, cluster_id, sum: RowSum::default(), blocks: 0, versions: 0, position }
     }
 
     /// Reads all of an existing view. Any inconsistency is an error. Returns `None` if the view has no log position
@@ -109,21 +109,23 @@ impl View {
     /// Reads the blocks, and compares them with the record.
     fn read(&mut self, record: &[u8]) -> io::Result<()> {
         let frame = codec::parse(record, SEED)?;
-        let record: Record = codec::decode(frame.payload)?;
+        let record: ViewRecord = codec::decode(frame.payload)?;
         if record.row_version != ROW_VERSION {
             return Err(invalid("its rows have another version"));
         }
         if record.cluster_id != self.cluster_id {
             return Err(invalid("it belongs to another cluster"));
         }
-        let (mut sum, mut versions) = (RowSum::default(), 0);
+        let mut sum = RowSum::default();
+        let mut versions = 0;
         self.blocks = record.blocks;
         self.for_each_version(&mut |number, key, value| {
             sum.set(key, value, number);
             versions += 1;
             Ok(())
         })?;
-        let (found, written) = ((sum.count(), sum.sum), (record.row_count, record.row_sum));
+        let found = (sum.count(), sum.sum);
+        let written = (record.row_count, record.row_sum);
         if found != written {
             let why = format!("its rows do not add up: {found:?}, written {written:?}");
             return Err(invalid(why));
@@ -141,7 +143,9 @@ impl View {
         position: Option<&SnapshotMeta>,
         mut between: impl FnMut(Instant),
     ) -> io::Result<()> {
-        let (mut begun, mut blocks, mut block) = (Instant::now(), Vec::new(), Vec::new());
+        let mut begun = Instant::now();
+        let mut blocks = Vec::new();
+        let mut block = Vec::new();
         for row in rows {
             let (key, value) = row?;
             if block.len() >= BLOCK_BYTES {
@@ -174,7 +178,7 @@ impl View {
     }
 
     fn record(&self) -> Vec<u8> {
-        let record = Record {
+        let record = ViewRecord {
             row_version: ROW_VERSION,
             cluster_id: self.cluster_id,
             position: self.position.clone(),
@@ -212,8 +216,8 @@ impl View {
     fn for_each_version(&self, each: &mut EachVersion<'_>) -> io::Result<()> {
         self.tree.for_each(&mut |key, mut block| {
             let Some((&BLOCK, number)) = key.split_first() else { return Ok(()) };
-            let number = number.try_into().map_err(|_| invalid("a block has no number"))?;
-            let number = u64::from_be_bytes(number);
+            let bytes = number.try_into().map_err(|_| invalid("a block has no number"))?;
+            let number = u64::from_be_bytes(bytes);
             // Those of a write that was cut off are replaced one by one.
             while number < self.blocks && !block.is_empty() {
                 let (key, value) = block::take(&mut block)?;

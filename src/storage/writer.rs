@@ -1,6 +1,6 @@
 //! The thread that writes the view and the snapshots.
 //!
-//! It writes what [`State::next`] gives it, one step after the other, and sleeps while there is
+//! It writes what [`MachineState::next`] gives it, one step after the other, and sleeps while there is
 //! nothing. It reads a snapshot from the view while nothing else writes to the view. Apply never waits
 //! for the disk.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::codec::{self, invalid};
-use crate::machine::Shared;
+use crate::machine::SharedMachine;
 use crate::memory_tree::MemoryTree;
 use crate::options::Options;
 use crate::snapshot::{EncodedRow, SnapshotFile};
@@ -38,7 +38,8 @@ fn pause_after(took: Duration) -> Duration {
 }
 
 /// Encodes a row; a removed one has no value.
-pub(crate) fn encoded((key, row): ChangedRow) -> EncodedRow {
+pub(crate) fn encoded(changed: ChangedRow) -> EncodedRow {
+    let (key, row) = changed;
     (codec::encode(&key), row.as_ref().map(codec::encode).unwrap_or_default())
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct OldView {
 
 /// Owns the view.
 pub(crate) struct Writer {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedMachine>,
     pub(crate) view: Option<View>,
     /// Stays until the next view stands.
     pub(crate) old: Option<OldView>,
@@ -106,7 +107,7 @@ impl Writer {
             return Duration::ZERO;
         };
         if error.kind() == io::ErrorKind::StorageFull {
-            self.tell_full();
+            self.log_full_disk();
         } else {
             self.failures += 1;
             if self.failures == BEGIN_ATTEMPTS_MAX {
@@ -205,7 +206,7 @@ impl Writer {
         let replies = end.map(|end| end.replies);
         if let Err(error) = written {
             if error.kind() == io::ErrorKind::StorageFull {
-                self.tell_full();
+                self.log_full_disk();
             } else {
                 tracing::error!(%error, "the view cannot be written");
             }
@@ -226,7 +227,7 @@ impl Writer {
     }
 
     /// Says once that the disk is full, and not at each attempt.
-    fn tell_full(&mut self) {
+    fn log_full_disk(&mut self) {
         if !std::mem::replace(&mut self.is_full, true) {
             tracing::warn!("no room for the view of the state: it is built anew once there is");
         }
@@ -268,7 +269,7 @@ impl Writer {
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             };
             // The receiver may be gone; the snapshot counts all the same.
-            let _unheard = reply.send(answer);
+            let _ = reply.send(answer);
         }
     }
 
@@ -297,7 +298,8 @@ impl Writer {
         })?;
         let file = file.finish(view.row_sum())?;
         self.shared.snapshots.put(&file)?;
-        let (rows, bytes) = (file.row_count(), file.bytes());
+        let rows = file.row_count();
+        let bytes = file.bytes();
         let took_ms = begun.elapsed().as_millis();
         tracing::info!(position = ?position.last_log_id, rows, bytes, took_ms, "snapshot written");
         Ok(file)

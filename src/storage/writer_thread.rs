@@ -27,7 +27,7 @@ impl WriterThread {
     pub(crate) fn spawn(run: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let (alive, ended) = mpsc::sync_channel(1);
         let run = move || {
-            let _alive = alive;
+            let _alive_guard = alive;
             run();
         };
         let thread = std::thread::Builder::new().name("state-writer".to_owned()).spawn(run)?;

@@ -70,8 +70,8 @@ fn of_alert(alert: AlertDescription) -> String {
 }
 
 fn moment(at: UnixTime) -> String {
-    let at = i64::try_from(at.as_secs()).ok();
-    let at = at.and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
+    let seconds = i64::try_from(at.as_secs()).ok();
+    let at = seconds.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     at.map(|at| format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute()))
         .unwrap_or_default()
 }

@@ -31,7 +31,7 @@ pub enum Callers {
 
 /// The paths of the files.
 #[derive(Debug, Clone)]
-pub struct Files {
+pub struct TlsPaths {
     pub certificate: PathBuf,
     pub key: PathBuf,
     /// The authority that signed the certificates of the other end.
@@ -40,12 +40,13 @@ pub struct Files {
     pub revoked: Option<PathBuf>,
 }
 
-impl Files {
+impl TlsPaths {
     /// The configured paths; `None` without a certificate. An empty path of an authority or a list means that there
     /// is none.
     pub fn of(certificate: &str, key: &str, authority: &str, revoked: &str) -> Option<Self> {
         let some = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
-        let (authority, revoked) = (some(authority), some(revoked));
+        let authority = some(authority);
+        let revoked = some(revoked);
         Some(Self { certificate: some(certificate)?, key: key.into(), authority, revoked })
     }
 }
@@ -67,7 +68,7 @@ struct Current {
 /// The certificates of one listener. Its lock is the standard one, which is never held across an
 /// await.
 pub struct Material {
-    files: Files,
+    files: TlsPaths,
     callers: Callers,
     protocols: &'static [&'static [u8]],
     current: RwLock<Current>,
@@ -86,14 +87,20 @@ impl fmt::Debug for Material {
 impl Material {
     /// Reads the files. `protocols` are the ALPN names of which both ends choose the first that they share.
     pub fn read(
-        files: Files,
+        files: TlsPaths,
         callers: Callers,
         protocols: &'static [&'static [u8]],
     ) -> Result<Arc<Self>, Unusable> {
-        let current = current(&files, contents(&files)?, callers, protocols)?;
-        let (current, changed) = (RwLock::new(current), watch::Sender::new(()));
+        let current = RwLock::new(current(&files, contents(&files)?, callers, protocols)?);
         let refusals = Refusals::default();
-        Ok(Arc::new(Self { files, callers, protocols, current, changed, refusals }))
+        Ok(Arc::new(Self {
+            files,
+            callers,
+            protocols,
+            current,
+            changed: watch::Sender::new(()),
+            refusals,
+        }))
     }
 
     fn current(&self) -> RwLockReadGuard<'_, Current> {
@@ -126,7 +133,7 @@ impl Material {
 
     /// Notifies a connection of changes from now on. Call it before the handshake.
     pub fn changes(self: &Arc<Self>) -> Changes {
-        Changes { material: Arc::clone(self), told: self.changed.subscribe() }
+        Changes { material: Arc::clone(self), reloads: self.changed.subscribe() }
     }
 
     /// Whether the first certificate of a chain that was accepted before is revoked now.
@@ -162,7 +169,7 @@ impl Material {
 /// that it misses none.
 pub struct Changes {
     material: Arc<Material>,
-    told: watch::Receiver<()>,
+    reloads: watch::Receiver<()>,
 }
 
 impl Changes {
@@ -171,7 +178,7 @@ impl Changes {
     pub fn over(mut self, chain: Vec<CertificateDer<'static>>) -> Option<BoxFuture<'static, Over>> {
         let validity = Validity::of_chain(&chain)?;
         let revoked = async move {
-            while self.told.changed().await.is_ok() {
+            while self.reloads.changed().await.is_ok() {
                 if self.material.has_revoked(&chain) {
                     return;
                 }
@@ -201,9 +208,10 @@ fn read(path: &Path) -> Result<Vec<u8>, Unusable> {
     })
 }
 
-fn contents(files: &Files) -> Result<Contents, Unusable> {
+fn contents(files: &TlsPaths) -> Result<Contents, Unusable> {
     let some = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(Vec::new()), read);
-    let (authority, revoked) = (some(&files.authority)?, some(&files.revoked)?);
+    let authority = some(&files.authority)?;
+    let revoked = some(&files.revoked)?;
     Ok([read(&files.certificate)?, read(&files.key)?, authority, revoked])
 }
 
@@ -216,6 +224,15 @@ pub fn authority(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, Unusabl
     Ok(Arc::new(roots))
 }
 
+/// Why [`judge`] does not accept a certificate.
+#[derive(Debug)]
+pub enum NotAccepted {
+    /// The file holds no usable authority.
+    Authority(Unusable),
+    /// A node that trusts the authority refuses the certificate.
+    Certificate(Error),
+}
+
 /// Whether a node that trusts only this authority (path and text of a file) accepts a client's or
 /// peer's certificate at that time. The chain begins with the certificate, followed by those of
 /// intermediate authorities.
@@ -224,18 +241,19 @@ pub fn judge(
     text: &[u8],
     chain: &[CertificateDer<'_>],
     at: UnixTime,
-) -> Result<Result<(), Error>, Unusable> {
-    let roots = authority(path, text)?;
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
-    let verifier = verifier.map_err(|error| Unusable::of(path, error))?;
+) -> Result<(), NotAccepted> {
+    let roots = authority(path, text).map_err(NotAccepted::Authority)?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .build()
+        .map_err(|error| NotAccepted::Authority(Unusable::of(path, error)))?;
     let Some((leaf, between)) = chain.split_first() else {
-        return Ok(Err(Error::NoCertificatesPresented));
+        return Err(NotAccepted::Certificate(Error::NoCertificatesPresented));
     };
-    Ok(verifier.verify_client_cert(leaf, between, at).map(drop))
+    verifier.verify_client_cert(leaf, between, at).map(drop).map_err(NotAccepted::Certificate)
 }
 
 fn current(
-    files: &Files,
+    files: &TlsPaths,
     contents: Contents,
     callers: Callers,
     protocols: &[&[u8]],
@@ -249,8 +267,12 @@ fn current(
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| Unusable(error.to_string()))?;
-    let lists = files.revoked.as_ref().map(|path| revoked::lists(path, lists)).transpose()?;
-    let lists = lists.unwrap_or_default();
+    let lists = files
+        .revoked
+        .as_ref()
+        .map(|path| revoked::lists(path, lists))
+        .transpose()?
+        .unwrap_or_default();
     let verifier = verifier(files, roots.as_ref(), &lists, callers)?;
     if let Some(verifier) = &verifier
         && callers == Callers::Certified
@@ -261,10 +283,10 @@ fn current(
         Some(verifier) => builder.with_client_cert_verifier(Arc::new(Naming(Arc::clone(verifier)))),
         None => builder.with_no_client_auth(),
     };
-    let own = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(|error| {
+    let certified = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(|error| {
         Unusable(format!("{} and its key: {error}", files.certificate.display()))
     })?;
-    let own = Arc::new(SingleCertAndKey::from(own));
+    let own = Arc::new(SingleCertAndKey::from(certified));
     let mut server = builder.with_cert_resolver(own.clone());
     server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     // Disables session resumption: a returning client shows its certificate again, because it may
@@ -277,14 +299,15 @@ fn current(
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
             .with_crls(lists)
             .only_check_end_entity_revocation()
-            .build();
-        let servers = servers.map_err(|error| unfit(files, error))?;
+            .build()
+            .map_err(|error| unfit(files, error))?;
         let mut client = builder.with_webpki_verifier(servers).with_client_cert_resolver(own);
         client.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         client.resumption = Resumption::disabled();
         Ok(Arc::new(client))
     });
-    let (server, client) = (Arc::new(server), client.transpose()?);
+    let server = Arc::new(server);
+    let client = client.transpose()?;
     Ok(Current { contents, server, client, verifier, chain, validity })
 }
 
@@ -294,24 +317,23 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// The verifier of callers' certificates; `None` without an authority.
 fn verifier(
-    files: &Files,
+    files: &TlsPaths,
     roots: Option<&Arc<RootCertStore>>,
     lists: &[CertificateRevocationListDer<'static>],
     callers: Callers,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, Unusable> {
     let Some(roots) = roots else { return Ok(None) };
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
+    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
         .with_crls(lists.iter().cloned())
         .only_check_end_entity_revocation();
-    let builder = match callers {
-        Callers::Known => builder.allow_unauthenticated(),
-        Callers::Certified => builder,
-    };
+    if callers == Callers::Known {
+        builder = builder.allow_unauthenticated();
+    }
     builder.build().map(Some).map_err(|error| unfit(files, error))
 }
 
 /// The error of an authority and a list that do not work together.
-fn unfit(files: &Files, error: impl fmt::Display) -> Unusable {
+fn unfit(files: &TlsPaths, error: impl fmt::Display) -> Unusable {
     let path = files.revoked.as_ref().or(files.authority.as_ref()).unwrap_or(&files.certificate);
     Unusable::of(path, error)
 }
@@ -319,7 +341,7 @@ fn unfit(files: &Files, error: impl fmt::Display) -> Unusable {
 /// Rejects lists that do not cover the authority that signed this node's certificate: the node
 /// would accept no peer.
 fn fits(
-    files: &Files,
+    files: &TlsPaths,
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<(), Unusable> {

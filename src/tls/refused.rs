@@ -17,7 +17,8 @@ use crate::name::any_in;
 
 /// A client that tries again and again gets one line in this time for each reason.
 const LINE_EVERY_S: i64 = 60;
-/// Most refusals that are remembered. Strangers choose their names, so that there may be more.
+/// Maximum number of refusals that are remembered. Strangers choose their names, so that there may be
+/// more.
 const REMEMBERED_MAX: usize = 256;
 
 tokio::task_local! {
@@ -54,7 +55,8 @@ impl ClientCertVerifier for Naming {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.0.verify_client_cert(leaf, between, now).inspect_err(|_| {
-            let _only_in_a_handshake = NAME.try_with(|name| name.replace(any_in(leaf)));
+            // The variable exists only during a handshake.
+            let _ = NAME.try_with(|name| name.replace(any_in(leaf)));
         })
     }
 
@@ -83,10 +85,10 @@ impl ClientCertVerifier for Naming {
 
 /// The refusals of the last minute, by name and reason.
 #[derive(Default)]
-pub struct Refusals(Mutex<BTreeMap<(String, String), Told>>);
+pub struct Refusals(Mutex<BTreeMap<(String, String), LastLine>>);
 
 /// The last line about a refusal, and what came after it.
-struct Told {
+struct LastLine {
     at_s: i64,
     since: u64,
 }
@@ -99,13 +101,13 @@ impl Refusals {
         if all.len() >= REMEMBERED_MAX && !all.contains_key(&key) {
             all.clear();
         }
-        let told = all.entry(key).or_insert(Told { at_s: i64::MIN, since: 0 });
+        let last = all.entry(key).or_insert(LastLine { at_s: i64::MIN, since: 0 });
         // A wall clock may go back.
-        if (told.at_s..told.at_s.saturating_add(LINE_EVERY_S)).contains(&now_s) {
-            told.since += 1;
+        if (last.at_s..last.at_s.saturating_add(LINE_EVERY_S)).contains(&now_s) {
+            last.since += 1;
             return None;
         }
-        Some(std::mem::replace(told, Told { at_s: now_s, since: 0 }).since)
+        Some(std::mem::replace(last, LastLine { at_s: now_s, since: 0 }).since)
     }
 }
 
@@ -116,9 +118,9 @@ mod tests {
     #[test]
     fn a_name_has_one_line_a_minute_for_each_reason() {
         let refusals = Refusals::default();
-        let told: Vec<_> =
+        let last: Vec<_> =
             (0..130).filter_map(|s| Some((s, refusals.note("ci", "old", s)?))).collect();
-        assert_eq!(told, [(0, 0), (60, 59), (120, 59)]);
+        assert_eq!(last, [(0, 0), (60, 59), (120, 59)]);
         assert_eq!(refusals.note("ci", "revoked", 125), Some(0));
         assert_eq!(refusals.note("cd", "old", 125), Some(0));
         assert_eq!(refusals.note("ci", "old", 5), Some(9), "the clock was set back");

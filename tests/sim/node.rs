@@ -196,10 +196,11 @@ impl Process {
         let (mut log, writer) = stepped_log::open(files, options, Arc::clone(&end))?;
         let (vote_at_start, synced) = (runtime.block_on(log.read_vote())?, log.synced());
         let cluster_id = home.identity.cluster_id;
-        let files =
-            (Arc::new(hardware.snapshots.clone()) as _, Arc::new(hardware.views.clone()) as _);
+        let snapshots = Arc::new(hardware.snapshots.clone());
+        let views = Arc::new(hardware.views.clone());
         let facts = LogFacts { has: &|id| log.has(id), last_purged: log.bounds().1 };
-        let (state, machine, keeper) = stepped_view::open(files, cluster_id, &facts, end)?;
+        let (state, machine, keeper) =
+            stepped_view::open(snapshots, views, cluster_id, &facts, end)?;
         let starts = Starts::begin(&hardware.log, random.next())?;
         let low = Arc::clone(&hardware.low_of);
         let plan = Plan { home, common, low, ended: &fatal, starts };
@@ -405,7 +406,7 @@ fn wire(
         Box::pin(async move { asks.join_elsewhere(join).await.map_err(|error| error.to_string()) })
     }));
     let hears = Arc::clone(replicator);
-    let _first = handlers.beacon.set(Box::new(move |beacon| hears.hear(beacon)));
+    let _first = handlers.beacon.set(Box::new(move |beacon| hears.receive_beacon(beacon)));
 }
 
 /// The first lease id of the claim that a call makes.

@@ -6,7 +6,7 @@ use std::path::Path;
 use oarlock_node::config::Config;
 use oarlock_node::{api_files, peer_files};
 use oarlock_text::text;
-use oarlock_tls::material::{Callers, Files, Material, judge};
+use oarlock_tls::material::{Callers, Material, NotAccepted, TlsPaths, judge};
 use oarlock_tls::validity::{Validity, now_s};
 use oarlock_tls::{name, revoked};
 use rustls::pki_types::pem::PemObject as _;
@@ -75,7 +75,7 @@ fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
 /// Checks the certificate and its whole chain.
 type Judge<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
 
-fn of(files: Files, callers: Callers, also: Judge<'_>) -> Finding {
+fn of(files: TlsPaths, callers: Callers, also: Judge<'_>) -> Finding {
     let path = files.certificate.display().to_string();
     let material = match Material::read(files, callers, &[b"doctor"]) {
         Ok(material) => material,
@@ -162,8 +162,10 @@ fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
         fail(format!("peers refuse it: {why} ({})", path.display()), advice)
     };
     let text = std::fs::read(path).map_err(|error| foreign(&error))?;
-    let judged = judge(path, &text, chain, UnixTime::now()).map_err(|error| foreign(&error))?;
-    judged.map_err(|error| foreign(&error))
+    judge(path, &text, chain, UnixTime::now()).map_err(|why| match why {
+        NotAccepted::Authority(error) => foreign(&error),
+        NotAccepted::Certificate(error) => foreign(&error),
+    })
 }
 
 /// Whether nodes of other clusters have other names, if their authority may sign for them, too.

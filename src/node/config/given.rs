@@ -87,10 +87,10 @@ pub(super) fn misread(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let number = before.split('\n').count();
     let line = text.lines().nth(number - 1).unwrap_or_default();
-    let setting = line.split_once('=').map(|(setting, _)| setting.trim());
+    let left_side = line.split_once('=').map(|(setting, _)| setting.trim());
     // A line of a key that was pasted in may end with `=`, too.
-    let setting = setting.filter(|it| it.chars().all(|c| c.is_ascii_lowercase() || c == '_'));
-    let setting = setting.map(|it| format!(" (`{it}`)")).unwrap_or_default();
+    let name = left_side.filter(|it| it.chars().all(|c| c.is_ascii_lowercase() || c == '_'));
+    let setting = name.map(|it| format!(" (`{it}`)")).unwrap_or_default();
     format!("line {number}{setting} is no TOML: {}.", error.message())
 }
 
@@ -108,8 +108,7 @@ fn fitted(given: &str, default: &Value) -> Result<Value, &'static str> {
         // The list of members has tables, every other list has words.
         Value::Array(items) if items.is_empty() && !given.starts_with('[') => {
             let words = given.split(',').map(|word| text::value(word).to_lowercase());
-            let words = words.filter(|word| !word.is_empty()).map(Value::String);
-            Ok(Value::Array(words.collect()))
+            Ok(Value::Array(words.filter(|word| !word.is_empty()).map(Value::String).collect()))
         }
         Value::Array(_) => literal()
             .filter(Value::is_array)

@@ -103,7 +103,7 @@ pub struct Config {
     pub cluster_name: String,
     /// Certificate chain of the API, in PEM; empty for none, and then no TLS.
     pub tls_cert: String,
-    /// Its key.
+    /// Private key of `tls_cert`, in PEM.
     pub tls_key: String,
     /// Authority of client certificates; empty for none.
     pub tls_client_ca: String,
@@ -111,7 +111,7 @@ pub struct Config {
     pub tls_revoked: String,
     /// Certificate of this node among its peers; empty for none, and then no TLS.
     pub peer_tls_cert: String,
-    /// Its key.
+    /// Private key of `peer_tls_cert`, in PEM.
     pub peer_tls_key: String,
     /// Authority of the certificates of peers.
     pub peer_tls_ca: String,
@@ -231,8 +231,8 @@ impl Config {
 
     /// The addresses at which others reach the peer listener and the API of this node.
     pub fn advertised(&self) -> (String, String) {
-        let or = |told: &String, bound: &String| {
-            if told.is_empty() { bound.clone() } else { told.clone() }
+        let or = |advertised: &String, bound: &String| {
+            if advertised.is_empty() { bound.clone() } else { advertised.clone() }
         };
         (
             or(&self.advertise_peer_address, &self.peer_address),
@@ -254,8 +254,8 @@ impl Config {
         let bytes = path.map_or(Ok(Vec::new()), |path| {
             std::fs::read(path).map_err(|error| unreadable(path, &error))
         })?;
-        let text = text::decode(&bytes);
-        let text = text.map_err(|error| unreadable(path.unwrap_or(Path::new("")), &error))?;
+        let text = text::decode(&bytes)
+            .map_err(|error| unreadable(path.unwrap_or(Path::new("")), &error))?;
         let variables = given::variables(std::env::vars_os(), &defaults()?)
             .map_err(|name| ConfigErrors(vec![format!("{name} is not UTF-8.")]))?;
         let config = Self::parse(text, variables)?;
@@ -267,8 +267,9 @@ impl Config {
         text: &str,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigErrors> {
-        let table = text.parse::<toml::Table>();
-        let mut table = table.map_err(|error| ConfigErrors(vec![given::misread(text, &error)]))?;
+        let mut table = text
+            .parse::<toml::Table>()
+            .map_err(|error| ConfigErrors(vec![given::misread(text, &error)]))?;
         let defaults = defaults()?;
         let mut unfit = given::unknown(&table, &defaults);
         unfit.extend(given::merge(&mut table, &defaults, variables));

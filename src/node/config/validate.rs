@@ -24,7 +24,10 @@ pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let is_ip_v6 = host.starts_with('[') && host.ends_with(']');
     let is_strange = |c: char| c.is_whitespace() || matches!(c, '/' | '@') || c == ':' && !is_ip_v6;
-    Some((host, port.parse().ok()?)).filter(|_| !host.is_empty() && !host.contains(is_strange))
+    if host.is_empty() || host.contains(is_strange) {
+        return None;
+    }
+    Some((host, port.parse().ok()?))
 }
 
 /// Settings of listeners that a node may lack.
@@ -187,11 +190,9 @@ fn advertised(config: &Config, problems: &mut Vec<String>) {
 }
 
 fn timing(config: &Config, problems: &mut Vec<String>) {
-    let (heartbeat, min, max) = (
-        config.heartbeat_interval_ms,
-        config.election_timeout_min_ms,
-        config.election_timeout_max_ms,
-    );
+    let heartbeat = config.heartbeat_interval_ms;
+    let min = config.election_timeout_min_ms;
+    let max = config.election_timeout_max_ms;
     if heartbeat == 0 {
         problems.push("heartbeat_interval_ms is at least 1.".into());
     }

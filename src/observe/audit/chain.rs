@@ -13,7 +13,7 @@ use std::io::{self, BufRead};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::audit::record::Record;
+use crate::audit::record::AuditRecord;
 
 /// Longest line. Names, owners and reasons are bounded, and a line names at most 256 locks.
 pub(super) const LINE_BYTES_MAX: usize = 512 * 1024;
@@ -69,9 +69,9 @@ struct Body<'a> {
     line: u64,
     previous: &'a str,
     #[serde(flatten)]
-    place: Place<'a>,
+    place: LinePosition<'a>,
     #[serde(flatten)]
-    record: &'a Record,
+    record: &'a AuditRecord,
 }
 
 /// The fields of a line that matter to its chain.
@@ -97,7 +97,7 @@ fn is_zero(more: &u64) -> bool {
 
 /// The fields of a line that come neither from its record nor from the line before it.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Place<'a> {
+pub(super) struct LinePosition<'a> {
     pub(super) cluster: &'a str,
     pub(super) index: u64,
     /// Lines of the same entry that follow.
@@ -113,13 +113,18 @@ fn hash(text: &str) -> String {
 
 impl Head {
     /// Appends a line to the text and moves the head behind it.
-    pub(super) fn append(&mut self, text: &mut String, place: Place<'_>, record: &Record) {
+    pub(super) fn append(
+        &mut self,
+        text: &mut String,
+        place: LinePosition<'_>,
+        record: &AuditRecord,
+    ) {
         let number = self.line.saturating_add(1);
         let line = Body { line: number, previous: &self.hash, place, record };
         // A structure of texts and numbers always has a form in JSON.
         let mut body = serde_json::to_string(&line).unwrap_or_default();
         body.pop();
-        let Place { cluster, index, more, .. } = place;
+        let LinePosition { cluster, index, more, .. } = place;
         *self = Self { line: number, cluster: cluster.to_owned(), index, more, hash: hash(&body) };
         text.push_str(&body);
         text.push_str(HASH);
@@ -171,28 +176,35 @@ pub struct Broken {
     pub why: String,
 }
 
+/// Why a file is not verified.
+#[derive(Debug)]
+pub enum VerifyError {
+    /// Reading the file failed, so nothing is known about its lines.
+    Unreadable(io::Error),
+    /// The file was changed.
+    Broken(Broken),
+}
+
 /// Verifies a file line by line. `before` is the end of the file that was rotated away before it;
 /// without it the first line may follow any.
-pub fn verify(
-    mut file: impl BufRead,
-    before: Option<&Head>,
-) -> io::Result<Result<Verified, Broken>> {
+pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<Verified, VerifyError> {
     let mut head = before.cloned();
     let mut verified = Verified::default();
-    let (mut line_in_file, mut line) = (0, String::new());
+    let mut line_in_file = 0;
+    let mut line = String::new();
     loop {
         line.clear();
         let mut bounded = io::Read::take(&mut file, LINE_BYTES_MAX as u64);
         let read = match bounded.read_line(&mut line) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let why = "it is not text".to_owned();
-                return Ok(Err(Broken { line_in_file: line_in_file + 1, why }));
+                return Err(VerifyError::Broken(Broken { line_in_file: line_in_file + 1, why }));
             }
-            read => read?,
+            read => read.map_err(VerifyError::Unreadable)?,
         };
         if read == 0 {
             verified.head = head.unwrap_or_default();
-            return Ok(Ok(verified));
+            return Ok(verified);
         }
         line_in_file += 1;
         match follow(head.as_ref(), &line) {
@@ -205,7 +217,7 @@ pub fn verify(
                 verified.changes_of_cluster += u64::from(changed);
                 head = Some(next);
             }
-            Err(why) => return Ok(Err(Broken { line_in_file, why })),
+            Err(why) => return Err(VerifyError::Broken(Broken { line_in_file, why })),
         }
     }
 }

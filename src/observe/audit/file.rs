@@ -14,8 +14,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::audit::chain::{Gap, Head, LINE_BYTES_MAX, Place};
-use crate::audit::record::Record;
+use crate::audit::chain::{Gap, Head, LINE_BYTES_MAX, LinePosition};
+use crate::audit::record::AuditRecord;
 
 /// Stands for the index of the previous line, for lines that belong to no entry.
 pub(super) const AS_BEFORE: u64 = u64::MAX;
@@ -26,7 +26,7 @@ pub(super) struct Batch {
     pub(super) index: u64,
     pub(super) wall_ms: Option<u64>,
     pub(super) missing: Option<Gap>,
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<AuditRecord>,
 }
 
 /// An audit file and the chain in it.
@@ -47,10 +47,15 @@ pub(super) struct AuditFile {
 impl AuditFile {
     /// Opens the file, creates it if need be, and finds the end of its chain.
     pub(super) fn open(path: &Path, cluster_id: u128) -> io::Result<Self> {
-        let (path, cluster) = (path.to_owned(), format!("{cluster_id:032x}"));
-        let mut last = OpenOptions::new();
-        let last = last.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let mut last = last.open(path.with_added_extension("last"))?;
+        let path = path.to_owned();
+        let cluster = format!("{cluster_id:032x}");
+        let mut last = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path.with_added_extension("last"))?;
         let kept = kept(&mut last)?;
         let head = Head::default();
         let mut it = Self { path, cluster, file: None, last, head, lost: None, missing: None };
@@ -74,9 +79,10 @@ impl AuditFile {
     /// Writes the line that begins a run, with the log applied up to `applied`. Returns the gap
     /// before it.
     pub(super) fn begin(&mut self, applied: u64) -> io::Result<Option<Gap>> {
-        let (begun, last) = (self.head.cluster == self.cluster, self.index());
+        let begun = self.head.cluster == self.cluster;
+        let last = self.index();
         let missing = (begun && applied > last).then_some(Gap { from: last + 1, to: applied });
-        let records = vec![Record::began()];
+        let records = vec![AuditRecord::began()];
         let index = applied.max(last);
         match self.write(&[Batch { index, wall_ms: None, missing, records }]) {
             // As with a disk that fills up later: the file says what it lacks once there is room.
@@ -107,24 +113,25 @@ impl AuditFile {
         if self.file.is_none() || self.is_rotated()? {
             self.reopen()?;
         }
-        let (mut head, mut text) = (self.head.clone(), String::new());
-        let at = |index| Place { cluster: &self.cluster, index, more: 0, wall_ms: None };
+        let mut head = self.head.clone();
+        let mut text = String::new();
+        let at = |index| LinePosition { cluster: &self.cluster, index, more: 0, wall_ms: None };
         if let Some(gap) = self.missing {
-            head.append(&mut text, at(self.index()), &Record::gap(gap.from, gap.to));
+            head.append(&mut text, at(self.index()), &AuditRecord::gap(gap.from, gap.to));
         }
-        let mut missing_lines = self.lost.map(|(from, to)| Record::lost(from, to));
+        let mut missing_lines = self.lost.map(|(from, to)| AuditRecord::lost(from, to));
         for batch in batches {
             let records: Vec<_> =
                 missing_lines.take().into_iter().chain(batch.records.iter().cloned()).collect();
             if let Some(gap) = batch.missing {
-                head.append(&mut text, at(gap.to), &Record::gap(gap.from, gap.to));
+                head.append(&mut text, at(gap.to), &AuditRecord::gap(gap.from, gap.to));
             }
             let index = match batch.index {
                 AS_BEFORE => head.whole(&self.cluster),
                 index => index,
             };
             for (more, record) in (0..records.len() as u64).rev().zip(&records) {
-                let place = Place { more, wall_ms: batch.wall_ms, ..at(index) };
+                let place = LinePosition { more, wall_ms: batch.wall_ms, ..at(index) };
                 head.append(&mut text, place, record);
             }
         }

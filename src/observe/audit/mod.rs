@@ -31,7 +31,7 @@ use tokio::task::JoinHandle;
 
 use crate::audit::chain::Gap;
 use crate::audit::file::{AS_BEFORE, AuditFile, Batch};
-use crate::audit::record::Record;
+use crate::audit::record::AuditRecord;
 use crate::metrics::Metrics;
 
 /// Entries that may wait for the disk. More than these are dropped, and a `gap` line names them.
@@ -48,7 +48,7 @@ const QUEUE_CALLS_MAX: usize = 1_024;
 /// must not fill the disk.
 const STRANGERS_PER_SECOND: u32 = 10;
 
-/// Most entries in one write.
+/// Maximum number of entries in one write.
 const ENTRIES_PER_WRITE: usize = 256;
 
 /// The audit of one node.
@@ -65,7 +65,7 @@ struct Calls {
     queue: Option<mpsc::Sender<Batch>>,
     waiting: Arc<AtomicUsize>,
     /// Calls dropped since the last written line.
-    untold: u64,
+    dropped: u64,
     /// The last second with an unauthenticated caller, and the number of such calls in it.
     strangers: (u64, u32),
 }
@@ -101,7 +101,8 @@ impl Audit {
         let waiting: Arc<AtomicUsize> = Arc::default();
         let calls = Calls { queue: Some(queue.clone()), ..Calls::default() };
         let writer = tokio::task::spawn_blocking({
-            let (metrics, waiting) = (Arc::clone(&metrics), Arc::clone(&waiting));
+            let metrics = Arc::clone(&metrics);
+            let waiting = Arc::clone(&waiting);
             let calls = Arc::clone(&calls.waiting);
             move || write(file, batches, &waiting, &calls, &metrics)
         });
@@ -127,7 +128,7 @@ impl Audit {
     }
 
     /// Records an applied entry. Never blocks.
-    pub fn tell(&self, index: u64, entry: &AppliedEntry<'_>) {
+    pub fn record_entry(&self, index: u64, entry: &AppliedEntry<'_>) {
         let mut entries = self.entries();
         if entries.next < index {
             let skipped = Gap { from: entries.next, to: index - 1 };
@@ -147,16 +148,16 @@ impl Audit {
     pub fn break_glass(&self, asked: &str) {
         let mut entries = self.entries();
         let last = entries.next.saturating_sub(1).max(entries.written);
-        entries.pass_on(last, None, vec![Record::break_glass(asked)], &self.metrics);
+        entries.pass_on(last, None, vec![AuditRecord::break_glass(asked)], &self.metrics);
     }
 
     /// Records a call to this node, with the time of its own clock. Never blocks.
     pub fn called(&self, called: &AuditedCall<'_>, wall_ms: u64) {
         let mut calls = self.calls();
         if called.is_known || calls.admits_stranger(wall_ms / 1_000) {
-            calls.pass_on(Some(Record::called(called)), wall_ms);
+            calls.pass_on(Some(AuditRecord::called(called)), wall_ms);
         } else {
-            calls.untold += 1;
+            calls.dropped += 1;
         }
     }
 
@@ -174,7 +175,7 @@ impl Audit {
         let writer = {
             let mut entries = self.entries();
             let last = entries.next.saturating_sub(1).max(entries.written);
-            entries.pass_on(last, None, vec![Record::stopped()], &self.metrics);
+            entries.pass_on(last, None, vec![AuditRecord::stopped()], &self.metrics);
             entries.queue = None;
             entries.writer.take()
         };
@@ -199,11 +200,11 @@ impl Calls {
         count <= STRANGERS_PER_SECOND
     }
 
-    fn pass_on(&mut self, record: Option<Record>, wall_ms: u64) {
+    fn pass_on(&mut self, record: Option<AuditRecord>, wall_ms: u64) {
         let Some(queue) = &self.queue else { return };
         let is_call = record.is_some();
-        let untold = (self.untold > 0).then(|| Record::untold(self.untold));
-        let records: Vec<Record> = untold.into_iter().chain(record).collect();
+        let dropped = (self.dropped > 0).then(|| AuditRecord::dropped(self.dropped));
+        let records: Vec<AuditRecord> = dropped.into_iter().chain(record).collect();
         if records.is_empty() {
             return;
         }
@@ -213,10 +214,10 @@ impl Calls {
         let fits = self.waiting.load(Ordering::Acquire) < QUEUE_CALLS_MAX;
         self.waiting.fetch_add(1, Ordering::AcqRel);
         if fits && queue.try_send(batch).is_ok() {
-            self.untold = 0;
+            self.dropped = 0;
         } else {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
-            self.untold += u64::from(is_call);
+            self.dropped += u64::from(is_call);
         }
     }
 }
@@ -226,12 +227,13 @@ impl Entries {
         &mut self,
         index: u64,
         wall_ms: Option<u64>,
-        records: Vec<Record>,
+        records: Vec<AuditRecord>,
         metrics: &Metrics,
     ) {
         let Some(queue) = &self.queue else { return };
         // Only this function adds to the count, so the real value can only be lower.
-        let (lines, waiting) = (records.len(), self.waiting.load(Ordering::Acquire));
+        let lines = records.len();
+        let waiting = self.waiting.load(Ordering::Acquire);
         let fits = waiting == 0 || waiting.saturating_add(lines) <= QUEUE_LINES_MAX;
         let batch = Batch { index, wall_ms, missing: self.missing, records };
         self.waiting.fetch_add(lines, Ordering::AcqRel);

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 /// One line, without its place in the chain. Fields that do not apply are left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Record {
+pub(super) struct AuditRecord {
     action: &'static str,
     /// The owner of the lock, as far as the log knows who acted.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,7 +35,7 @@ pub(super) struct Record {
     reason: Option<String>,
 }
 
-impl Record {
+impl AuditRecord {
     fn new(action: &'static str) -> Self {
         Self { action, ..Self::default() }
     }
@@ -76,7 +76,7 @@ impl Record {
     }
 
     /// This many calls to this node have no line.
-    pub(super) fn untold(calls: u64) -> Self {
+    pub(super) fn dropped(calls: u64) -> Self {
         Self::new("gap").saying(format!("{calls} calls to this node have no line"))
     }
 
@@ -137,17 +137,17 @@ fn failed(error: &ServiceError) -> &'static str {
 }
 
 /// The lines of an entry, and the wall clock of the leader that wrote it, for display.
-pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<Record>) {
+pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
     match entry {
         AppliedEntry::Blank => (None, Vec::new()),
         AppliedEntry::Members { voters, learners } => {
             let detail = format!("voters {voters:?}, learners {learners:?}");
-            (None, vec![Record::new("members").saying(detail)])
+            (None, vec![AuditRecord::new("members").saying(detail)])
         }
         AppliedEntry::Commands(entry, applied) => {
             let commands = entry.commands.iter().map(|(_, command)| command);
             let answered = commands.zip(&applied.outcomes);
-            let mut records: Vec<Record> =
+            let mut records: Vec<AuditRecord> =
                 answered.filter_map(|(command, outcome)| of_command(command, outcome)).collect();
             records.extend(applied.events.iter().filter_map(of_event));
             (Some(entry.wall_ms), records)
@@ -155,7 +155,7 @@ pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<Record>) {
     }
 }
 
-fn of_command(command: &Command, outcome: &Outcome) -> Option<Record> {
+fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
     if let Outcome::Rejected(reason) = outcome {
         return rejected(command, labels::rejection(reason));
     }
@@ -166,19 +166,20 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<Record> {
                 ForceTarget::All => "all".to_owned(),
             };
             let ended = if let Outcome::ForceReleased(ended) = outcome { ended.len() } else { 0 };
-            let record = Record::new("forced").on([name]);
-            let record = record.saying(format!("{taken}; taken from {ended}"));
-            Some(Record { reason: Some(reason.as_str().to_owned()), ..record })
+            let record = AuditRecord::new("forced")
+                .on([name])
+                .saying(format!("{taken}; taken from {ended}"));
+            Some(AuditRecord { reason: Some(reason.as_str().to_owned()), ..record })
         }
         Command::PutRecord { key, value, .. } => {
             let what = if value.is_some() { "written" } else { "deleted" };
-            Some(Record::new("record").saying(format!("{} {what}", key.as_str())))
+            Some(AuditRecord::new("record").saying(format!("{} {what}", key.as_str())))
         }
         Command::AcquireAs(_) | Command::Charged(_) => {
             let descriptor = Descriptor::of(command);
             let reason = Some(descriptor.overrides?.as_str().to_owned());
-            let record = Record::new("override").by(descriptor.owner?).on(descriptor.locks());
-            Some(Record { reason, ..record })
+            let record = AuditRecord::new("override").by(descriptor.owner?).on(descriptor.locks());
+            Some(AuditRecord { reason, ..record })
         }
         // The events report every grant and its end, whatever command caused them.
         _ => None,
@@ -186,17 +187,18 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<Record> {
 }
 
 /// A rejected command. `None` if the command names only an id, which the audit never shows.
-fn rejected(command: &Command, reason: &str) -> Option<Record> {
+fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
     let descriptor = Descriptor::of(command);
     let what = match command {
         Command::PutRecord { key, .. } => key.as_str(),
         _ => descriptor.rejected_action?,
     };
-    let record = Record::new("refused").on(descriptor.locks()).saying(format!("{what}: {reason}"));
-    Some(Record { actor: descriptor.owner.map(|owner| owner.as_str().to_owned()), ..record })
+    let record =
+        AuditRecord::new("refused").on(descriptor.locks()).saying(format!("{what}: {reason}"));
+    Some(AuditRecord { actor: descriptor.owner.map(|owner| owner.as_str().to_owned()), ..record })
 }
 
-fn of_event(event: &Event) -> Option<Record> {
+fn of_event(event: &Event) -> Option<AuditRecord> {
     match &event.kind {
         EventKind::Granted { grant, .. } => {
             let mode = match grant.mode {
@@ -205,16 +207,18 @@ fn of_event(event: &Event) -> Option<Record> {
                 Mode::Permits(permits) => format!("{} of {}", permits.count(), permits.limit()),
             };
             let event = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
-            let record = Record::new(event).by(&grant.owner).on([&grant.name]).saying(mode);
-            Some(Record { token: Some(grant.token.0), ..record })
+            let record = AuditRecord::new(event).by(&grant.owner).on([&grant.name]).saying(mode);
+            Some(AuditRecord { token: Some(grant.token.0), ..record })
         }
         EventKind::Ended { ended, owner, reason, .. } => {
             let token = Some(ended.token?.0);
             let reason = reason.as_ref().map(|reason| reason.as_str().to_owned());
             let event = if ended.name.frozen().is_some() { "thawed" } else { "ended" };
-            let record =
-                Record::new(event).by(owner).on([&ended.name]).saying(labels::lease_end(ended.how));
-            Some(Record { token, reason, ..record })
+            let record = AuditRecord::new(event)
+                .by(owner)
+                .on([&ended.name])
+                .saying(labels::lease_end(ended.how));
+            Some(AuditRecord { token, reason, ..record })
         }
         EventKind::Queued { .. }
         | EventKind::Reopened { .. }

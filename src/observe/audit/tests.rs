@@ -13,7 +13,7 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::observer::{AppliedEntry, AuditedCall, CallEnd};
 
 use super::Audit;
-use super::chain::{Broken, Head, Verified, verify};
+use super::chain::{Broken, Head, Verified, VerifyError, verify};
 use crate::metrics::Metrics;
 
 const CLUSTER: u128 = 7;
@@ -33,7 +33,7 @@ fn forced(name: &str) -> (Entry, Applied) {
 fn tell(audit: &Audit, indices: impl IntoIterator<Item = u64>) {
     for index in indices {
         let (entry, applied) = forced(&format!("lock/{index}"));
-        audit.tell(index, &AppliedEntry::Commands(&entry, &applied));
+        audit.record_entry(index, &AppliedEntry::Commands(&entry, &applied));
     }
 }
 
@@ -47,7 +47,10 @@ fn start_in(cluster_id: u128, path: &Path, applied: u64) -> Arc<Audit> {
 
 fn judge(path: &Path, before: Option<&Head>) -> Result<Verified, Broken> {
     let file = fs::File::open(path).expect("it is there");
-    verify(BufReader::new(file), before).expect("it can be read")
+    verify(BufReader::new(file), before).map_err(|error| match error {
+        VerifyError::Broken(broken) => broken,
+        VerifyError::Unreadable(error) => panic!("read the audit file: {error}"),
+    })
 }
 
 fn lines(path: &Path) -> Vec<serde_json::Value> {
@@ -194,7 +197,7 @@ async fn a_snapshot_instead_of_entries_is_a_gap() {
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     tell(&audit, [1]);
-    audit.tell(500, &AppliedEntry::Blank);
+    audit.record_entry(500, &AppliedEntry::Blank);
     tell(&audit, [501]);
     audit.finish().await;
     assert_eq!(actions(&path), ["began", "forced", "gap", "forced", "stopped"]);
@@ -213,7 +216,7 @@ async fn a_failed_write_is_told_and_made_up_for_by_a_gap() {
         index,
         wall_ms: None,
         missing: None,
-        records: vec![super::record::Record::began()],
+        records: vec![super::record::AuditRecord::began()],
     };
     // The folder is gone: there is no file to go on with.
     fs::rename(&folder, dir.path().join("away")).expect("moved");
@@ -265,7 +268,7 @@ async fn the_queue_is_bounded_in_lines_and_one_that_is_larger_by_itself_passes_a
         let outcomes = applied.into_iter().flat_map(|applied| applied.outcomes).collect();
         let entry = Entry { level: LEVEL, wall_ms: 7, commands };
         let applied = Applied { outcomes, ..Applied::default() };
-        audit.tell(index, &AppliedEntry::Commands(&entry, &applied));
+        audit.record_entry(index, &AppliedEntry::Commands(&entry, &applied));
     };
     let more_than_fits = super::QUEUE_LINES_MAX + 1;
     entry(1, more_than_fits);
@@ -314,7 +317,7 @@ fn tell_three(audit: &Audit, index: u64) {
         entry.commands.extend(more.commands);
         applied.outcomes.extend(did.outcomes);
     }
-    audit.tell(index, &AppliedEntry::Commands(&entry, &applied));
+    audit.record_entry(index, &AppliedEntry::Commands(&entry, &applied));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,8 +50,8 @@ impl RaftReplicator {
 
     async fn record_start(&self, member: NodeId, start: Start) -> Result<(), String> {
         let key = RecordKey::new(&format!("{STARTED}{member}")).map_err(|invalid| invalid.0)?;
-        let value = format!("{} {:016x}", start.number, start.process);
-        let value = RecordValue::new(value.as_bytes()).map_err(|invalid| invalid.0)?;
+        let text = format!("{} {:016x}", start.number, start.process);
+        let value = RecordValue::new(text.as_bytes()).map_err(|invalid| invalid.0)?;
         let put = Command::PutRecord { key, value: Some(value), expected: Expected::Anything };
         match self.propose(put).await {
             // After an error the next heartbeat tries again, here or at the next leader.
@@ -63,7 +63,7 @@ impl RaftReplicator {
     /// Tells the followers what is on the disk of this node while it leads. Never returns.
     pub(super) async fn report_disk(&self) {
         let mut applied = self.machine.applied();
-        let mut told = None;
+        let mut reported = None;
         loop {
             // The disk may take longer than the majority, so look again without a new entry.
             let grown = tokio::time::timeout(self.heartbeat_interval, applied.changed()).await;
@@ -71,11 +71,11 @@ impl RaftReplicator {
                 return std::future::pending().await;
             }
             if !self.leadership.borrow().serving_here {
-                told = None;
+                reported = None;
                 continue;
             }
             let kept = self.peers.local.marks.kept();
-            if told.replace(kept) != Some(kept) {
+            if reported.replace(kept) != Some(kept) {
                 self.peers.report();
                 tokio::time::sleep(REPORT_PAUSE).await;
             }

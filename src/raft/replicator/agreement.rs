@@ -101,7 +101,8 @@ impl RaftReplicator {
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        let _in_time = tokio::time::timeout(FIRST_DEADLINE, compared).await;
+        // The caller goes on after the deadline, too.
+        let _ = tokio::time::timeout(FIRST_DEADLINE, compared).await;
     }
 
     /// Compares the states of as many voters as `enough` says, this leader among them. Returns whether a
@@ -128,8 +129,8 @@ impl RaftReplicator {
     }
 
     async fn sums_of(&self, id: NodeId) -> (NodeId, Option<Vec<StateSum>>) {
-        let answer = self.peers.forward(id, None, Call::StateSums);
-        let answer = tokio::time::timeout(ANSWER_DEADLINE, answer).await;
+        let request = self.peers.forward(id, None, Call::StateSums);
+        let answer = tokio::time::timeout(ANSWER_DEADLINE, request).await;
         let found = match answer {
             Ok(Ok(Reply { body: ReplyBody::StateSums(found), .. })) => Some(found),
             Ok(Ok(_) | Err(_)) | Err(_) => None,
@@ -155,7 +156,8 @@ impl RaftReplicator {
                 to,
                 "this leader has another state than the majority: it gives way; replace it"
             );
-            let _stopping = self.offer(to).await;
+            // The offer fails only if this node is stopping.
+            let _ = self.offer(to).await;
         } else {
             tracing::error!(?different, "{REFUSED}");
         }

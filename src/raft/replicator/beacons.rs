@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::transport::Beacon;
 
-/// Most beacons kept until this node has applied the state that they describe. At one per heartbeat
-/// this is some seconds. The state of a follower farther behind has an unknown age.
+/// Maximum number of beacons kept until this node has applied the state that they describe. At one per
+/// heartbeat this is some seconds. The state of a follower farther behind has an unknown age.
 const BEACONS_PENDING_MAX: usize = 64;
 
 /// A beacon is compared with those of so much time before it. A leader gives a connection up after
@@ -27,7 +27,7 @@ const COMPARED: Duration = Duration::from_secs(5);
 /// Beacons closer together than this are one to compare with, so that their number is bounded.
 const STEP: Duration = Duration::from_millis(100);
 
-/// After so many heartbeats without a turn this process counts as paused.
+/// After this many heartbeats without a turn this process counts as paused.
 const PAUSED_HEARTBEATS: u32 = 4;
 
 /// Beacons that this node received from the leader, each with the time when it was sent.
@@ -63,7 +63,7 @@ impl Beacons {
 
     /// Takes a beacon that was read at this time. A leader that does not serve yet does not say when a
     /// majority acknowledged it: what an earlier one said goes on to count.
-    pub(super) fn hear(&mut self, beacon: Beacon, at: Instant) {
+    pub(super) fn receive_beacon(&mut self, beacon: Beacon, at: Instant) {
         let sent_at = self.sent_at(&beacon, at);
         if beacon.quorum_age_ms.is_none() {
             return;
@@ -157,12 +157,12 @@ mod tests {
         let at = clock::now();
         let mut beacons = Beacons::new(HEARTBEAT, at);
         assert!(beacons.reached(9).is_none(), "nothing was heard yet");
-        beacons.hear(beacon(5), at);
-        beacons.hear(beacon(7), at + Duration::from_millis(100));
+        beacons.receive_beacon(beacon(5), at);
+        beacons.receive_beacon(beacon(7), at + Duration::from_millis(100));
         assert!(beacons.reached(4).is_none(), "a follower that lags does not know its age");
         assert_eq!(beacons.reached(6).map(|(beacon, _)| beacon.applied_index), Some(5));
         assert_eq!(beacons.reached(7).map(|(beacon, _)| beacon.applied_index), Some(7));
-        beacons.hear(beacon(9), at);
+        beacons.receive_beacon(beacon(9), at);
         let still = beacons.reached(8).map(|(beacon, _)| beacon.applied_index);
         assert_eq!(still, Some(7), "the age goes on from the newest state that is here");
     }
@@ -171,9 +171,9 @@ mod tests {
     fn a_leader_that_does_not_serve_yet_makes_no_state_old() {
         let begin = clock::now();
         let mut beacons = Beacons::new(HEARTBEAT, begin);
-        beacons.hear(sent(1, 50_000), begin);
+        beacons.receive_beacon(sent(1, 50_000), begin);
         let later = begin + Duration::from_millis(300);
-        beacons.hear(Beacon { quorum_age_ms: None, ..sent(2, 50_100) }, later);
+        beacons.receive_beacon(Beacon { quorum_age_ms: None, ..sent(2, 50_100) }, later);
         assert_eq!(age_ms(&mut beacons, later), 300);
     }
 
@@ -181,7 +181,7 @@ mod tests {
     fn what_is_pending_is_bounded_and_keeps_the_oldest() {
         let mut beacons = Beacons::new(HEARTBEAT, clock::now());
         for index in 0..1_000 {
-            beacons.hear(beacon(index), clock::now());
+            beacons.receive_beacon(beacon(index), clock::now());
         }
         assert_eq!(beacons.pending.len(), BEACONS_PENDING_MAX);
         assert!(beacons.reached(0).is_some());
@@ -200,16 +200,16 @@ mod tests {
         let mut beacons = Beacons::new(HEARTBEAT, begin);
         for beat in (0..1_000).step_by(100) {
             beacons.wake(at(beat));
-            beacons.hear(sent(1, 50_000 + beat), at(beat + 3));
+            beacons.receive_beacon(sent(1, 50_000 + beat), at(beat + 3));
         }
         assert_eq!(age_ms(&mut beacons, at(950)), 47);
         // The process stands still for eight seconds. The beacons of the first three wait.
         for beat in (1_000..4_000).step_by(100) {
-            beacons.hear(sent(1, 50_000 + beat), at(9_000));
+            beacons.receive_beacon(sent(1, 50_000 + beat), at(9_000));
         }
         assert_eq!(age_ms(&mut beacons, at(9_000)), 9_000 - 3_900 - 3);
         // The leader connects again, and its next beacon is new.
-        beacons.hear(sent(1, 59_100), at(9_103));
+        beacons.receive_beacon(sent(1, 59_100), at(9_103));
         assert_eq!(age_ms(&mut beacons, at(9_103)), 0);
     }
 
@@ -219,26 +219,26 @@ mod tests {
         let at = |ms| begin + Duration::from_millis(ms);
         for is_awake_first in [true, false] {
             let mut beacons = Beacons::new(HEARTBEAT, begin);
-            beacons.hear(sent(1, 50_000), at(0));
+            beacons.receive_beacon(sent(1, 50_000), at(0));
             beacons.wake(at(100));
             // The process stands still, and another leader is elected meanwhile.
             if is_awake_first {
                 beacons.wake(at(8_100));
             }
-            beacons.hear(sent(2, 49_000), at(8_101));
-            beacons.hear(sent(2, 49_500), at(8_101));
+            beacons.receive_beacon(sent(2, 49_000), at(8_101));
+            beacons.receive_beacon(sent(2, 49_500), at(8_101));
             assert_eq!(age_ms(&mut beacons, at(8_101)), 8_001 - 500);
             // Some seconds later, beacons are compared with others.
             for beat in (0..6_000).step_by(100) {
-                beacons.hear(sent(2, 50_000 + beat), at(9_000 + beat));
+                beacons.receive_beacon(sent(2, 50_000 + beat), at(9_000 + beat));
             }
             assert_eq!(age_ms(&mut beacons, at(14_900)), 0);
         }
         // Without a pause, a new leader is believed at once.
         let mut beacons = Beacons::new(HEARTBEAT, begin);
-        beacons.hear(sent(1, 50_000), at(0));
+        beacons.receive_beacon(sent(1, 50_000), at(0));
         (1..=20).for_each(|beat| beacons.wake(at(beat * 100)));
-        beacons.hear(sent(2, 49_000), at(2_050));
+        beacons.receive_beacon(sent(2, 49_000), at(2_050));
         assert_eq!(age_ms(&mut beacons, at(2_050)), 0);
     }
 
@@ -247,12 +247,12 @@ mod tests {
         let begin = clock::now();
         let at = |ms| begin + Duration::from_millis(ms);
         let mut beacons = Beacons::new(HEARTBEAT, begin);
-        beacons.hear(sent(1, 1_000), at(0));
+        beacons.receive_beacon(sent(1, 1_000), at(0));
         // The leader had no majority for two seconds.
-        beacons.hear(sent(1, 1_100), at(2_100));
+        beacons.receive_beacon(sent(1, 1_100), at(2_100));
         assert_eq!(age_ms(&mut beacons, at(2_100)), 2_000);
         for beat in (1_200..7_000).step_by(100) {
-            beacons.hear(sent(1, beat), at(beat + 1_000));
+            beacons.receive_beacon(sent(1, beat), at(beat + 1_000));
         }
         assert_eq!(age_ms(&mut beacons, at(7_900)), 0);
         assert!(beacons.compared.len() <= 51, "{}", beacons.compared.len());

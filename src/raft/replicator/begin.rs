@@ -30,7 +30,7 @@ impl RaftReplicator {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
             self.peers.local.levels.applied(level);
             if base == LeaseTime(0) {
-                self.hear_builds().await;
+                self.await_builds().await;
             }
             match self.batcher.begin(leader, base, level).await {
                 Ok(Ok(_)) => {
@@ -51,7 +51,7 @@ impl RaftReplicator {
 
     /// Waits until the first leader of a new cluster has heard which build each member runs. The log then
     /// begins at the level of this build, and a node that says it is ready refuses no command for it.
-    async fn hear_builds(&self) {
+    async fn await_builds(&self) {
         let all_know = async {
             while self.batcher.known_to_all() < self.peers.local.levels.own() {
                 tokio::time::sleep(self.heartbeat_interval / 4).await;

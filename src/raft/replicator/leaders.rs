@@ -25,7 +25,7 @@ const STARTED: Duration = Duration::from_secs(10);
 type Leader = (NodeId, u64);
 
 /// What the log said last.
-struct Told {
+struct LeaderLog {
     leader: Option<Leader>,
     /// Since when no leader with a majority is in reach.
     lost_at: Option<Instant>,
@@ -33,18 +33,19 @@ struct Told {
     patience: Duration,
 }
 
-impl Told {
+impl LeaderLog {
     fn new(started_at: Instant) -> Self {
         Self { leader: None, lost_at: Some(started_at), is_loss_logged: false, patience: STARTED }
     }
 
     /// Says why there is another leader. `offers` are the last ones that offered their role. `None` if
     /// the leader is known.
-    fn news(&mut self, (id, term): Leader, offers: [Option<Leader>; 2]) -> Option<String> {
-        let before = self.leader.replace((id, term));
-        if before == Some((id, term)) {
+    fn news(&mut self, leader: Leader, offers: [Option<Leader>; 2]) -> Option<String> {
+        let before = self.leader.replace(leader);
+        if before == Some(leader) {
             return None;
         }
+        let (id, term) = leader;
         // The newest leader that this node knows offered its role, and not an earlier one.
         let is_cause = |(from, at): &Leader| {
             *from != id && *at < term && before.is_none_or(|(_, known)| known <= *at)
@@ -63,12 +64,14 @@ impl Told {
         if age.is_some_and(|age| age <= IN_REACH) {
             let lost_at = self.lost_at.take();
             self.patience = ELECTED;
-            let is_told = std::mem::take(&mut self.is_loss_logged);
-            return lost_at.filter(|_| is_told).map(|at| (now.saturating_duration_since(at), true));
+            if !std::mem::take(&mut self.is_loss_logged) {
+                return None;
+            }
+            return lost_at.map(|at| (now.saturating_duration_since(at), true));
         }
         // A new leader begins without an age.
-        let heard_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
-        let lost_at = *self.lost_at.get_or_insert(heard_at);
+        let contact_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
+        let lost_at = *self.lost_at.get_or_insert(contact_at);
         let lasted = now.saturating_duration_since(lost_at);
         if self.is_loss_logged || lasted < self.patience {
             return None;
@@ -80,22 +83,22 @@ impl Told {
 
 impl RaftReplicator {
     /// Never returns.
-    pub(super) async fn tell_leaders(&self) {
+    pub(super) async fn log_leaders(&self) {
         let mut leadership = self.leadership.subscribe();
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut told = Told::new(clock::now());
+        let mut logged = LeaderLog::new(clock::now());
         loop {
             let Leadership { leader_id, term, serving_here } = *leadership.borrow_and_update();
             // A node that won an election leads once it serves.
             let leader = leader_id.filter(|id| *id != self.node_id || serving_here);
             let offers = self.peers.local.last_offers();
             if let Some(leader) = leader
-                && let Some(why) = told.news((leader, term), offers)
+                && let Some(why) = logged.news((leader, term), offers)
             {
                 tracing::info!(leader, term, "node {leader} leads: {why}");
             }
-            match told.touch(self.staleness(), clock::now()) {
+            match logged.touch(self.staleness(), clock::now()) {
                 Some((lasted, false)) => tracing::warn!(
                     "no leader with a majority is in reach for {} s: this node grants and releases no lock. If a majority \
                      is lost for good, see `oarlock restore --help`",
@@ -116,9 +119,9 @@ impl RaftReplicator {
     }
 
     /// Logs why Raft ended, unless it was asked to.
-    pub(super) fn tell_end(&self) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
+    pub(super) fn log_end(&self) {
+        let watched = self.raft.metrics();
+        let metrics = watched.borrow_watched();
         if let Err(error) = &metrics.running_state
             && !matches!(error, Fatal::Stopped)
         {
@@ -133,8 +136,8 @@ mod tests {
 
     #[test]
     fn each_leader_is_told_once_with_the_reason() {
-        let mut told = Told::new(clock::now());
-        let mut news = |leader, offer| told.news(leader, [None, offer]).unwrap_or_default();
+        let mut logged = LeaderLog::new(clock::now());
+        let mut news = |leader, offer| logged.news(leader, [None, offer]).unwrap_or_default();
         assert!(news((1, 1), None).contains("first"));
         assert_eq!(news((1, 1), None), "");
         assert_eq!(news((2, 2), Some((1, 1))), "node 1 handed leadership over");
@@ -147,19 +150,19 @@ mod tests {
     fn a_lost_majority_is_told_once_and_so_is_its_return() {
         let started = clock::now();
         let at = |s| started + Duration::from_secs(s);
-        let mut told = Told::new(started);
+        let mut logged = LeaderLog::new(started);
         let (fresh, old) = (Some(Duration::ZERO), Some(Duration::from_secs(4)));
-        assert_eq!(told.touch(None, at(5)), None, "the others start as well");
-        assert_eq!(told.touch(fresh, at(6)), None);
-        assert_eq!(told.touch(Some(Duration::from_secs(2)), at(8)), None, "an election");
-        assert_eq!(told.touch(None, at(9)), None, "a new leader");
-        assert_eq!(told.touch(fresh, at(10)), None);
-        assert_eq!(told.touch(old, at(14)), None);
-        assert_eq!(told.touch(old, at(15)), Some((ELECTED, false)));
-        assert_eq!(told.touch(old, at(20)), None);
-        assert_eq!(told.touch(fresh, at(30)), Some((Duration::from_secs(20), true)));
-        assert_eq!(told.touch(fresh, at(31)), None);
-        let mut alone = Told::new(started);
+        assert_eq!(logged.touch(None, at(5)), None, "the others start as well");
+        assert_eq!(logged.touch(fresh, at(6)), None);
+        assert_eq!(logged.touch(Some(Duration::from_secs(2)), at(8)), None, "an election");
+        assert_eq!(logged.touch(None, at(9)), None, "a new leader");
+        assert_eq!(logged.touch(fresh, at(10)), None);
+        assert_eq!(logged.touch(old, at(14)), None);
+        assert_eq!(logged.touch(old, at(15)), Some((ELECTED, false)));
+        assert_eq!(logged.touch(old, at(20)), None);
+        assert_eq!(logged.touch(fresh, at(30)), Some((Duration::from_secs(20), true)));
+        assert_eq!(logged.touch(fresh, at(31)), None);
+        let mut alone = LeaderLog::new(started);
         assert_eq!(alone.touch(None, at(10)), Some((STARTED, false)));
     }
 }

@@ -9,7 +9,7 @@ use oarlock_service::call::NodeId;
 use oarlock_service::replicator::{Leadership, MemberStatus};
 
 use super::RaftReplicator;
-use super::transfer::heard_lately;
+use super::transfer::acknowledged_within;
 use crate::{clock, presence};
 
 /// After this many leader leases without a leader, a node asks its peers whether it was removed.
@@ -55,15 +55,16 @@ impl RaftReplicator {
     /// does not answer, it may have lost its disk, and then it only knows that number.
     async fn call_others(&self) {
         let Leadership { serving_here, .. } = *self.leadership.borrow();
-        let heard = self.heard_age();
-        let lacks_leader_for =
-            |leases: u32| !serving_here && heard.is_none_or(|age| age > leases * self.leader_lease);
+        let beacon_age = self.beacon_age();
+        let lacks_leader_for = |leases: u32| {
+            !serving_here && beacon_age.is_none_or(|age| age > leases * self.leader_lease)
+        };
         if !serving_here && !lacks_leader_for(1) {
             return;
         }
         let mut answering = vec![self.node_id];
         if serving_here {
-            answering.extend(heard_lately(&self.raft, self.leader_lease));
+            answering.extend(acknowledged_within(&self.raft, self.leader_lease));
         }
         let members = self.members().into_iter().filter(|member| answering.contains(&member.id));
         let in_use = members.map(|member| member.peer_address).collect();

@@ -16,7 +16,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::RaftDataMetrics;
 use tokio::time::timeout;
 
-use super::transfer::heard_lately;
+use super::transfer::acknowledged_within;
 use super::{RaftReplicator, STOPPING};
 use crate::applied::member_of;
 
@@ -37,9 +37,10 @@ type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
 impl RaftReplicator {
     pub(super) fn members(&self) -> Vec<MemberStatus> {
-        let server = self.raft.server_metrics();
-        let data = self.raft.data_metrics();
-        let (server, data) = (server.borrow_watched(), data.borrow_watched());
+        let watched_server = self.raft.server_metrics();
+        let watched_data = self.raft.data_metrics();
+        let server = watched_server.borrow_watched();
+        let data = watched_data.borrow_watched();
         let last = data.last_log.as_ref().map_or(0, |id| id.index);
         let voters: Vec<NodeId> = server.membership_config.voter_ids().collect();
         let lag = |id: NodeId| {
@@ -155,8 +156,8 @@ impl RaftReplicator {
 
     /// Returns the members, or `None` while a change of voters is unfinished.
     fn settled_membership(&self) -> Option<StoredMembership> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let watched = self.raft.server_metrics();
+        let metrics = watched.borrow_watched();
         let membership = metrics.membership_config.as_ref();
         let joint = membership.membership().get_joint_config().len() > 1;
         (!joint).then(|| membership.clone())
@@ -200,8 +201,8 @@ impl RaftReplicator {
 
     /// Returns a refusal if fewer than a majority of `voters` acknowledged this leader recently.
     fn out_of_touch(&self, voters: &BTreeSet<NodeId>) -> Option<MembersRefusal> {
-        let heard = heard_lately(&self.raft, self.leader_lease);
-        let answers = |id: &NodeId| *id == self.node_id || heard.contains(id);
+        let responsive = acknowledged_within(&self.raft, self.leader_lease);
+        let answers = |id: &NodeId| *id == self.node_id || responsive.contains(id);
         let answer = voters.iter().filter(|id| answers(id)).count() as u64;
         let needed = voters.len() as u64 / 2 + 1;
         (answer < needed).then_some(MembersRefusal::OutOfTouch { answer, needed })
@@ -250,7 +251,8 @@ impl RaftReplicator {
             if self.raft.server_metrics().borrow_watched().membership_config == before {
                 // An empty change only ends the joint configuration: the newer set of voters stays.
                 let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
-                let _again_after_a_while = timeout(self.leader_lease, self.write(finish)).await;
+                // After a failure the loop tries again.
+                let _ = timeout(self.leader_lease, self.write(finish)).await;
             }
         }
     }

@@ -201,7 +201,7 @@ async fn a_leader_that_steps_down_knows_the_age_of_its_state() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     let has_beaten = async {
-        while node.replicator.heard_age().is_none() {
+        while node.replicator.beacon_age().is_none() {
             tokio::task::yield_now().await;
         }
     };

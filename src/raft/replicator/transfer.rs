@@ -20,9 +20,9 @@ const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(8);
 impl RaftReplicator {
     /// The other voters that are alive, the one that is closest behind first.
     pub fn successors(&self) -> Vec<NodeId> {
-        let heard = heard_lately(&self.raft, self.leader_lease);
+        let responsive = acknowledged_within(&self.raft, self.leader_lease);
         let mut others = self.members();
-        others.retain(|it| it.voter && it.id != self.node_id && heard.contains(&it.id));
+        others.retain(|it| it.voter && it.id != self.node_id && responsive.contains(&it.id));
         others.sort_by_key(|it| it.lag_entries.unwrap_or(u64::MAX));
         others.iter().map(|it| it.id).collect()
     }
@@ -78,16 +78,17 @@ impl RaftReplicator {
             // If no node responded lately, try one after the other.
             let in_turn = others.get(round % others.len().max(1)).map(|it| it.id);
             if let Some(next) = self.successors().first().copied().or(in_turn) {
-                let _stopping_if_not = self.offer(next).await;
+                // The offer fails only if this node is stopping.
+                let _ = self.offer(next).await;
             }
         }
     }
 }
 
 /// Returns the nodes that acknowledged this leader within that time.
-pub(crate) fn heard_lately(raft: &RaftHandle, within: Duration) -> Vec<NodeId> {
-    let data = raft.data_metrics();
-    let data = data.borrow_watched();
+pub(crate) fn acknowledged_within(raft: &RaftHandle, within: Duration) -> Vec<NodeId> {
+    let watched = raft.data_metrics();
+    let data = watched.borrow_watched();
     let heartbeat = data.heartbeat.iter().flatten();
     let lately = heartbeat.filter(|(_, acked)| {
         acked.as_ref().is_some_and(|at| clock::age_of(at.into_inner()) <= within)

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::levels::LEVEL_OF_REPORTS;
 use crate::transport::local::{Local, STARTING};
-use crate::transport::marks::Report;
+use crate::transport::marks::PeerReport;
 use crate::transport::processes::Joined;
 use crate::transport::wire::{
     self, Hello, KIND_REQUEST, KIND_RESPONSE, Request, Response, Welcome,
@@ -33,7 +33,7 @@ pub(super) fn report(hello: &Hello, welcome: &Welcome) -> bool {
 }
 
 /// Tells the node that accepted a connection about both nodes, and takes its report.
-pub(super) async fn tell(
+pub(super) async fn send_report(
     local: &Local,
     to: NodeId,
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
@@ -46,20 +46,20 @@ pub(super) async fn tell(
         other => return Err(other.unexpected()),
     };
     if let Some(why) = refusal {
-        let judged = local.marks.hear(local.node_id, to, &report);
+        let judged = local.marks.receive_report(local.node_id, to, &report);
         return Ok(judged.and(Err(format!("it refused this node: {why}"))));
     }
     let met = meet(local, to, &report).await;
     if let Ok(Some(joined)) = &met {
         // The other end has judged itself, and goes on.
-        joined.heard();
+        joined.note_activity();
     }
     Ok(met)
 }
 
 /// Takes the report of the node that connected, and answers it. A node that `is_starting` does not know the state yet,
 /// and with it the newest start of each member.
-pub(super) async fn hear(
+pub(super) async fn answer_report(
     local: &Local,
     from: NodeId,
     is_starting: bool,
@@ -75,7 +75,7 @@ pub(super) async fn hear(
     Ok(met)
 }
 
-async fn meet(local: &Local, peer: NodeId, report: &Report) -> Met {
-    local.marks.hear(local.node_id, peer, report)?;
+async fn meet(local: &Local, peer: NodeId, report: &PeerReport) -> Met {
+    local.marks.receive_report(local.node_id, peer, report)?;
     local.processes.join(peer, report.into()).await.map(Some)
 }

@@ -25,7 +25,8 @@ use tokio::task::yield_now;
 use crate::transport::link::Link;
 use crate::transport::wire::Request;
 
-/// Most commands in one call. The refusal of each may name ten holders with their metadata, and all fit into a frame.
+/// Maximum number of commands in one call. The refusal of each may name ten holders with their
+/// metadata, and all fit into a frame.
 const TOGETHER_MAX: usize = 64;
 
 type Forwarded = Result<Reply, ForwardError>;
@@ -67,7 +68,7 @@ impl Bundle {
         if parts.len() == 1
             && let Some(alone) = parts.pop()
         {
-            let _gone = alone.answer.send(Err(alone.command));
+            let _ = alone.answer.send(Err(alone.command));
         }
         while !parts.is_empty() {
             let rest = parts.split_off(parts.len().min(TOGETHER_MAX));
@@ -80,7 +81,7 @@ impl Bundle {
 
 async fn send(link: Arc<Link>, parts: Vec<Part>) {
     // Connecting may take a while. The calls say why if it fails.
-    let _connected = link.connection().await;
+    let _ = link.connection().await;
     let mut by_client: BTreeMap<_, Vec<_>> = BTreeMap::new();
     // A client that hung up in the meantime gets no lock. What it gives back is sent all the same.
     let is_wanted =
@@ -105,7 +106,7 @@ async fn send(link: Arc<Link>, parts: Vec<Part>) {
             let (Request::Call(call) | Request::CallAs(_, call)) = request else { return };
             let Call::ProposeAll(commands) = call else { return };
             for ((command, answer), result) in commands.into_iter().zip(answers).zip(results) {
-                let _gone = answer.send(result.ok_or(command));
+                let _ = answer.send(result.ok_or(command));
             }
         }
     }))

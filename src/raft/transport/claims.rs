@@ -21,8 +21,8 @@ impl Claim {
     /// Returns the claim in a hello. A node whose log has no entry runs no cluster yet.
     pub(super) fn of(hello: &Hello) -> Option<Self> {
         let has_log = hello.mark.is_some_and(|mark| mark.last.is_some());
-        let cluster_id = hello.cluster_id.filter(|_| has_log)?;
-        Some(Self { cluster_id, by: hello.from })
+        let cluster_id = hello.cluster_id?;
+        has_log.then_some(Self { cluster_id, by: hello.from })
     }
 }
 
@@ -46,14 +46,14 @@ impl Claims {
     }
 
     /// Waits for the first claim.
-    pub async fn heard(&self) -> Claim {
+    pub async fn wait_for_first(&self) -> Claim {
         let mut claims = self.0.subscribe();
         loop {
             if let Some(claim) = *claims.borrow_and_update() {
                 return claim;
             }
             // Never fails: `self` owns the sender.
-            let _changed = claims.changed().await;
+            let _ = claims.changed().await;
         }
     }
 }

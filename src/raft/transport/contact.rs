@@ -37,11 +37,11 @@ pub(super) struct Contacts(Mutex<BTreeMap<NodeId, Contact>>);
 /// Recent contact with one peer.
 #[derive(Debug, Default)]
 struct Contact {
-    was_heard: bool,
+    was_active: bool,
     missing_since: Option<Instant>,
     is_lost: bool,
     /// When a lost peer was heard again.
-    heard_since: Option<Instant>,
+    active_since: Option<Instant>,
     /// How long it must be heard to be back.
     steady: Duration,
     back_at: Option<Instant>,
@@ -50,9 +50,9 @@ struct Contact {
 impl Contact {
     /// Notes a failed attempt. Returns true if the peer is lost from now on.
     fn missed(&mut self, now: Instant) -> bool {
-        self.heard_since = None;
+        self.active_since = None;
         let since = *self.missing_since.get_or_insert(now);
-        let patience = if self.was_heard { LOST_AFTER } else { STARTED_AFTER };
+        let patience = if self.was_active { LOST_AFTER } else { STARTED_AFTER };
         if self.is_lost || now - since < patience {
             return false;
         }
@@ -63,20 +63,20 @@ impl Contact {
     }
 
     /// Notes a sign of life. If the peer is back from now on, returns how long it was away.
-    fn heard(&mut self, now: Instant) -> Option<Duration> {
-        self.was_heard = true;
+    fn note_activity(&mut self, now: Instant) -> Option<Duration> {
+        self.was_active = true;
         let missing_since = self.missing_since?;
         if !self.is_lost {
             self.missing_since = None;
             return None;
         }
-        let heard_since = *self.heard_since.get_or_insert(now);
-        if now - heard_since < self.steady {
+        let active_since = *self.active_since.get_or_insert(now);
+        if now - active_since < self.steady {
             return None;
         }
         let steady = self.steady;
-        *self = Self { was_heard: true, steady, back_at: Some(now), ..Self::default() };
-        Some(heard_since - missing_since)
+        *self = Self { was_active: true, steady, back_at: Some(now), ..Self::default() };
+        Some(active_since - missing_since)
     }
 }
 
@@ -95,9 +95,9 @@ impl Contacts {
     }
 
     /// Notes that the peer answered or sent something.
-    pub(super) fn heard(&self, peer: NodeId) {
+    pub(super) fn note_activity(&self, peer: NodeId) {
         let now = clock::timer_now();
-        let back = lock(&self.0).entry(peer).or_default().heard(now);
+        let back = lock(&self.0).entry(peer).or_default().note_activity(now);
         if let Some(away) = back {
             tracing::info!(peer, "node {peer} is back after {} s", away.as_secs());
         }
@@ -122,7 +122,7 @@ mod tests {
             for _ in 0..*seconds {
                 let now = began + Duration::from_secs(second);
                 if phase % 2 == 0 {
-                    let away = contact.heard(now);
+                    let away = contact.note_activity(now);
                     lines.extend(away.map(|away| (second, Some(away.as_secs()))));
                 } else if contact.missed(now) {
                     lines.push((second, None));

@@ -62,8 +62,8 @@ async fn find(name: &str) -> Found {
 
 fn look_up_in_background(name: String) -> Shared<BoxFuture<'static, Found>> {
     let looking = tokio::spawn(async move {
-        let found = lookup_host(&name).await.map_err(|error| error.to_string());
-        let found = found.map(Iterator::collect::<Vec<_>>).and_then(|found| {
+        let resolved = lookup_host(&name).await.map_err(|error| error.to_string());
+        let found = resolved.map(Iterator::collect::<Vec<_>>).and_then(|found| {
             if found.is_empty() { Err(format!("{name} has no address")) } else { Ok(found) }
         });
         let mut names = lock(&NAMES);

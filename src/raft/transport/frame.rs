@@ -148,8 +148,7 @@ pub(super) async fn write_all(
 ) -> io::Result<()> {
     let mut rest = bytes;
     while !rest.is_empty() {
-        let written = timeout(WRITE_DEADLINE, writer.write(rest)).await;
-        let written = written.map_err(|_| {
+        let written = timeout(WRITE_DEADLINE, writer.write(rest)).await.map_err(|_| {
             io::Error::new(io::ErrorKind::TimedOut, "the peer does not read what is sent")
         })??;
         if written == 0 {

@@ -48,22 +48,23 @@ const HELLO_BYTES_MAX: usize = 1024;
 /// A connection on which nothing arrives for this long, not even a ping, is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Most connections at once: three for each peer, with room for reconnects.
+/// Maximum number of connections at once: three for each peer, with room for reconnects.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Most calls of one connection in progress. Most of them wait in the queue of a lock.
+/// Maximum number of calls of one connection in progress. Most of them wait in the queue of a lock.
 const CALLS_MAX: usize = 65_536;
 
-/// Most tasks of one connection. Besides the calls there are only votes and heartbeats.
+/// Maximum number of tasks of one connection. Besides the calls there are only votes and heartbeats.
 const TASKS_MAX: usize = CALLS_MAX + 4096;
 
-/// Most requests of one connection that wait for their turn, where requests are handled in order.
+/// Maximum number of requests of one connection that wait for their turn, where requests are handled in
+/// order.
 const ORDERED_REQUESTS_MAX: usize = 256;
 
-/// Most appends of one connection that Raft works on at once.
+/// Maximum number of appends of one connection that Raft works on at once.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// Most answers that wait to be written to one connection.
+/// Maximum number of answers that wait to be written to one connection.
 const QUEUED_ANSWERS_MAX: usize = 4096;
 
 type CallHandler =
@@ -108,24 +109,26 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<Local>, handlers: Ar
             }
         };
         while connections.try_join_next().is_some() {}
-        let (local, handlers) = (Arc::clone(&local), Arc::clone(&handlers));
+        let local = Arc::clone(&local);
+        let handlers = Arc::clone(&handlers);
         let refused = Arc::clone(&refused);
         connections.spawn(async move {
             match serve(stream, local, handlers).await {
                 Ok(()) => {}
-                Err(Ended::Refused(why)) if passes(&why) => {
+                Err(ConnectionEnd::Refused(why)) if passes(&why) => {
                     tracing::debug!(from, why, "a peer has to try again");
                 }
-                Err(Ended::Refused(why)) if !lock(&refused).is_news(&from, &why) => {}
-                Err(Ended::Refused(why)) if is_removal(&why) => {
+                Err(ConnectionEnd::Refused(why)) if !lock(&refused).is_news(&from, &why) => {}
+                Err(ConnectionEnd::Refused(why)) if is_removal(&why) => {
                     tracing::info!(from, why, "a removed member was turned away");
                 }
-                Err(Ended::Refused(why)) => tracing::warn!(from, why, "a peer was refused"),
-                Err(Ended::Broken(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                Err(Ended::Broken(error)) if error.kind() == CERTIFICATE_ENDED => {
+                Err(ConnectionEnd::Refused(why)) => tracing::warn!(from, why, "a peer was refused"),
+                Err(ConnectionEnd::Broken(error))
+                    if error.kind() == io::ErrorKind::UnexpectedEof => {}
+                Err(ConnectionEnd::Broken(error)) if error.kind() == CERTIFICATE_ENDED => {
                     tracing::warn!(%from, why = %error, "a peer connection was closed");
                 }
-                Err(Ended::Broken(error)) => {
+                Err(ConnectionEnd::Broken(error)) => {
                     tracing::debug!(%from, %error, "a peer connection ended");
                 }
             }
@@ -136,19 +139,23 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<Local>, handlers: Ar
 
 /// Why a connection ended.
 #[derive(Debug)]
-enum Ended {
+enum ConnectionEnd {
     /// This node refused the peer, and told it why.
     Refused(String),
     Broken(io::Error),
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for ConnectionEnd {
     fn from(error: io::Error) -> Self {
         Self::Broken(error)
     }
 }
 
-async fn serve(stream: Stream, local: Arc<Local>, handlers: Arc<Handlers>) -> Result<(), Ended> {
+async fn serve(
+    stream: Stream,
+    local: Arc<Local>,
+    handlers: Arc<Handlers>,
+) -> Result<(), ConnectionEnd> {
     let mut writer = stream.writer;
     let mut reader = FrameReader::new(stream.reader, HELLO_BYTES_MAX, HELLO_DEADLINE);
     let hello = timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await;
@@ -177,41 +184,45 @@ async fn serve(stream: Stream, local: Arc<Local>, handlers: Arc<Handlers>) -> Re
     };
     let reply: HelloReply = greeted.as_ref().map(|_| welcome).map_err(Clone::clone);
     frame::write_all(&mut writer, &wire::frame(KIND_WELCOME, 0, &reply)).await?;
-    let (Hello { purpose, from, .. }, mut joined) = greeted.map_err(Ended::Refused)?;
+    let (Hello { purpose, from, .. }, mut joined) = greeted.map_err(ConnectionEnd::Refused)?;
     if reports {
         let is_starting = purpose != Purpose::Birth && handlers.raft.get().is_none();
-        let met = acquaint::hear(&local, from, is_starting, &mut reader, &mut writer).await?;
-        joined = met.map_err(Ended::Refused)?;
+        let met =
+            acquaint::answer_report(&local, from, is_starting, &mut reader, &mut writer).await?;
+        joined = met.map_err(ConnectionEnd::Refused)?;
     }
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
     let (answers, queue) = mpsc::channel(QUEUED_ANSWERS_MAX);
     let (ordered, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let removed = Arc::clone(&local);
-    let (calls, is_member) = (Arc::default(), Arc::default());
+
     let joined = joined.map(Arc::new);
     let process = joined.clone();
-    let session = Session { purpose, from, joined, local, handlers, answers, calls, is_member };
-    let in_order = async {
-        match purpose {
-            Purpose::Append => session.answer_appends(ordered_queue).await,
-            Purpose::Snapshot => session.receive_snapshots(ordered_queue).await,
-            Purpose::Control | Purpose::Birth => std::future::pending().await,
-        }
+    let session = PeerSession {
+        purpose,
+        from,
+        joined,
+        local,
+        handlers,
+        answers,
+        calls: Arc::default(),
+        is_member: Arc::default(),
     };
+
     tokio::select! {
         written = frame::write_frames(queue, writer) => Ok(written?),
         read = session.read(&mut reader, ordered) => Ok(read?),
-        () = in_order => Ok(()),
-        () = ended(process.as_deref()) => Err(Ended::Refused(format!("a later process of node {from} is there"))),
-        why = removed.removed(from) => Err(Ended::Refused(why)),
+        () = session.handle_in_order(ordered_queue) => Ok(()),
+        () = ended(process.as_deref()) => Err(ConnectionEnd::Refused(format!("a later process of node {from} is there"))),
+        why = removed.removed(from) => Err(ConnectionEnd::Refused(why)),
     }
 }
 
 type Ordered = mpsc::Receiver<(u64, Request)>;
 
 #[derive(Clone)]
-struct Session {
+struct PeerSession {
     purpose: Purpose,
     from: NodeId,
     /// `None` if the other end does not say which process it is.
@@ -225,7 +236,16 @@ struct Session {
     is_member: Arc<OnceLock<()>>,
 }
 
-impl Session {
+impl PeerSession {
+    /// Handles the requests whose order matters. Never returns on a connection that has none.
+    async fn handle_in_order(&self, queue: Ordered) {
+        match self.purpose {
+            Purpose::Append => self.answer_appends(queue).await,
+            Purpose::Snapshot => self.receive_snapshots(queue).await,
+            Purpose::Control | Purpose::Birth => std::future::pending().await,
+        }
+    }
+
     async fn read(
         &self,
         reader: &mut FrameReader<impl AsyncRead + Unpin>,
@@ -246,8 +266,8 @@ impl Session {
                 (_, Request::Ping) => {
                     // Before birth a node may claim any id.
                     if self.purpose != Purpose::Birth {
-                        self.local.contacts.heard(self.from);
-                        self.joined.as_deref().map(Joined::heard);
+                        self.local.contacts.note_activity(self.from);
+                        self.joined.as_deref().map(Joined::note_activity);
                     }
                     self.answer(id, &Response::Pong).await;
                 }
@@ -263,11 +283,11 @@ impl Session {
                 }
                 (Purpose::Control, Request::Report(report)) => {
                     // An error stops this node.
-                    let _is_noted = self.local.marks.hear(self.local.node_id, self.from, &report);
+                    let _ = self.local.marks.receive_report(self.local.node_id, self.from, &report);
                 }
                 (Purpose::Control, Request::Beacon(beacon)) => {
-                    if let Some(hear) = self.handlers.beacon.get() {
-                        hear(beacon);
+                    if let Some(receive) = self.handlers.beacon.get() {
+                        receive(beacon);
                     }
                 }
                 (Purpose::Control, Request::Call(call)) => {
@@ -300,7 +320,7 @@ impl Session {
             let text = format!("an answer of {} bytes is over the bound", frame.len());
             frame = wire::response(id, &Response::Failed(text));
         }
-        let _gone = self.answers.send(frame).await;
+        let _ = self.answers.send(frame).await;
     }
 
     /// Whether the other end is a member. A certificate may name an id that no member has.
@@ -339,7 +359,7 @@ impl Session {
         let requests = futures_util::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|request| (request, queue))
         });
-        let answers = requests.map(|(id, request)| {
+        let pending = requests.map(|(id, request)| {
             // Each future is polled once before the next one is created, which fixes their order.
             // tokio's budget for one turn could end in between, so it must not count here.
             let mut answer = tokio::task::unconstrained(self.ask_raft(request)).boxed();
@@ -351,7 +371,7 @@ impl Session {
                 }
             }
         });
-        let mut answers = std::pin::pin!(answers.buffered(APPENDS_IN_FLIGHT_MAX));
+        let mut answers = std::pin::pin!(pending.buffered(APPENDS_IN_FLIGHT_MAX));
         while let Some((id, response)) = answers.next().await {
             self.answer(id, &response).await;
         }

@@ -31,7 +31,8 @@ pub struct Levels {
 
 impl Default for Levels {
     fn default() -> Self {
-        let (own, in_use) = (AtomicU16::new(LEVEL), AtomicU16::new(FIRST));
+        let own = AtomicU16::new(LEVEL);
+        let in_use = AtomicU16::new(FIRST);
         Self { own, in_use, announced: Mutex::default() }
     }
 }
@@ -82,7 +83,8 @@ impl Levels {
     /// the leader does not hear all of them now. It is called only if this build knows more than
     /// the log has.
     pub fn to_write(&self, others: impl FnOnce() -> Option<Vec<NodeId>>) -> u16 {
-        let (own, in_use) = (self.own(), self.in_use.load(Ordering::Acquire));
+        let own = self.own();
+        let in_use = self.in_use.load(Ordering::Acquire);
         if own <= in_use {
             return in_use;
         }

@@ -46,14 +46,15 @@ pub(super) const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// long.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// After so many failures in a row, which take about a second, a link tells that it cannot reach a
+/// After this many failures in a row, which take about a second, a link logs that it cannot reach a
 /// peer to which the control link has a connection.
-const FAILURES_TOLD: u32 = 10;
+const FAILURES_LOGGED: u32 = 10;
 
-/// Most frames that wait to be written to one connection. Beyond it callers wait.
+/// Maximum number of frames that wait to be written to one connection. Beyond it callers wait.
 const QUEUED_FRAMES_MAX: usize = 4096;
 
-/// Most requests of one connection that wait for an answer. Beyond it callers are rejected.
+/// Maximum number of requests of one connection that wait for an answer. Beyond it callers are
+/// rejected.
 const PENDING_MAX: usize = 65_536;
 
 /// Time between pings. They detect within some seconds a peer that is cut off and cannot say so,
@@ -75,7 +76,7 @@ type Pending = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Response>>>>>;
 
 /// An open connection. Clones share it; it ends with the last of them.
 #[derive(Clone)]
-pub(super) struct Connection {
+pub(super) struct PeerConnection {
     frames: mpsc::Sender<Vec<u8>>,
     pending: Pending,
     task: Arc<Task>,
@@ -90,7 +91,7 @@ impl Drop for Task {
     }
 }
 
-impl Connection {
+impl PeerConnection {
     /// Closes the connection. All callers that wait learn it, and the next caller makes another
     /// one.
     pub(super) fn close(&self) {
@@ -104,7 +105,7 @@ type Failure = Arc<io::Error>;
 
 /// One attempt to connect, running or done.
 struct Attempt {
-    made: Shared<BoxFuture<'static, Result<Connection, Failure>>>,
+    made: Shared<BoxFuture<'static, Result<PeerConnection, Failure>>>,
     /// How many attempts failed in a row before this one.
     failures: u32,
     _task: Task,
@@ -112,25 +113,25 @@ struct Attempt {
 
 /// A connection to one peer for one purpose.
 pub(super) struct Link {
-    end: Arc<End>,
+    end: Arc<RemoteEnd>,
     attempt: Mutex<Option<Attempt>>,
     next_id: AtomicU64,
 }
 
 /// The other end, and how to reach it.
-struct End {
+struct RemoteEnd {
     local: Arc<Local>,
     connector: Arc<dyn Connector>,
     to: NodeId,
     purpose: Purpose,
-    place: Mutex<Place>,
+    place: Mutex<PeerLocation>,
     /// The last refusal, which is logged once.
     refused: Mutex<String>,
 }
 
 /// Where a peer is.
 #[derive(Default)]
-struct Place {
+struct PeerLocation {
     /// `host:port`, as the membership says.
     address: String,
     /// The instance that must answer there; zero if none is known.
@@ -142,23 +143,23 @@ struct Place {
 }
 
 /// A request in flight. With `cancel_on_drop`, dropping it before the answer cancels the request.
-pub(super) struct Answer {
-    heard: oneshot::Receiver<Response>,
+pub(super) struct PendingResponse {
+    reply_rx: oneshot::Receiver<Response>,
     id: u64,
-    pub(super) connection: Connection,
+    pub(super) connection: PeerConnection,
     cancel_on_drop: bool,
 }
 
-impl Answer {
+impl PendingResponse {
     /// Waits for the answer. Fails if the connection breaks first.
     pub(super) async fn wait(&mut self) -> io::Result<Response> {
-        let result = (&mut self.heard).await;
+        let result = (&mut self.reply_rx).await;
         self.cancel_on_drop = false;
         result.map_err(|_| broken())
     }
 }
 
-impl Drop for Answer {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
         if let Some(pending) = &mut *lock(&self.connection.pending) {
             pending.remove(&self.id);
@@ -166,7 +167,8 @@ impl Drop for Answer {
         if self.cancel_on_drop {
             // A full queue means a dead or stuck peer, which notices when the connection ends.
             let cancel = wire::request(self.id, &Request::Cancel);
-            let _best_effort = self.connection.frames.try_send(cancel);
+            // A cancellation is best effort.
+            let _ = self.connection.frames.try_send(cancel);
         }
     }
 }
@@ -183,8 +185,8 @@ impl Link {
         address: String,
         purpose: Purpose,
     ) -> Self {
-        let place = Mutex::new(Place { address, ..Place::default() });
-        let end = End { local, connector, to, purpose, place, refused: Mutex::default() };
+        let place = Mutex::new(PeerLocation { address, ..PeerLocation::default() });
+        let end = RemoteEnd { local, connector, to, purpose, place, refused: Mutex::default() };
         Self { end: Arc::new(end), attempt: Mutex::default(), next_id: AtomicU64::new(1) }
     }
 
@@ -216,7 +218,7 @@ impl Link {
         &self,
         request: &Request,
         cancel_on_drop: bool,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<PendingResponse> {
         let connection = self.connection().await?;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = wire::request(id, request);
@@ -224,7 +226,7 @@ impl Link {
             let text = format!("a message of {} bytes is over the bound", frame.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let (reply, heard) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         match &mut *lock(&connection.pending) {
             Some(pending) if pending.len() >= PENDING_MAX => {
                 let text = format!("{PENDING_MAX} calls to node {} are waiting", self.end.to);
@@ -233,7 +235,7 @@ impl Link {
             Some(pending) => pending.insert(id, reply),
             None => return Err(broken()),
         };
-        let mut answer = Answer { heard, id, connection, cancel_on_drop: false };
+        let mut answer = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
         answer.connection.frames.send(frame).await.map_err(|_| broken())?;
         answer.cancel_on_drop = cancel_on_drop;
         Ok(answer)
@@ -263,19 +265,20 @@ impl Link {
     }
 
     /// Sends a message without an answer if the connection is up and has room.
-    pub(super) fn tell(&self, request: &Request) {
+    pub(super) fn notify(&self, request: &Request) {
         let attempt = lock(&self.attempt);
         if let Some(Attempt { made, .. }) = &*attempt
             && let Some(Ok(connection)) = made.peek()
         {
             let frame = wire::request(0, request);
-            let _the_next_one_makes_up_for_it = connection.frames.try_send(frame);
+            // If this message is dropped, the next one makes up for it.
+            let _ = connection.frames.try_send(frame);
         }
     }
 
     /// Returns the connection, and makes it if there is none. Concurrent callers wait for the same
     /// attempt, which continues when they give up.
-    pub(super) async fn connection(&self) -> io::Result<Connection> {
+    pub(super) async fn connection(&self) -> io::Result<PeerConnection> {
         let made = {
             let mut slot = lock(&self.attempt);
             let failures = match &*slot {
@@ -321,10 +324,10 @@ impl Link {
     }
 }
 
-impl End {
+impl RemoteEnd {
     /// Connects to the peer where the membership says that it is, or where the peer or else the
     /// configuration does. Each address gets an equal part of the time.
-    async fn open(self: &Arc<Self>) -> io::Result<Connection> {
+    async fn open(self: &Arc<Self>) -> io::Result<PeerConnection> {
         let (replicated, announced, has_moved) = {
             let place = lock(&self.place);
             (place.address.clone(), place.announced.clone(), place.has_moved)
@@ -355,7 +358,7 @@ impl End {
         Err(io::Error::other(failed.trim_start_matches("; ").to_owned()))
     }
 
-    async fn open_at(self: &Arc<Self>, address: &str) -> io::Result<Connection> {
+    async fn open_at(self: &Arc<Self>, address: &str) -> io::Result<PeerConnection> {
         let connected = self.connector.connect(self.to, address.to_owned()).await;
         let mut stream = connected.inspect_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
@@ -364,7 +367,8 @@ impl End {
         })?;
         let hello = self.local.hello(self.to, self.purpose);
         frame::write_all(&mut stream.writer, &wire::frame(KIND_HELLO, 0, &hello)).await?;
-        let (bytes_max, silence) = (self.purpose.frame_bytes_max(), silence_max(self.purpose));
+        let bytes_max = self.purpose.frame_bytes_max();
+        let silence = silence_max(self.purpose);
         let mut reader = FrameReader::new(stream.reader, bytes_max, silence);
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
         let met = match reply {
@@ -372,7 +376,7 @@ impl End {
                 let instance_id = lock(&self.place).instance_id;
                 match self.local.check(&welcome, self.to, instance_id, self.purpose) {
                     Ok(()) if acquaint::report(&hello, &welcome) => {
-                        acquaint::tell(&self.local, self.to, &mut reader, &mut stream.writer)
+                        acquaint::send_report(&self.local, self.to, &mut reader, &mut stream.writer)
                             .await?
                     }
                     Ok(()) => self.local.join(self.to, welcome.mark).await,
@@ -389,7 +393,9 @@ impl End {
 
         let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
         let pending: Pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let (pings, waiting, end) = (frames.clone(), Arc::clone(&pending), Arc::clone(self));
+        let pings = frames.clone();
+        let waiting = Arc::clone(&pending);
+        let end = Arc::clone(self);
         let task = tokio::spawn(async move {
             let ended = tokio::select! {
                 written = frame::write_frames(queue, stream.writer) => written,
@@ -402,10 +408,10 @@ impl End {
                 end.missed(&error.to_string(), 0);
             }
         });
-        Ok(Connection { frames, pending, task: Arc::new(Task(task.abort_handle())) })
+        Ok(PeerConnection { frames, pending, task: Arc::new(Task(task.abort_handle())) })
     }
 
-    /// Notes that a connection ended or could not be made, after so many failures in a row. Only
+    /// Notes that a connection ended or could not be made, after this many failures in a row. Only
     /// control connections show whether the peer is there, because a leader makes them again at
     /// every heartbeat.
     fn missed(&self, why: &str, failures: u32) {
@@ -413,7 +419,7 @@ impl End {
         if self.purpose == Purpose::Control {
             let address = lock(&self.place).address.clone();
             self.local.missed(self.to, &address, why);
-        } else if failures == FAILURES_TOLD && !self.local.contacts.is_missing(self.to) {
+        } else if failures == FAILURES_LOGGED && !self.local.contacts.is_missing(self.to) {
             let peer = self.to;
             tracing::warn!(peer, purpose = ?self.purpose, why, "node {peer} answers, but no entry reaches it");
         }
@@ -423,9 +429,9 @@ impl End {
     /// joins needs no line, and neither does a refusal for good, after which this node stops.
     fn note(&self, address: &str, why: Option<&String>) {
         let why = why.cloned().unwrap_or_default();
-        let is_told = passes(&why) || self.local.marks.refusal().is_some();
+        let is_logged = passes(&why) || self.local.marks.refusal().is_some();
         let mut known = lock(&self.refused);
-        if !why.is_empty() && *known != why && !is_told {
+        if !why.is_empty() && *known != why && !is_logged {
             tracing::warn!(peer = self.to, address, why, "no connection to a peer");
         }
         *known = why;
@@ -435,18 +441,19 @@ impl End {
 async fn read_answers(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
     pending: &Pending,
-    end: &End,
+    end: &RemoteEnd,
     process: Option<&Joined>,
 ) -> io::Result<()> {
     loop {
         let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
         if matches!(response, Response::Pong) {
-            end.local.contacts.heard(end.to);
-            process.map(Joined::heard);
+            end.local.contacts.note_activity(end.to);
+            process.map(Joined::note_activity);
         }
         let reply = lock(pending).as_mut().and_then(|pending| pending.remove(&id));
         if let Some(reply) = reply {
-            let _caller_may_be_gone = reply.send(response);
+            // The caller may be gone.
+            let _ = reply.send(response);
         }
     }
 }
@@ -460,6 +467,7 @@ async fn ping(frames: mpsc::Sender<Vec<u8>>) {
         if frames.is_closed() {
             return;
         }
-        let _full = frames.try_send(wire::request(0, &Request::Ping));
+        // A full queue needs no ping.
+        let _ = frames.try_send(wire::request(0, &Request::Ping));
     }
 }

@@ -88,7 +88,7 @@ impl Local {
         // Before the node is part of the cluster it has nothing to show, and its id may still be
         // another's. A member shows its mark also where it asks to move: a copy of it must not.
         let is_member = self.identity().is_some_and(|identity| identity.joined);
-        let mark = mark.filter(|_| purpose != Purpose::Birth || is_member);
+        let mark = if purpose != Purpose::Birth || is_member { mark } else { None };
         Hello { protocol: PROTOCOL, purpose, cluster_id, from, instance_id, to, mark, level }
     }
 
@@ -244,7 +244,7 @@ impl Local {
                 return why;
             }
             // Never fails: `self` owns the sender.
-            let _changed = removed.changed().await;
+            let _ = removed.changed().await;
         }
     }
 

@@ -3,7 +3,7 @@
 //! A node that acknowledged a vote or an entry has it on its disk, and committed entries are never taken back. If it
 //! comes back with less, its disk or its whole machine went back to an earlier state, or it runs with a copy of its data:
 //! it could vote twice in a term, or help to elect a leader that lacks acknowledged entries. It cannot see that by itself,
-//! but its peers remember. So each connection begins with a [`Report`] of both ends, and each end judges itself by what
+//! but its peers remember. So each connection begins with a [`PeerReport`] of both ends, and each end judges itself by what
 //! the other one remembers of it. What is on the disk of a node only grows, so a late report accuses no node wrongly.
 //!
 //! Most of this is in memory, and a peer forgets it at its next start. The newest start of each member is not: the state
@@ -68,7 +68,7 @@ impl Kept {
 
 /// What a node tells a peer about both of them. Part of the protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct PeerReport {
     /// The process of the sender.
     pub start: Start,
     pub kept: Kept,
@@ -90,7 +90,7 @@ pub(super) struct Acknowledged {
 
 /// What this node remembers of a peer.
 #[derive(Default)]
-struct Known {
+struct PeerMemory {
     kept: Kept,
     /// The newest entry that it acknowledged, committed or not.
     newest: Option<LogId>,
@@ -103,7 +103,7 @@ pub type OwnDisk = Box<dyn Fn() -> Durable + Send + Sync>;
 #[derive(Default)]
 pub struct Marks {
     own: OnceLock<(Starts, OwnDisk)>,
-    peers: Mutex<BTreeMap<NodeId, Known>>,
+    peers: Mutex<BTreeMap<NodeId, PeerMemory>>,
     /// The newest start of each member, as the state has it.
     recorded: Mutex<BTreeMap<NodeId, Start>>,
     /// Why this node must not go on; empty while it may.
@@ -113,7 +113,7 @@ pub struct Marks {
 impl Marks {
     /// Sets the starts of this node, and the function that reads its disk.
     pub fn set_own(&self, starts: Starts, disk: OwnDisk) {
-        let _only_once = self.own.set((starts, disk));
+        let _ = self.own.set((starts, disk));
     }
 
     /// Returns what a hello says of this node; `None` before it is known.
@@ -169,7 +169,7 @@ impl Marks {
     /// What a peer had for good, as far as this node remembers.
     fn remembered(&self, peer: NodeId, committed: Option<LogId>) -> Kept {
         let peers = lock(&self.peers);
-        let Some(Known { kept, newest }) = peers.get(&peer) else { return Kept::default() };
+        let Some(PeerMemory { kept, newest }) = peers.get(&peer) else { return Kept::default() };
         // A later leader may have taken back an entry that was not committed in its own leadership.
         let is_committed = |entry: &LogId| {
             committed.is_some_and(|it| {
@@ -180,17 +180,24 @@ impl Marks {
     }
 
     /// Returns what to tell a peer about both nodes.
-    pub(super) fn report(&self, to: NodeId) -> Report {
+    pub(super) fn report(&self, to: NodeId) -> PeerReport {
         let kept = self.kept();
-        let (yours, your_start) = (self.remembered(to, kept.entry), self.recorded(to));
-        Report { start: self.start(), kept, yours, your_start }
+        let yours = self.remembered(to, kept.entry);
+        let your_start = self.recorded(to);
+        PeerReport { start: self.start(), kept, yours, your_start }
     }
 
     /// Takes the report of a peer. Fails for good if this node, whose id is `own`, has less than the peer remembers.
-    pub(super) fn hear(&self, own: NodeId, from: NodeId, report: &Report) -> Result<(), String> {
+    pub(super) fn receive_report(
+        &self,
+        own: NodeId,
+        from: NodeId,
+        report: &PeerReport,
+    ) -> Result<(), String> {
         self.keeps(from, report.kept);
         let Some((starts, disk)) = self.own.get() else { return Ok(()) };
-        let (has, had) = (disk(), report.yours);
+        let has = disk();
+        let had = report.yours;
         let why = if has.vote < had.vote || has.last < had.entry {
             let show = |vote: Option<Vote>, entry: Option<LogId>| {
                 let vote = vote.map_or("no vote".to_owned(), |vote| format!("vote {vote}"));

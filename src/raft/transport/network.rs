@@ -33,13 +33,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
-use crate::transport::link::{Answer, CONNECT_DEADLINE, Link};
+use crate::transport::link::{CONNECT_DEADLINE, Link, PendingResponse};
 use crate::transport::local::Local;
 use crate::transport::marks::Acknowledged;
 use crate::transport::peers::{PeerLinks, Peers};
 use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 
-/// Most appends in flight to one follower. The rest waits in openraft, which may merge it.
+/// Maximum number of appends in flight to one follower. The rest waits in openraft, which may merge it.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// An append stream without an answer for this long is given up with its connection. openraft's own
@@ -47,7 +47,7 @@ const APPENDS_IN_FLIGHT_MAX: usize = 64;
 /// limit, because they decide who leads.
 const APPEND_PROGRESS_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Most pieces of a snapshot in flight. Several hide the round trip; the limit bounds the
+/// Maximum number of pieces of a snapshot in flight. Several hide the round trip; the limit bounds the
 /// receiver's memory.
 const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
@@ -82,7 +82,8 @@ impl NetworkFactory {
 
     fn client(&self, target: NodeId, node: &Member, heartbeat: bool) -> Network {
         let links = self.peers.know(target, &node.peer_address, node.instance_id);
-        let (local, log) = (Arc::clone(&self.peers.local), self.log.clone());
+        let local = Arc::clone(&self.peers.local);
+        let log = self.log.clone();
         Network { local, target, links, heartbeat, log }
     }
 }
@@ -127,7 +128,8 @@ impl Network {
         vote: Vote,
         snapshot: SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let (file, link) = (snapshot.snapshot, &self.links.snapshot);
+        let file = snapshot.snapshot;
+        let link = &self.links.snapshot;
         let total = file.bytes();
         let begin = Request::SnapshotBegin { vote, meta: snapshot.meta, bytes: total };
         let mut offset = 0;
@@ -186,14 +188,14 @@ struct Sendings {
 }
 
 struct Sent {
-    answer: Answer,
+    answer: PendingResponse,
     prev: Option<LogId>,
     last: Option<LogId>,
     /// What the follower has durably if it accepts.
     acknowledged: Acknowledged,
 }
 
-enum Step<T> {
+enum AppendEvent<T> {
     Input(Option<AppendEntriesRequest<TypeConfig>>),
     Answered(T),
 }
@@ -209,13 +211,13 @@ where
                 return None;
             }
             let result = match self.step().await {
-                Step::Answered(answer) => self.take(answer),
-                Step::Input(Some(request)) if self.is_outdated(&request) => {
+                AppendEvent::Answered(answer) => self.take(answer),
+                AppendEvent::Input(Some(request)) if self.is_outdated(&request) => {
                     self.ended = true;
                     None
                 }
-                Step::Input(Some(request)) => self.send(request).await.err().map(Err),
-                Step::Input(None) => {
+                AppendEvent::Input(Some(request)) => self.send(request).await.err().map(Err),
+                AppendEvent::Input(None) => {
                     self.input = None;
                     None
                 }
@@ -229,7 +231,7 @@ where
 
     /// Waits for an answer, or for the next request while there is room. Cancelling it loses
     /// nothing.
-    async fn step(&mut self) -> Step<io::Result<Response>> {
+    async fn step(&mut self) -> AppendEvent<io::Result<Response>> {
         let full = self.waiting.len() >= APPENDS_IN_FLIGHT_MAX;
         let is_answered = self.waiting.is_empty();
         let give_up_at = self.progress_at + self.deadline;
@@ -250,8 +252,8 @@ where
         };
         tokio::select! {
             biased;
-            answer = answered => Step::Answered(answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))),
-            request = input => Step::Input(request),
+            answer = answered => AppendEvent::Answered(answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))),
+            request = input => AppendEvent::Input(request),
         }
     }
 
@@ -272,8 +274,8 @@ where
         let acknowledged =
             Acknowledged { vote: request.vote, last, committed: request.leader_commit };
         let request = Request::Append(request);
-        let started = timeout(self.deadline, self.network.append_link().start(&request, false));
-        let started = started.await.map_err(io::Error::from).flatten();
+        let starting = timeout(self.deadline, self.network.append_link().start(&request, false));
+        let started = starting.await.map_err(io::Error::from).flatten();
         let answer = started.map_err(|error| unreachable(&error))?;
         let now = clock::timer_now();
         if self.waiting.is_empty() {
@@ -332,9 +334,10 @@ where
                 if !self.network.heartbeat {
                     sent.answer.connection.close();
                 }
-                let (id, target) = (self.network.local.node_id, self.network.target);
-                let (action, timeout) = (RPCTypes::AppendEntries, self.deadline);
-                Err(RPCError::Timeout(Timeout { action, id, target, timeout }))
+                let id = self.network.local.node_id;
+                let target = self.network.target;
+                let action = RPCTypes::AppendEntries;
+                Err(RPCError::Timeout(Timeout { action, id, target, timeout: self.deadline }))
             }
             Err(error) => Err(broken(&error)),
         }
@@ -355,9 +358,9 @@ async fn more_or_late(
     let grown = log.wait_for(|newest| newest.last.is_some_and(|last| last.index > index));
     // An error means that the log is gone.
     if is_answered {
-        let _either = timeout_at(quiet_until, grown).await;
+        let _ = timeout_at(quiet_until, grown).await;
     } else {
-        let _grown = grown.await;
+        let _ = grown.await;
     }
 }
 

@@ -27,8 +27,8 @@ const BIRTH_DEADLINE: Duration = Duration::from_secs(2);
 /// tries again.
 const JOIN_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Most removed members that are called: those with the highest ids. All members of a list have to
-/// be up and empty to form a cluster, so one of them that is called is enough.
+/// Maximum number of removed members that are called: those with the highest ids. All members of a list
+/// have to be up and empty to form a cluster, so one of them that is called is enough.
 const FORMER_MAX: usize = 32;
 
 pub(super) struct PeerLinks {
@@ -50,8 +50,8 @@ pub struct Peers {
 impl Peers {
     /// Knows the configured first members. Others become known through the membership.
     pub fn new(local: Arc<Local>, connector: Arc<dyn Connector>) -> Arc<Self> {
-        let (links, former) = (Mutex::default(), Mutex::default());
-        let peers = Self { local, connector, links, former };
+        let former = Mutex::default();
+        let peers = Self { local, connector, links: Mutex::default(), former };
         for (id, address) in &peers.local.first_members {
             peers.know(*id, address, 0);
         }
@@ -152,8 +152,10 @@ impl Peers {
         call: Call,
     ) -> Result<Reply, ForwardError> {
         let not_sent = |why: &str| ForwardError::NotSent(why.to_owned());
-        let links = lock(&self.links).get(&to).cloned();
-        let links = links.ok_or_else(|| not_sent("no such member is known"))?;
+        let links = lock(&self.links)
+            .get(&to)
+            .cloned()
+            .ok_or_else(|| not_sent("no such member is known"))?;
         let level = call.level();
         if level > levels::FIRST {
             let known = self.local.levels.of(to).ok_or_else(|| not_sent("it was not heard yet"))?;
@@ -183,7 +185,7 @@ impl Peers {
     /// Sends the state of the leader to every connected peer.
     pub fn broadcast_beacon(&self, beacon: &Beacon) {
         for links in self.others() {
-            links.control.tell(&Request::Beacon(beacon.clone()));
+            links.control.notify(&Request::Beacon(beacon.clone()));
         }
     }
 
@@ -193,7 +195,7 @@ impl Peers {
             lock(&self.links).iter().map(|(id, it)| (*id, Arc::clone(it))).collect();
         for (id, links) in links.into_iter().filter(|(id, _)| *id != self.local.node_id) {
             if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                links.control.tell(&Request::Report(self.local.marks.report(id)));
+                links.control.notify(&Request::Report(self.local.marks.report(id)));
             }
         }
     }
@@ -204,7 +206,7 @@ impl Peers {
         let links = self.others();
         let greetings = links.iter().map(|links| links.control.connection());
         // A peer that is down gets a hello with the next request to it.
-        let _some_may_be_down = join_all(greetings).await;
+        let _ = join_all(greetings).await;
     }
 
     /// Asks a peer for its identity.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::transport::marks::{Mark, Report};
+use crate::transport::marks::{Mark, PeerReport};
 
 /// How long a new process waits for the end of connections that the old one left.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -33,8 +33,8 @@ pub(super) struct Process {
     entry: Option<LogId>,
 }
 
-impl From<&Report> for Process {
-    fn from(report: &Report) -> Self {
+impl From<&PeerReport> for Process {
+    fn from(report: &PeerReport) -> Self {
         Self { start: report.start, entry: report.kept.entry }
     }
 }
@@ -50,7 +50,7 @@ impl From<Mark> for Process {
 struct Connected {
     process: Process,
     connections: usize,
-    heard_at: Instant,
+    active_at: Instant,
     /// Whether it went on after the greeting, in which it may have found out that it must not.
     acts: bool,
     ended: CancellationToken,
@@ -58,12 +58,12 @@ struct Connected {
 
 /// What is known of one peer, by process.
 #[derive(Default)]
-struct Known(BTreeMap<u64, Connected>);
+struct PeerProcesses(BTreeMap<u64, Connected>);
 
 /// The processes of all peers.
 #[derive(Default)]
 pub(super) struct Processes {
-    connected: Mutex<BTreeMap<NodeId, Known>>,
+    connected: Mutex<BTreeMap<NodeId, PeerProcesses>>,
     /// Peers of which a process was refused, until the leader has written an entry.
     doubled: Mutex<BTreeSet<NodeId>>,
 }
@@ -79,9 +79,10 @@ pub(super) struct Joined {
 impl Drop for Joined {
     fn drop(&mut self) {
         let mut all = lock(&self.processes.connected);
-        let Some(Known(known)) = all.get_mut(&self.peer) else { return };
+        let Some(PeerProcesses(known)) = all.get_mut(&self.peer) else { return };
         // A process that was cut off is forgotten already.
-        if let Some(connected) = known.get_mut(&self.process).filter(|_| !self.ended.is_cancelled())
+        if !self.ended.is_cancelled()
+            && let Some(connected) = known.get_mut(&self.process)
         {
             connected.connections -= 1;
             if connected.connections == 0 {
@@ -93,11 +94,12 @@ impl Drop for Joined {
 
 impl Joined {
     /// The process shows that it lives, and goes on.
-    pub(super) fn heard(&self) {
+    pub(super) fn note_activity(&self) {
         let mut all = lock(&self.processes.connected);
-        let known = all.get_mut(&self.peer).and_then(|Known(known)| known.get_mut(&self.process));
+        let known =
+            all.get_mut(&self.peer).and_then(|PeerProcesses(known)| known.get_mut(&self.process));
         if let Some(connected) = known {
-            (connected.heard_at, connected.acts) = (clock::timer_now(), true);
+            (connected.active_at, connected.acts) = (clock::timer_now(), true);
         }
     }
 }
@@ -137,10 +139,10 @@ impl Processes {
     fn try_join(&self, peer: NodeId, process: Process) -> Option<CancellationToken> {
         let now = clock::timer_now();
         let mut all = lock(&self.connected);
-        let Known(known) = all.entry(peer).or_default();
+        let PeerProcesses(known) = all.entry(peer).or_default();
         let own = process.start.process;
         let lives = |other: &Connected| {
-            now.saturating_duration_since(other.heard_at) < SILENCE_MAX
+            now.saturating_duration_since(other.active_at) < SILENCE_MAX
                 && other.process.entry >= process.entry
         };
         if known.iter().any(|(id, other)| *id != own && lives(other)) {
@@ -150,18 +152,18 @@ impl Processes {
         let connected = known.entry(own).or_insert_with(|| Connected {
             process,
             connections: 0,
-            heard_at: now,
+            active_at: now,
             acts: false,
             ended: CancellationToken::new(),
         });
         connected.connections += 1;
-        (connected.process, connected.heard_at) = (process, now);
+        (connected.process, connected.active_at) = (process, now);
         Some(connected.ended.clone())
     }
 
     /// Ends the connections of processes that are not the newest start of their node or a later one.
     pub(super) fn keep_only(&self, recorded: &BTreeMap<NodeId, Start>) {
-        for (peer, Known(known)) in &mut *lock(&self.connected) {
+        for (peer, PeerProcesses(known)) in &mut *lock(&self.connected) {
             let Some(newest) = recorded.get(peer) else { continue };
             let is_later = |start: Start| start.number == 0 || start.number > newest.number;
             cut_off(known, |_, other| {
@@ -174,7 +176,7 @@ impl Processes {
     /// data from which it was made would then lack it.
     pub(super) fn starts(&self) -> Vec<(NodeId, Start)> {
         let all = lock(&self.connected);
-        let starts = all.iter().flat_map(|(peer, Known(known))| {
+        let starts = all.iter().flat_map(|(peer, PeerProcesses(known))| {
             let acting = known.values().filter(|connected| connected.acts);
             acting.map(|connected| (*peer, connected.process.start))
         });
@@ -221,7 +223,7 @@ mod tests {
         ended(Some(&first)).await;
         drop(first);
         assert_eq!(processes.starts(), [], "it may still find out that it is a copy");
-        newer.heard();
+        newer.note_activity();
         assert_eq!(processes.starts(), [(2, Start { number: 2, process: 13 })]);
     }
 

@@ -67,7 +67,8 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, Synced) {
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>> {
-        let (raft, snapshots) = (self.0.clone(), Arc::clone(&self.1));
+        let raft = self.0.clone();
+        let snapshots = Arc::clone(&self.1);
         let synced = Arc::clone(&self.2);
         async move {
             let upto = meta.last_log_id;
@@ -92,8 +93,8 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, Synced) {
     }
 
     fn member(&self, id: NodeId) -> Option<Member> {
-        let metrics = self.0.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let watched = self.0.server_metrics();
+        let metrics = watched.borrow_watched();
         let mut nodes = metrics.membership_config.nodes();
         nodes.find(|(known, _)| **known == id).map(|(_, member)| member.clone())
     }

@@ -40,8 +40,8 @@ impl Receiver {
                 Ok(Response::SnapshotWanted)
             }
             Request::SnapshotChunk { offset, bytes } => {
-                let begun = self.0.take();
-                let begun = begun.ok_or_else(|| io::Error::other("no snapshot was announced"))?;
+                let begun =
+                    self.0.take().ok_or_else(|| io::Error::other("no snapshot was announced"))?;
                 let receiving = begun.write(offset, bytes).await?;
                 if receiving.incoming.bytes() < receiving.total {
                     self.0 = Some(receiving);

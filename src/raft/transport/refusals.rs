@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use oarlock_text::text;
 
-/// Most hosts that are remembered. There may be more, so the memory is cleared when it is full.
+/// Maximum number of hosts that are remembered. There may be more, so the memory is cleared when it is
+/// full.
 const HOSTS_MAX: usize = 256;
 
 /// The last reason for which each host was refused.

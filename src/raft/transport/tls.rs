@@ -36,8 +36,8 @@ use crate::transport::stream::{Acceptor, Connector, Stream};
 
 /// Longest handshake. It takes a few round trips, and the connecting node gives up by then.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(2);
-/// Most handshakes at once; further connections wait in the backlog. There is room for many,
-/// because each stranger that sends nothing takes one.
+/// Maximum number of handshakes at once; further connections wait in the backlog. There is room for
+/// many, because each stranger that sends nothing takes one.
 const HANDSHAKES_MAX: usize = 1_024;
 
 /// Settings for both directions.
@@ -168,8 +168,8 @@ async fn shake(stream: TcpStream, secured: &Secured) -> io::Result<Stream> {
     let changes = secured.material.changes();
     let stream = TlsAcceptor::from(secured.material.server()).accept(stream).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let node = certificate.and_then(|it| name::node_in(it, &secured.cluster_name));
-    let node = node.ok_or_else(|| {
+    let named = certificate.and_then(|it| name::node_in(it, &secured.cluster_name));
+    let node = named.ok_or_else(|| {
         invalid(format!(
             "its certificate names no node of this cluster (node-<id>.{}.oarlock): is it of another \
              cluster, or of a client? `oarlock pki node` makes the right one",

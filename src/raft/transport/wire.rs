@@ -20,7 +20,7 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::size::ENTRY_BYTES_MAX;
-use crate::transport::marks::{Mark, Report};
+use crate::transport::marks::{Mark, PeerReport};
 
 /// Version of the protocol; both sides must speak the same.
 pub const PROTOCOL: u16 = 6;
@@ -153,7 +153,7 @@ pub enum Request {
     CallAs(String, Call),
     /// What both nodes have on their disks: the first request of a connection. A leader repeats it without
     /// an answer while its log grows.
-    Report(Report),
+    Report(PeerReport),
 }
 
 impl Request {
@@ -186,7 +186,7 @@ pub enum Response {
     Pong,
     Join(JoinReply),
     /// The report of the other end, and why it refuses this process, if it does.
-    Report(Report, Option<String>),
+    Report(PeerReport, Option<String>),
 }
 
 /// The leader's answer, or why it could not be asked. In that case the machine may ask again.

@@ -24,8 +24,8 @@ static MET: Mutex<Option<Met>> = Mutex::new(None);
 pub fn shown(real: Instant) -> Instant {
     let Some(control) = CONTROL.get() else { return real };
     let ppm = control.orders().clock_ppm;
-    let mut met = lock(&MET);
-    let met = met.get_or_insert(Met { real, shown: real, ppm });
+    let mut guard = lock(&MET);
+    let met = guard.get_or_insert(Met { real, shown: real, ppm });
     let since = real.saturating_duration_since(met.real);
     let shown = met.shown + at_rate(since, met.ppm);
     if met.ppm != ppm {

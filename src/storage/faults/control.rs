@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::codec::invalid;
-use crate::kit::Random;
 use crate::mutex::lock;
+use crate::random::Random;
 
 /// Age at which orders are read again. Reading them takes some microseconds.
 const FRESH: Duration = Duration::from_millis(20);
@@ -106,7 +106,7 @@ struct Inner {
     orders: Orders,
     read_at: Instant,
     evidence: Evidence,
-    told: Evidence,
+    written: Evidence,
     random: Random,
 }
 
@@ -114,11 +114,11 @@ impl Control {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let orders = Orders::parse(&std::fs::read_to_string(path)?)?;
         let random = Random::new(u64::from(std::process::id()));
-        let (evidence, told) =
-            (Evidence::default(), Evidence { syncs_held: 1, ..Default::default() });
-        let inner = Inner { orders, read_at: Instant::now(), evidence, told, random };
+        let evidence = Evidence::default();
+        let written = Evidence { syncs_held: 1, ..Default::default() };
+        let inner = Inner { orders, read_at: Instant::now(), evidence, written, random };
         let control = Self { path: path.to_owned(), inner: Mutex::new(inner) };
-        control.tell(&mut lock(&control.inner));
+        control.write_evidence(&mut lock(&control.inner));
         Ok(control)
     }
 
@@ -132,7 +132,7 @@ impl Control {
                 Ok(orders) => inner.orders = orders,
                 Err(error) => stop(&self.path, &error),
             }
-            self.tell(&mut inner);
+            self.write_evidence(&mut inner);
         }
         inner.orders
     }
@@ -141,7 +141,7 @@ impl Control {
     pub(super) fn note_last(&self, note: impl FnOnce(&mut Evidence)) {
         let mut inner = lock(&self.inner);
         note(&mut inner.evidence);
-        self.tell(&mut inner);
+        self.write_evidence(&mut inner);
     }
 
     /// Notes evidence, which is written at the next reading of the orders.
@@ -154,17 +154,18 @@ impl Control {
         lock(&self.inner).random.number().to_le_bytes()[0]
     }
 
-    fn tell(&self, inner: &mut Inner) {
-        if inner.told == inner.evidence {
+    fn write_evidence(&self, inner: &mut Inner) {
+        if inner.written == inner.evidence {
             return;
         }
-        inner.told = inner.evidence;
-        let (state, new) = (self.path.with_extension("state"), self.path.with_extension("new"));
-        let told = toml::to_string(&inner.evidence)
+        inner.written = inner.evidence;
+        let state = self.path.with_extension("state");
+        let new = self.path.with_extension("new");
+        let written = toml::to_string(&inner.evidence)
             .map_err(io::Error::other)
             .and_then(|text| std::fs::write(&new, text))
             .and_then(|()| std::fs::rename(&new, &state));
-        if let Err(error) = told {
+        if let Err(error) = written {
             stop(&state, &error);
         }
     }
@@ -214,7 +215,7 @@ mod tests {
         while control.orders().sync != Sync::Fails {
             assert!(Instant::now() < until, "the orders were not read again");
         }
-        let told = std::fs::read_to_string(path.with_extension("state")).expect("evidence");
-        assert!(told.contains("unsynced_bytes = 17\n"), "{told}");
+        let written = std::fs::read_to_string(path.with_extension("state")).expect("evidence");
+        assert!(written.contains("unsynced_bytes = 17\n"), "{written}");
     }
 }

@@ -32,9 +32,11 @@ const UNNAMED: &str = "unnamed";
 
 /// Blocks the thread, as a disk that does not respond does.
 fn wait(how_long: Duration) {
-    let (never, condition) = (Mutex::new(()), Condvar::new());
+    let never = Mutex::new(());
+    let condition = Condvar::new();
     let guard = lock(&never);
-    let _only_the_time_ends_it = condition.wait_timeout_while(guard, how_long, |()| true);
+    // Nothing notifies the condition, so only the timeout ends the wait.
+    let _ = condition.wait_timeout_while(guard, how_long, |()| true);
 }
 
 /// Lets a sync work, wait or fail as ordered.
@@ -71,7 +73,7 @@ fn refuse_if_full(control: &Control) -> io::Result<()> {
 }
 
 /// An unsynced change of file names.
-enum Change {
+enum NameChange {
     Create { aside: PathBuf, name: String },
     Rename { from: String, to: String },
     Remove { name: String },
@@ -84,7 +86,7 @@ struct Names {
     seen: BTreeSet<String>,
     /// Files opened or created by this process. Data written to them may exist nowhere else.
     files: BTreeMap<String, Arc<FaultyFile>>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<NameChange>,
     created: u64,
 }
 
@@ -108,7 +110,7 @@ impl FaultyDisk {
     }
 
     /// Records a change of names. At random, this one and all earlier ones reach the disk at once.
-    fn change(&self, names: &mut Names, change: Change) -> io::Result<()> {
+    fn change(&self, names: &mut Names, change: NameChange) -> io::Result<()> {
         names.unsynced.push(change);
         let early = self.control.orders().early;
         if early == u8::MAX || self.control.chance() < early { self.settle(names) } else { Ok(()) }
@@ -118,9 +120,11 @@ impl FaultyDisk {
     fn settle(&self, names: &mut Names) -> io::Result<()> {
         for change in names.unsynced.drain(..) {
             match change {
-                Change::Create { aside, name } => std::fs::rename(aside, self.real.dir.join(name))?,
-                Change::Rename { from, to } => self.real.rename(&from, &to)?,
-                Change::Remove { name } => self.real.remove(&name)?,
+                NameChange::Create { aside, name } => {
+                    std::fs::rename(aside, self.real.dir.join(name))?
+                }
+                NameChange::Rename { from, to } => self.real.rename(&from, &to)?,
+                NameChange::Remove { name } => self.real.remove(&name)?,
             }
         }
         Ok(())
@@ -158,7 +162,7 @@ impl Files for FaultyDisk {
         let file = Arc::new(FaultyFile::new(real, self.control)?);
         names.seen.insert(name.to_owned());
         names.files.insert(name.to_owned(), Arc::clone(&file));
-        self.change(&mut names, Change::Create { aside, name: name.to_owned() })?;
+        self.change(&mut names, NameChange::Create { aside, name: name.to_owned() })?;
         Ok(file)
     }
 
@@ -173,7 +177,7 @@ impl Files for FaultyDisk {
         if let Some(file) = names.files.remove(from) {
             names.files.insert(to.to_owned(), file);
         }
-        self.change(&mut names, Change::Rename { from: from.to_owned(), to: to.to_owned() })
+        self.change(&mut names, NameChange::Rename { from: from.to_owned(), to: to.to_owned() })
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -182,7 +186,7 @@ impl Files for FaultyDisk {
             return Err(io::ErrorKind::NotFound.into());
         }
         names.files.remove(name);
-        self.change(&mut names, Change::Remove { name: name.to_owned() })
+        self.change(&mut names, NameChange::Remove { name: name.to_owned() })
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -230,8 +234,8 @@ fn sectors(bytes: &[u8], offset: u64) -> impl Iterator<Item = (u64, &[u8])> {
     let inside = usize::try_from(offset % SECTOR as u64).unwrap_or(0);
     let (first, rest) = bytes.split_at(bytes.len().min(SECTOR - inside));
     let after = offset + first.len() as u64;
-    let rest = rest.chunks(SECTOR).zip(0_u64..);
-    let rest = rest.map(move |(piece, number)| (after + number * SECTOR as u64, piece));
+    let sectors = rest.chunks(SECTOR).zip(0_u64..);
+    let rest = sectors.map(move |(piece, number)| (after + number * SECTOR as u64, piece));
     std::iter::once((offset, first)).chain(rest)
 }
 
@@ -272,7 +276,8 @@ impl FileHandle for FaultyFile {
             }
         }
         for (at, part) in &unsynced.parts {
-            let (from, to) = (offset.max(*at), end.min(at + part.len() as u64));
+            let from = offset.max(*at);
+            let to = end.min(at + part.len() as u64);
             if from < to {
                 let within = |position: u64, start| usize::try_from(position - start).unwrap_or(0);
                 bytes[within(from, offset)..within(to, offset)]

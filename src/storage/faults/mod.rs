@@ -30,7 +30,7 @@ pub fn obey(file: Option<OsString>) -> io::Result<()> {
     if let Some(file) = file {
         let control = Control::open(Path::new(&file))?;
         tracing::warn!(orders = %Path::new(&file).display(), "this node obeys orders to fail");
-        let _in_a_process_once = CONTROL.set(control);
+        let _ = CONTROL.set(control);
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::files::{FileHandle, Files};
-use crate::kit::random::Random;
+use crate::random::Random;
 
 /// Bytes that a crash keeps or loses as a whole. Real sectors are larger; small ones tear the small
 /// records of tests in more ways.
@@ -75,16 +75,16 @@ struct Disk {
 struct Content {
     live: Vec<u8>,
     synced: Vec<u8>,
-    pending: Vec<Change>,
+    pending: Vec<PendingWrite>,
 }
 
 #[derive(Clone)]
-struct Change {
+struct PendingWrite {
     offset: usize,
     bytes: Vec<u8>,
 }
 
-impl Change {
+impl PendingWrite {
     fn apply(&self, file: &mut Vec<u8>, bytes_max: usize) {
         let kept = &self.bytes[..self.bytes.len().min(bytes_max)];
         let end = self.offset + kept.len();
@@ -234,17 +234,33 @@ fn not_found(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{name}: no such file"))
 }
 
+/// How a changing call ends.
+#[derive(Clone, Copy)]
+enum CallFate {
+    Succeeds,
+    /// The call may still change the disk, which its caller cannot know.
+    Fails,
+}
+
+impl CallFate {
+    fn result(self) -> io::Result<()> {
+        match self {
+            Self::Succeeds => Ok(()),
+            Self::Fails => Err(injected()),
+        }
+    }
+}
+
 impl Disk {
-    /// Counts a changing call. The outer error means that nothing may change. The inner error means
-    /// that the call fails and may still have changed the disk, which its caller cannot know.
-    fn count_operation(&mut self) -> io::Result<io::Result<()>> {
+    /// Counts a changing call. Fails if an earlier call met a lasting fault: then nothing may change.
+    fn count_operation(&mut self) -> io::Result<CallFate> {
         self.operation_count += 1;
         match self.fault {
             Fault::From(nth) if self.operation_count > nth => Err(injected()),
             Fault::Only(nth) | Fault::From(nth) if self.operation_count == nth => {
-                Ok(Err(injected()))
+                Ok(CallFate::Fails)
             }
-            Fault::None | Fault::Only(_) | Fault::From(_) => Ok(Ok(())),
+            Fault::None | Fault::Only(_) | Fault::From(_) => Ok(CallFate::Succeeds),
         }
     }
 
@@ -273,21 +289,21 @@ impl Files for MemoryFiles {
         if disk.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let outcome = disk.count_operation()?;
+        let fate = disk.count_operation()?;
         disk.refuse_if_full()?;
         let id = disk.next_id;
         disk.next_id += 1;
         disk.contents.insert(id, Content::default());
         disk.names.insert(name.into(), id);
         drop(disk);
-        outcome?;
+        fate.result()?;
         self.hooks.iter().try_for_each(|hooks| hooks.created())?;
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.count_operation()??;
+        disk.count_operation()?.result()?;
         let id = disk.names.remove(from).ok_or_else(|| not_found(from))?;
         disk.names.insert(to.into(), id);
         Ok(())
@@ -295,13 +311,13 @@ impl Files for MemoryFiles {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.count_operation()??;
+        disk.count_operation()?.result()?;
         disk.names.remove(name).map(|_| ()).ok_or_else(|| not_found(name))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.count_operation()??;
+        disk.count_operation()?.result()?;
         disk.names_synced = disk.names.clone();
         Ok(())
     }
@@ -317,16 +333,16 @@ struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn change(&self, change: Change) -> io::Result<()> {
+    fn change(&self, change: PendingWrite) -> io::Result<()> {
         let mut disk = self.files.disk();
-        let outcome = disk.count_operation()?;
+        let fate = disk.count_operation()?;
         if change.offset + change.bytes.len() > disk.content(self.id).live.len() {
             disk.refuse_if_full()?;
         }
         let content = disk.content(self.id);
         change.apply(&mut content.live, usize::MAX);
         content.pending.push(change);
-        outcome
+        fate.result()
     }
 }
 
@@ -349,12 +365,12 @@ impl FileHandle for MemoryFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        self.change(Change { offset, bytes: bytes.to_vec() })
+        self.change(PendingWrite { offset, bytes: bytes.to_vec() })
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.files.disk();
-        disk.count_operation()??;
+        disk.count_operation()?.result()?;
         let content = disk.content(self.id);
         for change in std::mem::take(&mut content.pending) {
             change.apply(&mut content.synced, usize::MAX);

@@ -5,8 +5,7 @@
 //! of a second copy of this one. [`stepped_log`](crate::log::stepped_log) stands beside the private parts of the log.
 
 mod memory_files;
-mod random;
 pub mod stepped_view;
 
 pub use self::memory_files::{Hooks, MemoryFiles, Survival};
-pub use self::random::Random;
+pub use crate::random::Random;

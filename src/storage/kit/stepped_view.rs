@@ -23,7 +23,8 @@ pub struct SteppedView(Writer);
 
 /// Opens the state machine of a node from its directories of snapshots and of views.
 pub fn open(
-    (snapshots, views): (Arc<dyn Files>, Arc<dyn Files>),
+    snapshots: Arc<dyn Files>,
+    views: Arc<dyn Files>,
     cluster_id: u128,
     log: &LogFacts<'_>,
     fatal: Fatal,
@@ -62,7 +63,8 @@ impl SteppedView {
     pub fn work(&mut self) {
         let next = self.0.shared.lock().next(true);
         if let Some(work) = next {
-            let _pause = self.0.perform(work);
+            // The caller sets the pace, so the returned pause does not apply.
+            let _ = self.0.perform(work);
         }
     }
 }
@@ -83,7 +85,8 @@ impl Trees for FileTrees {
         let file = if exists { self.0.open(name)? } else { self.0.create(name)? };
         let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
         file.read_at(&mut bytes, 0)?;
-        let (rows, mut end) = (MemoryTree::default(), End::default());
+        let rows = MemoryTree::default();
+        let mut end = TreeEnd::default();
         let mut left = &bytes[..];
         while let Ok(frame) = codec::parse(left, end.chain) {
             let Ok(changes) = codec::decode(frame.payload) else { break };
@@ -102,12 +105,12 @@ impl Trees for FileTrees {
 /// Where the next write goes. Each checksum seeds the next one, so that nothing counts that was written behind a
 /// torn write.
 #[derive(Default)]
-struct End {
+struct TreeEnd {
     offset: u64,
     chain: u32,
 }
 
-impl End {
+impl TreeEnd {
     fn moves(&mut self, bytes: usize, checksum: u32) {
         self.offset += bytes as u64;
         self.chain = checksum;
@@ -119,7 +122,7 @@ struct FileTree {
     file: Arc<dyn FileHandle>,
     /// What the file says up to `end`.
     rows: MemoryTree,
-    end: Mutex<End>,
+    end: Mutex<TreeEnd>,
 }
 
 impl Tree for FileTree {

@@ -29,13 +29,13 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
 
 use crate::files::Files;
-use crate::log::record::Record;
+use crate::log::record::LogRecord;
 use crate::log::segment::sizes;
 pub use crate::log::shared::Newest;
-use crate::log::shared::{Done, Shared, State};
+use crate::log::shared::{Completion, LogContents, SharedLog};
 pub(crate) use crate::log::stopped::StoppedLog;
 use crate::log::summary::Summary;
-use crate::log::table::Found;
+use crate::log::table::StoredEntry;
 pub use crate::log::writer::{Fatal, SyncObserver};
 use crate::log::writer::{Prepare, Writer, prepare_in_thread};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
@@ -58,7 +58,7 @@ impl Default for LogOptions {
     }
 }
 
-/// Most encoded bytes that one read returns for replication: some hundred entries, so that a
+/// Maximum encoded bytes that one read returns for replication: some hundred entries, so that a
 /// follower far behind does not pull the whole log into memory.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
@@ -69,13 +69,13 @@ pub type Synced = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Option<LogId>>> 
 /// writes what is queued and ends.
 #[derive(Clone)]
 pub struct LogStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     _closer: Arc<Closer>,
 }
 
 /// Ends the writer thread once the last handle is gone, and waits for it.
 struct Closer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -85,7 +85,8 @@ impl Drop for Closer {
         self.shared.work.notify_one();
         let own_thread = std::thread::current().id();
         if let Some(writer) = self.writer.take().filter(|it| it.thread().id() != own_thread) {
-            let _panics_were_reported_by_the_thread = writer.join();
+            // The thread has reported its panic already.
+            let _ = writer.join();
         }
     }
 }
@@ -166,7 +167,7 @@ impl LogStore {
             let shared = Arc::clone(&shared);
             async move {
                 let (reply, durable) = oneshot::channel();
-                shared.submit_entries(Vec::new(), Done::Caller(reply))?;
+                shared.submit_entries(Vec::new(), Completion::Caller(reply))?;
                 durable.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))?;
                 Ok(shared.state().summary.last)
             }
@@ -206,13 +207,13 @@ impl LogStore {
             Bound::Unbounded => u64::MAX,
         };
         let found = self.shared.state().table.find(start, end, bytes_max);
-        found.into_iter().map(Found::read).collect()
+        found.into_iter().map(StoredEntry::read).collect()
     }
 
     /// Queues a record and waits until it is synced.
-    async fn write(&self, record: Record) -> io::Result<()> {
+    async fn write(&self, record: LogRecord) -> io::Result<()> {
         let (reply, durable) = oneshot::channel();
-        self.shared.submit(record, Done::Caller(reply))?;
+        self.shared.submit(record, Completion::Caller(reply))?;
         durable.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
 }
@@ -225,16 +226,16 @@ fn parts(
     observe: SyncObserver,
     fatal: Fatal,
     prepare: Prepare,
-) -> io::Result<(Arc<Shared>, Writer)> {
+) -> io::Result<(Arc<SharedLog>, Writer)> {
     let recovered = recovery::recover(&*files, options.cache_bytes)?;
-    let state = State {
+    let state = LogContents {
         summary: recovered.summary,
         durable: recovered.summary,
         table: recovered.table,
         segments: sizes(&recovered.segments),
-        ..State::default()
+        ..LogContents::default()
     };
-    let shared = Arc::new(Shared::new(state));
+    let shared = Arc::new(SharedLog::new(state));
     let writer = Writer {
         shared: Arc::clone(&shared),
         files,
@@ -284,7 +285,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.write(Record::vote(*vote)).await
+        self.write(LogRecord::vote(*vote)).await
     }
 
     /// Only notes the id. It is written with the next group, or when the store is closed.
@@ -306,17 +307,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.shared.submit_entries(entries.into_iter().collect(), Done::Raft(callback))
+        self.shared.submit_entries(entries.into_iter().collect(), Completion::Raft(callback))
     }
 
     /// Waits for the disk. A snapshot that replaces this end of the log lies in other files, and
     /// must not be durable before the end is gone. After a power loss in between the log would
     /// contradict the snapshot.
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.write(Record::truncate_after(last_log_id)).await
+        self.write(LogRecord::truncate_after(last_log_id)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.shared.submit(Record::purge(log_id), Done::Unawaited)
+        self.shared.submit(LogRecord::purge(log_id), Completion::Unawaited)
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct Header {
 
 /// A record to be written: its kind, encoded body and effect.
 #[derive(Debug, Clone)]
-pub(super) struct Record {
+pub(super) struct LogRecord {
     kind: u8,
     body: Vec<u8>,
     pub(super) effect: Effect,
@@ -54,7 +54,7 @@ pub(super) struct Record {
     pub(super) ticket: u64,
 }
 
-impl Record {
+impl LogRecord {
     fn of<T: Serialize>(kind: u8, value: &T, effect: Effect) -> Self {
         Self { kind, body: codec::encode(value), effect, ticket: 0 }
     }
@@ -162,7 +162,7 @@ pub(super) fn read_entry(
 
 /// How the readable part of a segment ends.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum SegmentEnd {
     /// Zeros, or the end of the file.
     Clean,
     /// Something unreadable that was never acknowledged.
@@ -174,12 +174,13 @@ pub(super) enum End {
 /// Reads the records of a segment up to the first unreadable spot, and says what that spot is. The
 /// returned offset is that of the damage, or else the place of the next record, which overwrites a
 /// witness.
-pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, End) {
+pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, SegmentEnd) {
     let mut records = Vec::new();
-    let (mut offset, mut end_at) = (0, 0);
+    let mut offset = 0;
+    let mut end_at = 0;
     let error = loop {
         if segment[offset..].iter().all(|byte| *byte == 0) {
-            return (records, end_at, End::Clean);
+            return (records, end_at, SegmentEnd::Clean);
         }
         match read(segment, sequence, offset) {
             Ok(Placed { content: Content::Witness, bytes, .. }) => offset += bytes,
@@ -199,5 +200,9 @@ pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, End) {
                     .is_ok_and(|record| record.durable_upto > offset as u64)
         }),
     };
-    if damaged { (records, offset, End::Damaged(error)) } else { (records, end_at, End::Torn) }
+    if damaged {
+        (records, offset, SegmentEnd::Damaged(error))
+    } else {
+        (records, end_at, SegmentEnd::Torn)
+    }
 }

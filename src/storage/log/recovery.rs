@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::codec::{CodecError, invalid};
 use crate::files::{FileHandle, Files};
-use crate::log::record::{self, Content, End, Header, Placed};
+use crate::log::record::{self, Content, Header, Placed, SegmentEnd};
 use crate::log::segment::{Location, Segment, segment_name};
 use crate::log::summary::{Effect, Summary};
 use crate::log::table::Table;
@@ -35,7 +35,7 @@ struct Read {
     size: u64,
     records: Vec<Placed>,
     end_at: usize,
-    end: End,
+    end: SegmentEnd,
 }
 
 fn sequence_of(name: &str) -> Option<u64> {
@@ -118,7 +118,7 @@ pub(super) fn read_all(
     let mut recovered = Recovered { table, ..Recovered::default() };
     let Some((&last, before)) = sequences.split_last() else { return Ok((recovered, None)) };
     let tail = read(files, last)?;
-    let is_spare = tail.records.is_empty() && !matches!(tail.end, End::Damaged(_));
+    let is_spare = tail.records.is_empty() && !matches!(tail.end, SegmentEnd::Damaged(_));
     let mut torn = false;
     for &sequence in before {
         let final_used = is_spare && sequence + 1 == last;
@@ -149,7 +149,7 @@ impl Recovered {
         let end_at = end_at as u64;
         let mut segment = Segment { sequence, file, size, index_max: None };
         let mut records = records.into_iter();
-        if let End::Damaged(error) = &end {
+        if let SegmentEnd::Damaged(error) = &end {
             return Err(refuse_spot(sequence, end_at, error));
         }
         match records.next().map(|first| first.content) {
@@ -167,7 +167,7 @@ impl Recovered {
             self.take_record(&mut segment, placed)
                 .map_err(|why| refuse(sequence, offset, &why.to_string()))?;
         }
-        let torn = end == End::Torn;
+        let torn = end == SegmentEnd::Torn;
         if !self.sealed && !is_final {
             let why = "its end is missing, and a later segment was written";
             return Err(refuse(sequence, end_at, why));
@@ -211,8 +211,8 @@ impl Recovered {
                 let index = entry.log_id.index;
                 segment.index_max = segment.index_max.max(Some(index));
                 let ticket = self.table.push(Arc::new(entry), bytes);
-                let (file, sequence) = (Arc::clone(&segment.file), segment.sequence);
-                let location = Location { file, sequence, offset, bytes };
+                let file = Arc::clone(&segment.file);
+                let location = Location { file, sequence: segment.sequence, offset, bytes };
                 self.table.place(index, ticket, location);
             }
         }
@@ -241,7 +241,7 @@ impl Recovered {
     fn repair_spare(&mut self, files: &dyn Files, tail: &Read, torn: bool) -> io::Result<()> {
         if self.sealed {
             self.settle_tail(false)?;
-            if tail.end == End::Torn {
+            if tail.end == SegmentEnd::Torn {
                 rewrite(&*tail.file, 0, 0, true)?;
             }
             let file = Arc::clone(&tail.file);

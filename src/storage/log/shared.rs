@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use openraft::storage::IOFlushed;
 use tokio::sync::{oneshot, watch};
 
-use crate::log::record::Record;
+use crate::log::record::LogRecord;
 use crate::log::summary::Summary;
 use crate::log::table::Table;
 use crate::mutex::lock;
@@ -27,32 +27,33 @@ impl Newest {
 
 /// Records that become durable together, and the receiver of the result.
 pub(super) struct Operation {
-    pub(super) records: Vec<Record>,
-    pub(super) done: Done,
+    pub(super) records: Vec<LogRecord>,
+    pub(super) done: Completion,
 }
 
 /// Receiver of an operation's result.
-pub(super) enum Done {
+pub(super) enum Completion {
     Unawaited,
     Raft(IOFlushed<TypeConfig>),
     Caller(oneshot::Sender<io::Result<()>>),
 }
 
-impl Done {
-    pub(super) fn tell(self, failed: Option<&str>) {
+impl Completion {
+    pub(super) fn report(self, failed: Option<&str>) {
         let result = failed.map_or(Ok(()), |why| Err(io::Error::other(why.to_owned())));
         match self {
             Self::Unawaited => {}
             Self::Raft(callback) => callback.io_completed(result),
             Self::Caller(reply) => {
-                let _caller_may_be_gone = reply.send(result);
+                // The caller may be gone.
+                let _ = reply.send(result);
             }
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct LogContents {
     /// Bounded by what openraft and the batcher have in flight.
     pub(super) queue: Vec<Operation>,
     pub(super) closed: bool,
@@ -69,30 +70,30 @@ pub(super) struct State {
 }
 
 /// Queue, cache and index, with the writer's wake-up.
-pub(super) struct Shared {
-    state: Mutex<State>,
+pub(super) struct SharedLog {
+    state: Mutex<LogContents>,
     pub(super) work: Condvar,
     /// Changes before the caller that submitted something goes on.
     pub(super) newest: watch::Sender<Newest>,
 }
 
-impl Shared {
-    pub(super) fn new(state: State) -> Self {
+impl SharedLog {
+    pub(super) fn new(state: LogContents) -> Self {
         let newest = watch::Sender::new(Newest::of(&state.summary));
         Self { state: Mutex::new(state), work: Condvar::new(), newest }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, LogContents> {
         lock(&self.state)
     }
 
     /// Queues one record that is not an entry. Readers see its effect at once.
-    pub(super) fn submit(&self, record: Record, done: Done) -> io::Result<()> {
+    pub(super) fn submit(&self, record: LogRecord, done: Completion) -> io::Result<()> {
         let mut state = self.open_state()?;
         state.summary.apply(record.effect)?;
         let summary = state.summary;
         state.table.fit(&summary);
-        self.tell(&summary);
+        self.publish(&summary);
         state.queue.push(Operation { records: vec![record], done });
         drop(state);
         self.work.notify_one();
@@ -100,8 +101,12 @@ impl Shared {
     }
 
     /// Queues entries. Readers see them at once.
-    pub(super) fn submit_entries(&self, entries: Vec<LogEntry>, done: Done) -> io::Result<()> {
-        let mut records: Vec<Record> = entries.iter().map(Record::entry).collect();
+    pub(super) fn submit_entries(
+        &self,
+        entries: Vec<LogEntry>,
+        done: Completion,
+    ) -> io::Result<()> {
+        let mut records: Vec<LogRecord> = entries.iter().map(LogRecord::entry).collect();
         let entries: Vec<Arc<LogEntry>> = entries.into_iter().map(Arc::new).collect();
         let mut state = self.open_state()?;
         // Works on a copy: a refused batch must leave no trace.
@@ -110,7 +115,7 @@ impl Shared {
             summary.apply(record.effect)?;
         }
         state.summary = summary;
-        self.tell(&summary);
+        self.publish(&summary);
         for (record, entry) in records.iter_mut().zip(entries) {
             record.ticket = state.table.push(entry, record.bytes());
         }
@@ -121,12 +126,12 @@ impl Shared {
     }
 
     /// Call this while the state is locked, so that no older summary replaces a newer one.
-    fn tell(&self, summary: &Summary) {
+    fn publish(&self, summary: &Summary) {
         let newest = Newest::of(summary);
         self.newest.send_if_modified(|known| std::mem::replace(known, newest) != newest);
     }
 
-    fn open_state(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn open_state(&self) -> io::Result<MutexGuard<'_, LogContents>> {
         let state = self.state();
         match &state.failed {
             Some(why) => Err(io::Error::other(why.clone())),

@@ -7,7 +7,7 @@ use crate::files::Files;
 use crate::log::LogOptions;
 use crate::log::recovery::read_all;
 use crate::log::summary::Summary;
-use crate::log::table::{Found, Table};
+use crate::log::table::{StoredEntry, Table};
 use crate::types::{LogEntry, LogId};
 
 /// A log that is read and checked as a whole.
@@ -48,7 +48,7 @@ impl StoppedLog {
             let found = self.table.find(index, index + 1, usize::MAX).pop();
             found.map_or_else(
                 || Err(invalid(format!("entry {index} of the log is missing"))),
-                Found::read,
+                StoredEntry::read,
             )
         })
     }

@@ -39,14 +39,14 @@ fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
 }
 
 /// An entry in memory, or the location of one on disk. It can be read without the table.
-pub(super) enum Found {
+pub(super) enum StoredEntry {
     Memory(Arc<LogEntry>),
     Disk(Location),
     /// Reading it fails: Raft would apply the next entry without this one.
     Missing(u64),
 }
 
-impl Found {
+impl StoredEntry {
     pub(super) fn read(self) -> io::Result<LogEntry> {
         match self {
             Self::Memory(entry) => Ok(Arc::unwrap_or_clone(entry)),
@@ -161,7 +161,7 @@ impl Table {
 
     /// Returns the entries of `start..end` that the log has. Stops once they exceed `bytes_max`,
     /// but not before the first.
-    pub(super) fn find(&self, start: u64, end: u64, bytes_max: usize) -> Vec<Found> {
+    pub(super) fn find(&self, start: u64, end: u64, bytes_max: usize) -> Vec<StoredEntry> {
         let start = start.max(self.first);
         let end = end.min(self.end());
         let mut found = Vec::new();
@@ -175,9 +175,9 @@ impl Table {
                 break;
             }
             match (&slot.entry, &slot.location) {
-                (Some(entry), _) => found.push(Found::Memory(Arc::clone(entry))),
-                (None, Some(location)) => found.push(Found::Disk(location.clone())),
-                (None, None) => found.push(Found::Missing(index)),
+                (Some(entry), _) => found.push(StoredEntry::Memory(Arc::clone(entry))),
+                (None, Some(location)) => found.push(StoredEntry::Disk(location.clone())),
+                (None, None) => found.push(StoredEntry::Missing(index)),
             }
         }
         found
@@ -198,7 +198,8 @@ mod tests {
     fn a_missing_entry_is_an_error_and_no_end_of_the_log() {
         let mut table = Table::new(usize::MAX);
         table.push_missing(7);
-        let read: Vec<_> = table.find(7, 8, usize::MAX).into_iter().map(Found::read).collect();
+        let read: Vec<_> =
+            table.find(7, 8, usize::MAX).into_iter().map(StoredEntry::read).collect();
         assert!(matches!(&read[..], [Err(error)] if error.to_string().contains("entry 7")));
     }
 }

@@ -57,7 +57,7 @@ fn open(files: &MemoryFiles) -> LogStore {
 /// Appends entries and waits until they are durable.
 fn append(store: &LogStore, entries: Vec<LogEntry>) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
-    store.shared.submit_entries(entries, Done::Caller(sender))?;
+    store.shared.submit_entries(entries, Completion::Caller(sender))?;
     now(receiver).unwrap()
 }
 
@@ -141,7 +141,7 @@ fn a_read_in_progress_outlives_the_purge_of_its_segment() {
     save_vote(&store, 1).unwrap();
     append_range(&store, 1, 0..=99);
     let found = store.shared.state().table.find(0, 1, 1).pop().expect("entry 0");
-    assert!(matches!(found, Found::Disk(_)), "it is no longer in memory");
+    assert!(matches!(found, StoredEntry::Disk(_)), "it is no longer in memory");
     now(store.purge(log_id(1, 90))).unwrap();
     save_vote(&store, 2).unwrap();
     append_range(&store, 2, 100..=100);
@@ -298,9 +298,9 @@ async fn the_end_of_a_log_is_durably_gone_when_its_cut_is_answered() {
     let (store, mut disk) =
         stepped_log::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
     let mut log = store.clone();
-    store.shared.submit(Record::vote(vote(1)), Done::Unawaited).expect("queued");
+    store.shared.submit(LogRecord::vote(vote(1)), Completion::Unawaited).expect("queued");
     let entries = (0..=5).map(|index| blank(1, index)).collect();
-    store.shared.submit_entries(entries, Done::Unawaited).expect("queued");
+    store.shared.submit_entries(entries, Completion::Unawaited).expect("queued");
     assert!(disk.begin());
     disk.finish();
     let last = blank(1, 3).log_id;

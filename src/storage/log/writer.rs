@@ -12,9 +12,9 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::files::{FileHandle, Files, if_exists, preallocate};
-use crate::log::record::{Header, Record, SEAL_BYTES};
+use crate::log::record::{Header, LogRecord, SEAL_BYTES};
 use crate::log::segment::{Location, Segment, segment_name, sizes};
-use crate::log::shared::{Done, Operation, Shared};
+use crate::log::shared::{Completion, Operation, SharedLog};
 use crate::log::summary::{Effect, Summary};
 
 /// Receives the duration of each sync and the number of bytes it made durable.
@@ -43,14 +43,15 @@ pub(super) fn prepare_in_thread(
     name: String,
     size: u64,
 ) -> io::Result<Preparing> {
-    let thread = std::thread::Builder::new().name("log-prepare".into());
-    let thread = thread.spawn(move || preallocate(&*files, &name, size))?;
+    let thread = std::thread::Builder::new()
+        .name("log-prepare".into())
+        .spawn(move || preallocate(&*files, &name, size))?;
     let panicked = |_| Err(io::Error::other("preparing a segment panicked"));
     Ok(Box::new(move || thread.join().unwrap_or_else(panicked)))
 }
 
 pub(super) struct Writer {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedLog>,
     pub(super) files: Arc<dyn Files>,
     pub(super) segment_bytes: u64,
     /// Oldest first; the last one is written to.
@@ -107,7 +108,7 @@ impl Writer {
             return Err(error);
         }
         for operation in operations {
-            operation.done.tell(None);
+            operation.done.report(None);
         }
         Ok(())
     }
@@ -120,7 +121,7 @@ impl Writer {
         }
         let Some(segment) = self.segments.back() else { return Ok(()) };
         let mut bytes = Vec::new();
-        Record::witness().write(segment.sequence, self.offset, self.offset, &mut bytes);
+        LogRecord::witness().write(segment.sequence, self.offset, self.offset, &mut bytes);
         segment.file.write_at(&bytes, self.offset)
     }
 
@@ -128,10 +129,12 @@ impl Writer {
     /// process that opens the directory must not find it unfinished.
     pub(super) fn end(&mut self) {
         if let Some(segment) = self.segments.back() {
-            let _nothing_acknowledged_depends_on_it = segment.file.sync();
+            // No acknowledged record depends on this sync.
+            let _ = segment.file.sync();
         }
         if let Some(wait) = self.prepared.take() {
-            let _unused_and_checked_at_the_next_start = wait();
+            // The prepared segment is unused, and the next start checks it.
+            let _ = wait();
         }
     }
 
@@ -146,8 +149,8 @@ impl Writer {
         // The committed id need not be durable. It travels with the next group, or is written at
         // the end.
         if let Some(committed) = state.committed_unwritten.take() {
-            let records = vec![Record::committed(committed)];
-            operations.push(Operation { records, done: Done::Unawaited });
+            let records = vec![LogRecord::committed(committed)];
+            operations.push(Operation { records, done: Completion::Unawaited });
         }
         (!operations.is_empty()).then_some(operations)
     }
@@ -162,7 +165,7 @@ impl Writer {
     }
 
     /// Adds a record to the group, in a new segment if this one is full.
-    fn add(&mut self, record: &Record) -> io::Result<()> {
+    fn add(&mut self, record: &LogRecord) -> io::Result<()> {
         let bytes = record.bytes();
         while !self.has_room(bytes as u64) {
             self.roll(bytes as u64)?;
@@ -175,8 +178,8 @@ impl Writer {
         self.summary.apply(record.effect)?;
         if let Effect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
-            let (file, sequence) = (Arc::clone(&segment.file), segment.sequence);
-            let location = Location { file, sequence, offset, bytes };
+            let file = Arc::clone(&segment.file);
+            let location = Location { file, sequence: segment.sequence, offset, bytes };
             self.placed.push((id.index, record.ticket, location));
         }
         Ok(())
@@ -213,20 +216,22 @@ impl Writer {
         let sequence = self.segments.back().map_or(1, |segment| segment.sequence + 1);
         let file = self.next_file(sequence, record_bytes)?;
         if !self.sealed && !self.segments.is_empty() {
-            let (current, offset) = (sequence - 1, self.offset + self.pending.len() as u64);
-            Record::seal().write(current, offset, self.offset, &mut self.pending);
+            let current = sequence - 1;
+            let offset = self.offset + self.pending.len() as u64;
+            LogRecord::seal().write(current, offset, self.offset, &mut self.pending);
             self.flush()?;
             self.sealed = true;
         }
         let size = file.size()?;
-        let header = Record::header(&Header { sequence, summary: self.summary });
+        let header = LogRecord::header(&Header { sequence, summary: self.summary });
         self.segments.push_back(Segment { sequence, file, size, index_max: None });
         self.shared.state().segments = sizes(&self.segments);
         self.offset = 0;
         header.write(sequence, 0, 0, &mut self.pending);
         self.flush()?;
         self.sealed = false;
-        let (files, next) = (Arc::clone(&self.files), segment_name(sequence + 1));
+        let files = Arc::clone(&self.files);
+        let next = segment_name(sequence + 1);
         self.prepared = Some((self.prepare)(files, next, self.segment_bytes)?);
         Ok(())
     }
@@ -273,7 +278,7 @@ impl Writer {
         drop(state);
         (self.fatal)(&format!("write the log: {why}"));
         for operation in self.failed.drain(..) {
-            operation.done.tell(Some(why));
+            operation.done.report(Some(why));
         }
     }
 }

@@ -34,7 +34,7 @@ fn with(vote: Option<Vote>, last: Option<LogId>) -> Marks {
 
 /// Whether a process of node 2 may go on after a report of that peer.
 fn goes_on(process: &Marks, peer: &Marks) -> bool {
-    let heard = process.hear(2, 1, &peer.report(2));
+    let heard = process.receive_report(2, 1, &peer.report(2));
     assert_eq!(heard.as_ref().err(), process.refusal().as_ref());
     heard.is_ok()
 }
@@ -82,7 +82,7 @@ fn an_entry_counts_only_once_it_is_committed() {
 #[test]
 fn a_leader_tells_its_followers_what_it_has() {
     let (leader, follower) = (with(vote(3), entry(3, 10)), with(vote(3), entry(3, 10)));
-    follower.hear(1, 2, &leader.report(1)).expect("it goes on");
+    follower.receive_report(1, 2, &leader.report(1)).expect("it goes on");
     assert!(goes_on(&with(vote(3), entry(3, 10)), &follower));
     assert!(!goes_on(&with(vote(3), entry(3, 9)), &follower));
 }

@@ -30,7 +30,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fake::{append, identity, log_id, vote};
-use crate::transport::marks::{Kept, Mark, Report};
+use crate::transport::marks::{Kept, Mark, PeerReport};
 use crate::transport::wire::{
     self, Beacon, Bytes, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, ProbeReply,
     Purpose, Request, Response, Welcome,
@@ -90,10 +90,10 @@ fn meta() -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(log_id(300)), last_membership }
 }
 
-fn report() -> Report {
+fn report() -> PeerReport {
     let start = Start { number: 3, process: 7 };
     let kept = Kept { vote: Some(vote()), entry: Some(log_id(9)) };
-    Report { start, kept, yours: Kept::default(), your_start: Some(start) }
+    PeerReport { start, kept, yours: Kept::default(), your_start: Some(start) }
 }
 
 #[test]
@@ -216,7 +216,10 @@ fn the_bytes_of_a_response_are_fixed() {
         (Response::Join(Ok(MembersReply::Changed)), "0a0002"),
         (Response::Join(Err("no".to_owned())), "0a01026e6f"),
         (Response::Report(report(), None), "0b03070103010101030109000001030700"),
-        (Response::Report(Report::default(), Some("no".to_owned())), "0b0000000000000001026e6f"),
+        (
+            Response::Report(PeerReport::default(), Some("no".to_owned())),
+            "0b0000000000000001026e6f",
+        ),
     ]);
 }
 

@@ -67,18 +67,20 @@ fn run(files: &MemoryFiles, steps: &[Step], pipelined: bool) -> (usize, usize) {
     for (at, step) in steps.iter().enumerate() {
         let (sender, receiver) = oneshot::channel();
         let result = match *step {
-            Step::Vote(term) => store.shared.submit(Record::vote(vote(term)), Done::Caller(sender)),
+            Step::Vote(term) => {
+                store.shared.submit(LogRecord::vote(vote(term)), Completion::Caller(sender))
+            }
             Step::Append(term, from, count) => {
                 let entries = (from..from + count).map(|index| blank(term, index)).collect();
-                store.shared.submit_entries(entries, Done::Caller(sender))
+                store.shared.submit_entries(entries, Completion::Caller(sender))
             }
             Step::TruncateAfter(term, index) => {
-                let record = Record::truncate_after(Some(log_id(term, index)));
-                store.shared.submit(record, Done::Caller(sender))
+                let record = LogRecord::truncate_after(Some(log_id(term, index)));
+                store.shared.submit(record, Completion::Caller(sender))
             }
-            Step::Purge(term, index) => {
-                store.shared.submit(Record::purge(log_id(term, index)), Done::Caller(sender))
-            }
+            Step::Purge(term, index) => store
+                .shared
+                .submit(LogRecord::purge(log_id(term, index)), Completion::Caller(sender)),
         };
         if result.is_err() {
             break;

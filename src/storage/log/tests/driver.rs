@@ -9,8 +9,8 @@ use openraft::storage::RaftLogStorage;
 use tokio::sync::oneshot;
 
 use crate::files::{Files, preallocate};
-use crate::log::record::Record;
-use crate::log::shared::Done;
+use crate::log::record::LogRecord;
+use crate::log::shared::Completion;
 use crate::log::stepped_log::{PREPARE_AT_ONCE, open_with};
 use crate::log::writer::{Prepare, Writer};
 use crate::log::{LogOptions, LogStore};
@@ -92,13 +92,13 @@ impl DrivenLog {
     /// Queues a step under a number that the caller chooses.
     pub(crate) fn submit(&mut self, number: usize, step: &Step) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
-        let done = Done::Caller(sender);
+        let done = Completion::Caller(sender);
         let shared = &self.store.shared;
         match step {
-            Step::Vote(vote) => shared.submit(Record::vote(*vote), done)?,
+            Step::Vote(vote) => shared.submit(LogRecord::vote(*vote), done)?,
             Step::Append(entries) => shared.submit_entries(entries.clone(), done)?,
-            Step::TruncateAfter(last) => shared.submit(Record::truncate_after(*last), done)?,
-            Step::Purge(upto) => shared.submit(Record::purge(*upto), done)?,
+            Step::TruncateAfter(last) => shared.submit(LogRecord::truncate_after(*last), done)?,
+            Step::Purge(upto) => shared.submit(LogRecord::purge(*upto), done)?,
             Step::Committed(id) => {
                 let mut state = shared.state();
                 state.summary.committed = Some(*id);

@@ -2,7 +2,7 @@
 //! not a new expectation.
 
 use super::*;
-use crate::log::record::{self, Header, Record};
+use crate::log::record::{self, Header, LogRecord};
 use crate::log::summary::Summary;
 
 fn hex(bytes: &[u8]) -> String {
@@ -19,14 +19,14 @@ fn the_bytes_of_every_record_are_fixed() {
         last: Some(log_id(3, 301)),
     };
     let records = [
-        ("header", Record::header(&Header { sequence: 2, summary })),
-        ("blank entry", Record::entry(&blank(3, 300))),
-        ("vote", Record::vote(vote(3))),
-        ("truncate", Record::truncate_after(Some(log_id(2, 4)))),
-        ("truncate all", Record::truncate_after(None)),
-        ("purge", Record::purge(log_id(2, 4))),
-        ("committed", Record::committed(log_id(3, 300))),
-        ("seal", Record::seal()),
+        ("header", LogRecord::header(&Header { sequence: 2, summary })),
+        ("blank entry", LogRecord::entry(&blank(3, 300))),
+        ("vote", LogRecord::vote(vote(3))),
+        ("truncate", LogRecord::truncate_after(Some(log_id(2, 4)))),
+        ("truncate all", LogRecord::truncate_after(None)),
+        ("purge", LogRecord::purge(log_id(2, 4))),
+        ("committed", LogRecord::committed(log_id(3, 300))),
+        ("seal", LogRecord::seal()),
     ];
     let mut segment = Vec::new();
     let mut found = Vec::new();

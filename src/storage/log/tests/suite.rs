@@ -1,6 +1,6 @@
 //! Runs openraft's own conformance suite on the real store, in a real directory.
 
-use std::sync::{Arc as Shared, Mutex};
+use std::sync::{Arc as SharedLog, Mutex};
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -14,7 +14,7 @@ use crate::types::{Outcomes, SnapshotMeta, StoredMembership};
 
 /// The smallest state machine that the suite accepts.
 #[derive(Clone, Default)]
-struct Machine(Shared<Mutex<Applied>>);
+struct Machine(SharedLog<Mutex<Applied>>);
 
 #[derive(Default)]
 struct Applied {

@@ -86,10 +86,15 @@ pub(super) struct Driven {
 impl Driven {
     pub(super) fn open(snapshots: MemoryFiles, views: MemoryFiles) -> Self {
         let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
-        let files = (Arc::new(snapshots.clone()) as _, Arc::new(views.clone()) as _);
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let (machine, handle, keeper) =
-            stepped_view::open(files, CLUSTER, &facts, fatal).expect("it opens");
+        let (machine, handle, keeper) = stepped_view::open(
+            Arc::new(snapshots.clone()),
+            Arc::new(views.clone()),
+            CLUSTER,
+            &facts,
+            fatal,
+        )
+        .expect("it opens");
         let applied = handle.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
         let found = handle.with(image);
         assert!(found == rows_at(applied), "not the rows at entry {applied}");

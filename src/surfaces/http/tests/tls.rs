@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oarlock_tls::material::{Callers, Files, Material};
+use oarlock_tls::material::{Callers, Material, TlsPaths};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::ServerName;
 use tempfile::TempDir;
@@ -32,7 +32,7 @@ impl Pair {
         {
             std::fs::write(path(name), text).expect("a file");
         }
-        let read = Files::of(&path("crt"), &path("key"), &path("ca"), "").expect("a path");
+        let read = TlsPaths::of(&path("crt"), &path("key"), &path("ca"), "").expect("a path");
         let material = Material::read(read, Callers::Known, &[b"http/1.1"]).expect("certificates");
         Self { material, _files: files }
     }

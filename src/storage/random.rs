@@ -1,4 +1,5 @@
-//! Random numbers that a seed repeats: splitmix64. Not for secrets.
+//! Random numbers that a seed repeats: splitmix64. Tests and the fault injection build use them; they
+//! are not for secrets.
 
 /// A stream of random numbers.
 #[derive(Debug, Clone)]
@@ -22,7 +23,7 @@ impl Random {
         usize::try_from(self.number() % bound.max(1) as u64).unwrap_or(0)
     }
 
-    pub(super) fn coin(&mut self) -> bool {
+    pub(crate) fn coin(&mut self) -> bool {
         self.number() & 1 == 1
     }
 }
