@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::files::{File, TEST_LINE, fails, passes, rust};
+use crate::files::{File, TEST_LINE, fails, passes, rust, tracked};
 use crate::text::functions;
+
+const SCRIPTS: &str = "src/lock/tests/scripts/";
 
 const FILE_LINES_MAX: usize = 500;
 
@@ -19,6 +21,16 @@ const LONG_FUNCTIONS: &[&str] = &[];
 fn every_source_file_opens_by_saying_what_it_is() {
     passes(opens_with_prose(&rust()));
     fails(opens_with_prose(&[File::new("src/a.rs", "use std::fmt;\n")]), "`//!`");
+}
+
+#[test]
+fn every_script_of_the_core_opens_with_a_sentence() {
+    passes(scripts_without_sentence(&tracked()));
+    let script = |text| scripts_without_sentence(&[File::new(&format!("{SCRIPTS}a.txt"), text)]);
+    passes(script("# A waiter gets the lock\n# after a release.\nacquire a\n"));
+    fails(script("acquire a\n# A comment comes late.\n"), "a.txt: does not start");
+    fails(script("# waiters\nacquire a\n"), "a.txt: does not start");
+    fails(scripts_without_sentence(&[]), "has no scripts");
 }
 
 #[test]
@@ -43,6 +55,19 @@ fn no_function_has_more_than_70_lines() {
 fn opens_with_prose(files: &[File]) -> Vec<String> {
     let silent = files.iter().filter(|file| !file.text.starts_with("//! "));
     silent.map(|file| format!("{}: does not start with `//!` prose", file.path)).collect()
+}
+
+fn scripts_without_sentence(files: &[File]) -> Vec<String> {
+    let scripts: Vec<&File> = files.iter().filter(|file| file.path.starts_with(SCRIPTS)).collect();
+    if scripts.is_empty() {
+        return vec![format!("{SCRIPTS} has no scripts")];
+    }
+    let has_sentence = |file: &File| {
+        let mut opening = file.text.lines().take_while(|line| line.starts_with("# "));
+        opening.any(|line| line.ends_with('.'))
+    };
+    let silent = scripts.into_iter().filter(|file| !has_sentence(file));
+    silent.map(|file| format!("{}: does not start with a `#` sentence", file.path)).collect()
 }
 
 fn long_files(files: &[File], listed: &[&str]) -> Vec<String> {
