@@ -28,7 +28,7 @@ pub(super) struct OfTerms {
     /// Lose the lock after this long, however often it is renewed
     #[arg(long, value_name = "TIME", value_parser = time::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
     pub(super) max_hold: Option<Duration>,
-    /// Keep others out for this long after the grant, even if the lock, or one of its permits, is released before
+    /// Keep the lock, the permits or the shared hold taken for this long after the grant, even if you release it before
     #[arg(long, value_name = "TIME", value_parser = time::between(0, limits::MIN_HOLD_MS_MAX))]
     min_hold: Option<Duration>,
     /// Pass the freeze with this lease id, which `oarlock freeze` printed

@@ -88,3 +88,7 @@ pub(crate) const LEVEL_OF_FAIR_QUOTAS: u16 = 6;
 /// may do so in a request for several locks, and with a newer build. Below it, the shortest hold begins anew, such a request
 /// is rejected, and the build is not remembered.
 pub(crate) const LEVEL_OF_TAKEN_TERMS: u16 = 6;
+
+/// From this level on, a shared hold or a permit that ends before its minimum hold keeps only its own part of the lock. Below
+/// it, the whole lock closes.
+pub(crate) const LEVEL_OF_KEPT_PARTS: u16 = 6;

@@ -68,7 +68,8 @@
 //! - **Priority.** First in a queue are requests that pass all freezes, then the others by priority; equal ones by their
 //!   position in the log. While a freeze covers the lock, those that pass it go first.
 //! - **Hold limits.** A grant ends after its longest hold, however often it is renewed. When it has ended before its
-//!   shortest hold, the lock stays closed for the rest of that.
+//!   shortest hold, what it had stays taken for the rest of that: an exclusive lock closes, and a shared hold or a permit
+//!   passes to a *placeholder*, a grant that ends by itself.
 //! - **One of several.** Such a request waits in all its queues, and leaves the others when it is granted one lock.
 //! - **Re-acquire.** A session that holds a lock may take it again in the same mode, past the
 //!   queue. That adds a lease to the same grant and token; the grant ends with its last lease.
@@ -167,6 +168,7 @@ mod locks;
 pub mod machine;
 mod many;
 mod merged;
+mod minimum;
 pub mod outcome;
 mod parts;
 pub mod query;

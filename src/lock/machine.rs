@@ -20,7 +20,7 @@ use crate::outcome::{EndReason, Outcome};
 use crate::records::Records;
 use crate::requests::Memory;
 use crate::session_table::Sessions;
-use crate::table::{Lease, LeaseState, Table, earlier};
+use crate::table::{Lease, LeaseState, More, Table, earlier};
 use crate::thaws::Thaws;
 use crate::time::LeaseTime;
 use crate::usage::Accounts;
@@ -344,6 +344,9 @@ fn due_reason(lease: &Lease) -> EndReason {
             Some(grace_until) if grace_until < waiting.wait_until => EndReason::Abandoned,
             Some(_) | None => EndReason::WaitTimeout,
         },
+        LeaseState::Held(_) if lease.more.as_deref() == Some(&More::Placeholder) => {
+            EndReason::Released
+        }
         LeaseState::Held(held) => match (held.claim_until.as_deref(), held.expires_at) {
             (Some(_), None) => EndReason::Abandoned,
             (Some(claim), Some(expires)) if *claim <= expires => EndReason::Abandoned,

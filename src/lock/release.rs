@@ -13,7 +13,7 @@ use crate::level::{
 use crate::machine::{Machine, Step};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
 use crate::requests::{Answer, End};
-use crate::table::LeaseState;
+use crate::table::{LeaseState, Seat};
 use crate::time::LockDelay;
 use crate::usage::Counted;
 
@@ -202,7 +202,14 @@ impl Machine {
             let lock = self.table.locks.at(lease.lock);
             lock.is_some_and(|lock| lock.holders.get(token).is_some())
         });
-        let closes_until = lease.closes_until(how, self.clock, step.level);
+        let mut closes_until = lease.delay_end(how, self.clock, step.level);
+        let mut placeholder_until = None;
+        match lease.minimum_end(how, step.level).filter(|end| *end > self.clock) {
+            Some(end) if self.gets_placeholder(lease_id, &lease, step) => {
+                placeholder_until = Some(end);
+            }
+            minimum_end => closes_until = closes_until.max(minimum_end),
+        }
         if let Some(until) = closes_until.filter(|_| !goes_on || how.loses_the_holder()) {
             let closes = self.close(&lease.name, until);
             // The closed lock counts for the lease that was lost or released early.
@@ -218,14 +225,29 @@ impl Machine {
             end: End::Lease(ended.clone()),
         };
         self.memory.remember(answer, &self.limits, &mut self.changes);
-        if goes_on {
-            return Some(ended);
+        if !goes_on {
+            self.announce_end(&lease, &ended, reason, step);
+            if let Some(until) = placeholder_until {
+                self.grant_placeholder(lease_id, &lease, account, until, step);
+            }
         }
+        Some(ended)
+    }
+
+    /// Emits the event that a grant or a wait has ended, and enters a grant in the history.
+    fn announce_end(
+        &mut self,
+        lease: &Seat,
+        ended: &Ended,
+        reason: Option<&Reason>,
+        step: &mut Step,
+    ) {
         let held_ms = match &lease.state {
             LeaseState::Waiting(_) => 0,
             LeaseState::Held(held) => {
-                let end = PastEnd { how, wall_ms: step.wall_ms, reason: reason.cloned() };
-                let grant = PastGrant::new(&lease, held, self.clock, Some(end));
+                let end =
+                    PastEnd { how: ended.how, wall_ms: step.wall_ms, reason: reason.cloned() };
+                let grant = PastGrant::new(lease, held, self.clock, Some(end));
                 self.history.record(grant, &self.limits, &mut self.changes);
                 self.clock.ms_since(held.granted_at)
             }
@@ -238,6 +260,5 @@ impl Machine {
         };
         let revision = self.emit(kind, step);
         self.touch(lease.lock, &ended.name, revision);
-        Some(ended)
     }
 }

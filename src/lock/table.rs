@@ -55,6 +55,8 @@ pub(crate) enum More {
     Payload(Attached),
     /// In the leases of a request with terms.
     Terms(Box<WithTerms>),
+    /// In a lease that keeps a part of a lock for the rest of a minimum hold, since level 6.
+    Placeholder,
 }
 
 impl More {
@@ -137,7 +139,7 @@ impl Lease {
         match self.more.as_deref()? {
             More::Terms(with) => with.together.as_ref(),
             together @ (More::First(_) | More::Member(_)) => Some(together),
-            More::Payload(_) => None,
+            More::Payload(_) | More::Placeholder => None,
         }
     }
 
@@ -198,24 +200,29 @@ impl Lease {
         earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
     }
 
-    /// Until when its lock stays closed if it ends like this now; `None` if no client is at work with it.
-    pub(crate) fn closes_until(
+    /// Its grant, if a client may be at work under it.
+    fn used_grant(&self, level: u16) -> Option<&Held> {
+        let LeaseState::Held(held) = &self.state else { return None };
+        (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
+    }
+
+    /// When its lock-delay is over, if it ends like this now and that causes one.
+    pub(crate) fn delay_end(
         &self,
         how: EndReason,
         now: LeaseTime,
         level: u16,
     ) -> Option<LeaseTime> {
-        let LeaseState::Held(held) = &self.state else { return None };
-        if held.claim_until.is_some() && level >= LEVEL_OF_UNCLAIMED_GRANTS {
-            return None;
-        }
-        let min_hold = self.terms().and_then(|terms| terms.min_hold);
-        let least = min_hold.map(|min_hold| held.granted_at.plus_ms(min_hold.ms()));
-        if how.loses_the_holder() {
-            return Some(now.plus_ms(self.lock_delay.ms())).max(least);
-        }
-        // Only if the holder itself ended its grant, and no other client takes its place.
-        least.filter(|_| matches!(how, EndReason::Released | EndReason::SessionClosed))
+        let is_lost = how.loses_the_holder() && self.used_grant(level).is_some();
+        is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
+    }
+
+    /// When its minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
+    pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
+        let min_hold = self.terms()?.min_hold?;
+        let held = self.used_grant(level)?;
+        let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
+        (lets_go || how.loses_the_holder()).then(|| held.granted_at.plus_ms(min_hold.ms()))
     }
 
     /// For how long it has held.
@@ -436,7 +443,7 @@ impl Table {
         let first = match self.leases.get(&lease_id)?.together()? {
             More::First(all) => return Some(all),
             More::Member(first) => first,
-            More::Payload(_) | More::Terms(_) => return None,
+            More::Payload(_) | More::Terms(_) | More::Placeholder => return None,
         };
         let More::First(all) = self.leases.get(first)?.together()? else { return None };
         Some(all)

@@ -158,6 +158,11 @@ impl Witness {
             || modes.iter().all(|mode| *mode == Mode::Shared)
             || modes.iter().all(is_within);
         assert!(fits, "{} is held by {modes:?} (P1)", grant.name);
+        // A placeholder takes over from the lease that has ended.
+        if self.asked.contains_key(&LeaseId(!grant.lease_id.0)) {
+            let asked = Asked { terms: Terms::default(), kind: Kind::HandOver, group: Vec::new() };
+            self.asked.entry(grant.lease_id).or_insert(asked);
+        }
         let asked = &self.asked[&grant.lease_id];
         match asked.kind {
             Kind::Acquire => {
@@ -206,7 +211,11 @@ impl Witness {
         );
         let lets_go = matches!(ended.how, EndReason::Released | EndReason::SessionClosed);
         let min_hold = self.asked.get(&ended.lease_id).and_then(|it| it.terms.min_hold);
-        if let Some(min_hold) = min_hold.filter(|_| lets_go && hold.is_claimed) {
+        if let Some(min_hold) = min_hold
+            && lets_go
+            && hold.is_claimed
+            && hold.mode == Mode::Exclusive
+        {
             let until = hold.granted_at.plus_ms(min_hold.ms());
             let closed = self.closed.entry(hold.name).or_default();
             *closed = until.max(*closed);

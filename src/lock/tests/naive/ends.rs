@@ -1,12 +1,14 @@
 //! How things end in the naive model, and what is remembered of them; sessions, because most of
 //! what they do is to end.
 
-use oarlock_core::command::{Command, OpenSession};
+use std::collections::BTreeMap;
+
+use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode, OpenSession};
 use oarlock_core::event::EventKind;
 use oarlock_core::history::PastEnd;
 use oarlock_core::ids::{LeaseId, LockName, Reason, SessionId};
 use oarlock_core::outcome::{EndReason, Ended, Outcome, Rejection};
-use oarlock_core::time::LeaseTime;
+use oarlock_core::time::{Grace, LeaseTime, LockDelay};
 
 use super::{Due, Known, Naive, Open, Past, Place, rejected};
 
@@ -71,6 +73,7 @@ impl Naive {
                             EndReason::Abandoned
                         }
                         (Place::Waiting { .. }, _) => EndReason::WaitTimeout,
+                        (Place::Holding(_), _) if claim.kept_until.is_some() => EndReason::Released,
                         (Place::Holding(_), (None, _)) => EndReason::Abandoned,
                         (Place::Holding(_), (Some(own), Some(claim))) if claim <= own => {
                             EndReason::Abandoned
@@ -151,7 +154,13 @@ impl Naive {
         let worked = holding.filter(|holding| holding.claim_until.is_none() || self.level < 5);
         let least =
             worked.and_then(|holding| Some(holding.granted_at.plus_ms(claim.terms.min_hold?.ms())));
-        if worked.is_some() && matches!(how, EndReason::Expired | EndReason::SessionExpired) {
+        let is_lost = matches!(how, EndReason::Expired | EndReason::SessionExpired);
+        let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
+        let had_a_part = self.level >= 6
+            && claim.asked.mode != Mode::Exclusive
+            && self.token < self.limits.token_max;
+        let (least, part_until) = if had_a_part { (None, least) } else { (least, None) };
+        if worked.is_some() && is_lost {
             let until = Some(self.clock.plus_ms(claim.asked.lock_delay.ms())).max(least);
             let until = until.expect("one of them");
             if self.close_lock(&claim.asked.name, until) {
@@ -159,30 +168,25 @@ impl Naive {
             }
         }
         if let Some(least) = least
-            && matches!(how, EndReason::Released | EndReason::SessionClosed)
+            && lets_go
             && !goes_on
             && self.close_lock(&claim.asked.name, least)
         {
             self.charge_closed(id, &claim.asked.name);
         }
-        if goes_on {
-            self.remember(Past {
-                request_id: claim.asked.request_id,
-                asked: claim.command,
-                lease: Some(ended.clone()),
-                session: None,
-                ended_at: self.clock,
+        if !goes_on {
+            let end = PastEnd { how, wall_ms: self.wall_ms, reason: reason.cloned() };
+            self.keep_history(&claim, &end);
+            self.emit(EventKind::Ended {
+                ended: ended.clone(),
+                owner: claim.asked.owner.clone(),
+                held_ms: holding.map_or(0, |holding| self.clock.ms_since(holding.granted_at)),
+                reason: reason.cloned(),
             });
-            return Some(ended);
+            if let Some(until) = part_until.filter(|it| *it > self.clock && (is_lost || lets_go)) {
+                self.keep_part(&claim.asked, until);
+            }
         }
-        let end = PastEnd { how, wall_ms: self.wall_ms, reason: reason.cloned() };
-        self.keep_history(&claim, end);
-        self.emit(EventKind::Ended {
-            ended: ended.clone(),
-            owner: claim.asked.owner.clone(),
-            held_ms: holding.map_or(0, |holding| self.clock.ms_since(holding.granted_at)),
-            reason: reason.cloned(),
-        });
         self.remember(Past {
             request_id: claim.asked.request_id,
             asked: claim.command,
@@ -191,6 +195,28 @@ impl Naive {
             ended_at: self.clock,
         });
         Some(ended)
+    }
+
+    /// Grants what a shared hold or a permit had to a placeholder.
+    fn keep_part(&mut self, ended: &Acquire, until: LeaseTime) {
+        let reason = [("reason".to_owned(), "the rest of its minimum hold".to_owned())];
+        let lease_id = LeaseId(u128::MAX - ended.lease_id.0);
+        let placeholder = Acquire {
+            lease_id,
+            term: LeaseTerm::Forever,
+            grace: Grace::NONE,
+            request_id: None,
+            metadata: BTreeMap::from(reason).try_into().expect("short metadata"),
+            lock_delay: LockDelay::NONE,
+            ..ended.clone()
+        };
+        self.push(&placeholder, &Command::Advance, Vec::new());
+        self.claim_mut(lease_id).expect("just pushed").kept_until = Some(until);
+        self.give(lease_id, false);
+        let charge = self.charges.iter().find(|(known, _)| *known == Known::Lease(ended.lease_id));
+        if let Some((_, account)) = charge.copied() {
+            self.charges.push((Known::Lease(lease_id), account));
+        }
     }
 
     /// Ends a claim, with all that wait together with it, and lets others in.

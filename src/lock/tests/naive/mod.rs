@@ -78,6 +78,8 @@ struct Claim {
     turn: (u8, u64),
     /// What it holds with, if it came by a transaction.
     written: Option<keys::Written>,
+    /// The end of the minimum hold that it keeps, if it is a placeholder.
+    kept_until: Option<LeaseTime>,
 }
 
 #[derive(Clone)]
@@ -429,7 +431,17 @@ impl Naive {
         self.arrivals += 1;
         let turn = (if self.level >= 5 { 11 } else { 0 }, self.arrivals);
         let terms = Terms::default();
-        let claim = Claim { asked, command, group, came_at, place, terms, turn, written: None };
+        let claim = Claim {
+            asked,
+            command,
+            group,
+            came_at,
+            place,
+            terms,
+            turn,
+            written: None,
+            kept_until: None,
+        };
         self.claims.push(claim);
     }
 
@@ -539,7 +551,7 @@ impl Naive {
             LeaseTerm::Forever | LeaseTerm::Session(_) => None,
         };
         let latest = claim.terms.max_hold.map(|it| clock.plus_ms(it.ms()));
-        let own_deadline = own_deadline.into_iter().chain(latest).min();
+        let own_deadline = own_deadline.into_iter().chain(latest).chain(claim.kept_until).min();
         let grace_ms = claim.asked.grace.ms();
         // Who asked for several locks has to fetch them.
         let fetches = level >= 6 && queued && in_group;

@@ -104,8 +104,8 @@ impl Naive {
         })
     }
 
-    pub(super) fn keep_history(&mut self, claim: &Claim, end: PastEnd) {
-        let Some(grant) = self.told(claim, Some(end)) else { return };
+    pub(super) fn keep_history(&mut self, claim: &Claim, end: &PastEnd) {
+        let Some(grant) = self.told(claim, Some(end.clone())) else { return };
         let count: usize = self.history.iter().map(Vec::len).sum();
         if count >= self.limits.history_max {
             self.history.remove(0);

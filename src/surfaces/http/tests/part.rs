@@ -108,25 +108,18 @@ async fn freezes_say_which_names_they_are_about_and_name_no_hidden_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_in_its_shortest_hold_unless_one_of_its_holders_was_lost() {
+async fn a_lock_is_in_its_shortest_hold_unless_its_holder_was_lost() {
     let node = Node::new();
     let admin = node.close().await;
     for (lock, is_lost) in [("kept", false), ("lost", true)] {
         let path = format!("/v1/locks/{lock}");
-        let take = |body: Value| node.ask("POST", &path, body, &admin);
-        let shared =
-            json!({ "owner": "one", "ttl_ms": 1000, "mode": "shared", "lock_delay_ms": 60000 });
-        let (_, one) = take(shared).await;
-        let job =
-            json!({ "owner": "two", "ttl_ms": 60000, "mode": "shared", "min_hold_ms": 600_000 });
-        let (_, two) = take(job).await;
+        let job = json!({ "owner": "job", "ttl_ms": 1000, "min_hold_ms": 600_000 });
+        let (_, lease) = node.ask("POST", &path, job, &admin).await;
         if is_lost {
             sleep(Duration::from_secs(3)).await;
         }
-        for lease in [one, two] {
-            let path = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"));
-            node.ask("DELETE", &path, Value::Null, &admin).await;
-        }
+        let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"));
+        node.ask("DELETE", &release, Value::Null, &admin).await;
         let inspected = get(&node, &path, &admin).await;
         assert_eq!(inspected["held"], false, "{inspected}");
         assert_eq!(inspected["in_shortest_hold"] == true, !is_lost, "{inspected}");

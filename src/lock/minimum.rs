@@ -1,0 +1,72 @@
+//! Minimum holds: what a holder had stays taken until its minimum is over, even if its grant ends before.
+//!
+//! An exclusive holder had the whole lock, so the lock closes. A shared holder or a holder of permits had a part, and others
+//! may use the remainder. That part passes to a *placeholder*: a grant of the same owner and mode, with a new token, which no
+//! client renews. For all other rules it is an ordinary holder.
+
+use alloc::collections::BTreeMap;
+
+use crate::acquire::HowGranted;
+use crate::command::{Acquire, LeaseTerm, Mode};
+use crate::ids::{AccountId, LeaseId, Metadata, Subject};
+use crate::level::LEVEL_OF_KEPT_PARTS;
+use crate::machine::{Machine, Step};
+use crate::table::{Held, Lease, LeaseState, More};
+use crate::time::{Grace, LeaseTime, LockDelay, Wait};
+use crate::usage::Counted;
+
+/// What others read as the reason of a placeholder.
+const REASON: &str = "the rest of its minimum hold";
+
+impl LeaseId {
+    /// The id of the placeholder that follows this lease. It is as secret as this one.
+    fn of_placeholder(self) -> Self {
+        Self(!self.0)
+    }
+}
+
+impl Machine {
+    /// Whether a placeholder keeps the minimum hold of this lease. Otherwise its lock closes.
+    pub(crate) fn gets_placeholder(&self, lease_id: LeaseId, lease: &Lease, step: &Step) -> bool {
+        step.level >= LEVEL_OF_KEPT_PARTS
+            && lease.mode != Mode::Exclusive
+            && self.tokens_left() > 0
+            && !self.is_known(Subject::Lease(lease_id.of_placeholder()))
+    }
+
+    /// Grants the part of a lease that has just ended to a placeholder, which counts for the same account.
+    pub(crate) fn grant_placeholder(
+        &mut self,
+        ended_id: LeaseId,
+        ended: &Lease,
+        account: Option<AccountId>,
+        until: LeaseTime,
+        step: &mut Step,
+    ) {
+        let Some(token) = self.next_token() else { return };
+        let lease_id = ended_id.of_placeholder();
+        let reason = BTreeMap::from([("reason".into(), REASON.into())]);
+        let acquire = Acquire {
+            lease_id,
+            name: ended.name.clone(),
+            owner: ended.owner.clone(),
+            mode: ended.mode,
+            term: LeaseTerm::Forever,
+            wait: Wait::NONE,
+            grace: Grace::NONE,
+            request_id: None,
+            metadata: Metadata::try_from(reason).unwrap_or_default(),
+            lock_delay: LockDelay::NONE,
+        };
+        let held = self.fresh_hold(token, LeaseTerm::Forever, None, step);
+        let state = LeaseState::Held(Held { expires_at: Some(until), ..held });
+        let named = self.table.locks.enter(&ended.name);
+        self.enter_at(&acquire, &named, 0, Some(More::Placeholder), state);
+        if let Some(grant) = self.grant(lease_id) {
+            self.announce_grant(grant, HowGranted::AT_ONCE, step);
+        }
+        if let Some(account) = account {
+            self.charge(Counted::Lease(lease_id), account);
+        }
+    }
+}
