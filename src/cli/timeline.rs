@@ -181,8 +181,14 @@ impl<'a> Picture<'a> {
         let covers = |name: &str| {
             name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
         };
-        let ended = self.recent.freezes.iter().filter(|it| covers(&it.lock));
-        let now = self.freezes.iter().filter(|it| covers(&it.name)).map(|freeze| Span {
+        let is_frozen =
+            |name: &str, except: &[String]| covers(name) && !except.iter().any(|open| covers(open));
+        let ended = self.recent.freezes.iter().filter(|freeze| {
+            let except = self.recent.except.get(&freeze.token.to_string());
+            is_frozen(&freeze.lock, except.map_or(&[], Vec::as_slice))
+        });
+        let in_force = self.freezes.iter().filter(|it| is_frozen(&it.name, &it.except));
+        let now = in_force.map(|freeze| Span {
             from: wall_ms(&freeze.since).unwrap_or(self.now_ms),
             until: self.now_ms,
             owner: &freeze.owner,
@@ -382,6 +388,28 @@ mod tests {
         assert!(text.contains("usual hold 2m; longest wait 5m, ann"), "{text}");
         assert!(text.starts_with("deploy/: each character is 1m, up to now, in UTC\n"), "{text}");
         assert!(text.contains("c cleo\\u{1b}[2J\n"), "{text}");
+    }
+
+    #[test]
+    fn a_freeze_is_not_drawn_over_the_locks_that_it_leaves_open() {
+        let mut ended = grant("eve", Some("2026-12-21T19:25:00Z"), 0, 5);
+        ended.lock = "deploy/".to_owned();
+        let mut recent = RecentGrants::default();
+        recent.except.insert(ended.token.to_string(), vec!["deploy/eu/".to_owned()]);
+        recent.freezes.push(ended);
+        let in_force = serde_json::json!({
+            "name": "deploy/", "owner": "eve", "token": 1, "since": NOW, "except": ["deploy/status"],
+        });
+        let freezes = [serde_json::from_value(in_force).expect("a freeze")];
+        let now_ms = wall_ms(NOW).expect("a time");
+        let offset = UtcOffset::UTC;
+        let picture = Picture { recent: &recent, locks: &[], freezes: &freezes, now_ms, offset };
+        let have_ended = |lock| -> Vec<bool> {
+            picture.freezes_over(lock).iter().map(|span| span.whole_ms.is_some()).collect()
+        };
+        assert_eq!(have_ended("deploy/web"), [true, false]);
+        assert_eq!(have_ended("deploy/eu/web"), [false]);
+        assert_eq!(have_ended("deploy/status"), [true]);
     }
 
     #[test]

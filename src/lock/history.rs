@@ -2,6 +2,9 @@
 //!
 //! The ring is bounded over all locks, so an ended grant costs one push, and a read walks the whole
 //! ring, part by part. No rule reads it.
+//!
+//! The stored form of a grant has no field for the exceptions of a freeze. So each exception is an entry of its own, right
+//! after the freeze: see [`PastGrant::is_exception`].
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -42,6 +45,18 @@ pub struct PastGrant {
 }
 
 impl PastGrant {
+    /// Whether this entry is no grant, but a name that the freeze with the same token left open. It looks like an exclusive
+    /// freeze of that name; real freezes are shared.
+    pub fn is_exception(&self) -> bool {
+        self.mode == Mode::Exclusive && self.name.frozen().is_some()
+    }
+
+    /// The entry for a name that this freeze left open.
+    pub(crate) fn exception(&self, open: &LockName) -> Self {
+        let name = open.of_freeze();
+        Self { name, mode: Mode::Exclusive, metadata: Metadata::default(), ..self.clone() }
+    }
+
     pub(crate) fn new(lease: &Lease, held: &Held, now: LeaseTime, end: Option<PastEnd>) -> Self {
         Self {
             name: lease.name.clone(),
@@ -88,7 +103,12 @@ impl History {
         self.push(grant, limits.answers_per_chunk, RowKey::History, changes);
     }
 
-    /// The grants in these chunks.
+    /// The grants in these chunks, without the exceptions of freezes.
+    pub(crate) fn grants_in(&self, chunks: Range<u64>) -> impl Iterator<Item = &PastGrant> {
+        self.newest_first_in(chunks).filter(|grant| !grant.is_exception())
+    }
+
+    /// All entries in these chunks.
     pub(crate) fn newest_first_in(&self, chunks: Range<u64>) -> impl Iterator<Item = &PastGrant> {
         chunks.rev().filter_map(|number| self.chunk(number)).flat_map(|chunk| chunk.iter().rev())
     }

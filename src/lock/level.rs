@@ -92,3 +92,6 @@ pub(crate) const LEVEL_OF_TAKEN_TERMS: u16 = 6;
 /// From this level on, a shared hold or a permit that ends before its minimum hold keeps only its own part of the lock. Below
 /// it, the whole lock closes.
 pub(crate) const LEVEL_OF_KEPT_PARTS: u16 = 6;
+
+/// From this level on, the history has the exceptions of the freezes that ended.
+pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;

@@ -45,7 +45,8 @@ impl Asked {
 /// What was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecentGrants {
-    /// Grants that are held, by name, then grants and freezes that ended, the newest end first.
+    /// Grants that are held, by name, then grants and freezes that ended, the newest end first. Among them are the
+    /// [exceptions](PastGrant::is_exception) of these freezes that concern the question.
     pub grants: Vec<PastGrant>,
     /// The end of the oldest grant of any lock that was looked at, by the wall clock in milliseconds since 1970: no
     /// later one is missing. `None` if there was none to look at.

@@ -8,7 +8,7 @@ use crate::history::{PastEnd, PastGrant};
 use crate::ids::{LeaseId, LockName, Reason};
 use crate::level::{
     LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHOSEN_CLOSING, LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS,
-    LEVEL_OF_NAMED_OPENING, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL_OF_NAMED_OPENING, LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
 };
 use crate::machine::{Machine, Step};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
@@ -248,7 +248,13 @@ impl Machine {
                 let end =
                     PastEnd { how: ended.how, wall_ms: step.wall_ms, reason: reason.cloned() };
                 let grant = PastGrant::new(lease, held, self.clock, Some(end));
+                let except =
+                    if step.level >= LEVEL_OF_PAST_EXCEPTIONS { lease.except() } else { &[] };
+                let exceptions: Vec<_> = except.iter().map(|open| grant.exception(open)).collect();
                 self.history.record(grant, &self.limits, &mut self.changes);
+                for exception in exceptions {
+                    self.history.record(exception, &self.limits, &mut self.changes);
+                }
                 self.clock.ms_since(held.granted_at)
             }
         };

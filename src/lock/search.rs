@@ -89,7 +89,7 @@ impl Machine {
             found.extend(held.filter_map(|lease_id| self.present_grant(lease_id)));
         }
         let chunks = self.history.back_from(search.end, at_most);
-        let past = self.history.newest_first_in(chunks.clone());
+        let past = self.history.grants_in(chunks.clone());
         let mut past: Vec<&PastGrant> =
             past.filter(|grant| grant.name == search.name && asked(grant.token)).collect();
         past.sort_unstable_by_key(|grant| Reverse(grant.token));
@@ -111,7 +111,7 @@ impl Machine {
     pub fn last_loss(&self, name: &LockName, searched_max: usize) -> Option<&PastGrant> {
         let is_loss = |end: &PastEnd| end.how == EndReason::Forced || end.how.loses_the_holder();
         let chunks = self.history.back_from(None, searched_max);
-        let mut newest = self.history.newest_first_in(chunks).take(searched_max);
+        let mut newest = self.history.grants_in(chunks).take(searched_max);
         let last = newest.find(|grant| grant.name == *name)?;
         let is_loss = |it: &&PastGrant| it.name == *name && it.end.as_ref().is_some_and(is_loss);
         // Holders that share a lock end in any order.
@@ -147,7 +147,7 @@ impl Machine {
             Next::Ended(end) => end,
         };
         let chunks = self.history.back_from(end, at_most);
-        let mut past = self.history.newest_first_in(chunks.clone());
+        let mut past = self.history.grants_in(chunks.clone());
         if let Some(found) = past.find(|grant| grant.token == token) {
             return ControlFlow::Break(Some(found.clone()));
         }

@@ -1,5 +1,7 @@
 //! What a lock carries and what is remembered of it: its value and its history.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Metadata, Mode};
@@ -105,6 +107,9 @@ pub struct RecentGrants {
     pub grants: Vec<PastGrant>,
     /// Freezes over these locks that ended. `lock` is what was frozen.
     pub freezes: Vec<PastGrant>,
+    /// What these freezes left open of the locks that were asked for, by the token of the freeze.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub except: BTreeMap<String, Vec<String>>,
     /// What ended later is here, and older grants may be forgotten; RFC 3339. `None` if nothing ended.
     pub complete_from: Option<String>,
     /// Whether older grants were left out because the answer is full.

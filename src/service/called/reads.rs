@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use oarlock_core::command::{AcquireAs, Command};
+use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, RequestId, SessionId, Token};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{Freeze, Rejection};
@@ -32,8 +33,10 @@ const RECENT_BYTES_MAX: usize = 8 << 20;
 
 /// What was found about two parts of the names. A freeze may cover locks of both.
 fn joined(mut all: RecentGrants, found: RecentGrants) -> RecentGrants {
-    let known: BTreeSet<Token> = all.grants.iter().map(|grant| grant.token).collect();
-    let new = found.grants.into_iter().filter(|grant| !known.contains(&grant.token));
+    // The exceptions of a freeze have its token.
+    let key = |grant: &PastGrant| (grant.token, grant.is_exception().then(|| grant.name.clone()));
+    let known: BTreeSet<(Token, Option<LockName>)> = all.grants.iter().map(key).collect();
+    let new = found.grants.into_iter().filter(|grant| !known.contains(&key(grant)));
     all.grants.extend(new);
     // Held ones first, then the newest end, as in each part.
     all.grants.sort_by_key(|grant| Reverse(grant.end.as_ref().map_or(u64::MAX, |end| end.wall_ms)));

@@ -1,8 +1,9 @@
 //! Lock-delay, values and history in the naive model.
 
+use oarlock_core::command::Mode;
 use oarlock_core::event::EventKind;
 use oarlock_core::history::{HistoryPage, PastEnd, PastGrant};
-use oarlock_core::ids::{LeaseId, LockName, Token, Value};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Token, Value};
 use oarlock_core::outcome::{Outcome, Rejection, ValueInfo};
 use oarlock_core::time::LeaseTime;
 
@@ -106,6 +107,19 @@ impl Naive {
 
     pub(super) fn keep_history(&mut self, claim: &Claim, end: &PastEnd) {
         let Some(grant) = self.told(claim, Some(end.clone())) else { return };
+        self.keep_entry(grant.clone());
+        if self.level >= 6 {
+            for open in &claim.terms.except {
+                let mut entry = grant.clone();
+                entry.name = open.of_freeze();
+                entry.mode = Mode::Exclusive;
+                entry.metadata = Metadata::default();
+                self.keep_entry(entry);
+            }
+        }
+    }
+
+    fn keep_entry(&mut self, grant: PastGrant) {
         let count: usize = self.history.iter().map(Vec::len).sum();
         if count >= self.limits.history_max {
             self.history.remove(0);
@@ -120,6 +134,7 @@ impl Naive {
         let held = self.claims.iter().filter(|claim| self.stands_among_holders(claim));
         let held = held.filter_map(|claim| self.told(claim, None));
         let mut all: Vec<PastGrant> = held.chain(self.history.iter().flatten().cloned()).collect();
+        all.retain(|grant| grant.name.frozen().is_none() || grant.mode == Mode::Shared);
         all.sort_by_key(|grant| std::cmp::Reverse(grant.token));
         all
     }

@@ -120,9 +120,14 @@ async fn recent<R: Replicator>(app: &App<R>, parameters: &Parameters) -> Result<
     let (found, age) = app.service.recent_grants(app.caller(), asked, after).await?;
     let (freezes, grants): (Vec<_>, Vec<_>) =
         found.grants.iter().partition(|grant| grant.name.frozen().is_some());
+    let (exceptions, freezes): (Vec<_>, Vec<_>) =
+        freezes.into_iter().partition(|it| it.is_exception());
     let shown = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();
     let mut body = wire::RecentGrants::default();
     (body.grants, body.freezes) = (shown(grants), shown(freezes));
+    for open in exceptions.into_iter().rev().map(translate::past_grant) {
+        body.except.entry(open.token.to_string()).or_default().push(open.lock);
+    }
     body.complete_from = found.complete_from_wall_ms.map(rfc3339);
     (body.more, body.next, body.only) = (found.more, found.next, only);
     Ok(answer(&wire::Aged { body, staleness_ms: Some(translate::staleness(age)) }))

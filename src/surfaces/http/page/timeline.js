@@ -17,7 +17,6 @@ const GRANTS_MAX = 20_000;
 // Room for a time below the bars.
 const TICK_PX = 110;
 
-/** A freeze that has ended does not tell what it left open. */
 const isFrozen = ({ name, grant }, lock) => covers(name, lock) && !(grant.except ?? []).some((except) => covers(except, lock));
 
 const rangeMaxMs = () => Number(byId('range').value) * 3_600_000;
@@ -66,7 +65,7 @@ export class Timeline {
     const found = await call('GET', `/v1/history?${query}&after=${this.#next}`);
     if (query !== this.#query) return false;
     for (const grant of found.grants) if (grant.how) this.#ended.set(grant.token, spanOf(grant));
-    for (const freeze of found.freezes) this.#thawed.set(freeze.token, spanOf(freeze));
+    for (const freeze of found.freezes) this.#thawed.set(freeze.token, spanOf({ ...freeze, except: found.except?.[freeze.token] }));
     // It may have ended while the node looked.
     this.#held = found.grants.filter((grant) => !grant.how && !this.#ended.has(grant.token));
     // More than one answer can hold ended since the last one: nothing is whole before this one.

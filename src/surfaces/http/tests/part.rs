@@ -108,6 +108,24 @@ async fn freezes_say_which_names_they_are_about_and_name_no_hidden_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_ended_freeze_names_the_exceptions_that_the_caller_may_see() {
+    let (node, admin, few) = node().await;
+    let except = json!(["dev/a", "secret/", "stage/"]);
+    let freeze = json!({ "name": "/", "owner": "op", "for_ms": null, "except": except });
+    let (_, frozen) = node.ask("POST", "/v1/freezes", freeze, &admin).await;
+    let thaw = format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("an id"));
+    assert_eq!(node.ask("DELETE", &thaw, Value::Null, &admin).await.0, 200);
+    let token = frozen["token"].to_string();
+    let all = get(&node, "/v1/history?prefix=", &admin).await;
+    assert_eq!(all["except"], json!({ &token: except }));
+    let part = get(&node, "/v1/history?prefix=", &few).await;
+    assert_eq!(part["except"], json!({ &token: ["stage/", "dev/a"] }));
+    for found in [all, part] {
+        assert_eq!(found["freezes"].as_array().map(Vec::len), Some(1), "{found}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_in_its_shortest_hold_unless_its_holder_was_lost() {
     let node = Node::new();
     let admin = node.close().await;
