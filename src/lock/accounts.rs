@@ -10,86 +10,100 @@ use alloc::string::{String, ToString as _};
 use alloc::vec;
 use alloc::vec::Vec;
 
-use crate::command::{AcquireMany, Change, Chargeable, Charged, Step as TransactStep, Transact};
-use crate::ids::{AccountId, LockName, RequestId, Subject};
+use crate::command::{
+    Account, Change, Chargeable, Charged, HandOver, OpenSession, Step as TransactStep, Transact,
+};
+use crate::ids::{AccountId, LeaseId, LockName, RequestId, Subject, Value};
 use crate::level::{LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
 use crate::limits::{VALUES_PER_QUOTA_LOCK, count};
+use crate::lock_request::LockRequest;
 use crate::machine::{Machine, Step};
 use crate::outcome::{Outcome, Rejection, Ruling};
 use crate::row_key::RowKey;
 use crate::transact::{Key, Passed};
 use crate::usage::{Counted, Usage};
 
-impl Chargeable {
+/// A [`Chargeable`] with one form for all acquires.
+enum Demand<'a> {
+    Locks(LockRequest<'a>),
+    HandOver(&'a HandOver),
+    Session(&'a OpenSession),
+    Transact(&'a Transact),
+    Value { name: &'a LockName, lease_id: LeaseId, value: &'a Value },
+}
+
+impl<'a> Demand<'a> {
+    fn of(request: &'a Chargeable) -> Self {
+        match request {
+            Chargeable::Acquire(it) => Self::Locks(it.into()),
+            Chargeable::AcquireMany(it) => Self::Locks(it.into()),
+            Chargeable::AcquireAs(it) => Self::Locks(it.as_ref().into()),
+            Chargeable::HandOver(it) => Self::HandOver(it),
+            Chargeable::OpenSession(it) => Self::Session(it),
+            Chargeable::Transact(it) => Self::Transact(it),
+            Chargeable::SetValue { name, lease_id, value } => {
+                Self::Value { name, lease_id: *lease_id, value }
+            }
+        }
+    }
+
     fn request_id(&self) -> Option<RequestId> {
         match self {
-            Self::Acquire(it) => it.request_id,
-            Self::AcquireMany(it) => it.request_id,
-            Self::AcquireAs(it) => it.request.request_id,
+            Self::Locks(it) => it.request_id,
             Self::HandOver(it) => it.request_id,
-            Self::OpenSession(it) => it.request_id,
-            Self::Transact(_) | Self::SetValue { .. } => None,
+            Self::Session(it) => it.request_id,
+            Self::Transact(_) | Self::Value { .. } => None,
         }
     }
 
-    /// What the request charges its account for if it is accepted. One for any of several locks has one lease in the end,
-    /// which is its first.
-    fn charged(&self, level: u16) -> Vec<Subject> {
-        let mut created = self.created();
-        if let Self::AcquireAs(it) = self
-            && it.terms.is_any
-            && level >= LEVEL_OF_FAIR_QUOTAS
-        {
-            created.truncate(1);
-        }
-        created
-    }
-
-    /// The leases or the session that the request creates if it is new and accepted.
-    fn created(&self) -> Vec<Subject> {
+    /// The leases or the session that count for the account if the request is new and accepted.
+    fn counted(&self, level: u16) -> Vec<Subject> {
         match self {
-            Self::Acquire(it) => vec![Subject::Lease(it.lease_id)],
-            Self::AcquireMany(it) => leases_of(it),
-            Self::AcquireAs(it) => leases_of(&it.request),
+            Self::Locks(it) => {
+                let claims = it.claims().iter().take(it.counted_leases(level));
+                claims.map(|claim| Subject::Lease(claim.lease_id)).collect()
+            }
             Self::HandOver(it) => vec![Subject::Lease(it.new_lease_id)],
-            Self::OpenSession(it) => vec![Subject::Session(it.session_id)],
+            Self::Session(it) => vec![Subject::Session(it.session_id)],
             Self::Transact(it) => {
                 let puts = it.steps.iter().filter_map(TransactStep::put);
                 puts.map(|put| Subject::Lease(put.lease_id)).collect()
             }
-            Self::SetValue { .. } => Vec::new(),
+            Self::Value { .. } => Vec::new(),
         }
     }
 }
 
-fn leases_of(many: &AcquireMany) -> Vec<Subject> {
-    many.claims.iter().map(|claim| Subject::Lease(claim.lease_id)).collect()
+impl LockRequest<'_> {
+    /// How many of its leases count, from the first on. A request for any of several locks keeps only its first.
+    fn counted_leases(&self, level: u16) -> usize {
+        if self.is_any() && level >= LEVEL_OF_FAIR_QUOTAS { 1 } else { self.claims().len() }
+    }
 }
 
 impl Machine {
     /// Runs a request within the quotas of its account.
     pub(crate) fn charged(&mut self, charged: &Charged, step: &mut Step) -> Ruling {
-        if let Some(limit) = self.exceeded_quota_at(charged, step.level) {
+        let account = charged.account;
+        let demand = Demand::of(&charged.request);
+        if let Some(limit) = self.exceeded_by(&demand, account, step.level) {
             return Err(Rejection::OverQuota { limit });
         }
-        let Charged { account, request } = charged;
-        let outcome = match request {
-            Chargeable::Acquire(it) => self.acquire(it, step),
-            Chargeable::AcquireMany(it) => self.acquire_many(it, step),
-            Chargeable::AcquireAs(it) => self.acquire_as(it, step),
-            Chargeable::HandOver(it) => self.hand_over(it, step),
-            Chargeable::OpenSession(it) => self.open_session(it, step),
-            Chargeable::Transact(it) => self.transact(it, step),
-            Chargeable::SetValue { name, lease_id, value } => {
+        let outcome = match demand {
+            Demand::Locks(ref it) => self.acquire(it, step),
+            Demand::HandOver(it) => self.hand_over(it, step),
+            Demand::Session(it) => self.open_session(it, step),
+            Demand::Transact(it) => self.transact(it, step),
+            Demand::Value { name, lease_id, value } => {
                 let is_new = self.value(name).is_none();
-                let outcome = self.set_value(name, *lease_id, Some(value), step);
+                let outcome = self.set_value(name, lease_id, Some(value), step);
                 if is_new && matches!(outcome, Ok(Outcome::ValueSet(Some(_)))) {
                     self.charge(Counted::Value(name.clone()), account.id);
                 }
                 outcome
             }
         };
-        for created in request.charged(step.level).into_iter().map(Counted::from) {
+        for created in demand.counted(step.level).into_iter().map(Counted::from) {
             if self.exists(&created) {
                 self.charge(created, account.id);
             }
@@ -100,70 +114,47 @@ impl Machine {
     /// The quota that a new request would exceed at this moment. A repeat exceeds none: it creates
     /// nothing, and its client must learn what the first request did.
     pub fn exceeded_quota(&self, charged: &Charged) -> Option<u64> {
-        self.exceeded_quota_at(charged, self.level)
+        self.exceeded_by(&Demand::of(&charged.request), charged.account, self.level)
     }
 
-    fn exceeded_quota_at(&self, charged: &Charged, level: u16) -> Option<u64> {
-        let Charged { account, request } = charged;
+    fn exceeded_by(&self, demand: &Demand<'_>, account: Account, level: u16) -> Option<u64> {
         let usage = self.accounts.usage.get(&account.id).copied().unwrap_or_default();
-        let limit = match request {
-            Chargeable::HandOver(_) => None,
-            Chargeable::OpenSession(_) => {
-                let limit = account.sessions_max?;
-                exceeds(usage.sessions, 1, limit).then_some(u64::from(limit))
+        let is_whole = level >= LEVEL_OF_WHOLE_QUOTAS;
+        let locks_max = account.leases_max.map(u64::from);
+        let with_closed = usage.leases.saturating_add(if is_whole { usage.closed } else { 0 });
+        let (limit, used, more) = match demand {
+            Demand::HandOver(_) => return None,
+            Demand::Session(_) => (u64::from(account.sessions_max?), usage.sessions, 1),
+            Demand::Value { name, .. } => {
+                let limit = locks_max?.saturating_mul(count(VALUES_PER_QUOTA_LOCK));
+                (limit, usage.values, usize::from(self.value(name).is_none()))
             }
-            Chargeable::SetValue { name, .. } => {
-                let limit =
-                    u64::from(account.leases_max?).saturating_mul(count(VALUES_PER_QUOTA_LOCK));
-                (self.value(name).is_none() && count(usage.values) >= limit).then_some(limit)
+            Demand::Locks(it) => {
+                let limit = locks_max?;
+                let used = with_closed.saturating_sub(self.counted_again(account.id, it, level));
+                (limit, used.max(usage.leases), it.counted_leases(level))
             }
-            Chargeable::Acquire(_)
-            | Chargeable::AcquireMany(_)
-            | Chargeable::AcquireAs(_)
-            | Chargeable::Transact(_) => {
-                let limit = account.leases_max?;
-                let is_over = if level >= LEVEL_OF_WHOLE_QUOTAS {
-                    self.exceeds_locks(account.id, usage, request, (limit, level))
-                } else {
-                    exceeds(usage.leases, self.new_leases_at_level_4(account.id, request), limit)
-                };
-                is_over.then_some(u64::from(limit))
+            Demand::Transact(it) if is_whole => {
+                (locks_max?, with_closed, self.new_leases(account.id, it))
+            }
+            Demand::Transact(it) => {
+                (locks_max?, with_closed, self.new_leases_at_level_4(account.id, it))
             }
         };
-        limit.filter(|_| !self.is_repeat(request))
+        let is_over = more > 0 && count(used.saturating_add(more)) > limit;
+        (is_over && !self.is_repeat(demand, level)).then_some(limit)
     }
 
-    /// Whether a request would give an account more leases and closed locks than it may have. A lock
-    /// that is closed for the account counts once, also while the account waits for it again.
-    fn exceeds_locks(
-        &self,
-        account: AccountId,
-        usage: Usage,
-        request: &Chargeable,
-        (limit, level): (u32, u16),
-    ) -> bool {
-        let is_closed = |name: &&LockName| {
-            self.accounts.charged.get(&Counted::Closed((*name).clone())) == Some(&account)
-        };
-        let of_many = |many: &AcquireMany| {
-            let names = many.claims.iter().map(|claim| &claim.name);
-            (many.claims.len(), names.filter(is_closed).count())
-        };
-        let (more, again) = match request {
-            Chargeable::Acquire(it) => (1, usize::from(is_closed(&&it.name))),
-            Chargeable::AcquireMany(it) => of_many(it),
-            Chargeable::AcquireAs(it) if it.terms.is_any && level >= LEVEL_OF_FAIR_QUOTAS => {
-                let (size, closed) = of_many(&it.request);
-                (1, usize::from(closed == size))
-            }
-            Chargeable::AcquireAs(it) => of_many(&it.request),
-            Chargeable::Transact(it) => (self.new_leases(account, it), 0),
-            Chargeable::HandOver(_) | Chargeable::OpenSession(_) | Chargeable::SetValue { .. } => {
-                return false;
-            }
-        };
-        let with_closed = usage.leases.saturating_add(usage.closed).saturating_sub(again);
-        exceeds(usage.leases, more, limit) || exceeds(with_closed, more, limit)
+    /// How many leases of a request count already: a lock that is closed for the account counts once, also while the
+    /// account waits for it again.
+    fn counted_again(&self, account: AccountId, request: &LockRequest<'_>, level: u16) -> usize {
+        let claims = request.claims();
+        let charged = claims
+            .iter()
+            .filter_map(|claim| self.accounts.charged.get(&Counted::Closed(claim.name.clone())));
+        let closed = charged.filter(|other| **other == account).count();
+        // A request that counts fewer leases than it names may end up with any of its locks.
+        closed.saturating_add(request.counted_leases(level)).saturating_sub(claims.len())
     }
 
     /// By how many leases a transaction increases what the account has.
@@ -185,17 +176,16 @@ impl Machine {
         begun.saturating_sub(released)
     }
 
-    /// The leases that a request creates, by the rules before level 5: released ones make no room.
-    fn new_leases_at_level_4(&self, account: AccountId, request: &Chargeable) -> usize {
-        let Chargeable::Transact(it) = request else { return request.created().len() };
+    /// The leases that a transaction creates, by the rules before level 5: released ones make no room.
+    fn new_leases_at_level_4(&self, account: AccountId, transact: &Transact) -> usize {
         // A put on a lock that the account holds replaces that lease, or leaves it.
-        let puts = it.steps.iter().filter(|step| step.put().is_some());
+        let puts = transact.steps.iter().filter(|step| step.put().is_some());
         puts.filter(|step| !self.is_held_by(account, step)).count()
     }
 
-    fn is_repeat(&self, request: &Chargeable) -> bool {
-        self.memory.by_request(request.request_id()).is_some()
-            || request.created().first().is_some_and(|first| self.is_known(*first))
+    fn is_repeat(&self, demand: &Demand<'_>, level: u16) -> bool {
+        self.memory.by_request(demand.request_id()).is_some()
+            || demand.counted(level).first().is_some_and(|first| self.is_known(*first))
     }
 
     /// Invariant 18.
@@ -244,8 +234,4 @@ impl Machine {
         self.changes.deleted(RowKey::account_of(counted));
         Some(account)
     }
-}
-
-fn exceeds(used: usize, more: usize, limit: u32) -> bool {
-    more > 0 && count(used.saturating_add(more)) > u64::from(limit)
 }

@@ -1,35 +1,23 @@
 //! Taking locks: acquire, its repeats, attach and detach, and the grants that follow.
 //!
-//! An acquire is granted at once only if the queue is empty, so it overtakes no waiter (P8). Only a
-//! re-acquire passes the queue. `decide_contended` decides whether a lock has room for a new
-//! acquire, `settle` whether it has room for a waiter.
+//! [`crate::decide`] rules on a request, and this file carries the decision out.
 
 use alloc::boxed::Box;
 
-use crate::command::{Acquire, LeaseTerm};
+use crate::command::{Claim, LeaseTerm};
+use crate::decide::Decision;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_TERMS, LEVEL_OF_TURNS};
 use crate::limits::count;
+use crate::lock_request::{Claims, LockRequest};
 use crate::locks::{Lock, Named};
 use crate::machine::{Machine, Step};
-use crate::outcome::{
-    Contention, Frozen, Grant, HOLDERS_SHOWN_MAX, Outcome, Queued, Rejection, Ruling,
-};
-use crate::queue::{Queue, Rank};
-use crate::requests::acquire_fingerprint;
+use crate::outcome::{Grant, Outcome, Queued, Rejection, Ruling};
+use crate::queue::{Rank, may_inherit};
 use crate::slab::Place;
 use crate::table::{Held, Lease, LeaseState, More, Seat, Waiting, earlier, own_deadline};
-use crate::terms::{Priority, Terms};
-use crate::turns::Turn;
-
-/// What happens to an acquire that is not rejected.
-pub(crate) enum Decision {
-    Grant,
-    Queue,
-    /// The acquire adds a lease to the grant that this lease holds.
-    Share(LeaseId),
-}
+use crate::terms::{Passes, Priority, Terms};
 
 /// What the event of a grant says besides the grant.
 #[derive(Debug, Clone, Copy)]
@@ -42,42 +30,144 @@ pub(crate) struct HowGranted {
     pub(crate) in_group: bool,
 }
 
-impl HowGranted {
-    pub(crate) const AT_ONCE: Self = Self { attached: true, queued: false, in_group: false };
-}
-
 impl Machine {
-    pub(crate) fn acquire(&mut self, acquire: &Acquire, step: &mut Step) -> Ruling {
-        let fingerprint = acquire_fingerprint(acquire);
+    /// Takes the locks of a request, or joins their queues.
+    pub(crate) fn acquire(&mut self, request: &LockRequest<'_>, step: &mut Step) -> Ruling {
+        let (first, others) = match request.claims() {
+            [first, others @ ..] if request.is_valid() => (first, others),
+            _ => return Err(Rejection::ClaimsInvalid),
+        };
         if let Some(outcome) =
-            self.repeat(acquire.request_id, acquire.lease_id, fingerprint, step)?
+            self.repeat(request.request_id, first.lease_id, request.fingerprint, step)?
         {
             return Ok(outcome);
         }
-        // The name lookup dominates the cost, so the lock is inserted first and removed again if
-        // the request is rejected.
-        let named = self.table.locks.enter(&acquire.name);
-        let outcome = match self.decide(acquire, &named) {
-            Err(rejection) => Err(rejection),
-            Ok(Decision::Queue) => {
-                let state = LeaseState::Waiting(self.fresh_wait(acquire, None, step));
-                self.enter_at(acquire, &named, fingerprint, None, state);
-                Ok(Outcome::Queued(self.announce_queued(acquire, step)))
+        if others.iter().any(|claim| self.is_known(Subject::Lease(claim.lease_id))) {
+            return Err(Rejection::RequestIdReused);
+        }
+        // The name lookup dominates the cost, so a single lock is inserted first and removed again
+        // if the request is rejected.
+        let named = others.is_empty().then(|| self.table.locks.enter(&first.name));
+        match self.decide(request, named.as_ref().map(|named| named.lock)) {
+            Ok(Decision::Grant) => Ok(self.grant_at_once(request, named, step)),
+            Ok(Decision::GrantOnly(claim)) => {
+                let narrowed = LockRequest { claims: Claims::One(*claim), ..*request };
+                Ok(self.grant_at_once(&narrowed, named, step))
             }
-            Ok(Decision::Share(first)) => {
-                self.share_grant(acquire, &named, (fingerprint, first), step)
+            Ok(Decision::Queue) => Ok(self.enqueue(request, named, step)),
+            Ok(Decision::Share(held)) => {
+                let named = named.unwrap_or_else(|| self.table.locks.enter(&first.name));
+                self.share_grant(request, first, &named, held, step)
             }
-            Ok(Decision::Grant) => match self.next_token() {
-                Some(token) => {
-                    Ok(self.grant_at_once(acquire, &named, (fingerprint, None), token, step))
+            Err(rejection) => {
+                if named.is_some_and(|named| named.is_new) {
+                    self.table.locks.remove(&first.name);
                 }
-                None => Err(Rejection::TokensExhausted),
-            },
+                Err(rejection)
+            }
+        }
+    }
+
+    /// Grants all claims of a request. `known` is its only lock, if the caller has looked it up.
+    fn grant_at_once(
+        &mut self,
+        request: &LockRequest<'_>,
+        mut known: Option<Named>,
+        step: &mut Step,
+    ) -> Outcome {
+        let mut grant = |claim: &Claim| {
+            let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
+            self.replace_builds(&claim.name, request.terms, step);
+            let token = self.next_token()?;
+            let held = self.fresh_hold(token, request.term, request.terms, step);
+            let more = More::of(request, claim);
+            self.enter_at(request, claim, &named, more, LeaseState::Held(held));
+            let grant = self.announce_at_once(claim.lease_id, request.alone().is_none(), step);
+            // The older builds that it ended may have stood before other waiters.
+            if request.terms.is_some_and(|terms| terms.build.is_some()) {
+                self.settle_at(named.lock, &claim.name, step);
+            }
+            grant
         };
-        if named.is_new && outcome.is_err() {
-            self.table.locks.remove(&named.name);
+        if let Some(claim) = request.alone() {
+            return grant(claim).map_or(Outcome::Done, Outcome::Granted);
+        }
+        Outcome::GrantedMany(request.claims().iter().filter_map(grant).map(|it| *it).collect())
+    }
+
+    /// Puts all claims of a request into their queues. `known` is its only lock, if the caller has looked it up.
+    fn enqueue(
+        &mut self,
+        request: &LockRequest<'_>,
+        mut known: Option<Named>,
+        step: &mut Step,
+    ) -> Outcome {
+        let rank = (step.level >= LEVEL_OF_TERMS).then(|| self.rank(request));
+        let mut join = |claim: &Claim| {
+            let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
+            self.join_queue(request, claim, &named, rank, step)
+        };
+        let outcome = match request.alone() {
+            Some(claim) => Outcome::Queued(join(claim)),
+            None => Outcome::QueuedMany(request.claims().iter().map(join).collect()),
+        };
+        // With a greater priority, or an override, the request may be the first that fits.
+        if request.terms.is_some() {
+            for claim in request.claims() {
+                self.settle(&claim.name, step);
+            }
         }
         outcome
+    }
+
+    /// Puts a claim behind all others of its rank, or in the best place of the builds that it replaces.
+    fn join_queue(
+        &mut self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        named: &Named,
+        rank: Option<Rank>,
+        step: &mut Step,
+    ) -> Queued {
+        let replaced = self.replace_builds(&claim.name, request.terms, step);
+        let last = self.lock_at(named.lock).queue.next_ticket(rank);
+        let inherited = replaced.into_iter().filter(|ticket| may_inherit(last, *ticket));
+        let ticket = inherited.fold(last, u64::min);
+        let wait_until = self.clock.plus_ms(request.wait.ms());
+        let state = LeaseState::Waiting(Waiting { ticket, wait_until, grace_until: None });
+        self.enter_at(request, claim, named, More::of(request, claim), state);
+        let lock = self.lock_at(named.lock);
+        let queue_length = count(lock.queue.len());
+        let position =
+            if request.terms.is_some() { self.position(lock, ticket) } else { queue_length };
+        let name = claim.name.clone();
+        let kind = EventKind::Queued { name, owner: request.owner.clone(), queue_length };
+        let revision = self.emit(kind, step);
+        self.touch(named.lock, &claim.name, revision);
+        Queued { lease_id: claim.lease_id, position }
+    }
+
+    /// Where a request stands in its queues. It has one rank in all of them, so that two requests for several locks never
+    /// wait for each other.
+    pub(crate) fn rank(&self, request: &LockRequest<'_>) -> Rank {
+        let Some(terms) = request.terms else { return Rank::Of(Priority::default()) };
+        let is_covered = |claim: &Claim, by: LeaseId| self.table.is_covered_by(by, &claim.name);
+        match terms.passes.as_deref() {
+            Some(Passes::All(_)) => Rank::Overrides,
+            // From level 6 on it passes those that the freeze keeps out, and has no better place once the freeze has ended.
+            Some(Passes::Under(by))
+                if self.level < LEVEL_OF_TURNS
+                    && request.claims().iter().all(|claim| is_covered(claim, *by)) =>
+            {
+                Rank::UnderFreeze
+            }
+            Some(Passes::Under(_)) | None => Rank::Of(terms.priority),
+        }
+    }
+
+    /// The lock at a place; a free one if the place is empty.
+    pub(crate) fn lock_at(&self, place: Place) -> &Lock {
+        self.table.locks.at(place).unwrap_or(Lock::free())
     }
 
     /// Answers a request whose request id or lease id is known, from the present state of what the
@@ -135,118 +225,32 @@ impl Machine {
         Ok(())
     }
 
-    /// Decides about a new request without changing anything.
-    fn decide(&self, acquire: &Acquire, named: &Named) -> Result<Decision, Rejection> {
-        self.may_remember(acquire.request_id)?;
-        if let LeaseTerm::Session(session_id) = acquire.term {
-            self.known_session(session_id)?;
-        }
-        let decision = if let Some(first) = self.held_already(acquire, named.lock) {
-            Decision::Share(first)
-        } else {
-            if self.tokens_left() == 0 {
-                return Err(Rejection::TokensExhausted);
-            }
-            let may_be_taken = !named.is_new || self.table.locks.freezes > 0;
-            match self.table.locks.at(named.lock).filter(|_| may_be_taken) {
-                None => Decision::Grant,
-                Some(lock) => self.decide_contended(acquire, lock, None)?,
-            }
-        };
-        if matches!(decision, Decision::Queue) {
-            self.no_deadlock(core::slice::from_ref(acquire), None)?;
-        }
-        if let LeaseTerm::Session(session_id) = acquire.term {
-            self.session_has_room(session_id, 1)?;
-        }
-        self.leases_have_room(1)?;
-        Ok(decision)
-    }
-
-    /// Whether the request is new and would only join the queue of its lock now. A session may hold the lock
-    /// already, so its requests are not looked at.
-    pub fn would_queue(&self, acquire: &Acquire) -> bool {
-        let is_known = self.is_known(Subject::Lease(acquire.lease_id))
-            || self.memory.by_request(acquire.request_id).is_some();
-        if is_known || matches!(acquire.term, LeaseTerm::Session(_)) {
-            return false;
-        }
-        let lock = self.table.locks.get(&acquire.name);
-        let decision = lock.map(|lock| self.decide_contended(acquire, lock, None));
-        matches!(decision, Some(Ok(Decision::Queue)))
-    }
-
-    /// Decides about a lock from its holders, its queue and the freezes that cover it.
-    pub(crate) fn decide_contended(
-        &self,
-        acquire: &Acquire,
-        lock: &Lock,
-        terms: Option<&Terms>,
-    ) -> Result<Decision, Rejection> {
-        if let Some(limit) = lock.other_limit(acquire.mode) {
-            return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
-        }
-        if let Some(terms) = terms {
-            self.no_newer_build(&acquire.name, lock, terms)?;
-        }
-        let is_frozen = self.table.is_frozen(&acquire.name, terms);
-        let compatible = !is_frozen
-            && self.turn(lock, None) == Turn::New
-            && lock.rare().closed_until.is_none()
-            && lock.holders.compatible(acquire.mode);
-        let room = lock.holders.len() < self.limits.holders_max;
-        if compatible && room {
-            return Ok(Decision::Grant);
-        }
-        if acquire.wait.ms() == 0 {
-            let others = || self.contention(&acquire.name, lock);
-            return Err(if compatible {
-                Rejection::HoldersFull { limit: count(self.limits.holders_max) }
-            } else if is_frozen {
-                let freezes = self.freezes_over(&acquire.name);
-                Rejection::Frozen(Box::new(Frozen { lock: others(), freezes }))
-            } else {
-                Rejection::LockHeld(Box::new(others()))
-            });
-        }
-        if lock.queue.len() >= self.limits.queue_length_max {
-            return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
-        }
-        if let Some(terms) = terms {
-            self.builds_have_room(&acquire.name, lock, terms)?;
-        }
-        Ok(Decision::Queue)
-    }
-
-    pub(crate) fn contention(&self, name: &LockName, lock: &Lock) -> Contention {
-        Contention {
-            name: name.clone(),
-            holders: self.holders(lock, HOLDERS_SHOWN_MAX),
-            holder_count: count(lock.holders.len()),
-            queue_length: count(lock.queue.len()),
-            closed_until: lock.rare().closed_until,
-        }
-    }
-
-    /// Begins a grant for a client that is there to receive the answer.
-    pub(crate) fn grant_at_once(
+    /// Begins a grant that another command than an acquire has decided, and returns it.
+    pub(crate) fn begin_grant(
         &mut self,
-        acquire: &Acquire,
-        named: &Named,
-        (fingerprint, terms): (u64, Option<&Terms>),
-        token: Token,
+        request: &LockRequest<'_>,
+        more: Option<More>,
+        held: Held,
+        in_group: bool,
         step: &mut Step,
-    ) -> Outcome {
-        let held = self.fresh_hold(token, acquire.term, terms, step);
-        let more = terms.map(|terms| More::with(terms, None));
-        self.enter_at(acquire, named, fingerprint, more, LeaseState::Held(held));
-        match self.grant(acquire.lease_id) {
-            Some(grant) => {
-                self.announce_grant(grant.clone(), HowGranted::AT_ONCE, step);
-                Outcome::Granted(grant)
-            }
-            None => Outcome::Done,
-        }
+    ) -> Option<Box<Grant>> {
+        let claim = request.alone()?;
+        let named = self.table.locks.enter(&claim.name);
+        self.enter_at(request, claim, &named, more, LeaseState::Held(held));
+        self.announce_at_once(claim.lease_id, in_group, step)
+    }
+
+    /// Emits the event of a grant whose client is there to receive the answer, and returns the grant.
+    fn announce_at_once(
+        &mut self,
+        lease_id: LeaseId,
+        in_group: bool,
+        step: &mut Step,
+    ) -> Option<Box<Grant>> {
+        let grant = self.grant(lease_id)?;
+        let how = HowGranted { attached: true, queued: false, in_group };
+        self.announce_grant(grant.clone(), how, step);
+        Some(grant)
     }
 
     /// A hold that begins at the present lease time.
@@ -268,38 +272,12 @@ impl Machine {
         }
     }
 
-    /// A place behind all requests of the same rank. A request without one has the lowest priority.
-    pub(crate) fn fresh_wait(&self, acquire: &Acquire, rank: Option<Rank>, step: &Step) -> Waiting {
-        let rank = rank.unwrap_or(Rank::Of(Priority::default()));
-        let rank = (step.level >= LEVEL_OF_TERMS).then_some(rank);
-        let queue = self.table.locks.get(&acquire.name).map(|lock| &lock.queue);
-        Waiting {
-            ticket: queue.unwrap_or(&Queue::default()).next_ticket(rank),
-            wait_until: self.clock.plus_ms(acquire.wait.ms()),
-            grace_until: None,
-        }
-    }
-
-    /// Emits the event that a request joined the end of the queue.
-    pub(crate) fn announce_queued(&mut self, acquire: &Acquire, step: &mut Step) -> Queued {
-        let lock = self.table.locks.get(&acquire.name);
-        let queue_length = lock.map_or(0, |lock| count(lock.queue.len()));
-        let kind = EventKind::Queued {
-            name: acquire.name.clone(),
-            owner: acquire.owner.clone(),
-            queue_length,
-        };
-        let revision = self.emit(kind, step);
-        self.touch_lock(&acquire.name, revision);
-        Queued { lease_id: acquire.lease_id, position: queue_length }
-    }
-
-    /// Inserts a new lease into all indexes. The caller sets the lock's revision.
+    /// Inserts the lease of a claim into all indexes. The caller sets the lock's revision.
     pub(crate) fn enter_at(
         &mut self,
-        acquire: &Acquire,
+        request: &LockRequest<'_>,
+        claim: &Claim,
         named: &Named,
-        fingerprint: u64,
         more: Option<More>,
         state: LeaseState,
     ) {
@@ -307,29 +285,32 @@ impl Machine {
         if named.is_new {
             self.changes.locks.created(lock, &named.name);
         }
+        // Only the first lease of a request carries its id.
+        let is_first = request.claims().first().is_some_and(|it| it.lease_id == claim.lease_id);
+        let request_id = if is_first { request.request_id } else { None };
         let lease = Lease {
             name: named.name.clone(),
-            owner: acquire.owner.clone(),
-            metadata: acquire.metadata.clone(),
-            mode: acquire.mode,
-            term: acquire.term,
-            grace: acquire.grace,
-            request_id: acquire.request_id.map(Box::new),
-            fingerprint,
+            owner: request.owner.clone(),
+            metadata: request.metadata.clone(),
+            mode: claim.mode,
+            term: request.term,
+            grace: request.grace,
+            request_id: request_id.map(Box::new),
+            fingerprint: request.fingerprint,
             acquired_at: self.clock,
-            lock_delay: acquire.lock_delay,
+            lock_delay: claim.lock_delay,
             more: more.map(Box::new),
             state,
         };
-        self.memory.begin(acquire.request_id, Subject::Lease(acquire.lease_id));
+        self.memory.begin(request_id, Subject::Lease(claim.lease_id));
         if let Some(session_id) = lease.session_id() {
-            self.sessions.join(session_id, acquire.lease_id);
+            self.sessions.join(session_id, claim.lease_id);
         }
-        let entered = self.table.insert(acquire.lease_id, Seat { lock, lease });
+        let entered = self.table.insert(claim.lease_id, Seat { lock, lease });
         debug_assert!(entered, "a decision gave a place that is taken");
-        if let Some(place) = self.table.leases.find(acquire.lease_id) {
+        if let Some(place) = self.table.leases.find(claim.lease_id) {
             self.deadlines.follow(&self.table.leases, place);
-            self.changes.leases.created(place, &acquire.lease_id);
+            self.changes.leases.created(place, &claim.lease_id);
         }
     }
 
@@ -457,6 +438,26 @@ impl Machine {
         if let Some(place) = self.table.leases.find(lease_id) {
             self.deadlines.follow(&self.table.leases, place);
             self.changes.leases.changed(place, &lease_id);
+        }
+    }
+}
+
+impl More {
+    /// What the lease of a claim keeps of its request: the terms, and its group. The first lease lists all of them.
+    fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
+        let together = match request.claims() {
+            all @ [first, ..] if request.alone().is_none() => {
+                Some(if claim.lease_id == first.lease_id {
+                    Self::First(all.iter().map(|claim| claim.lease_id).collect())
+                } else {
+                    Self::Member(first.lease_id)
+                })
+            }
+            _ => None,
+        };
+        match request.terms {
+            Some(terms) => Some(Self::with(terms, together)),
+            None => together,
         }
     }
 }

@@ -122,11 +122,11 @@ impl Machine {
     pub(crate) fn replace_builds(
         &mut self,
         name: &LockName,
-        terms: &Terms,
+        terms: Option<&Terms>,
         step: &mut Step,
     ) -> Vec<u64> {
-        let Some(build) = terms.build else { return Vec::new() };
-        self.end_replaced(name, (build, Some(terms)), step)
+        let Some(build) = terms.and_then(|terms| terms.build) else { return Vec::new() };
+        self.end_replaced(name, (build, terms), step)
     }
 
     fn end_replaced(

@@ -18,15 +18,15 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::command::{Acquire, LeaseTerm, Mode};
+use crate::command::{Claim, LeaseTerm, Mode};
 use crate::ids::{LeaseId, LockName, Owner, SessionId};
 use crate::level::LEVEL_OF_BOUNDED_STEPS;
 use crate::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
+use crate::lock_request::LockRequest;
 use crate::machine::Machine;
 use crate::outcome::{CycleStep, Rejection};
 use crate::slab::Place;
 use crate::table::LeaseState;
-use crate::terms::Terms;
 
 /// The modes of a claim and of the waiters between it and a place in the queue.
 #[derive(Clone, Copy, Default)]
@@ -91,23 +91,18 @@ struct Search<'a> {
 
 impl Machine {
     /// Rejects the claims of one request if their wait would close a cycle.
-    pub(crate) fn no_deadlock(
-        &self,
-        claims: &[Acquire],
-        terms: Option<&Terms>,
-    ) -> Result<(), Rejection> {
-        let Some(LeaseTerm::Session(target)) = claims.first().map(|claim| claim.term) else {
-            return Ok(());
-        };
+    pub(crate) fn no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+        let LeaseTerm::Session(target) = request.term else { return Ok(()) };
+        let claims = request.claims();
         if !self.may_be_waited_for(target, claims) {
             return Ok(());
         }
-        let rank = terms.map(|terms| self.rank(claims, terms));
+        let rank = request.terms.is_some().then(|| self.rank(request));
         let wants = claims.iter().map(|claim| {
             let lock = self.table.locks.find(&claim.name);
             let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
             Want {
-                owner: &claim.owner,
+                owner: request.owner,
                 session_id: target,
                 name: &claim.name,
                 lock,
@@ -123,15 +118,14 @@ impl Machine {
         &self,
         lease_id: LeaseId,
         session_id: SessionId,
-        successor: &Acquire,
+        owner: &Owner,
     ) -> Result<(), Rejection> {
-        let heir = (lease_id, &successor.owner);
-        Search::new(self, session_id, Some(heir)).run(self.wants_of(session_id))
+        Search::new(self, session_id, Some((lease_id, owner))).run(self.wants_of(session_id))
     }
 
     /// Whether a lease of this session may block another claim, `claims` included. If not, no cycle
     /// leads back to the session.
-    fn may_be_waited_for(&self, session_id: SessionId, claims: &[Acquire]) -> bool {
+    fn may_be_waited_for(&self, session_id: SessionId, claims: &[Claim]) -> bool {
         let opened = self.sessions.open.get(&session_id);
         let mut leases = opened.into_iter().flat_map(|opened| opened.leases.iter());
         leases.any(|lease_id| {

@@ -89,8 +89,7 @@ impl Machine {
 
     /// Who keeps others from a lock: its holders, or who froze it.
     pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
-        let free = Lock::default();
-        let mut found = self.contention(name, lock.unwrap_or(&free));
+        let mut found = self.contention(name, lock.unwrap_or(Lock::free()));
         if found.holders.is_empty() {
             found.holders = self.freezes_over(name).into_iter().map(|it| it.holder).collect();
             found.holder_count = count(found.holders.len());

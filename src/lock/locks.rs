@@ -81,6 +81,18 @@ static NOTHING: Rare = Rare {
 };
 
 impl Lock {
+    /// The state of all locks that are not remembered.
+    pub(crate) fn free() -> &'static Self {
+        static FREE: Lock = Lock {
+            holders: Holders::None,
+            queue: Queue::EMPTY,
+            newest: Token(0),
+            revision: Revision(0),
+            rare: None,
+        };
+        &FREE
+    }
+
     pub(crate) fn rare(&self) -> &Rare {
         self.rare.as_deref().unwrap_or(&NOTHING)
     }

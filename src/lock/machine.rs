@@ -229,7 +229,9 @@ impl Machine {
     fn run(&mut self, command: &Command, step: &mut Step) -> Outcome {
         let ruling = match command {
             Command::Advance => Ok(Outcome::Done),
-            Command::Acquire(acquire) => self.acquire(acquire, step),
+            Command::Acquire(acquire) => self.acquire(&acquire.into(), step),
+            Command::AcquireMany(many) => self.acquire(&many.into(), step),
+            Command::AcquireAs(asked) => self.acquire(&asked.as_ref().into(), step),
             Command::Attach { lease_id } => self.resume(*lease_id, true, step),
             Command::Detach { lease_id } => Ok(self.detach(*lease_id)),
             Command::DetachAll => Ok(self.detach_all(step)),
@@ -245,7 +247,6 @@ impl Machine {
                 self.set_value(name, *lease_id, value.as_ref(), step)
             }
             Command::DeleteValue { name } => self.delete_value(name, step),
-            Command::AcquireMany(many) => self.acquire_many(many, step),
             Command::HandOver(hand_over) => self.hand_over(hand_over, step),
             Command::PutRecord { key, value, expected } => {
                 let limit = self.limits.records_max;
@@ -253,7 +254,6 @@ impl Machine {
             }
             Command::Transact(transact) => self.transact(transact, step),
             Command::Charged(charged) => self.charged(charged, step),
-            Command::AcquireAs(asked) => self.acquire_as(asked, step),
         };
         ruling.unwrap_or_else(Outcome::Rejected)
     }

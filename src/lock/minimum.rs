@@ -6,13 +6,13 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::acquire::HowGranted;
-use crate::command::{Acquire, LeaseTerm, Mode};
+use crate::command::{Claim, Mode};
 use crate::ids::{AccountId, LeaseId, Metadata, Subject};
 use crate::level::LEVEL_OF_KEPT_PARTS;
+use crate::lock_request::LockRequest;
 use crate::machine::{Machine, Step};
-use crate::table::{Held, Lease, LeaseState, More};
-use crate::time::{Grace, LeaseTime, LockDelay, Wait};
+use crate::table::{Held, Lease, More};
+use crate::time::{LeaseTime, LockDelay};
 use crate::usage::Counted;
 
 /// What others read as the reason of a placeholder.
@@ -46,25 +46,12 @@ impl Machine {
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();
         let reason = BTreeMap::from([("reason".into(), REASON.into())]);
-        let acquire = Acquire {
-            lease_id,
-            name: ended.name.clone(),
-            owner: ended.owner.clone(),
-            mode: ended.mode,
-            term: LeaseTerm::Forever,
-            wait: Wait::NONE,
-            grace: Grace::NONE,
-            request_id: None,
-            metadata: Metadata::try_from(reason).unwrap_or_default(),
-            lock_delay: LockDelay::NONE,
-        };
-        let held = self.fresh_hold(token, LeaseTerm::Forever, None, step);
-        let state = LeaseState::Held(Held { expires_at: Some(until), ..held });
-        let named = self.table.locks.enter(&ended.name);
-        self.enter_at(&acquire, &named, 0, Some(More::Placeholder), state);
-        if let Some(grant) = self.grant(lease_id) {
-            self.announce_grant(grant, HowGranted::AT_ONCE, step);
-        }
+        let metadata = Metadata::try_from(reason).unwrap_or_default();
+        let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
+        let request = LockRequest::plain(claim, &ended.owner, &metadata);
+        let held =
+            Held { expires_at: Some(until), ..self.fresh_hold(token, request.term, None, step) };
+        self.begin_grant(&request, Some(More::Placeholder), held, false, step);
         if let Some(account) = account {
             self.charge(Counted::Lease(lease_id), account);
         }

@@ -57,6 +57,8 @@ struct Line {
 type Block = BTreeMap<u64, LeaseId>;
 
 impl Queue {
+    pub(crate) const EMPTY: Self = Self { line: None };
+
     fn blocks(&self) -> impl Iterator<Item = &Block> {
         self.line.iter().flat_map(|line| line.blocks.values())
     }

@@ -5,28 +5,31 @@
 //!
 //! A request for permits always gets a grant of its own.
 
-use crate::command::{Acquire, LeaseTerm, Mode};
-use crate::ids::{LeaseId, Token};
-use crate::locks::Named;
+use crate::command::{Claim, Mode};
+use crate::ids::{LeaseId, SessionId, Token};
+use crate::lock_request::LockRequest;
+use crate::locks::{Lock, Named};
 use crate::machine::{Machine, Step};
 use crate::outcome::{Outcome, Ruling};
-use crate::slab::Place;
 use crate::table::{Held, LeaseState, More};
 
 impl Machine {
-    /// The lease by which the session of the acquire already holds this lock in this mode.
-    pub(crate) fn held_already(&self, acquire: &Acquire, lock: Place) -> Option<LeaseId> {
-        let LeaseTerm::Session(session_id) = acquire.term else { return None };
-        if matches!(acquire.mode, Mode::Permits(_)) {
+    /// The lease by which the session already holds the lock of the claim in its mode.
+    pub(crate) fn held_already(
+        &self,
+        session_id: SessionId,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Option<LeaseId> {
+        if matches!(claim.mode, Mode::Permits(_)) {
             return None;
         }
-        let lock = self.table.locks.at(lock)?;
         let holds = |lease_id: &LeaseId| {
             self.table.leases.get(lease_id).is_some_and(|lease| {
                 lease.session_id() == Some(session_id)
                     && lease.token().is_some()
-                    && lease.name == acquire.name
-                    && lease.mode == acquire.mode
+                    && lease.name == claim.name
+                    && lease.mode == claim.mode
             })
         };
         // Both searches return the lowest lease id, which is the one among the holders.
@@ -43,9 +46,10 @@ impl Machine {
     /// Adds a lease to the grant that `first` holds.
     pub(crate) fn share_grant(
         &mut self,
-        acquire: &Acquire,
+        request: &LockRequest<'_>,
+        claim: &Claim,
         named: &Named,
-        (fingerprint, first): (u64, LeaseId),
+        first: LeaseId,
         step: &mut Step,
     ) -> Ruling {
         let held = match self.table.leases.get(&first).map(|lease| &lease.state) {
@@ -58,11 +62,14 @@ impl Machine {
         // The grant has one longest and one shortest hold, whichever of its leases is the last.
         let terms = self.table.leases.get(&first).and_then(|lease| lease.terms());
         let more = terms.map(|terms| More::with(terms, None));
-        self.enter_at(acquire, named, fingerprint, more, state);
+        self.enter_at(request, claim, named, more, state);
         if was_unclaimed {
-            self.note_claimed_build(acquire.lease_id, step);
+            self.note_claimed_build(claim.lease_id, step);
         }
-        Ok(self.grant(acquire.lease_id).map_or(Outcome::Done, Outcome::Granted))
+        if let Some(build) = request.terms.and_then(|terms| terms.build) {
+            self.raise_build(named, build, step);
+        }
+        Ok(self.grant(claim.lease_id).map_or(Outcome::Done, Outcome::Granted))
     }
 
     /// All leases of the grant with this token. `first` is the one among the holders.

@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::by_id::ById;
 use crate::changes::Changes;
 use crate::chunks::Chunks;
-use crate::command::{Acquire, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
+use crate::command::{Acquire, AcquireAs, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
 use crate::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
 use crate::limits::{Limits, count};
 use crate::outcome::{EndReason, Ended};
 use crate::row_key::RowKey;
 use crate::table::earlier;
-use crate::terms::{Passes, Terms};
+use crate::terms::Passes;
 use crate::time::{LeaseTime, MaxHold, MinHold};
 
 /// How a lease or session ended, and the request that had created it. Persisted in chunks.
@@ -315,10 +315,10 @@ pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
 
 /// Equal for two requests for the same locks with the same terms. Ignores how long a freeze lasts: if its client names the
 /// end by the wall clock, a repeat lasts for less.
-pub(crate) fn fingerprint_with(terms: &Terms, many: &AcquireMany) -> u64 {
-    let mut print = Fingerprint(many_fingerprint(many));
-    let is_freeze = many.claims.iter().any(|claim| claim.name.frozen().is_some());
-    let max_hold = terms.max_hold.filter(|_| !is_freeze);
+pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireAs) -> u64 {
+    let mut print = Fingerprint(without_terms);
+    let terms = &asked.terms;
+    let max_hold = if asked.is_freeze() { None } else { terms.max_hold };
     print.number(max_hold.map_or(0, MaxHold::ms));
     print.number(terms.min_hold.map_or(0, MinHold::ms));
     print.number(terms.build.map_or(0, |build| build.saturating_add(1)));

@@ -11,7 +11,7 @@ use core::ops::{Deref, DerefMut};
 use serde::{Deserialize, Serialize};
 
 use crate::by_id::ById;
-use crate::command::{LeaseTerm, Mode};
+use crate::command::{Claim, LeaseTerm, Mode};
 use crate::cover::Cover;
 use crate::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
 use crate::level::LEVEL_OF_UNCLAIMED_GRANTS;
@@ -223,6 +223,11 @@ impl Lease {
         let held = self.used_grant(level)?;
         let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
         (lets_go || how.loses_the_holder()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+    }
+
+    /// The claim of a lease that takes the place of this one.
+    pub(crate) fn claim_for(&self, lease_id: LeaseId) -> Claim {
+        Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
     }
 
     /// For how long it has held.

@@ -13,9 +13,8 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::acquire::HowGranted;
 use crate::command::{
-    self, Acquire, Change, Expect, LeaseTerm, Message, Mode, NewTtl, Put, Transact,
+    self, Change, Claim, Expect, LeaseTerm, Message, Mode, NewTtl, Put, Transact,
 };
 use crate::effect::Effect;
 use crate::event::EventKind;
@@ -25,12 +24,13 @@ use crate::limits::{
     EDGES_PASSED_MAX, MESSAGES_PER_TRANSACT_MAX, STEPS_PER_TRANSACT_MAX,
     STEPS_PER_TRANSACT_MAX_AT_LEVEL_5, TRANSACT_BYTES_MAX, count,
 };
+use crate::lock_request::LockRequest;
 use crate::locks::Lock;
 use crate::machine::{Machine, Step};
 use crate::outcome::{EndReason, Found, Outcome, Rejection, Ruling, StepDone};
 use crate::slab::Place;
 use crate::table::{Attached, Held, Lease, LeaseState, More};
-use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Wait};
+use crate::time::{LeaseTime, LockDelay, PayloadTtl};
 use crate::turns::Turn;
 
 /// The state of a lock from the view of a step.
@@ -362,12 +362,15 @@ impl Machine {
         }
         let held = Held { expires_at, ..self.fresh_hold(token, LeaseTerm::Forever, None, step) };
         let attached = Attached { payload: put.payload.clone(), version: 1, ttl };
-        let named = self.table.locks.enter(name);
-        let (more, state) = (Some(More::Payload(attached)), LeaseState::Held(held));
-        self.enter_at(&as_acquire(name, put), &named, 0, more, state);
-        if let Some(grant) = self.grant(put.lease_id) {
-            self.announce_grant(grant, HowGranted { in_group, ..HowGranted::AT_ONCE }, step);
-        }
+        let claim = Claim {
+            lease_id: put.lease_id,
+            name: name.clone(),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        };
+        let metadata = Metadata::default();
+        let request = LockRequest::plain(claim, &put.owner, &metadata);
+        self.begin_grant(&request, Some(More::Payload(attached)), held, in_group, step);
         StepDone::Granted(token)
     }
 
@@ -452,20 +455,4 @@ fn until(lease: &Lease) -> Until {
 
 fn until_after(ttl: NewTtl, before: Until, now: LeaseTime) -> Until {
     ttl.after(before, |ttl| (ttl, ttl.map(|ttl| now.plus_ms(ttl.ms()))))
-}
-
-/// The acquire that would lead to the same lease.
-fn as_acquire(name: &LockName, put: &Put) -> Acquire {
-    Acquire {
-        lease_id: put.lease_id,
-        name: name.clone(),
-        owner: put.owner.clone(),
-        mode: Mode::Exclusive,
-        term: LeaseTerm::Forever,
-        wait: Wait::NONE,
-        grace: Grace::NONE,
-        request_id: None,
-        metadata: Metadata::default(),
-        lock_delay: LockDelay::NONE,
-    }
 }

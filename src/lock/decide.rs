@@ -1,0 +1,184 @@
+//! Decides about a new request for locks, and changes nothing.
+//!
+//! A request is granted at once only if it overtakes no waiter (P8). Only a re-acquire passes the queue. This file decides
+//! whether a lock has room for a new request, `settle` whether it has room for a waiter.
+
+use alloc::boxed::Box;
+
+use crate::command::{Acquire, AcquireAs, Claim, LeaseTerm};
+use crate::ids::{LeaseId, LockName, Subject};
+use crate::level::LEVEL_OF_TAKEN_TERMS;
+use crate::limits::count;
+use crate::lock_request::LockRequest;
+use crate::locks::Lock;
+use crate::machine::Machine;
+use crate::outcome::{Contention, Frozen, HOLDERS_SHOWN_MAX, Rejection};
+use crate::slab::Place;
+use crate::terms::Terms;
+use crate::turns::Turn;
+
+/// What happens to a request that is not rejected.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Decision {
+    Grant,
+    /// One of several locks is enough, and that of this claim is free.
+    GrantOnly(Box<Claim>),
+    Queue,
+    /// The request adds a lease to the grant that its session holds by this lease.
+    Share(LeaseId),
+}
+
+impl Machine {
+    /// Decides about a new request. `place` is that of its only lock, if the caller knows it.
+    pub(crate) fn decide(
+        &self,
+        request: &LockRequest<'_>,
+        place: Option<Place>,
+    ) -> Result<Decision, Rejection> {
+        self.may_remember(request.request_id)?;
+        if let LeaseTerm::Session(session_id) = request.term {
+            self.known_session(session_id)?;
+        }
+        let may_share = request.alone().is_some() || self.level >= LEVEL_OF_TAKEN_TERMS;
+        let held = match (request.term, request.claims()) {
+            (LeaseTerm::Session(session_id), [claim]) if may_share => {
+                self.held_already(session_id, claim, self.lock_of(claim, place))
+            }
+            _ => None,
+        };
+        let decision = match held {
+            Some(lease_id) => Decision::Share(lease_id),
+            None => self.decide_locks(request, place)?,
+        };
+        let is_one = matches!(decision, Decision::GrantOnly(_));
+        let leases = if is_one { 1 } else { request.claims().len() };
+        if let LeaseTerm::Session(session_id) = request.term {
+            self.session_has_room(session_id, leases)?;
+        }
+        self.leases_have_room(leases)?;
+        Ok(decision)
+    }
+
+    /// Decides from the locks whether the request is granted at once or waits.
+    fn decide_locks(
+        &self,
+        request: &LockRequest<'_>,
+        place: Option<Place>,
+    ) -> Result<Decision, Rejection> {
+        let claims = request.claims();
+        let tokens = if request.is_any() { 1 } else { claims.len() };
+        if self.tokens_left() < count(tokens) {
+            return Err(Rejection::TokensExhausted);
+        }
+        if request.is_freeze() {
+            self.freezes_have_room()?;
+        }
+        let decide = |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, place));
+        if request.is_any()
+            && let Some(first) = claims.first()
+            && let Some(free) = claims.iter().find(|claim| decide(claim) == Ok(Decision::Grant))
+        {
+            // The client knows the request by its first lease, whichever lock that holds.
+            let claim = Claim { lease_id: first.lease_id, ..free.clone() };
+            return Ok(Decision::GrantOnly(Box::new(claim)));
+        }
+        let mut waits = false;
+        for claim in claims {
+            waits |= matches!(decide(claim)?, Decision::Queue);
+        }
+        // A request for any of several locks waits for no single one.
+        if waits && !request.is_any() {
+            self.no_deadlock(request)?;
+        }
+        Ok(if waits { Decision::Queue } else { Decision::Grant })
+    }
+
+    /// The lock of a claim, from its place if that is known.
+    fn lock_of(&self, claim: &Claim, place: Option<Place>) -> &Lock {
+        let place = place.or_else(|| self.table.locks.find(&claim.name));
+        place.map_or(Lock::free(), |place| self.lock_at(place))
+    }
+
+    /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and the freezes that cover it.
+    fn decide_claim(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Result<Decision, Rejection> {
+        let terms = request.terms;
+        if let Some(limit) = lock.other_limit(claim.mode) {
+            return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
+        }
+        if let Some(terms) = terms {
+            self.no_newer_build(&claim.name, lock, terms)?;
+        }
+        let is_frozen = self.table.is_frozen(&claim.name, terms);
+        let compatible = !is_frozen
+            && self.turn(lock, None) == Turn::New
+            && lock.rare().closed_until.is_none()
+            && lock.holders.compatible(claim.mode);
+        let room = lock.holders.len() < self.limits.holders_max;
+        if compatible && room {
+            return Ok(Decision::Grant);
+        }
+        if request.wait.ms() == 0 {
+            let others = || self.contention(&claim.name, lock);
+            return Err(if compatible {
+                Rejection::HoldersFull { limit: count(self.limits.holders_max) }
+            } else if is_frozen {
+                let freezes = self.freezes_over(&claim.name);
+                Rejection::Frozen(Box::new(Frozen { lock: others(), freezes }))
+            } else {
+                Rejection::LockHeld(Box::new(others()))
+            });
+        }
+        if lock.queue.len() >= self.limits.queue_length_max {
+            return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
+        }
+        if let Some(terms) = terms {
+            self.builds_have_room(&claim.name, lock, terms)?;
+        }
+        Ok(Decision::Queue)
+    }
+
+    pub(crate) fn contention(&self, name: &LockName, lock: &Lock) -> Contention {
+        Contention {
+            name: name.clone(),
+            holders: self.holders(lock, HOLDERS_SHOWN_MAX),
+            holder_count: count(lock.holders.len()),
+            queue_length: count(lock.queue.len()),
+            closed_until: lock.rare().closed_until,
+        }
+    }
+
+    /// Whether a request would get its locks at this moment.
+    pub fn would_grant(&self, asked: &AcquireAs) -> Result<bool, Rejection> {
+        let request = LockRequest::from(asked);
+        Ok(self.decide(&request, None)? != Decision::Queue && request.is_valid())
+    }
+
+    /// Whether the request is new and would only join the queue of its lock now. A session may hold the lock
+    /// already, so its requests are not looked at.
+    pub fn would_queue(&self, acquire: &Acquire) -> bool {
+        let is_known = self.is_known(Subject::Lease(acquire.lease_id))
+            || self.memory.by_request(acquire.request_id).is_some();
+        if is_known || matches!(acquire.term, LeaseTerm::Session(_)) {
+            return false;
+        }
+        let Some(lock) = self.table.locks.get(&acquire.name) else { return false };
+        let request = LockRequest::from(acquire);
+        let waits = |claim| self.decide_claim(&request, claim, lock) == Ok(Decision::Queue);
+        request.alone().is_some_and(waits)
+    }
+
+    /// Whether a freeze keeps a request with these terms from a lock, and the newer build that does.
+    pub fn kept_out(&self, name: &LockName, terms: &Terms) -> (bool, Option<u64>) {
+        let lock = self.table.locks.get(name);
+        let newer = lock.and_then(|lock| match self.no_newer_build(name, lock, terms) {
+            Err(Rejection::Superseded { build }) => Some(build),
+            _ => None,
+        });
+        (self.table.is_frozen(name, Some(terms)), newer)
+    }
+}
