@@ -10,6 +10,7 @@ use crate::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
     RecordValue, RequestId, Revision, SessionId, Token, Value,
 };
+use crate::level::LEVEL_OF_TRANSACTIONS;
 use crate::terms::Terms;
 use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Ttl, Wait};
 
@@ -142,14 +143,15 @@ impl Command {
     pub fn level(&self) -> u16 {
         match self {
             Self::Charged(charged) => match charged.request {
-                Chargeable::SetValue { .. } | Chargeable::AcquireAs(_) => 5,
+                Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
+                Chargeable::AcquireAs(_) => LEVEL_OF_TERMS,
                 Chargeable::Acquire(_)
                 | Chargeable::AcquireMany(_)
                 | Chargeable::HandOver(_)
                 | Chargeable::OpenSession(_)
                 | Chargeable::Transact(_) => LEVEL_OF_QUOTAS,
             },
-            Self::Transact(_) => 3,
+            Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
             Self::AcquireAs(_) => LEVEL_OF_TERMS,
             Self::Advance
             | Self::Acquire(_)

@@ -5,28 +5,29 @@
 /// The newest behaviour level that this build knows. Each entry carries the level that it was
 /// written for, and every build applies it by the rules of that level:
 ///
-/// - Level 1 has the rules that the crate documentation describes, without those named below.
-/// - Level 2 lets a force release of all holders decide alone how long the lock stays closed (`LEVEL_OF_CHOSEN_CLOSING`).
+/// - Level 1 has the rules that the crate documentation describes, without those that the constants below name.
+/// - Level 2 lets a force release of all holders decide alone how long the lock stays closed.
 /// - Level 3 adds `Command::Transact` and the leases with payloads that it makes.
 /// - Level 4 adds `Command::Charged`, with which the log counts quotas.
-/// - Level 5 bounds the work of each command (`LEVEL_OF_BOUNDED_STEPS`), lets a force release that names a grant decide
-///   about the lock that this grant left closed (`LEVEL_OF_NAMED_OPENING`), counts closed locks and values towards quotas
-///   (`LEVEL_OF_WHOLE_QUOTAS`), lets a transaction change more locks (`LEVEL_OF_LONG_TRANSACTIONS`), closes no lock for a
-///   grant that was never claimed (`LEVEL_OF_UNCLAIMED_GRANTS`), and adds `Command::AcquireAs` for deployments.
+/// - Level 5 bounds the work of each command, counts what leases leave behind towards quotas, and adds `Command::AcquireAs`
+///   for deployments.
 /// - Level 6 lets all requests through that no freeze keeps out, and leaves no lock held or closed for a client that is gone.
-///   The constants below with this number say how. Nodes that know it tell each other what they have on their disks.
+///   Nodes that know it send each other what they have on their disks.
 ///
-/// A rule that a level changes has a constant below, with which it compares the level in `Step`. A
-/// command that a level adds is named in `Command::level`.
+/// Each rule or command that a level changes or adds has a constant below, in the order of the levels. Several constants have
+/// one number, so that a comparison says which rule it is about.
 pub const LEVEL: u16 = 6;
-
-/// The first level at which entries may carry `Command::Charged`.
-pub const LEVEL_OF_QUOTAS: u16 = 4;
 
 /// From this level on, a force release of all holders that names a lock-delay replaces the time for
 /// which the lock is closed, also where nothing is held. Below it, a force release only lengthens
 /// that time, and does nothing to a lock without holders.
 pub(crate) const LEVEL_OF_CHOSEN_CLOSING: u16 = 2;
+
+/// The first level at which entries may carry `Command::Transact`.
+pub(crate) const LEVEL_OF_TRANSACTIONS: u16 = 3;
+
+/// The first level at which entries may carry `Command::Charged`.
+pub const LEVEL_OF_QUOTAS: u16 = 4;
 
 /// From this level on, one command lets in a bounded number of waiters, forces out a bounded number of holders, and
 /// detaches a bounded number of waiters; an `Advance` forgets old answers, and other commands do so only if the memory is
