@@ -17,7 +17,7 @@ use crate::ids::{AccountId, LeaseId, LockName, RequestId, Subject, Value};
 use crate::level::{LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
 use crate::limits::{VALUES_PER_QUOTA_LOCK, count};
 use crate::lock_request::LockRequest;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Outcome, Rejection, Ruling};
 use crate::row_key::RowKey;
 use crate::transact::{Key, Passed};
@@ -83,7 +83,7 @@ impl LockRequest<'_> {
 
 impl Machine {
     /// Runs a request within the quotas of its account.
-    pub(crate) fn charged(&mut self, charged: &Charged, step: &mut Step) -> Ruling {
+    pub(crate) fn charged(&mut self, charged: &Charged, step: &mut ApplyStep) -> Ruling {
         let account = charged.account;
         let demand = Demand::of(&charged.request);
         if let Some(limit) = self.exceeded_by(&demand, account, step.level) {
@@ -159,7 +159,8 @@ impl Machine {
 
     /// By how many leases a transaction increases what the account has.
     fn new_leases(&self, account: AccountId, transact: &Transact) -> usize {
-        let (mut begun, mut released) = (0_usize, 0_usize);
+        let mut begun = 0_usize;
+        let mut released = 0_usize;
         for step in &transact.steps {
             let is_own = match self.key_at(&step.name, &Passed::None) {
                 Key::Held { lease_id, .. } => {

@@ -12,7 +12,7 @@ use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_TERMS,
 use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
 use crate::locks::{Lock, Named};
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Grant, Outcome, Queued, Rejection, Ruling};
 use crate::queue::{Rank, may_inherit};
 use crate::slab::Place;
@@ -32,7 +32,7 @@ pub(crate) struct HowGranted {
 
 impl Machine {
     /// Takes the locks of a request, or joins their queues.
-    pub(crate) fn acquire(&mut self, request: &LockRequest<'_>, step: &mut Step) -> Ruling {
+    pub(crate) fn acquire(&mut self, request: &LockRequest<'_>, step: &mut ApplyStep) -> Ruling {
         let (first, others) = match request.claims() {
             [first, others @ ..] if request.is_valid() => (first, others),
             _ => return Err(Rejection::ClaimsInvalid),
@@ -73,7 +73,7 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         mut known: Option<Named>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Outcome {
         let mut grant = |claim: &Claim| {
             let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
@@ -100,7 +100,7 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         mut known: Option<Named>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Outcome {
         let rank = (step.level >= LEVEL_OF_TERMS).then(|| self.rank(request));
         let mut join = |claim: &Claim| {
@@ -127,7 +127,7 @@ impl Machine {
         claim: &Claim,
         named: &Named,
         rank: Option<Rank>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Queued {
         let replaced = self.replace_builds(&claim.name, request.terms, step);
         let last = self.lock_at(named.lock).queue.next_ticket(rank);
@@ -177,7 +177,7 @@ impl Machine {
         request_id: Option<RequestId>,
         lease_id: LeaseId,
         fingerprint: u64,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Result<Option<Outcome>, Rejection> {
         match self.made_before(request_id, Subject::Lease(lease_id), fingerprint)? {
             // A repeat under another lease id does not attach the waiter. The leader then proposes an
@@ -232,7 +232,7 @@ impl Machine {
         more: Option<More>,
         held: Held,
         in_group: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Option<Box<Grant>> {
         let claim = request.alone()?;
         let named = self.table.locks.enter(&claim.name);
@@ -245,7 +245,7 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         in_group: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Option<Box<Grant>> {
         let grant = self.grant(lease_id)?;
         let how = HowGranted { attached: true, queued: false, in_group };
@@ -259,7 +259,7 @@ impl Machine {
         token: Token,
         term: LeaseTerm,
         terms: Option<&Terms>,
-        step: &Step,
+        step: &ApplyStep,
     ) -> Held {
         let latest_end = terms.and_then(|terms| terms.latest_end(self.clock));
         Held {
@@ -314,8 +314,14 @@ impl Machine {
         }
     }
 
-    pub(crate) fn announce_grant(&mut self, grant: Box<Grant>, how: HowGranted, step: &mut Step) {
-        let (lease_id, name) = (grant.lease_id, grant.name.clone());
+    pub(crate) fn announce_grant(
+        &mut self,
+        grant: Box<Grant>,
+        how: HowGranted,
+        step: &mut ApplyStep,
+    ) {
+        let lease_id = grant.lease_id;
+        let name = grant.name.clone();
         let lease = self.table.leases.get(&lease_id);
         let has_build =
             lease.and_then(|lease| lease.terms()).is_some_and(|terms| terms.build.is_some());
@@ -357,7 +363,12 @@ impl Machine {
     /// Answers from the present state of the lease and of all leases that were requested with it.
     /// The answer claims a grant that the waiter got while it was detached. `attaches` records that
     /// the waiter's connection is there.
-    pub(crate) fn resume(&mut self, lease_id: LeaseId, attaches: bool, step: &mut Step) -> Ruling {
+    pub(crate) fn resume(
+        &mut self,
+        lease_id: LeaseId,
+        attaches: bool,
+        step: &mut ApplyStep,
+    ) -> Ruling {
         match self.table.group(lease_id).cloned() {
             Some(all) => self.resume_many(&all, attaches, step),
             None => self.resume_one(lease_id, attaches, step),
@@ -370,7 +381,7 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         attaches: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Ruling {
         let Some(lease) = self.table.leases.get_mut(&lease_id) else {
             return Err(self.gone(lease_id));
@@ -414,7 +425,7 @@ impl Machine {
     }
 
     /// Detaches all waiters, or as many as one step may. The outcome says whether others are left.
-    pub(crate) fn detach_all(&mut self, step: &Step) -> Outcome {
+    pub(crate) fn detach_all(&mut self, step: &ApplyStep) -> Outcome {
         let is_bounded = step.level >= LEVEL_OF_BOUNDED_STEPS;
         let limit = if is_bounded { self.limits.detached_per_command_max } else { usize::MAX };
         for _ in 0..limit.max(1) {

@@ -12,7 +12,7 @@ use crate::ids::{LeaseId, LockName, Reason};
 use crate::level::{LEVEL_OF_BUILD_TURNS, LEVEL_OF_FORGOTTEN_BUILDS, LEVEL_OF_TAKEN_TERMS};
 use crate::limits::count;
 use crate::locks::{Builds, Lock, Named, Newest};
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Rejection};
 use crate::row_key::RowKey;
 use crate::slab::Place;
@@ -72,7 +72,7 @@ impl Machine {
             if self.level < LEVEL_OF_BUILD_TURNS {
                 return builds.waiting.range((build, 0)..).count();
             }
-            let replaced = self.replaced(name, lock, builds, (build, Some(terms))).count();
+            let replaced = self.replaced(name, lock, builds, build, Some(terms)).count();
             builds.waiting.len().saturating_sub(replaced)
         };
         if builds.waiting.len() >= limit && left() >= limit {
@@ -103,7 +103,8 @@ impl Machine {
         name: &'a LockName,
         lock: &'a Lock,
         builds: &'a Builds,
-        (build, terms): (u64, Option<&'a Terms>),
+        build: u64,
+        terms: Option<&'a Terms>,
     ) -> impl Iterator<Item = (u64, LeaseId)> + 'a {
         let is_replaced = move |(other, ticket): &&(u64, u64)| {
             if self.level < LEVEL_OF_BUILD_TURNS {
@@ -123,22 +124,23 @@ impl Machine {
         &mut self,
         name: &LockName,
         terms: Option<&Terms>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Vec<u64> {
         let Some(build) = terms.and_then(|terms| terms.build) else { return Vec::new() };
-        self.end_replaced(name, (build, terms), step)
+        self.end_replaced(name, build, terms, step)
     }
 
     fn end_replaced(
         &mut self,
         name: &LockName,
-        newer: (u64, Option<&Terms>),
-        step: &mut Step,
+        build: u64,
+        terms: Option<&Terms>,
+        step: &mut ApplyStep,
     ) -> Vec<u64> {
         let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
         let Some(builds) = lock.rare().builds.as_deref() else { return Vec::new() };
-        let replaced: Vec<_> = self.replaced(name, lock, builds, newer).collect();
-        let reason = Reason::new(&format!("build {} took its place", newer.0)).ok();
+        let replaced: Vec<_> = self.replaced(name, lock, builds, build, terms).collect();
+        let reason = Reason::new(&format!("build {build} took its place")).ok();
         for (_, lease_id) in &replaced {
             self.end_lease(*lease_id, EndReason::Superseded, reason.as_ref(), step);
         }
@@ -148,10 +150,11 @@ impl Machine {
     /// Remembers the build of a grant, if it has one, and ends the requests of older ones that are still there: no older
     /// build follows. Only an override puts an older build in the place of a newer one that its session named meanwhile. The
     /// lock stays held, so the caller need not settle it.
-    pub(crate) fn note_build(&mut self, lease_id: LeaseId, step: &mut Step) {
+    pub(crate) fn note_build(&mut self, lease_id: LeaseId, step: &mut ApplyStep) {
         let Some(seat) = self.table.leases.get(&lease_id) else { return };
         let Some(build) = seat.terms().and_then(|terms| terms.build) else { return };
-        let (lock, name) = (seat.lock, seat.name.clone());
+        let lock = seat.lock;
+        let name = seat.name.clone();
         let overrides = seat.terms().is_some_and(Terms::overrides);
         let is_older = self.newest_build(&name) > Some(build);
         if is_older && !overrides && step.level >= LEVEL_OF_BUILD_TURNS {
@@ -159,21 +162,21 @@ impl Machine {
         }
         self.remember_build(lock, &name, build);
         if step.level >= LEVEL_OF_BUILD_TURNS {
-            self.end_replaced(&name, (build, None), step);
+            self.end_replaced(&name, build, None, step);
         }
     }
 
     /// Remembers the build with which a session takes a lock again that it holds, if it is a newer one.
-    pub(crate) fn raise_build(&mut self, named: &Named, build: u64, step: &mut Step) {
+    pub(crate) fn raise_build(&mut self, named: &Named, build: u64, step: &mut ApplyStep) {
         let newest = self.newest_build(&named.name);
         if step.level >= LEVEL_OF_TAKEN_TERMS && newest < Some(build) {
             self.remember_build(named.lock, &named.name, build);
-            self.end_replaced(&named.name, (build, None), step);
+            self.end_replaced(&named.name, build, None, step);
         }
     }
 
-    /// As [`Self::note_build`], for a grant that was unclaimed until now.
-    pub(crate) fn note_claimed_build(&mut self, lease_id: LeaseId, step: &mut Step) {
+    /// Remembers the build of a grant that was unclaimed until now.
+    pub(crate) fn note_claimed_build(&mut self, lease_id: LeaseId, step: &mut ApplyStep) {
         // Below this level it was noted with the grant.
         if step.level >= LEVEL_OF_BUILD_TURNS {
             self.note_build(lease_id, step);

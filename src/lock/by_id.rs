@@ -52,8 +52,8 @@ fn bucket<K: Id>(id: K, buckets: usize) -> usize {
     let bits = id.bits();
     #[expect(clippy::cast_possible_truncation, reason = "both halves count")]
     let folded = (bits as u64) ^ ((bits >> 64) as u64);
-    let mixed = folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    let mixed = usize::try_from(mixed).unwrap_or_default();
+    let mixed =
+        usize::try_from(folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap_or_default();
     let mask = buckets.next_power_of_two().saturating_sub(1);
     let wide = mixed & mask;
     if wide < buckets { wide } else { mixed & (mask >> 1) }
@@ -138,7 +138,8 @@ impl<K: Id, V> ById<K, V> {
         let buckets = self.buckets.len();
         let other = fresh & (buckets.next_power_of_two() >> 1).saturating_sub(1);
         let mut place = if other == fresh { NOWHERE } else { self.first(other) };
-        let (mut stay, mut go) = (NOWHERE, NOWHERE);
+        let mut stay = NOWHERE;
+        let mut go = NOWHERE;
         while let Some(node) = self.nodes.get_mut(place) {
             let next = node.next;
             let end = if bucket(node.id, buckets) == fresh { &mut go } else { &mut stay };

@@ -67,8 +67,9 @@ impl Machine {
         ensure(!lock.is_idle(), "is free but kept")?;
         self.check_together(lock)?;
         for (token, lease_id) in self.table.holders(lock) {
-            let lease = self.table.leases.get(&lease_id);
-            let lease = lease.ok_or_else(|| format!("holder {lease_id:?} has no lease"))?;
+            let Some(lease) = self.table.leases.get(&lease_id) else {
+                return Err(format!("holder {lease_id:?} has no lease"));
+            };
             let agrees = lease.name == *name && lease.token() == Some(token);
             ensure(agrees, format_args!("holder {lease_id:?} has another lock or token"))?;
             let given = Some(token) <= lock.last_token() && token <= self.token_last;
@@ -161,8 +162,8 @@ impl Machine {
             LeaseState::Held(held) => {
                 let first = self.table.holder(lock, held.token);
                 let shares = self.table.shares.get(&held.token);
-                let shares = shares.is_some_and(|shares| shares.contains(&lease_id));
-                let holds = if shares { first < Some(lease_id) } else { first == Some(lease_id) };
+                let is_share = shares.is_some_and(|shares| shares.contains(&lease_id));
+                let holds = if is_share { first < Some(lease_id) } else { first == Some(lease_id) };
                 ensure(holds, "is held but is no holder")?;
                 let in_order = (lease.session_id().is_some()
                     || lease.acquired_at <= held.granted_at)
@@ -187,8 +188,9 @@ impl Machine {
         if lease.together().is_none() {
             return Ok(());
         }
-        let all = self.table.group(lease_id);
-        let all = all.ok_or_else(|| format!("waits in no group: {:?}", lease.more))?;
+        let Some(all) = self.table.group(lease_id) else {
+            return Err(format!("waits in no group: {:?}", lease.more));
+        };
         ensure(all.contains(&lease_id), "is no member of its group")?;
         let waits = |id: &LeaseId| {
             self.table.leases.get(id).is_some_and(|member| {
@@ -246,8 +248,8 @@ impl Machine {
             self.table.locks.iter().filter_map(|(name, lock)| {
                 lock.rare().put_off_at.map(|since| (since, name.clone()))
             });
-        let put_off: BTreeSet<(LeaseTime, LockName)> = put_off.collect();
-        let indexed = self.deadlines.put_off == put_off;
+        let indexed =
+            self.deadlines.put_off == put_off.collect::<BTreeSet<(LeaseTime, LockName)>>();
         ensure(indexed, "a lock whose waiters were put off is not indexed")?;
         let of_locks = closed.saturating_add(builds);
         let deadlines = dated.saturating_add(self.sessions.open.len()).saturating_add(of_locks);
@@ -290,7 +292,7 @@ impl Machine {
         let mut cover = Cover::default();
         for (lease_id, lease) in self.table.leases.iter() {
             if let (Some(covered), Some(token)) = (lease.name.frozen(), lease.token()) {
-                cover.insert((token, lease_id), covered, lease.except());
+                cover.insert(token, lease_id, covered, lease.except());
             }
         }
         cover

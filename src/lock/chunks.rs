@@ -44,7 +44,8 @@ impl<T> Chunks<T> {
     pub(crate) fn back_from(&self, end: Option<u64>, at_most: usize) -> Range<u64> {
         let last = self.first.saturating_add(count(self.kept.len()));
         let end = end.map_or(last, |end| end.clamp(self.first, last));
-        let (mut begin, mut items) = (end, 0_usize);
+        let mut begin = end;
+        let mut items = 0_usize;
         while begin > self.first && items < at_most.max(1) {
             begin = begin.saturating_sub(1);
             items = items.saturating_add(self.chunk(begin).map_or(0, Vec::len));

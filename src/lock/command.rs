@@ -198,17 +198,17 @@ pub struct Account {
 /// A command that can create leases, a session or a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Chargeable {
-    /// As [`Command::Acquire`].
+    /// Takes a lock or joins its queue.
     Acquire(Acquire),
-    /// As [`Command::AcquireMany`].
+    /// Takes several locks in one decision.
     AcquireMany(AcquireMany),
-    /// As [`Command::HandOver`]. The account gets the new lease even beyond its quota.
+    /// Gives a held lock to a new lease. The account gets the new lease even beyond its quota.
     HandOver(HandOver),
-    /// As [`Command::OpenSession`].
+    /// Opens a session.
     OpenSession(OpenSession),
-    /// As [`Command::Transact`].
+    /// Changes locks that are held with payloads.
     Transact(Transact),
-    /// As [`Command::SetValue`], since level 5.
+    /// Writes the value of a lock, since level 5.
     SetValue {
         /// The lock.
         name: LockName,
@@ -217,7 +217,7 @@ pub enum Chargeable {
         /// What the lock carries from then on.
         value: Value,
     },
-    /// As [`Command::AcquireAs`], since level 5.
+    /// Takes or freezes locks with terms, since level 5.
     AcquireAs(Box<AcquireAs>),
 }
 

@@ -46,7 +46,8 @@ fn parts<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>>
 impl Cover {
     pub(crate) fn insert(
         &mut self,
-        (token, lease_id): (Token, LeaseId),
+        token: Token,
+        lease_id: LeaseId,
         covered: &str,
         except: &[LockName],
     ) {
@@ -136,7 +137,7 @@ mod tests {
             let mut freezes: Vec<(usize, Token, Vec<LockName>)> = Vec::new();
             for (number, (covered, except, ends)) in (1..).zip(steps) {
                 let except: Vec<LockName> = except.into_iter().map(name).collect();
-                cover.insert((Token(number), LeaseId(number.into())), NAMES[covered], &except);
+                cover.insert(Token(number), LeaseId(number.into()), NAMES[covered], &except);
                 freezes.push((covered, Token(number), except));
                 if ends {
                     let (covered, token, except) = freezes.swap_remove(freezes.len() / 2);

@@ -102,9 +102,10 @@ impl Deadlines {
     }
 
     pub(crate) fn first(&self, leases: &Leases) -> Option<(LeaseTime, Due)> {
-        let lease = self.leases.first();
-        let lease =
-            lease.and_then(|(deadline, it)| Some((deadline, Due::Lease(leases.id_at(it)?))));
+        let lease = self
+            .leases
+            .first()
+            .and_then(|(deadline, it)| Some((deadline, Due::Lease(leases.id_at(it)?))));
         // The most frequent case.
         if self.others.is_empty() && self.builds.is_empty() {
             return lease;

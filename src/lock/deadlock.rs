@@ -67,7 +67,7 @@ struct Want<'a> {
     /// The place of its lock, if there is such a lock.
     lock: Option<Place>,
     mode: Mode,
-    /// Its ticket in the queue; `None` for a new claim at the end of the queue.
+    /// The ticket of the claim; `None` for a new claim at the end of the queue.
     ticket: Option<u64>,
 }
 
@@ -200,8 +200,8 @@ impl<'a> Search<'a> {
         for lease_id in self.in_the_way(want) {
             let Some(lease) = self.machine.table.leases.get(&lease_id) else { continue };
             let heir = self.heir.filter(|(given, _)| *given == lease_id);
-            let session_id = heir.map_or(lease.session_id(), |_| Some(self.target));
-            let Some(session_id) = session_id else { continue };
+            let holder = if heir.is_some() { Some(self.target) } else { lease.session_id() };
+            let Some(session_id) = holder else { continue };
             // A session's own place in the queue does not block it: that claim may be granted and
             // released first.
             if session_id == want.session_id && lease.token().is_none() {
@@ -226,12 +226,13 @@ impl<'a> Search<'a> {
     /// waiters in queue order. Empty once the search has reached its limit.
     fn in_the_way(&mut self, want: &Want<'_>) -> Vec<LeaseId> {
         let table = &self.machine.table;
-        let lock = want.lock.and_then(|lock| table.locks.at(lock));
-        let Some(lock) = lock else { return Vec::new() };
-        let ahead =
+        let Some(lock) = want.lock.and_then(|place| table.locks.at(place)) else {
+            return Vec::new();
+        };
+        let earlier =
             lock.queue.iter().take_while(|(ticket, _)| want.ticket.is_none_or(|t| *ticket < t));
         let ahead: Vec<LeaseId> =
-            ahead.map(|(_, lease_id)| lease_id).take(self.edges_left.saturating_add(1)).collect();
+            earlier.map(|(_, lease_id)| lease_id).take(self.edges_left.saturating_add(1)).collect();
         let visited = ahead.len().saturating_add(lock.holders.len());
         if visited > self.edges_left {
             self.edges_left = 0;

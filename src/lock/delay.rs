@@ -11,7 +11,7 @@ use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName};
 use crate::level::LEVEL_OF_SHORT_CLOSINGS;
 use crate::limits::{LOCK_DELAY_MS_MAX, count};
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Rejection};
 use crate::time::LeaseTime;
 use crate::usage::Counted;
@@ -50,7 +50,12 @@ impl Machine {
 
     /// Changes when a closed lock reopens; it reopens at once if that moment has come. Has no
     /// effect on an open lock.
-    pub(crate) fn change_closing(&mut self, name: &LockName, until: LeaseTime, step: &mut Step) {
+    pub(crate) fn change_closing(
+        &mut self,
+        name: &LockName,
+        until: LeaseTime,
+        step: &mut ApplyStep,
+    ) {
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         let Some(before) = lock.rare().closed_until else { return };
         self.deadlines.remove(before, Due::Lock(name.clone()));
@@ -63,7 +68,7 @@ impl Machine {
         self.close(name, until);
     }
 
-    pub(crate) fn reopen(&mut self, name: &LockName, step: &mut Step) {
+    pub(crate) fn reopen(&mut self, name: &LockName, step: &mut ApplyStep) {
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         if lock.change_rare(|rare| rare.closed_until.take()).is_some() {
             self.closed_count = self.closed_count.saturating_sub(1);

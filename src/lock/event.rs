@@ -13,9 +13,9 @@ use crate::outcome::{Ended, Grant};
 /// One event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Its position in the sequence of all events.
+    /// The position of the event in the sequence of all events.
     pub revision: Revision,
-    /// Its kind and details.
+    /// What happened.
     pub kind: EventKind,
 }
 

@@ -1,7 +1,7 @@
 //! Freezes: while one covers a lock, no new client gets it. Holders go on, and waiters keep their places.
 //!
 //! A freeze is a shared lease on a name that no client can choose, so it has owner, token, expiry, history and account
-//! like every other lease. [`crate::cover`] tells whether a lock is covered.
+//! like every other lease. [`crate::cover`] finds out whether a lock is covered.
 
 use alloc::vec::Vec;
 use core::ops::Bound;
@@ -11,7 +11,7 @@ use crate::ids::{LeaseId, LockName, Subject, covers};
 use crate::level::{LEVEL_OF_COUNTED_THAWS, LEVEL_OF_KEPT_FREEZES};
 use crate::limits::{FREEZES_MAX_BELOW_LEVEL_6, count};
 use crate::locks::Lock;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Contention, Freeze, HOLDERS_SHOWN_MAX, Rejection};
 use crate::row_key::RowKey;
 use crate::slab::Place;
@@ -50,8 +50,11 @@ impl Machine {
     /// Freezes in the order of what they cover, from that of `prefix` on.
     pub fn freezes(&self, prefix: &str) -> Vec<Freeze> {
         let names = (Bound::Unbounded, Bound::Excluded(FIRST_NAME));
-        let kept = self.table.locks.range(names);
-        let kept = kept.filter(|(name, _)| name.frozen().is_some_and(|it| it.starts_with(prefix)));
+        let kept = self
+            .table
+            .locks
+            .range(names)
+            .filter(|(name, _)| name.frozen().is_some_and(|it| it.starts_with(prefix)));
         kept.flat_map(|(_, lock)| self.table.holders(lock))
             .filter_map(|(_, lease_id)| self.freeze(lease_id))
             .collect()
@@ -87,7 +90,7 @@ impl Machine {
         })
     }
 
-    /// Who keeps others from a lock: its holders, or who froze it.
+    /// The clients that keep others from a lock: its holders, or the owners of its freezes.
     pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
         let mut found = self.contention(name, lock.unwrap_or(Lock::free()));
         if found.holders.is_empty() {
@@ -125,14 +128,15 @@ impl Machine {
     }
 
     /// Lets in waiters of locks that a freeze has left, in the order of their names.
-    pub(crate) fn go_on_thawing(&mut self, step: &mut Step) {
+    pub(crate) fn go_on_thawing(&mut self, step: &mut ApplyStep) {
         let mut left = self.limits.thawed_per_advance_max.max(1);
         while left > 0 && !step.room.is_used_up {
             let Some((covered, thaw)) = self.thaws.first() else { return };
             let locks = self.covered_after(&covered, thaw.after.as_ref(), left);
             let is_last = locks.len() < left;
             let mut after = thaw.after.clone();
-            let (mut is_whole, before) = (true, left);
+            let mut is_whole = true;
+            let before = left;
             for (lock, name) in locks {
                 // A lock that is put off would cost as much as one that is settled.
                 if step.room.is_used_up {
@@ -159,7 +163,7 @@ impl Machine {
         }
     }
 
-    /// At most so many locks that a prefix covers, in the order of their names.
+    /// Up to `at_most` locks that a prefix covers, in the order of their names.
     fn covered_after(
         &self,
         covered: &LockName,

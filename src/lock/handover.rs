@@ -4,13 +4,13 @@
 use crate::command::{HandOver, LeaseTerm};
 use crate::level::LEVEL_OF_TAKEN_TERMS;
 use crate::lock_request::LockRequest;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Outcome, Rejection, Ruling};
 use crate::requests::hand_over_fingerprint;
 use crate::table::More;
 
 impl Machine {
-    pub(crate) fn hand_over(&mut self, hand_over: &HandOver, step: &mut Step) -> Ruling {
+    pub(crate) fn hand_over(&mut self, hand_over: &HandOver, step: &mut ApplyStep) -> Ruling {
         let fingerprint = hand_over_fingerprint(hand_over);
         let successor_id = hand_over.new_lease_id;
         if let Some(outcome) = self.repeat(hand_over.request_id, successor_id, fingerprint, step)? {

@@ -37,7 +37,7 @@ impl Heap {
         self.entries.get(self.number(place)?).map(|(deadline, _)| *deadline)
     }
 
-    /// Sets, changes or removes the deadline of the item at this place. `earlier` tells which of
+    /// Sets, changes or removes the deadline of the item at this place. `earlier` says which of
     /// two places comes first if both are due at the same moment.
     pub(crate) fn set(
         &mut self,

@@ -32,7 +32,7 @@ pub struct PastGrant {
     pub owner: Owner,
     /// Exclusive, shared or with permits.
     pub mode: Mode,
-    /// As given with the acquire.
+    /// The metadata of the acquire.
     pub metadata: Metadata,
     /// Wall clock of the granting leader, in milliseconds since 1970; for display.
     pub granted_wall_ms: u64,

@@ -232,7 +232,7 @@ bounded_text!(
 /// character.
 const OF_FREEZE: char = '\u{1}';
 
-/// As [`LockName::covers`].
+/// Whether a freeze of the name or prefix `covered` covers the lock.
 pub(crate) fn covers(covered: &str, lock: &str) -> bool {
     covered == "/" || covered == lock || (covered.ends_with('/') && lock.starts_with(covered))
 }

@@ -41,7 +41,7 @@ pub const PRIORITY_MAX: u8 = 9;
 pub const EXCEPTIONS_MAX: usize = 16;
 /// Freezes of the whole cluster. The leader keeps some of these places for operators and for planned freezes.
 pub const FREEZES_MAX: usize = 1_200;
-/// The same limit below level 6.
+/// Freezes of the whole cluster below level 6.
 pub const FREEZES_MAX_BELOW_LEVEL_6: usize = 1_000;
 /// Requests with a build number that may wait for one lock. A newer build replaces all of them in one step.
 pub const BUILDS_WAITING_MAX: usize = 256;
@@ -71,7 +71,7 @@ pub const PAYLOADS_BYTES_MAX: usize = 256 * 1024 * 1024;
 pub const PAYLOAD_TTL_MS_MAX: u64 = 10 * 365 * 86_400_000;
 /// Locks that one `Transact` may change.
 pub const STEPS_PER_TRANSACT_MAX: usize = 64;
-/// The same limit from level 5 on: a pool of 100 places, each with a key, is changed at once.
+/// Locks that one `Transact` may change from level 5 on: a pool of 100 places, each with a key, is changed at once.
 pub const STEPS_PER_TRANSACT_MAX_AT_LEVEL_5: usize = 256;
 /// Messages that one `Transact` may send.
 pub const MESSAGES_PER_TRANSACT_MAX: usize = 8;
@@ -93,7 +93,7 @@ pub const LOCKS_PER_ACQUIRE_MAX: usize = 64;
 /// Places in locks that one search for a deadlock may visit, and leases of the sessions that it
 /// reaches. Beyond this the wait is admitted. A higher limit makes the slowest command slower.
 pub const DEADLOCK_WALK_MAX: usize = 10_000;
-/// The same limit from level 5 on, for about two milliseconds.
+/// Places and leases of one search for a deadlock from level 5 on, for about two milliseconds.
 pub const DEADLOCK_WALK_MAX_AT_LEVEL_5: usize = 1_000;
 /// Leases of the whole cluster, held or waiting, plus locks that a lock-delay keeps closed: each of
 /// those counts for the lease that was lost.
@@ -147,7 +147,7 @@ pub const COMMANDS_PER_ENTRY_MAX: usize = 4_096;
 pub const ANSWERS_PER_CHUNK: usize = 128;
 /// Chunks of ended answers that one advance may forget; far more than one advance can fill.
 pub const CHUNKS_FORGOTTEN_PER_ADVANCE_MAX: usize = 16;
-/// The same limit from level 5 on, for about a millisecond. The leader repeats the `Advance`.
+/// Chunks that one advance may forget from level 5 on, for about a millisecond. The leader repeats the `Advance`.
 pub const CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5: usize = 4;
 
 /// The limits of a machine: the constants above, except in tests that could not reach them. They

@@ -31,7 +31,8 @@ pub struct Listing<T> {
 impl<T> Listing<T> {
     /// Begins a page of at most `limit` locks whose names begin with `prefix` and follow `after`.
     pub fn new(prefix: &str, after: Option<&str>, limit: usize) -> Self {
-        let (prefix, after) = (prefix.to_owned(), after.map(ToOwned::to_owned));
+        let prefix = prefix.to_owned();
+        let after = after.map(ToOwned::to_owned);
         Self { prefix, after, left: limit, bytes_left: PAGE_BYTES_MAX, shown: Vec::new() }
     }
 }
@@ -133,7 +134,8 @@ impl Machine {
         };
         let range = self.table.locks.range((start, Bound::Unbounded));
         let mut found = range.take_while(|(name, _)| name.as_str().starts_with(prefix));
-        let (mut last, mut cost) = (None, 0_usize);
+        let mut last = None;
+        let mut cost = 0_usize;
         while listing.left > 0 && listing.bytes_left > 0 {
             if cost >= at_most.max(1) {
                 listing.after = last.map(|name: &LockName| name.as_str().to_owned());
@@ -147,6 +149,6 @@ impl Machine {
             cost = cost.saturating_add(clients).saturating_add(1);
             last = Some(name);
         }
-        ControlFlow::Break(last.filter(|_| found.next().is_some()).cloned())
+        ControlFlow::Break(if found.next().is_some() { last.cloned() } else { None })
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct LockRequest<'a> {
     pub(crate) request_id: Option<RequestId>,
     pub(crate) metadata: &'a Metadata,
     pub(crate) terms: Option<&'a Terms>,
-    /// Tells a repeat from another request with the same id.
+    /// Separates a repeat from another request with the same id.
     pub(crate) fingerprint: u64,
 }
 

@@ -84,7 +84,7 @@ impl fmt::Display for UnknownLevel {
 impl core::error::Error for UnknownLevel {}
 
 /// What the commands of one entry share.
-pub(crate) struct Step {
+pub(crate) struct ApplyStep {
     /// The behaviour level of the entry. Its commands run by the rules of that level.
     pub(crate) level: u16,
     pub(crate) wall_ms: u64,
@@ -103,7 +103,7 @@ pub(crate) struct Room {
     pub(crate) is_used_up: bool,
 }
 
-impl Step {
+impl ApplyStep {
     pub(crate) fn new(level: u16, wall_ms: u64) -> Self {
         Self { level, wall_ms, events: Vec::new(), room: Room::UNBOUNDED }
     }
@@ -121,12 +121,12 @@ impl Room {
         Self { left, takes_any, is_used_up: false }
     }
 
-    /// Takes the room of so many waiters for other work of the command.
+    /// Takes the room of `waiters` waiters for other work of the command.
     pub(crate) fn reduce(&mut self, waiters: usize) {
         self.left = self.left.saturating_sub(waiters);
     }
 
-    /// Takes room for a request of so many locks, whether or not it can be granted: to find that out
+    /// Takes room for a request with this number of locks, whether or not it can be granted: to find that out
     /// costs about as much. Returns `false` if there is not enough.
     pub(crate) fn take(&mut self, locks: usize) -> bool {
         let fits = core::mem::take(&mut self.takes_any) || locks <= self.left;
@@ -160,7 +160,7 @@ impl Machine {
             self.rise_to(entry.level);
         }
         let level = entry.level;
-        let mut step = Step::new(level, entry.wall_ms);
+        let mut step = ApplyStep::new(level, entry.wall_ms);
         let mut outcomes = Vec::with_capacity(entry.commands.len());
         for (at, command) in &entry.commands {
             if level >= LEVEL_OF_BOUNDED_STEPS {
@@ -226,7 +226,7 @@ impl Machine {
         self.revision
     }
 
-    fn run(&mut self, command: &Command, step: &mut Step) -> Outcome {
+    fn run(&mut self, command: &Command, step: &mut ApplyStep) -> Outcome {
         let ruling = match command {
             Command::Advance => Ok(Outcome::Done),
             Command::Acquire(acquire) => self.acquire(&acquire.into(), step),
@@ -263,7 +263,7 @@ impl Machine {
     /// What exceeds it stays held and can be renewed. A session ends whole, so it waits if the
     /// remaining budget is too small for it. An `Advance` always ends the first due item, whatever
     /// it costs, and then lets in waiters that earlier steps put off.
-    fn advance(&mut self, at: LeaseTime, before: &Command, step: &mut Step) {
+    fn advance(&mut self, at: LeaseTime, before: &Command, step: &mut ApplyStep) {
         self.clock = self.clock.max(at);
         let (budget, mut alone) = match before {
             Command::Advance => (self.limits.expiries_per_advance_max, true),
@@ -317,7 +317,7 @@ impl Machine {
     }
 
     /// Emits an event under the next revision.
-    pub(crate) fn emit(&mut self, kind: EventKind, step: &mut Step) -> Revision {
+    pub(crate) fn emit(&mut self, kind: EventKind, step: &mut ApplyStep) -> Revision {
         self.revision = Revision(self.revision.0.saturating_add(1));
         step.events.push(Event { revision: self.revision, kind });
         self.revision

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use crate::ids::{LeaseId, LockName};
 use crate::level::LEVEL_OF_JOINT_CLAIMS;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Grant, Outcome, Queued, Ruling};
 use crate::slab::Place;
 use crate::table::{LeaseState, More};
@@ -24,7 +24,7 @@ impl Machine {
         chosen: LeaseId,
         all: &[LeaseId],
         attached: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Vec<(Place, LockName)> {
         let Some(first) = all.first().copied() else { return Vec::new() };
         if chosen != first {
@@ -92,7 +92,7 @@ impl Machine {
         &mut self,
         all: &[LeaseId],
         attaches: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Ruling {
         if step.level >= LEVEL_OF_JOINT_CLAIMS
             && let Some(ended) = all.iter().find(|id| !self.table.leases.contains_key(id))

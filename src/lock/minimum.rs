@@ -10,7 +10,7 @@ use crate::command::{Claim, Mode};
 use crate::ids::{AccountId, LeaseId, Metadata, Subject};
 use crate::level::LEVEL_OF_KEPT_PARTS;
 use crate::lock_request::LockRequest;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::table::{Held, Lease, More};
 use crate::time::{LeaseTime, LockDelay};
 use crate::usage::Counted;
@@ -27,7 +27,12 @@ impl LeaseId {
 
 impl Machine {
     /// Whether a placeholder keeps the minimum hold of this lease. Otherwise its lock closes.
-    pub(crate) fn gets_placeholder(&self, lease_id: LeaseId, lease: &Lease, step: &Step) -> bool {
+    pub(crate) fn gets_placeholder(
+        &self,
+        lease_id: LeaseId,
+        lease: &Lease,
+        step: &ApplyStep,
+    ) -> bool {
         step.level >= LEVEL_OF_KEPT_PARTS
             && lease.mode != Mode::Exclusive
             && self.tokens_left() > 0
@@ -41,7 +46,7 @@ impl Machine {
         ended: &Lease,
         account: Option<AccountId>,
         until: LeaseTime,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) {
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();

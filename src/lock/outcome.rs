@@ -111,7 +111,7 @@ pub struct Grant {
     pub waited_ms: u64,
     /// When the lease ends unless renewed; `None` for a lease without expiry.
     pub deadline: Option<LeaseTime>,
-    /// As given with the acquire.
+    /// The metadata of the acquire.
     pub metadata: Metadata,
 }
 
@@ -142,21 +142,21 @@ pub struct Ended {
 /// Why a lease or session is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EndReason {
-    /// Its holder released it, or left the queue.
+    /// The client released the lease, or left the queue.
     Released,
-    /// Its TTL passed without a renewal.
+    /// The TTL of the lease passed without a renewal.
     Expired,
     /// A force release took the lock away.
     Forced,
-    /// Its session was closed.
+    /// The session was closed.
     SessionClosed,
-    /// Its session's TTL passed without a renewal.
+    /// The TTL of the session passed without a renewal.
     SessionExpired,
-    /// Its wait ran out before it was granted.
+    /// The wait ran out before the grant.
     WaitTimeout,
-    /// Its connection was gone for longer than its grace.
+    /// The waiter's connection was gone for longer than its grace.
     Abandoned,
-    /// Its holder gave the lock to another lease.
+    /// The holder gave the lock to another lease.
     HandedOver,
     /// A client put another payload in its place.
     Overwritten,
@@ -175,9 +175,9 @@ pub struct SessionInfo {
     pub ttl_ms: u64,
     /// When it ends unless renewed.
     pub deadline: LeaseTime,
-    /// Its leases, held or waiting.
+    /// The number of leases, held or waiting.
     pub lease_count: u64,
-    /// As given when it was opened.
+    /// The metadata with which the session was opened.
     pub metadata: Metadata,
 }
 
@@ -368,7 +368,7 @@ pub struct Holder {
     pub renewed_at: LeaseTime,
     /// When the lease ends unless renewed; `None` for a lease without expiry.
     pub deadline: Option<LeaseTime>,
-    /// As given with the acquire.
+    /// The metadata of the acquire.
     pub metadata: Metadata,
     /// Whether a session keeps the lease alive.
     pub in_session: bool,
@@ -379,7 +379,7 @@ pub struct Holder {
 pub struct Freeze {
     /// The lock, or with a slash at its end the prefix, that is frozen. `/` stands for all locks.
     pub covers: LockName,
-    /// Who froze it, with the token of the freeze.
+    /// The owner and the token of the freeze.
     pub holder: Holder,
     /// Names and prefixes that are not frozen.
     pub except: Vec<LockName>,

@@ -143,7 +143,8 @@ impl Parts {
         machine.thaws = Thaws::new(self.thaws);
         machine.history = Chunks::from_rows(self.history)
             .map_err(|number| BadImage(format!("the history has a gap before chunk {number}")))?;
-        let (kept, revision) = (self.records, self.record_revision.unwrap_or_default());
+        let kept = self.records;
+        let revision = self.record_revision.unwrap_or_default();
         if let Some((key, _)) = kept.iter().find(|(_, record)| record.revision > revision) {
             return Err(BadImage(format!("the record {key} has a revision that was never given")));
         }
@@ -176,7 +177,8 @@ impl Machine {
         values: BTreeMap<LockName, Box<ValueInfo>>,
         builds: BTreeMap<LockName, Newest>,
     ) -> Result<(), BadImage> {
-        (self.value_count, self.build_count) = (values.len(), builds.len());
+        self.value_count = values.len();
+        self.build_count = builds.len();
         for (name, value) in values {
             let Some(lock) = self.table.locks.get_mut(&name) else {
                 return Err(BadImage(format!("a value has no lock {name}")));

@@ -63,7 +63,7 @@ pub struct WaiterView {
     pub waiting_ms: u64,
     /// Whether its connection is not known to be gone.
     pub attached: bool,
-    /// As given with the acquire.
+    /// The metadata of the acquire.
     pub metadata: Metadata,
 }
 
@@ -122,7 +122,7 @@ pub enum KeyView {
         /// The time until the grant ends, in lease time; `None` without expiry.
         remaining_ms: Option<u64>,
     },
-    /// Held without a payload, waited for, closed, or frozen. A free lock that is frozen names as holders who froze it.
+    /// Held without a payload, waited for, closed, or frozen. A free lock that is frozen names the owners of its freezes as holders.
     Other(Box<Contention>),
 }
 
@@ -274,12 +274,12 @@ impl Machine {
         let lock = self.table.locks.get(name)?;
         let Turn::Waiter(next) = self.turn(lock, None) else { return None };
         let builds = lock.rare().builds.as_deref();
-        let mut builds = builds.into_iter().flat_map(|it| it.waiting.iter().rev());
-        let newest = builds.find(|(_, ticket)| {
+        let mut waiting = builds.into_iter().flat_map(|it| it.waiting.iter().rev());
+        let first_free = waiting.find(|(_, ticket)| {
             lock.queue.get(*ticket).is_some_and(|lease_id| !self.is_kept_out(lease_id))
         });
         let position = self.position_of(self.table.leases.get(&next)?);
-        let newest = newest.map(|(build, _)| *build);
+        let newest = first_free.map(|(build, _)| *build);
         Some((self.waiter(next, position)?, count(lock.queue.len()), newest))
     }
 

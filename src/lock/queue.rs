@@ -43,11 +43,11 @@ pub(crate) fn may_inherit(own: u64, left: u64) -> bool {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Queue {
     /// `None` if the queue is empty, which is the common case.
-    line: Option<Box<Line>>,
+    line: Option<Box<Waiters>>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Line {
+struct Waiters {
     len: usize,
     /// By a ticket that none of their waiters is before, and all waiters of earlier blocks are. No block is empty.
     blocks: BTreeMap<u64, Block>,
@@ -142,8 +142,8 @@ impl Queue {
             return;
         }
         line.len = line.len.saturating_sub(1);
-        let (first, is_short) = (*first, block.len() < BLOCK_MIN);
-        if is_short {
+        let first = *first;
+        if block.len() < BLOCK_MIN {
             line.join(first);
         }
         if line.len == 0 {
@@ -171,7 +171,7 @@ impl Queue {
     }
 }
 
-impl Line {
+impl Waiters {
     /// Joins a short block with a neighbour, if both fit into one.
     fn join(&mut self, first: u64) {
         let size =

@@ -9,7 +9,7 @@ use crate::command::{Claim, Mode};
 use crate::ids::{LeaseId, SessionId, Token};
 use crate::lock_request::LockRequest;
 use crate::locks::{Lock, Named};
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Outcome, Ruling};
 use crate::table::{Held, LeaseState, More};
 
@@ -50,7 +50,7 @@ impl Machine {
         claim: &Claim,
         named: &Named,
         first: LeaseId,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Ruling {
         let held = match self.table.leases.get(&first).map(|lease| &lease.state) {
             Some(LeaseState::Held(held)) => held.clone(),

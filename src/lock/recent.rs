@@ -12,7 +12,7 @@ use crate::listing::text_bytes;
 use crate::machine::Machine;
 use crate::outcome::HOLDERS_SHOWN_MAX;
 
-/// Copying a grant takes as long as looking at so many.
+/// How many looks at grants take as long as one copy.
 const LOOKS_PER_COPY: usize = 8;
 /// Held grants of one answer. The history follows them, and needs room.
 const HELD_MAX: usize = 1_000;
@@ -74,8 +74,8 @@ pub struct RecentSearch {
 
 impl RecentSearch {
     /// Begins a search for what ended since an earlier search returned `after` as its `next`, or with 0 for all that is
-    /// remembered. A few older grants may come again. The answer has at most so many grants, and their texts about so
-    /// many bytes.
+    /// remembered. A few older grants may come again. The answer has at most `grants_max` grants, and their texts about
+    /// `bytes_max` bytes.
     pub fn new(asked: Asked, after: u64, grants_max: usize, bytes_max: usize) -> Self {
         Self {
             asked,
@@ -98,7 +98,8 @@ impl RecentSearch {
             self.found.more = true;
             return;
         };
-        (self.grants_left, self.bytes_left) = (grants_left, bytes_left);
+        self.grants_left = grants_left;
+        self.bytes_left = bytes_left;
         self.found.grants.push(grant.clone());
     }
 }

@@ -21,7 +21,7 @@ use crate::row_key::RowKey;
 /// One record. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its content.
+    /// The content of the record.
     pub value: RecordValue,
     /// The revision of its last change.
     pub revision: Revision,

@@ -10,7 +10,7 @@ use crate::level::{
     LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHOSEN_CLOSING, LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS,
     LEVEL_OF_NAMED_OPENING, LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
 };
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
 use crate::requests::{Answer, End};
 use crate::table::{LeaseState, Seat};
@@ -21,7 +21,7 @@ impl Machine {
     /// Moves the deadline, never to an earlier moment (P3). A renewal also claims an unclaimed
     /// grant. It proves that the client of a session is alive, so it renews the lease's session
     /// too.
-    pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut Step) -> Ruling {
+    pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
         let clock = self.clock;
         let Some(lease) = self.table.leases.get_mut(&lease_id) else {
             return Err(self.gone(lease_id));
@@ -46,8 +46,8 @@ impl Machine {
 
     /// Ends a held lease, or leaves the queue. Needs no request id: the lease id is the key, and a
     /// repeat gets the answer of the first release.
-    pub(crate) fn release(&mut self, lease_id: LeaseId, step: &mut Step) -> Ruling {
-        // Its client gives up a request for several locks, also if they were granted before it has heard of that.
+    pub(crate) fn release(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
+        // The client gives up a request for several locks, also if they were granted and it has not claimed them.
         let lease = self.table.leases.get(&lease_id);
         let others = match lease.and_then(|lease| lease.together()) {
             Some(_) if step.level >= LEVEL_OF_JOINT_CLAIMS => self.unclaimed_with(lease_id),
@@ -71,7 +71,10 @@ impl Machine {
             let state = self.table.leases.get(id).map(|lease| &lease.state);
             matches!(state, Some(LeaseState::Held(held)) if held.claim_until.is_some())
         };
-        let all = self.table.group(lease_id).filter(|_| is_unclaimed(&lease_id));
+        if !is_unclaimed(&lease_id) {
+            return Vec::new();
+        }
+        let all = self.table.group(lease_id);
         let others = all.into_iter().flatten().filter(|id| **id != lease_id && is_unclaimed(id));
         others.copied().collect()
     }
@@ -92,7 +95,7 @@ impl Machine {
         target: ForceTarget,
         reason: &Reason,
         lock_delay: Option<LockDelay>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Outcome {
         let replaces = self.decides_alone(name, target, step);
         let taken = self.forced_out(name, target, step);
@@ -105,12 +108,12 @@ impl Machine {
         let mut ended: Vec<Ended> = taken.into_iter().filter_map(end).collect();
         // Several leases with one token are one grant.
         ended.dedup_by_key(|one| one.token);
-        if let Some(until) = chosen.filter(|_| replaces) {
+        if replaces && let Some(until) = chosen {
             self.change_closing(name, until, step);
         }
         if !ended.is_empty() {
             let closes = self.close(name, closed_until) && step.level >= LEVEL_OF_FAIR_QUOTAS;
-            if let Some(account) = account.filter(|_| closes) {
+            if closes && let Some(account) = account {
                 self.charge(Counted::Closed(name.clone()), account);
             }
             self.settle(name, step);
@@ -119,7 +122,7 @@ impl Machine {
     }
 
     /// Whether the lock-delay of a force release replaces the time for which the lock is closed.
-    fn decides_alone(&self, name: &LockName, target: ForceTarget, step: &Step) -> bool {
+    fn decides_alone(&self, name: &LockName, target: ForceTarget, step: &ApplyStep) -> bool {
         match target {
             ForceTarget::All => step.level >= LEVEL_OF_CHOSEN_CLOSING,
             ForceTarget::Token(token) => {
@@ -133,7 +136,7 @@ impl Machine {
     }
 
     /// The leases that a force release ends, in token order.
-    fn forced_out(&self, name: &LockName, target: ForceTarget, step: &Step) -> Vec<LeaseId> {
+    fn forced_out(&self, name: &LockName, target: ForceTarget, step: &ApplyStep) -> Vec<LeaseId> {
         let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
         let mut leases: Vec<LeaseId> = Vec::new();
         match target {
@@ -162,12 +165,12 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         how: EndReason,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Option<Ended> {
         let lease = self.table.leases.get(&lease_id)?;
         let lock = lease.lock;
-        let together = lease.together().and_then(|_| self.waiting_group(lease_id).cloned());
-        let Some(together) = together else {
+        let group = lease.together().and_then(|_| self.waiting_group(lease_id).cloned());
+        let Some(together) = group else {
             let ended = self.end_lease(lease_id, how, None, step)?;
             self.settle_at(lock, &ended.name, step);
             return Some(ended);
@@ -186,7 +189,7 @@ impl Machine {
         lease_id: LeaseId,
         how: EndReason,
         reason: Option<&Reason>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Option<Ended> {
         let place = self.table.leases.find(lease_id)?;
         self.deadlines.forget(&self.table.leases, place);
@@ -210,10 +213,14 @@ impl Machine {
             }
             minimum_end => closes_until = closes_until.max(minimum_end),
         }
-        if let Some(until) = closes_until.filter(|_| !goes_on || how.loses_the_holder()) {
+        if let Some(until) = closes_until
+            && (!goes_on || how.loses_the_holder())
+        {
             let closes = self.close(&lease.name, until);
             // The closed lock counts for the lease that was lost or released early.
-            if let Some(account) = account.filter(|_| closes && step.level >= LEVEL_OF_WHOLE_QUOTAS)
+            if closes
+                && step.level >= LEVEL_OF_WHOLE_QUOTAS
+                && let Some(account) = account
             {
                 self.charge(Counted::Closed(lease.name.clone()), account);
             }
@@ -240,7 +247,7 @@ impl Machine {
         lease: &Seat,
         ended: &Ended,
         reason: Option<&Reason>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) {
         let held_ms = match &lease.state {
             LeaseState::Waiting(_) => 0,

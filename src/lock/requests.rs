@@ -3,7 +3,7 @@
 //!
 //! Ended leases and sessions are kept in two logs of chunks; each chunk is a row. *Answers* had a
 //! request id. None is forgotten before its time; when too many are kept, new request ids are
-//! rejected. *Recent ends* had none. They only tell a late renewal how its lease ended, so the
+//! rejected. *Recent ends* had none. They only let a late renewal learn how its lease ended, so the
 //! oldest ones make room.
 
 use alloc::collections::BTreeMap;
@@ -202,7 +202,7 @@ impl Memory {
     }
 }
 
-/// FNV-1a hash over a canonical form: each field as its length or a tag, then its bytes. It tells a
+/// FNV-1a hash over a canonical form: each field as its length or a tag, then its bytes. It separates a
 /// repeat from a mistake. It need not resist attacks: a client can only collide with its own
 /// request.
 struct Fingerprint(u64);

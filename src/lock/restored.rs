@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::ids::{LeaseId, Revision, SessionId, Token};
 use crate::limits::{TOKEN_JUMP, TOKENS_AFTER_RESTORE_MIN};
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::table::{Lease, LeaseState};
 
 impl Machine {
@@ -33,13 +33,13 @@ impl Machine {
             LeaseState::Held(held) => held.claim_until.is_none(),
             LeaseState::Waiting(_) => false,
         };
-        let leases = self.table.leases.iter().filter(|(_, lease)| claimed(lease));
-        let leases: Vec<LeaseId> = leases.map(|(id, _)| id).collect();
+        let held = self.table.leases.iter().filter(|(_, lease)| claimed(lease));
+        let leases: Vec<LeaseId> = held.map(|(id, _)| id).collect();
         let sessions: Vec<SessionId> = self.sessions.open.keys().copied().collect();
-        // Their grants are claimed, so a renewal tells no watcher anything.
-        let mut step = Step::new(self.level, 0);
+        // Their grants are claimed, so a renewal succeeds and emits no event.
+        let mut step = ApplyStep::new(self.level, 0);
         for lease_id in leases {
-            let _renewed = self.renew(lease_id, &mut step);
+            let _ = self.renew(lease_id, &mut step);
         }
         for session_id in sessions {
             self.extend_session(session_id);

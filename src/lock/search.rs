@@ -85,19 +85,20 @@ impl Machine {
             && let Some(lock) = self.table.locks.get(&search.name)
         {
             let held = lock.holders.iter().rev().filter(|(token, _)| asked(*token)).take(enough);
-            let held = held.filter_map(|(_, place)| self.table.leases.id_at(place));
-            found.extend(held.filter_map(|lease_id| self.present_grant(lease_id)));
+            let leases = held.filter_map(|(_, place)| self.table.leases.id_at(place));
+            found.extend(leases.filter_map(|lease_id| self.present_grant(lease_id)));
         }
         let chunks = self.history.back_from(search.end, at_most);
-        let past = self.history.grants_in(chunks.clone());
+        let ended = self.history.grants_in(chunks.clone());
         let mut past: Vec<&PastGrant> =
-            past.filter(|grant| grant.name == search.name && asked(grant.token)).collect();
+            ended.filter(|grant| grant.name == search.name && asked(grant.token)).collect();
         past.sort_unstable_by_key(|grant| Reverse(grant.token));
         found.extend(past.into_iter().take(enough).cloned());
         found.sort_unstable_by_key(|grant| Reverse(grant.token));
         found.truncate(enough);
         if chunks.start > self.history.first {
-            (search.found, search.end) = (found, Some(chunks.start));
+            search.found = found;
+            search.end = Some(chunks.start);
             return ControlFlow::Continue(());
         }
         let more = found.len() > search.limit;
@@ -113,10 +114,12 @@ impl Machine {
         let chunks = self.history.back_from(None, searched_max);
         let mut newest = self.history.grants_in(chunks).take(searched_max);
         let last = newest.find(|grant| grant.name == *name)?;
-        let is_loss = |it: &&PastGrant| it.name == *name && it.end.as_ref().is_some_and(is_loss);
+        let was_lost = |it: &&PastGrant| it.name == *name && it.end.as_ref().is_some_and(is_loss);
+        if last.mode == Mode::Exclusive {
+            return Some(last).filter(was_lost);
+        }
         // Holders that share a lock end in any order.
-        let before = newest.take_while(|_| last.mode != Mode::Exclusive);
-        core::iter::once(last).chain(before).find(is_loss)
+        core::iter::once(last).chain(newest).find(was_lost)
     }
 
     /// Looks for the grant with that token among the next `at_most` ended grants, or four times as many locks: a look

@@ -12,7 +12,7 @@ use crate::deadlines::Due;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName, SessionId, Subject};
 use crate::limits::count;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Outcome, Rejection, Ruling, SessionInfo};
 use crate::requests::{Answer, End, session_fingerprint};
 use crate::row_key::RowKey;
@@ -21,7 +21,7 @@ use crate::slab::Place;
 use crate::usage::Counted;
 
 impl Machine {
-    pub(crate) fn open_session(&mut self, open: &OpenSession, step: &mut Step) -> Ruling {
+    pub(crate) fn open_session(&mut self, open: &OpenSession, step: &mut ApplyStep) -> Ruling {
         let fingerprint = session_fingerprint(open);
         let new = Subject::Session(open.session_id);
         if let Some(Subject::Session(first)) =
@@ -72,7 +72,7 @@ impl Machine {
     }
 
     /// Ends a session. A repeat answers that it is closed.
-    pub(crate) fn close_session(&mut self, session_id: SessionId, step: &mut Step) -> Ruling {
+    pub(crate) fn close_session(&mut self, session_id: SessionId, step: &mut ApplyStep) -> Ruling {
         if let Some(leases_ended) = self.end_session(session_id, EndReason::SessionClosed, step) {
             return Ok(Outcome::SessionClosed { session_id, leases_ended });
         }
@@ -87,7 +87,7 @@ impl Machine {
         &mut self,
         session_id: SessionId,
         how: EndReason,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Option<u64> {
         let opened = self.sessions.open.remove(&session_id)?;
         self.deadlines.remove(opened.session.deadline, Due::Session(session_id));

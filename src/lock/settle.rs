@@ -13,14 +13,14 @@ use crate::ids::{LeaseId, LockName};
 use crate::level::LEVEL_OF_JOINT_CLAIMS;
 use crate::limits::{GRACE_MS_DEFAULT, count};
 use crate::locks::Lock;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::row_key::RowKey;
 use crate::slab::Place;
 use crate::table::{Held, LeaseState};
 
 impl Machine {
     /// Continues with locks whose next waiters were put off, the longest first.
-    pub(crate) fn let_in_put_off(&mut self, step: &mut Step) {
+    pub(crate) fn let_in_put_off(&mut self, step: &mut ApplyStep) {
         // Each look takes room, unless the lock was closed meanwhile.
         for _ in 0..self.limits.grants_per_advance_max.max(1) {
             if step.room.is_used_up {
@@ -38,14 +38,14 @@ impl Machine {
     /// Grants the lock to the next waiters while the holders leave room, then removes the lock if
     /// it is idle. Call it after every change that took a lease out of the lock or opened the lock.
     /// If a waiter gets several locks together, the queues of the other locks are settled too.
-    pub(crate) fn settle(&mut self, name: &LockName, step: &mut Step) {
+    pub(crate) fn settle(&mut self, name: &LockName, step: &mut ApplyStep) {
         if let Some(lock) = self.table.locks.find(name) {
             self.settle_at(lock, name, step);
         }
     }
 
     /// Settles a lock whose place is known.
-    pub(crate) fn settle_at(&mut self, lock: Place, name: &LockName, step: &mut Step) {
+    pub(crate) fn settle_at(&mut self, lock: Place, name: &LockName, step: &mut ApplyStep) {
         let mut others = self.settle_one(lock, name, step);
         // No place is reused during this loop, so a lock that is already removed is simply not
         // found.
@@ -59,7 +59,7 @@ impl Machine {
         &mut self,
         lock: Place,
         name: &LockName,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Vec<(Place, LockName)> {
         let mut others = Vec::new();
         if self.table.locks.freezes > 0
@@ -144,7 +144,7 @@ impl Machine {
         lease_id: LeaseId,
         attached: bool,
         in_group: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) {
         let Some(token) = self.next_token() else { return };
         // The insert below reuses the place that this remove frees, so the lease's deadline and

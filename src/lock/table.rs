@@ -154,24 +154,24 @@ impl Lease {
             && !self.terms().is_some_and(|terms| terms.is_any)
     }
 
-    /// What its request asked for besides the lock.
+    /// What the request of the lease asked for besides the lock.
     pub(crate) fn terms(&self) -> Option<&Terms> {
         let More::Terms(with) = self.more.as_deref()? else { return None };
         Some(&with.terms)
     }
 
-    /// What it leaves out, if it is a freeze.
+    /// The names that a freeze leaves open.
     pub(crate) fn except(&self) -> &[LockName] {
         self.terms().map_or(&[], |terms| terms.except.as_slice())
     }
 
-    /// Its build number and its place, while it waits.
+    /// The build number and ticket of a waiter with a build.
     fn waiting_build(&self) -> Option<(u64, u64)> {
         let LeaseState::Waiting(waiting) = &self.state else { return None };
         Some((self.terms()?.build?, waiting.ticket))
     }
 
-    /// Its place, while it waits and may pass a freeze.
+    /// The ticket of a waiter that may pass a freeze.
     fn passing(&self) -> Option<u64> {
         let LeaseState::Waiting(waiting) = &self.state else { return None };
         self.terms()?.passes.as_ref().map(|_| waiting.ticket)
@@ -187,7 +187,7 @@ impl Lease {
         self.attached().map_or(0, |attached| attached.payload.as_bytes().len())
     }
 
-    /// Its deadline if it were granted or renewed now; `None` for a lease of a session or without
+    /// The deadline of the lease if it were granted or renewed now; `None` for a lease of a session or without
     /// expiry.
     pub(crate) fn own_deadline(&self, now: LeaseTime) -> Option<LeaseTime> {
         if let Some(attached) = self.attached() {
@@ -200,13 +200,13 @@ impl Lease {
         earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
     }
 
-    /// Its grant, if a client may be at work under it.
+    /// The grant of the lease, if a client may be at work under it.
     fn used_grant(&self, level: u16) -> Option<&Held> {
         let LeaseState::Held(held) = &self.state else { return None };
         (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
     }
 
-    /// When its lock-delay is over, if it ends like this now and that causes one.
+    /// When the lock-delay is over, if the lease ends like this now and that causes one.
     pub(crate) fn delay_end(
         &self,
         how: EndReason,
@@ -217,7 +217,7 @@ impl Lease {
         is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
     }
 
-    /// When its minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
+    /// When the minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
     pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
         let min_hold = self.terms()?.min_hold?;
         let held = self.used_grant(level)?;
@@ -230,7 +230,7 @@ impl Lease {
         Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
     }
 
-    /// For how long it has held.
+    /// How long the lease has held its lock.
     pub(crate) fn held_for_ms(&self, now: LeaseTime) -> u64 {
         let LeaseState::Held(held) = &self.state else { return 0 };
         now.ms_since(held.granted_at)
@@ -371,7 +371,7 @@ impl Table {
                 if self.locks.freezes > 0
                     && let Some(covered) = lease.name.frozen()
                 {
-                    self.cover.insert((held.token, lease_id), covered, lease.except());
+                    self.cover.insert(held.token, lease_id, covered, lease.except());
                 }
             }
         }

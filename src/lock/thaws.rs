@@ -19,7 +19,7 @@ pub struct Thaw {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Thaws {
     pub(crate) kept: BTreeMap<LockName, Thaw>,
-    /// The same prefixes, the one that has waited for longest first.
+    /// The prefixes of `kept`, the one that has waited for longest first.
     order: BTreeSet<(LeaseTime, LockName)>,
 }
 

@@ -49,11 +49,13 @@ macro_rules! bounded_ms {
         impl $name {
             /// Checks the bounds; `ms` is in milliseconds.
             pub fn new(ms: u64) -> Result<Self, Invalid> {
-                let known = <$inner>::try_from(ms).ok().filter(|_| ($min..=$max).contains(&ms));
-                known.map(Self).ok_or_else(|| {
-                    let (min, max) = ($min, $max);
-                    Invalid(format!("{} is {min} to {max} milliseconds, not {ms}", $what))
-                })
+                match <$inner>::try_from(ms) {
+                    Ok(known) if ($min..=$max).contains(&ms) => Ok(Self(known)),
+                    _ => Err(Invalid(format!(
+                        "{} is {} to {} milliseconds, not {ms}",
+                        $what, $min, $max
+                    ))),
+                }
             }
 
             /// The duration in milliseconds.

@@ -26,7 +26,7 @@ use crate::limits::{
 };
 use crate::lock_request::LockRequest;
 use crate::locks::Lock;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Found, Outcome, Rejection, Ruling, StepDone};
 use crate::slab::Place;
 use crate::table::{Attached, Held, Lease, LeaseState, More};
@@ -122,19 +122,19 @@ impl Transact {
     fn names_and_ids_differ(&self) -> bool {
         let names: BTreeSet<&LockName> = self.steps.iter().map(|step| &step.name).collect();
         let ids = self.steps.iter().filter_map(|step| Some(step.put()?.lease_id));
-        let (puts, ids) = (ids.clone().count(), ids.collect::<BTreeSet<LeaseId>>());
-        names.len() == self.steps.len() && ids.len() == puts
+        let distinct: BTreeSet<LeaseId> = ids.clone().collect();
+        names.len() == self.steps.len() && distinct.len() == ids.count()
     }
 }
 
 impl Machine {
-    pub(crate) fn transact(&mut self, transact: &Transact, step: &mut Step) -> Ruling {
-        let deeds = self.decide_steps(transact, step.level)?;
+    pub(crate) fn transact(&mut self, transact: &Transact, step: &mut ApplyStep) -> Ruling {
+        let plan = self.decide_steps(transact, step.level)?;
         let grants =
-            deeds.iter().filter(|planned| matches!(planned.effect, Effect::Grant(_))).count();
+            plan.iter().filter(|planned| matches!(planned.effect, Effect::Grant(_))).count();
         let mut released: Vec<(Place, &LockName)> = Vec::new();
-        let mut done = Vec::with_capacity(deeds.len());
-        for (asked, planned) in transact.steps.iter().zip(deeds) {
+        let mut done = Vec::with_capacity(plan.len());
+        for (asked, planned) in transact.steps.iter().zip(plan) {
             done.push(match (planned.effect, planned.lease_id) {
                 (Effect::Grant(put), overwrites) => {
                     self.put(&asked.name, put, overwrites, grants > 1, step)
@@ -215,7 +215,8 @@ impl Machine {
         let mut passed: BTreeSet<Token> = BTreeSet::new();
         let mut edges: BTreeSet<LockName> = BTreeSet::new();
         for name in held {
-            if let Some(edge) = cover.edge(name).filter(|_| edges.len() < EDGES_PASSED_MAX)
+            if edges.len() < EDGES_PASSED_MAX
+                && let Some(edge) = cover.edge(name)
                 && edges.insert(edge.clone())
             {
                 passed.extend(cover.over(name).map(|(token, _)| token));
@@ -268,7 +269,7 @@ impl Machine {
         }
     }
 
-    /// As [`Self::key_at`], for a remembered lock.
+    /// The state of a remembered lock for a client that does not see the freezes that it passes.
     pub(crate) fn key_of<'a>(
         &'a self,
         name: &LockName,
@@ -302,13 +303,13 @@ impl Machine {
             return Err(Rejection::TransactInvalid);
         }
         let mut needs = Needs::default();
-        let mut deeds = Vec::with_capacity(transact.steps.len());
+        let mut plan = Vec::with_capacity(transact.steps.len());
         let passed = self.passed_by(transact, level);
         for (index, step) in (0..).zip(&transact.steps) {
             let key = self.key_for(step, &passed);
             let planned =
                 if key.meets(&step.expect) { key.planned(&step.change, &mut needs) } else { None };
-            deeds.push(planned.ok_or_else(|| Rejection::Unexpected {
+            plan.push(planned.ok_or_else(|| Rejection::Unexpected {
                 step: index,
                 found: self.found(&key, step),
             })?);
@@ -317,7 +318,7 @@ impl Machine {
             Effect::Grant(put) => self.is_known(Subject::Lease(put.lease_id)),
             Effect::Nothing | Effect::Write { .. } | Effect::Release => false,
         };
-        if deeds.iter().any(is_known) {
+        if plan.iter().any(is_known) {
             return Err(Rejection::RequestIdReused);
         }
         if self.tokens_left() < count(needs.tokens) {
@@ -329,7 +330,7 @@ impl Machine {
         if bytes > limit {
             return Err(Rejection::PayloadsFull { limit: count(limit) });
         }
-        Ok(deeds)
+        Ok(plan)
     }
 
     fn found(&self, key: &Key<'_>, step: &command::Step) -> Found {
@@ -350,12 +351,12 @@ impl Machine {
         put: &Put,
         overwrites: Option<LeaseId>,
         in_group: bool,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> StepDone {
         // Always `Some`: `decide_steps` has checked that enough tokens are left.
         let Some(token) = self.next_token() else { return StepDone::Unchanged };
-        let before = overwrites.and_then(|lease_id| self.table.leases.get(&lease_id));
-        let before = before.map_or((None, None), |lease| until(lease));
+        let old = overwrites.and_then(|lease_id| self.table.leases.get(&lease_id));
+        let before = old.map_or((None, None), |lease| until(lease));
         let (ttl, expires_at) = until_after(put.ttl, before, self.clock);
         if let Some(lease_id) = overwrites {
             self.end_lease(lease_id, EndReason::Overwritten, None, step);

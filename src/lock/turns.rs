@@ -11,7 +11,7 @@ use crate::ids::{LeaseId, LockName, covers};
 use crate::level::LEVEL_OF_TURNS;
 use crate::limits::{CLAIMS_PASSED_AT_ONCE_MAX, PASSED_OVER_MAX, count};
 use crate::locks::Lock;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::slab::Place;
 use crate::terms::Terms;
 
@@ -38,11 +38,15 @@ impl Machine {
             return if is_frozen { Turn::New } else { Turn::Waiter(front) };
         }
         // Thousands may wait for the end of a freeze, so only those are looked at that pass one.
-        let passing = &lock.rare().passing;
-        let is_frozen = self.table.is_frozen(&first.name, None);
-        let passing = passing.iter().filter_map(|ticket| lock.queue.get(*ticket));
-        let all = lock.queue.iter().map(|(_, lease_id)| lease_id);
-        let waiters = passing.take_while(|_| is_frozen).chain(all.take_while(|_| !is_frozen));
+        if self.table.is_frozen(&first.name, None) {
+            let passing = lock.rare().passing.iter().filter_map(|ticket| lock.queue.get(*ticket));
+            return self.first_let_in(passing, sure);
+        }
+        self.first_let_in(lock.queue.iter().map(|(_, lease_id)| lease_id), sure)
+    }
+
+    /// The first of these waiters that no freeze keeps out.
+    fn first_let_in(&self, waiters: impl Iterator<Item = LeaseId>, sure: Option<LeaseId>) -> Turn {
         let mut left = PASSED_OVER_MAX;
         for lease_id in waiters {
             if sure == Some(lease_id) {
@@ -138,7 +142,7 @@ impl Machine {
 
     /// Settles the locks of requests for several locks that a new freeze keeps out: others may pass over them now. A waiter
     /// for one lock stands before no client that the freeze lets in.
-    pub(crate) fn let_others_pass(&mut self, covered: &str, step: &mut Step) {
+    pub(crate) fn let_others_pass(&mut self, covered: &str, step: &mut ApplyStep) {
         let mut left = CLAIMS_PASSED_AT_ONCE_MAX;
         let mut locks: BTreeMap<LockName, Place> = BTreeMap::new();
         for first in &self.table.joint {

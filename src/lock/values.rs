@@ -9,7 +9,7 @@ use alloc::boxed::Box;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName, Value};
 use crate::limits::count;
-use crate::machine::{Machine, Step};
+use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Outcome, Rejection, Ruling, ValueInfo};
 use crate::row_key::RowKey;
 use crate::usage::Counted;
@@ -20,7 +20,7 @@ impl Machine {
         name: &LockName,
         lease_id: LeaseId,
         value: Option<&Value>,
-        step: &mut Step,
+        step: &mut ApplyStep,
     ) -> Ruling {
         let lease = self.table.leases.get(&lease_id).ok_or_else(|| self.gone(lease_id))?;
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
@@ -60,7 +60,7 @@ impl Machine {
 
     /// Deletes the value for an operator. Rejected while the lock is held, because the holder
     /// relies on it.
-    pub(crate) fn delete_value(&mut self, name: &LockName, step: &mut Step) -> Ruling {
+    pub(crate) fn delete_value(&mut self, name: &LockName, step: &mut ApplyStep) -> Ruling {
         let place = self.table.locks.find(name);
         let Some((place, lock)) = place.and_then(|it| Some((it, self.table.locks.at(it)?))) else {
             return Ok(Outcome::ValueDeleted { existed: false });
@@ -73,7 +73,7 @@ impl Machine {
         Ok(Outcome::ValueDeleted { existed })
     }
 
-    fn clear_value(&mut self, name: &LockName, step: &mut Step) -> bool {
+    fn clear_value(&mut self, name: &LockName, step: &mut ApplyStep) -> bool {
         let lock = self.table.locks.get_mut(name);
         let taken = lock.and_then(|lock| lock.change_rare(|rare| rare.value.take()));
         if taken.is_none() {
