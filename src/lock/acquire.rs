@@ -11,7 +11,7 @@ use crate::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_TERMS, LEVEL_OF_TURNS};
 use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
-use crate::locks::{Lock, Named};
+use crate::locks::Named;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Grant, Outcome, Queued, Rejection, Ruling};
 use crate::queue::{Rank, may_inherit};
@@ -130,13 +130,13 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Queued {
         let replaced = self.replace_builds(&claim.name, request.terms, step);
-        let last = self.lock_at(named.lock).queue.next_ticket(rank);
+        let last = self.lock_of(claim, Some(named.lock)).queue.next_ticket(rank);
         let inherited = replaced.into_iter().filter(|ticket| may_inherit(last, *ticket));
         let ticket = inherited.fold(last, u64::min);
         let wait_until = self.clock.plus_ms(request.wait.ms());
         let state = LeaseState::Waiting(Waiting { ticket, wait_until, grace_until: None });
         self.enter_at(request, claim, named, More::of(request, claim), state);
-        let lock = self.lock_at(named.lock);
+        let lock = self.lock_of(claim, Some(named.lock));
         let queue_length = count(lock.queue.len());
         let position =
             if request.terms.is_some() { self.position(lock, ticket) } else { queue_length };
@@ -163,11 +163,6 @@ impl Machine {
             }
             Some(Passes::Under(_)) | None => Rank::Of(terms.priority),
         }
-    }
-
-    /// The lock at a place; a free one if the place is empty.
-    pub(crate) fn lock_at(&self, place: Place) -> &Lock {
-        self.table.locks.at(place).unwrap_or(Lock::free())
     }
 
     /// Answers a request whose request id or lease id is known, from the present state of what the
@@ -357,21 +352,6 @@ impl Machine {
             if !touched.is_idle() {
                 self.changes.locks.changed(lock, name);
             }
-        }
-    }
-
-    /// Answers from the present state of the lease and of all leases that were requested with it.
-    /// The answer claims a grant that the waiter got while it was detached. `attaches` records that
-    /// the waiter's connection is there.
-    pub(crate) fn resume(
-        &mut self,
-        lease_id: LeaseId,
-        attaches: bool,
-        step: &mut ApplyStep,
-    ) -> Ruling {
-        match self.table.group(lease_id).cloned() {
-            Some(all) => self.resume_many(&all, attaches, step),
-            None => self.resume_one(lease_id, attaches, step),
         }
     }
 

@@ -94,9 +94,9 @@ impl Machine {
     }
 
     /// The lock of a claim, from its place if that is known.
-    fn lock_of(&self, claim: &Claim, place: Option<Place>) -> &Lock {
+    pub(crate) fn lock_of(&self, claim: &Claim, place: Option<Place>) -> &Lock {
         let place = place.or_else(|| self.table.locks.find(&claim.name));
-        place.map_or(Lock::free(), |place| self.lock_at(place))
+        place.and_then(|place| self.table.locks.at(place)).unwrap_or(Lock::free())
     }
 
     /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and the freezes that cover it.
@@ -166,10 +166,8 @@ impl Machine {
         if is_known || matches!(acquire.term, LeaseTerm::Session(_)) {
             return false;
         }
-        let Some(lock) = self.table.locks.get(&acquire.name) else { return false };
-        let request = LockRequest::from(acquire);
-        let waits = |claim| self.decide_claim(&request, claim, lock) == Ok(Decision::Queue);
-        request.alone().is_some_and(waits)
+        let place = self.table.locks.find(&acquire.name);
+        place.is_some() && self.decide(&acquire.into(), place) == Ok(Decision::Queue)
     }
 
     /// Whether a freeze keeps a request with these terms from a lock, and the newer build that does.

@@ -34,18 +34,10 @@ pub(crate) enum Claims<'a> {
 
 impl<'a> From<&'a Acquire> for LockRequest<'a> {
     fn from(acquire: &'a Acquire) -> Self {
-        let Acquire { lease_id, mode, lock_delay, .. } = *acquire;
-        Self {
-            claims: Claims::One(Claim { lease_id, name: acquire.name.clone(), mode, lock_delay }),
-            owner: &acquire.owner,
-            term: acquire.term,
-            wait: acquire.wait,
-            grace: acquire.grace,
-            request_id: acquire.request_id,
-            metadata: &acquire.metadata,
-            terms: None,
-            fingerprint: acquire_fingerprint(acquire),
-        }
+        let Acquire { lease_id, mode, lock_delay, term, wait, grace, request_id, .. } = *acquire;
+        let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
+        let plain = Self::plain(claim, &acquire.owner, &acquire.metadata);
+        Self { term, wait, grace, request_id, fingerprint: acquire_fingerprint(acquire), ..plain }
     }
 }
 
@@ -74,7 +66,7 @@ impl<'a> From<&'a AcquireAs> for LockRequest<'a> {
 }
 
 impl<'a> LockRequest<'a> {
-    /// A request that does not wait and has no TTL, for a lease that another command creates.
+    /// A request for one lock that does not wait, has no TTL and cannot be repeated.
     pub(crate) fn plain(claim: Claim, owner: &'a Owner, metadata: &'a Metadata) -> Self {
         Self {
             claims: Claims::One(claim),

@@ -86,14 +86,17 @@ impl Machine {
         first.copied().unwrap_or(lease_id)
     }
 
-    /// Answers a repeat or an attach of a request for several locks from its present state. If one of its leases has ended,
-    /// it claims none of the others.
-    pub(crate) fn resume_many(
+    /// Answers a repeat or an attach from the present state of the lease and of all that were requested with it. If one of
+    /// these has ended, it claims none of the others. `attaches` records that the waiter's connection is there.
+    pub(crate) fn resume(
         &mut self,
-        all: &[LeaseId],
+        lease_id: LeaseId,
         attaches: bool,
         step: &mut ApplyStep,
     ) -> Ruling {
+        let Some(all) = self.table.group(lease_id).cloned() else {
+            return self.resume_one(lease_id, attaches, step);
+        };
         if step.level >= LEVEL_OF_JOINT_CLAIMS
             && let Some(ended) = all.iter().find(|id| !self.table.leases.contains_key(id))
         {
@@ -102,7 +105,7 @@ impl Machine {
         let mut grants: Vec<Grant> = Vec::new();
         let mut places: Vec<Queued> = Vec::new();
         for lease_id in all {
-            match self.resume_one(*lease_id, attaches, step)? {
+            match self.resume_one(lease_id, attaches, step)? {
                 Outcome::Granted(grant) => grants.push(*grant),
                 Outcome::Queued(queued) => places.push(queued),
                 other => return Ok(other),
