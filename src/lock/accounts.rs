@@ -20,7 +20,7 @@ use crate::lock_request::LockRequest;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Outcome, Rejection, Ruling};
 use crate::row_key::RowKey;
-use crate::transact::{Key, Passed};
+use crate::transact::{KeyState, Passed};
 use crate::usage::{Counted, Usage};
 
 /// A [`Chargeable`] with one form for all acquires.
@@ -163,10 +163,10 @@ impl Machine {
         let mut released = 0_usize;
         for step in &transact.steps {
             let is_own = match self.key_at(&step.name, &Passed::None) {
-                Key::Held { lease_id, .. } => {
+                KeyState::Held { lease_id, .. } => {
                     self.accounts.charged.get(&Counted::Lease(lease_id)) == Some(&account)
                 }
-                Key::Free | Key::Other(_) => false,
+                KeyState::Free | KeyState::Other(_) => false,
             };
             match (&step.change, is_own) {
                 (Change::Put(_), false) => begun = begun.saturating_add(1),

@@ -10,7 +10,7 @@
 use alloc::vec::Vec;
 use core::fmt;
 
-use crate::list::List;
+use crate::list::BlockList;
 use crate::slab::{NOWHERE, Place, Slab};
 
 /// An id that is random enough for this map.
@@ -31,13 +31,13 @@ struct Node<K, V> {
 #[derive(Clone)]
 pub(crate) struct ById<K, V> {
     /// The first node of each bucket. Their number is twice the highest number of nodes so far.
-    buckets: List<Place>,
+    buckets: BlockList<Place>,
     nodes: Slab<Node<K, V>>,
 }
 
 impl<K, V> Default for ById<K, V> {
     fn default() -> Self {
-        Self { buckets: List::default(), nodes: Slab::default() }
+        Self { buckets: BlockList::default(), nodes: Slab::default() }
     }
 }
 

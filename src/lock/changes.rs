@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use crate::ids::{LeaseId, LockName};
 use crate::line::Line;
-use crate::list::List;
+use crate::list::BlockList;
 use crate::row_key::{Meta, RowKey};
 use crate::slab::{NOWHERE, Place, index};
 
@@ -80,14 +80,19 @@ pub(crate) struct Marks<K> {
     /// The number of the first mark in `there`. The others follow without gaps.
     first: Place,
     /// For each place the number of its mark, or `NOWHERE`.
-    numbers: List<Place>,
+    numbers: BlockList<Place>,
     /// Keys of deleted items whose rows the store may have.
     gone: BTreeSet<K>,
 }
 
 impl<K> Default for Marks<K> {
     fn default() -> Self {
-        Self { there: Line::default(), first: 0, numbers: List::default(), gone: BTreeSet::new() }
+        Self {
+            there: Line::default(),
+            first: 0,
+            numbers: BlockList::default(),
+            gone: BTreeSet::new(),
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! heap does both at little cost. The caller's `earlier` orders items that are due at the same
 //! moment, so the heap's internal order never shows.
 
-use crate::list::List;
+use crate::list::BlockList;
 use crate::slab::{NOWHERE, Place, index};
 use crate::time::LeaseTime;
 
@@ -14,9 +14,9 @@ const BRANCHES: usize = 4;
 /// Deadlines with their places; the earliest is the first.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Heap {
-    entries: List<(LeaseTime, Place)>,
+    entries: BlockList<(LeaseTime, Place)>,
     /// For each place the index of its entry, or `NOWHERE`.
-    numbers: List<Place>,
+    numbers: BlockList<Place>,
 }
 
 impl Heap {

@@ -5,12 +5,12 @@ use alloc::vec::Vec;
 
 /// Items in order, in blocks of 2^`BITS`. Blocks are never freed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct List<T, const BITS: u32 = 12> {
+pub(crate) struct BlockList<T, const BITS: u32 = 12> {
     blocks: Vec<Vec<T>>,
     len: usize,
 }
 
-impl<T, const BITS: u32> List<T, BITS> {
+impl<T, const BITS: u32> BlockList<T, BITS> {
     /// Items in one block.
     const BLOCK: usize = 1 << BITS;
 
@@ -76,7 +76,7 @@ impl<T, const BITS: u32> List<T, BITS> {
     }
 }
 
-impl<T: Clone, const BITS: u32> List<T, BITS> {
+impl<T: Clone, const BITS: u32> BlockList<T, BITS> {
     /// Appends copies of an item until the list has this index.
     #[inline]
     pub(crate) fn reach(&mut self, index: usize, item: &T) {
@@ -90,11 +90,11 @@ impl<T: Clone, const BITS: u32> List<T, BITS> {
 mod tests {
     use super::*;
 
-    const BLOCK: usize = <List<usize>>::BLOCK;
+    const BLOCK: usize = <BlockList<usize>>::BLOCK;
 
     #[test]
     fn it_is_a_list_across_the_ends_of_blocks() {
-        let (mut list, mut plain) = (<List<usize>>::default(), Vec::new());
+        let (mut list, mut plain) = (<BlockList<usize>>::default(), Vec::new());
         for number in 0..3 * BLOCK {
             list.push(number);
             plain.push(number);

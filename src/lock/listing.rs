@@ -38,7 +38,7 @@ impl<T> Listing<T> {
 }
 
 /// An item of a listing, with what it costs.
-struct Shown<T> {
+struct ListedItem<T> {
     item: T,
     bytes: usize,
     /// The holders and waiters in it.
@@ -88,7 +88,7 @@ impl Machine {
         let ControlFlow::Break(next) = self.list(listing, at_most, |name, lock| {
             let item = self.lock_view(name, Some(lock), shown, shown);
             let clients = item.holders.len().saturating_add(item.waiters.len());
-            Shown { bytes: item.text_bytes(), clients, item }
+            ListedItem { bytes: item.text_bytes(), clients, item }
         }) else {
             return ControlFlow::Continue(());
         };
@@ -111,7 +111,7 @@ impl Machine {
                 KeyView::Other(contention) => contention.holders.len(),
             };
             let bytes = view.bytes().saturating_add(name.as_str().len());
-            Shown { item: (name.clone(), view), bytes, clients }
+            ListedItem { item: (name.clone(), view), bytes, clients }
         }) else {
             return ControlFlow::Continue(());
         };
@@ -124,7 +124,7 @@ impl Machine {
         &self,
         listing: &mut Listing<T>,
         at_most: usize,
-        show: impl Fn(&LockName, &Lock) -> Shown<T>,
+        show: impl Fn(&LockName, &Lock) -> ListedItem<T>,
     ) -> ControlFlow<Option<LockName>> {
         let prefix = listing.prefix.as_str();
         let after = listing.after.take();
@@ -142,7 +142,7 @@ impl Machine {
                 return ControlFlow::Continue(());
             }
             let Some((name, lock)) = found.next() else { return ControlFlow::Break(None) };
-            let Shown { item, bytes, clients } = show(name, lock);
+            let ListedItem { item, bytes, clients } = show(name, lock);
             listing.left = listing.left.saturating_sub(1);
             listing.bytes_left = listing.bytes_left.saturating_sub(bytes);
             listing.shown.push(item);

@@ -173,14 +173,14 @@ pub(crate) struct Named {
 
 /// Locks in name order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Locks {
+pub(crate) struct LockTable {
     places: BTreeMap<LockName, Place>,
     kept: Slab<Lock>,
     /// How many of the names stand for freezes. Most clusters have none, and then no request looks for one.
     pub(crate) freezes: usize,
 }
 
-impl Locks {
+impl LockTable {
     pub(crate) fn len(&self) -> usize {
         self.kept.len()
     }

@@ -20,7 +20,7 @@ use crate::outcome::{
 use crate::records::Record;
 use crate::table::{Lease, LeaseState, earlier};
 use crate::time::{LeaseTime, PayloadTtl};
-use crate::transact::Key;
+use crate::transact::KeyState;
 use crate::turns::Turn;
 
 /// One lock, as every client may see it.
@@ -222,17 +222,17 @@ impl Machine {
         names.map(|name| self.key_view(name, &self.key_at(name, &passed), now)).collect()
     }
 
-    pub(crate) fn key_view(&self, name: &LockName, key: &Key<'_>, now: LeaseTime) -> KeyView {
+    pub(crate) fn key_view(&self, name: &LockName, key: &KeyState<'_>, now: LeaseTime) -> KeyView {
         match key {
-            Key::Free => KeyView::Free,
-            Key::Held { token, lease, attached, .. } => KeyView::Held {
+            KeyState::Free => KeyView::Free,
+            KeyState::Held { token, lease, attached, .. } => KeyView::Held {
                 payload: attached.payload.clone(),
                 token: *token,
                 version: attached.version,
                 owner: lease.owner.clone(),
                 remaining_ms: lease.deadline().map(|deadline| deadline.ms_since(now)),
             },
-            Key::Other(lock) => KeyView::Other(Box::new(self.obstacles(name, *lock))),
+            KeyState::Other(lock) => KeyView::Other(Box::new(self.obstacles(name, *lock))),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::level::{
 };
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
-use crate::requests::{Answer, End};
+use crate::requests::{Answer, RememberedEnd};
 use crate::table::{LeaseState, Seat};
 use crate::time::LockDelay;
 use crate::usage::Counted;
@@ -229,7 +229,7 @@ impl Machine {
         let answer = Answer {
             request_id: lease.request_id(),
             fingerprint: lease.fingerprint,
-            end: End::Lease(ended.clone()),
+            end: RememberedEnd::Lease(ended.clone()),
         };
         self.memory.remember(answer, &self.limits, &mut self.changes);
         if !goes_on {

@@ -27,12 +27,12 @@ use crate::time::{LeaseTime, MaxHold, MinHold};
 pub struct Answer {
     pub(crate) request_id: Option<RequestId>,
     pub(crate) fingerprint: u64,
-    pub(crate) end: End,
+    pub(crate) end: RememberedEnd,
 }
 
 /// What ended. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum End {
+pub(crate) enum RememberedEnd {
     Lease(Ended),
     Session { session_id: SessionId, how: EndReason, ended_at: LeaseTime },
 }
@@ -40,15 +40,15 @@ pub(crate) enum End {
 impl Answer {
     pub(crate) fn subject(&self) -> Subject {
         match &self.end {
-            End::Lease(ended) => Subject::Lease(ended.lease_id),
-            End::Session { session_id, .. } => Subject::Session(*session_id),
+            RememberedEnd::Lease(ended) => Subject::Lease(ended.lease_id),
+            RememberedEnd::Session { session_id, .. } => Subject::Session(*session_id),
         }
     }
 
     pub(crate) fn ended_at(&self) -> LeaseTime {
         match &self.end {
-            End::Lease(ended) => ended.ended_at,
-            End::Session { ended_at, .. } => *ended_at,
+            RememberedEnd::Lease(ended) => ended.ended_at,
+            RememberedEnd::Session { ended_at, .. } => *ended_at,
         }
     }
 }
@@ -141,14 +141,16 @@ impl Memory {
 
     /// How the lease ended, if that is remembered.
     pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<&Ended> {
-        let End::Lease(ended) = &self.answer(Subject::Lease(lease_id))?.end else { return None };
+        let RememberedEnd::Lease(ended) = &self.answer(Subject::Lease(lease_id))?.end else {
+            return None;
+        };
         Some(ended)
     }
 
     /// How the session ended, if that is remembered.
     pub(crate) fn session_end(&self, session_id: SessionId) -> Option<EndReason> {
         let answer = self.answer(Subject::Session(session_id))?;
-        let End::Session { how, .. } = answer.end else { return None };
+        let RememberedEnd::Session { how, .. } = answer.end else { return None };
         Some(how)
     }
 

@@ -14,7 +14,7 @@ use crate::ids::{LeaseId, LockName, SessionId, Subject};
 use crate::limits::count;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Outcome, Rejection, Ruling, SessionInfo};
-use crate::requests::{Answer, End, session_fingerprint};
+use crate::requests::{Answer, RememberedEnd, session_fingerprint};
 use crate::row_key::RowKey;
 use crate::session_table::{OpenedSession, Session};
 use crate::slab::Place;
@@ -104,7 +104,7 @@ impl Machine {
         let answer = Answer {
             request_id: opened.session.request_id,
             fingerprint: opened.session.fingerprint,
-            end: End::Session { session_id, how, ended_at: self.clock },
+            end: RememberedEnd::Session { session_id, how, ended_at: self.clock },
         };
         self.memory.remember(answer, &self.limits, &mut self.changes);
         self.emit(EventKind::SessionEnded { session_id }, step);

@@ -5,7 +5,7 @@
 //! The numbers depend on the history of the process, not on the replicated state, so none may reach
 //! an outcome, an event or a row.
 
-use crate::list::List;
+use crate::list::BlockList;
 
 /// The number of an item.
 pub(crate) type Place = u32;
@@ -17,13 +17,13 @@ pub(crate) const NOWHERE: Place = Place::MAX;
 #[derive(Debug, Clone)]
 pub(crate) struct Slab<T> {
     /// In small blocks, so that a small machine needs little memory.
-    things: List<Option<T>, 8>,
-    left: List<Place>,
+    things: BlockList<Option<T>, 8>,
+    left: BlockList<Place>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Self { things: List::default(), left: List::default() }
+        Self { things: BlockList::default(), left: BlockList::default() }
     }
 }
 

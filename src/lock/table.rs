@@ -15,7 +15,7 @@ use crate::command::{Claim, LeaseTerm, Mode};
 use crate::cover::Cover;
 use crate::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
 use crate::level::LEVEL_OF_UNCLAIMED_GRANTS;
-use crate::locks::{Lock, Locks};
+use crate::locks::{Lock, LockTable};
 use crate::outcome::EndReason;
 use crate::slab::{NOWHERE, Place};
 use crate::terms::Terms;
@@ -294,7 +294,7 @@ pub(crate) type Leases = ById<LeaseId, Seat>;
 /// All locks and leases.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
-    pub(crate) locks: Locks,
+    pub(crate) locks: LockTable,
     pub(crate) leases: Leases,
     /// Waiters whose connection is not known to be gone, so that `DetachAll` finds them.
     pub(crate) attached: BTreeSet<LeaseId>,

@@ -34,7 +34,7 @@ use crate::time::{LeaseTime, LockDelay, PayloadTtl};
 use crate::turns::Turn;
 
 /// The state of a lock from the view of a step.
-pub(crate) enum Key<'a> {
+pub(crate) enum KeyState<'a> {
     /// An exclusive acquire that does not wait would be granted.
     Free,
     /// Held with a payload.
@@ -179,10 +179,10 @@ impl Machine {
         let owners: BTreeSet<&str> = puts.map(|put| put.owner.as_str()).collect();
         let steps = || transact.steps.iter();
         let is_own = |step: &&command::Step| match self.key_at(&step.name, &Passed::None) {
-            Key::Held { lease, .. } => {
+            KeyState::Held { lease, .. } => {
                 step.change == Change::Release || owners.contains(lease.owner.as_str())
             }
-            Key::Free | Key::Other(_) => false,
+            KeyState::Free | KeyState::Other(_) => false,
         };
         let own = steps().filter(is_own).map(|step| &step.name);
         self.passed_with(own, steps().map(|step| &step.name), level)
@@ -194,7 +194,7 @@ impl Machine {
         names: impl Iterator<Item = &'a LockName> + Clone,
     ) -> Passed {
         let is_held =
-            |name: &&LockName| matches!(self.key_at(name, &Passed::None), Key::Held { .. });
+            |name: &&LockName| matches!(self.key_at(name, &Passed::None), KeyState::Held { .. });
         self.passed_with(names.clone().filter(is_held), names, self.level)
     }
 
@@ -249,7 +249,7 @@ impl Machine {
 
     /// The state of its lock from the view of a step. A step that changes nothing may have read the lock when a freeze was
     /// still in its client's way: what the client then does with other locks decides whether it passes.
-    fn key_for(&self, step: &command::Step, passed: &Passed) -> Key<'_> {
+    fn key_for(&self, step: &command::Step, passed: &Passed) -> KeyState<'_> {
         let key = self.key_at(&step.name, passed);
         if matches!(passed, Passed::Within(_)) && step.change == Change::Nothing {
             let stopped = self.key_at(&step.name, &Passed::None);
@@ -261,11 +261,11 @@ impl Machine {
     }
 
     /// The state of a lock for a client that does not see the freezes that it passes.
-    pub(crate) fn key_at(&self, name: &LockName, passed: &Passed) -> Key<'_> {
+    pub(crate) fn key_at(&self, name: &LockName, passed: &Passed) -> KeyState<'_> {
         match self.table.locks.get(name) {
             Some(lock) => self.key_of(name, lock, passed),
-            None if self.is_stopped(name, passed) => Key::Other(None),
-            None => Key::Free,
+            None if self.is_stopped(name, passed) => KeyState::Other(None),
+            None => KeyState::Free,
         }
     }
 
@@ -275,7 +275,7 @@ impl Machine {
         name: &LockName,
         lock: &'a Lock,
         passed: &Passed,
-    ) -> Key<'a> {
+    ) -> KeyState<'a> {
         let Some((token, lease_id)) = self.table.holders(lock).next() else {
             let is_next = if self.level < LEVEL_OF_TURNS {
                 lock.queue.is_empty()
@@ -284,12 +284,12 @@ impl Machine {
             };
             let is_open =
                 is_next && lock.rare().closed_until.is_none() && !self.is_stopped(name, passed);
-            return if is_open { Key::Free } else { Key::Other(Some(lock)) };
+            return if is_open { KeyState::Free } else { KeyState::Other(Some(lock)) };
         };
         let lease = self.table.leases.get(&lease_id).map(|seat| &seat.lease);
         match lease.and_then(|lease| Some((lease, lease.attached()?))) {
-            Some((lease, attached)) => Key::Held { lease_id, token, lease, attached },
-            None => Key::Other(Some(lock)),
+            Some((lease, attached)) => KeyState::Held { lease_id, token, lease, attached },
+            None => KeyState::Other(Some(lock)),
         }
     }
 
@@ -333,14 +333,14 @@ impl Machine {
         Ok(plan)
     }
 
-    fn found(&self, key: &Key<'_>, step: &command::Step) -> Found {
+    fn found(&self, key: &KeyState<'_>, step: &command::Step) -> Found {
         match key {
-            Key::Free => Found::Free,
-            Key::Held { token, attached, .. } => Found::Held {
+            KeyState::Free => Found::Free,
+            KeyState::Held { token, attached, .. } => Found::Held {
                 token: *token,
                 is_same: step.put().is_some_and(|put| put.payload == attached.payload),
             },
-            Key::Other(lock) => Found::Other(self.obstacles(&step.name, *lock).into()),
+            KeyState::Other(lock) => Found::Other(self.obstacles(&step.name, *lock).into()),
         }
     }
 
@@ -404,7 +404,7 @@ impl Machine {
     }
 }
 
-impl Key<'_> {
+impl KeyState<'_> {
     fn meets(&self, expect: &Expect) -> bool {
         match (self, expect) {
             (Self::Held { token, attached, .. }, Expect::Seen { token: seen, version }) => {
