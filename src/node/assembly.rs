@@ -206,7 +206,7 @@ fn look_after_place(
             Box::pin(async move { peers.join_through_any(join).await })
         };
         tasks.spawn(async move {
-            service.tell_addresses(peer_address, api_address, through_members).await;
+            service.announce_addresses(peer_address, api_address, through_members).await;
         });
     }
     let replicator = Arc::clone(replicator);

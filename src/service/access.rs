@@ -33,7 +33,7 @@ const EXPIRY_CHECK_MAX: Duration = Duration::from_secs(1);
 
 /// The credential in a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown<'a> {
+pub enum ShownCredential<'a> {
     Nothing,
     /// The text of an access token, not checked yet.
     Key(&'a str),
@@ -147,12 +147,13 @@ impl<R: Replicator> Access<R> {
         id: Option<&str>,
         plan: &Plan,
     ) -> Result<Option<String>, ServiceError> {
-        let (frozen, name) = (plan.covers.of_freeze(), self.name_of(id));
+        let frozen = plan.covers.of_freeze();
+        let name = self.name_of(id);
         // A renewed token has the same name.
         let is_own = name.is_some() && plan.maker == name;
         let verbs = if is_own { needs::UNPLAN } else { needs::FORCE };
         self.check_right_of(id, verbs, scope_of(&frozen))?;
-        Ok(name.filter(|_| !is_own))
+        Ok(if is_own { None } else { name })
     }
 
     /// The name of the identity with that credential.
@@ -194,7 +195,8 @@ impl<R: Replicator> Access<R> {
     /// Rejects a call that the credential with that id has no right to. The node that received the
     /// call has verified the credential.
     pub(super) fn authorize_id(&self, id: Option<&str>, call: &Call) -> Result<(), ServiceError> {
-        let caller = match id.filter(|_| self.credentials.is_required()) {
+        let id = if self.credentials.is_required() { id } else { None };
+        let caller = match id {
             // The hash is in the configuration of the other node and has been compared there.
             Some(break_glass::ID) if !required_rights::is_first_credential(call) => {
                 return required_rights::check(&break_glass::credential([0; 32]), call);

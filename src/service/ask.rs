@@ -21,13 +21,13 @@ use crate::error::ServiceError;
 /// A call whose answer is a `T`.
 pub struct Ask<T> {
     pub call: Call,
-    pub answer: Answer<T>,
+    pub answer: AnswerType<T>,
 }
 
 /// A query whose answer is a `T`. The leader answers it, or any node from its own state.
 pub struct Read<T> {
     pub(crate) query: Query,
-    pub(crate) answer: Answer<T>,
+    pub(crate) answer: AnswerType<T>,
 }
 
 impl<T> From<Read<T>> for Ask<T> {
@@ -43,9 +43,9 @@ pub type Ruling<T> = Result<T, Rejection>;
 pub type Proposal<T> = Ask<Ruling<T>>;
 
 /// Takes a `T` out of a reply.
-pub struct Answer<T>(fn(ReplyBody) -> Option<T>);
+pub struct AnswerType<T>(fn(ReplyBody) -> Option<T>);
 
-impl<T> Answer<T> {
+impl<T> AnswerType<T> {
     /// Fails if the leader has answered with another kind of reply, which is a bug of this build or of its.
     pub fn of(&self, Reply { now, body }: Reply) -> Result<Reply<T>, ServiceError> {
         match (self.0)(body) {
@@ -58,7 +58,7 @@ impl<T> Answer<T> {
 /// The [`Answer`] that accepts these kinds of reply.
 macro_rules! answer {
     ($($kind:pat => $value:expr),+ $(,)?) => {
-        Answer(|body| match body {
+        AnswerType(|body| match body {
             $($kind => Some($value),)+
             _ => None,
         })

@@ -213,7 +213,7 @@ pub enum Transfer {
     /// The voter was asked, and no node was seen to lead within some election timeouts.
     NotInTime,
     /// Nothing happened: the requested voter, or every other voter, has not answered lately.
-    NotHeard,
+    Unresponsive,
 }
 
 /// A change of the members.
@@ -284,14 +284,14 @@ pub enum MembersRefusal {
     IdUsed {
         next: NodeId,
     },
-    /// The log of the member lacks so many entries; `None` if the member has not answered.
+    /// The number of entries that the log of the member lacks; `None` if the member has not answered.
     Behind {
         node_id: NodeId,
         entries: Option<u64>,
     },
     /// Another change is in progress.
     Busy,
-    /// The cluster would have only so many voters left.
+    /// The cluster would have too few voters left.
     TooFew {
         left: u64,
     },
@@ -319,7 +319,7 @@ pub enum TokenProblem {
     Expired,
     /// Another instance has used it.
     Used,
-    /// Its node joined and was removed.
+    /// The invited node joined and was removed.
     Removed,
 }
 
@@ -349,7 +349,7 @@ pub enum PlansRefusal {
     TooMany {
         limit: u64,
     },
-    /// Its texts do not fit into a record.
+    /// The texts of the plan do not fit into a record.
     TooLarge,
     /// The leader cannot tell when it is in force, for this reason.
     Unreadable(String),

@@ -264,5 +264,5 @@ fn resume(lease_id: Option<LeaseId>, request_id: Option<RequestId>) -> Retry {
 
 fn queueing(lease_id: Option<LeaseId>, wait_ms: u64) -> Option<Queueing> {
     let at_most = Duration::from_millis(wait_ms);
-    lease_id.filter(|_| wait_ms > 0).map(|lease_id| Queueing { lease_id, at_most })
+    if wait_ms > 0 { Some(Queueing { lease_id: lease_id?, at_most }) } else { None }
 }

@@ -81,7 +81,8 @@ pub(super) async fn applied_here(is_applied: impl Fn() -> bool) {
             sleep(APPLY_CHECK_EVERY).await;
         }
     };
-    let _goes_on_anyway = timeout(APPLY_WAIT_MAX, applied).await;
+    // The caller goes on after the timeout, too.
+    let _ = timeout(APPLY_WAIT_MAX, applied).await;
 }
 
 /// A record of the cluster, as this node has applied the log.

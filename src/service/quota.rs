@@ -40,7 +40,8 @@ pub(super) fn account_of(
     access: &Access<impl Replicator>,
 ) -> Option<Account> {
     let credential = access.credentials.credential(credential_id?)?;
-    let (leases_max, sessions_max) = (credential.quotas.locks, credential.quotas.sessions);
+    let leases_max = credential.quotas.locks;
+    let sessions_max = credential.quotas.sessions;
     if leases_max.is_none() && sessions_max.is_none() {
         return None;
     }

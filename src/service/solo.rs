@@ -43,7 +43,7 @@ pub fn serve(solo: &Arc<Solo>) -> Arc<Service<Solo>> {
     serve_with(solo, Options::default())
 }
 
-/// The same with these options.
+/// Starts the service of a single node with these options.
 pub fn serve_with(solo: &Arc<Solo>, options: Options) -> Arc<Service<Solo>> {
     let next = AtomicU64::new(1);
     let ids = Box::new(move || next.fetch_add(1, Ordering::Relaxed).into());
@@ -67,7 +67,7 @@ impl Solo {
 
     /// Sets the service that receives events. Call it once, before the first proposal.
     pub fn attach(&self, upcalls: Weak<dyn Upcalls>) {
-        let _set_before = self.upcalls.set(upcalls);
+        let _ = self.upcalls.set(upcalls);
     }
 
     /// Simulates a change of leadership.
@@ -105,7 +105,7 @@ impl Replicator for Solo {
 
     fn propose_detached(&self, command: Command) {
         if self.leadership.borrow().serving_here {
-            let _outcome = self.apply(command);
+            let _ = self.apply(command);
         }
     }
 
@@ -127,8 +127,10 @@ impl Replicator for Solo {
         let state = format!("{:?}", self.machine().totals()).into_bytes();
         let bytes = state.len() as u64;
         let read_at = move |buffer: &mut [u8], offset: u64| {
-            let rest = usize::try_from(offset).ok().and_then(|at| state.get(at..at + buffer.len()));
-            let rest = rest.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+            let rest = usize::try_from(offset)
+                .ok()
+                .and_then(|at| state.get(at..at + buffer.len()))
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
             buffer.copy_from_slice(rest);
             Ok(())
         };

@@ -11,71 +11,71 @@ use crate::descriptor::Descriptor;
 use crate::error::ServiceError;
 use crate::labels;
 use crate::replicator::{ForwardError, Leadership, ProposeError};
-use crate::traces::{self, Fact, Span, Step};
+use crate::traces::{self, Fact, Span, TraceStep};
 
 /// Opens a span for a step of a call, with the current term.
-pub(super) fn step(step: Step, leadership: &watch::Receiver<Leadership>) -> Span {
+pub(super) fn step(step: TraceStep, leadership: &watch::Receiver<Leadership>) -> Span {
     let span = traces::step(step);
     if span.is_open() {
-        span.tell(Fact::Term(leadership.borrow().term));
+        span.record(Fact::Term(leadership.borrow().term));
     }
     span
 }
 
 /// Reports the command of a call. Returns whether that named the lock, which is reported once.
-pub(super) fn of_call(call: &Call, tell: impl Fn(Fact<'_>)) -> bool {
+pub(super) fn of_call(call: &Call, record: impl Fn(Fact<'_>)) -> bool {
     match call {
-        Call::Propose(command) | Call::InTurn { command, .. } => of_command(command, tell),
+        Call::Propose(command) | Call::InTurn { command, .. } => of_command(command, record),
         _ => false,
     }
 }
 
-pub(super) fn of_command(command: &Command, tell: impl Fn(Fact<'_>)) -> bool {
+pub(super) fn of_command(command: &Command, record: impl Fn(Fact<'_>)) -> bool {
     let descriptor = Descriptor::of(command);
-    tell(Fact::Command(descriptor.label));
+    record(Fact::Command(descriptor.label));
     let locks = descriptor.claims.len() + descriptor.steps.len();
     if locks > 0 {
-        tell(Fact::Locks(locks));
+        record(Fact::Locks(locks));
     }
-    descriptor.lock.map(|name| tell(Fact::Lock(name))).is_some()
+    descriptor.lock.map(|name| record(Fact::Lock(name))).is_some()
 }
 
 /// Reports the outcome in a reply, and the lock unless it `is_named` already.
-pub(super) fn of_reply(reply: &Reply, is_named: bool, tell: impl Fn(Fact<'_>)) {
+pub(super) fn of_reply(reply: &Reply, is_named: bool, record: impl Fn(Fact<'_>)) {
     if let ReplyBody::Outcome(outcome) = &reply.body {
-        of_outcome(outcome, is_named, tell);
+        of_outcome(outcome, is_named, record);
     }
 }
 
 pub(super) fn of_proposal(
     outcome: &Result<Outcome, ProposeError>,
     is_named: bool,
-    tell: impl Fn(Fact<'_>),
+    record: impl Fn(Fact<'_>),
 ) {
     match outcome {
-        Ok(outcome) => of_outcome(outcome, is_named, tell),
-        Err(ProposeError::NotDone(_)) => tell(Fact::Outcome("not-done")),
-        Err(ProposeError::NotLeader(_)) => tell(Fact::Outcome("not-leader")),
-        Err(ProposeError::Unknown(_)) => tell(Fact::Outcome("unknown")),
+        Ok(outcome) => of_outcome(outcome, is_named, record),
+        Err(ProposeError::NotDone(_)) => record(Fact::Outcome("not-done")),
+        Err(ProposeError::NotLeader(_)) => record(Fact::Outcome("not-leader")),
+        Err(ProposeError::Unknown(_)) => record(Fact::Outcome("unknown")),
     }
 }
 
 /// Reports what the leader answered to a forwarded call.
-pub(super) fn of_answer(answer: &Result<Reply, ForwardError>, tell: impl Fn(Fact<'_>)) {
+pub(super) fn of_answer(answer: &Result<Reply, ForwardError>, record: impl Fn(Fact<'_>)) {
     match answer {
-        Ok(reply) => of_reply(reply, false, tell),
-        Err(ForwardError::NotSent(_)) => tell(Fact::Outcome("not-sent")),
+        Ok(reply) => of_reply(reply, false, record),
+        Err(ForwardError::NotSent(_)) => record(Fact::Outcome("not-sent")),
         Err(ForwardError::Broken(_) | ForwardError::Remote(ServiceError::Unknown(_))) => {
-            tell(Fact::Outcome("unknown"));
+            record(Fact::Outcome("unknown"));
         }
-        Err(ForwardError::Remote(_)) => tell(Fact::Outcome("refused")),
+        Err(ForwardError::Remote(_)) => record(Fact::Outcome("refused")),
     }
 }
 
-fn of_outcome(outcome: &Outcome, is_named: bool, tell: impl Fn(Fact<'_>)) {
-    tell(Fact::Outcome(labels::outcome(outcome)));
-    if let Some(name) = lock_in(outcome).filter(|_| !is_named) {
-        tell(Fact::Lock(name));
+fn of_outcome(outcome: &Outcome, is_named: bool, record: impl Fn(Fact<'_>)) {
+    record(Fact::Outcome(labels::outcome(outcome)));
+    if !is_named && let Some(name) = lock_in(outcome) {
+        record(Fact::Lock(name));
     }
 }
 

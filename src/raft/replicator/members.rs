@@ -216,7 +216,7 @@ impl RaftReplicator {
         match self.transfer(None, "it is removed from the cluster").await? {
             Transfer::To(leader) => Err(ProposeError::NotLeader(Some(leader))),
             // There is no other voter, or none took over.
-            Transfer::NoSuchVoter | Transfer::NotInTime | Transfer::NotHeard => {
+            Transfer::NoSuchVoter | Transfer::NotInTime | Transfer::Unresponsive => {
                 Err(ProposeError::NotDone(
                     "the leader cannot remove itself, and no other voter took leadership over in time",
                 ))

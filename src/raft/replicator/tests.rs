@@ -300,7 +300,7 @@ async fn leadership_without_a_target_is_given_to_nobody_who_is_not_heard_from() 
     };
     tokio::time::timeout(PATIENCE, is_voter).await.expect("it votes");
     for to in [None, Some(2)] {
-        assert_eq!(node.replicator.transfer_leader(to).await, Ok(Transfer::NotHeard), "{to:?}");
+        assert_eq!(node.replicator.transfer_leader(to).await, Ok(Transfer::Unresponsive), "{to:?}");
     }
     assert_eq!(node.replicator.transfer_leader(Some(3)).await, Ok(Transfer::NoSuchVoter));
     waits.abort();

@@ -44,7 +44,7 @@ impl RaftReplicator {
             Some(id) => successors.contains(&id).then_some(id),
             None => successors.first().copied(),
         };
-        let Some(target) = target else { return Ok(Transfer::NotHeard) };
+        let Some(target) = target else { return Ok(Transfer::Unresponsive) };
         tracing::info!(to = target, "this node hands leadership over: {why}");
         self.offer(target).await?;
         let mut leadership = self.leadership();

@@ -152,7 +152,7 @@ impl Credential {
 /// The hexadecimal digits of a hash or a number.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
-        let _infallible = write!(digits, "{byte:02x}");
+        let _ = write!(digits, "{byte:02x}");
         digits
     })
 }

@@ -1,7 +1,7 @@
 //! The access token that proves an identity: `oarkey1-<id>-<secret>`.
 //!
 //! The id is public: it finds the credential and names it in lists. The secret has 128 random bits.
-//! The cluster keeps only its hash, which needs neither a salt nor a slow hash function with so
+//! The cluster keeps only its hash, which needs neither a salt nor a slow hash function with this
 //! many bits.
 
 use std::fmt;

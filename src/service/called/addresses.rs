@@ -30,7 +30,7 @@ impl<R: Replicator> Service<R> {
 
     /// Returns once the membership has these addresses of this node, or the leader has refused
     /// them. `through_members` has the members ask the leader.
-    pub async fn tell_addresses(
+    pub async fn announce_addresses(
         &self,
         peer_address: String,
         api_address: String,

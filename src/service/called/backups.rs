@@ -48,7 +48,8 @@ impl<R: Replicator> Service<R> {
 
 /// Returns once there was no progress for two minutes.
 async fn stands_still(left: impl Fn() -> Left) {
-    let (mut least, mut looks) = (Left { entries: u64::MAX, rows: u64::MAX }, 0);
+    let mut least = Left { entries: u64::MAX, rows: u64::MAX };
+    let mut looks = 0;
     while looks < LOOKS_MAX {
         let now = left();
         if now.entries < least.entries {

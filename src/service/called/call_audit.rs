@@ -13,7 +13,7 @@ use std::fmt;
 use oarlock_core::ids::LockName;
 
 use crate::Service;
-use crate::access::Shown;
+use crate::access::ShownCredential;
 use crate::auth::credential::is_id;
 use crate::auth::right::{Scope, Verb};
 use crate::call::{Call, MembersCall, PlansCall, Reply, ReplyBody, TokensCall};
@@ -80,7 +80,7 @@ impl<R: Replicator> Drop for AuditGuard<'_, R> {
 impl<R: Replicator> Service<R> {
     /// Sets the listener for calls. Call it once, before the first request.
     pub fn on_call(&self, listener: CallListener) {
-        let _set_before = self.call_listener.set(listener);
+        let _ = self.call_listener.set(listener);
     }
 
     /// Whether calls are reported.
@@ -156,14 +156,14 @@ impl<R: Replicator> Service<R> {
     /// Reports a request without a valid credential, which never became a call.
     pub(crate) fn audit_unauthenticated(
         &self,
-        shown: Shown<'_>,
+        shown: ShownCredential<'_>,
         request: fmt::Arguments<'_>,
         error: &ServiceError,
     ) {
         let identity = match shown {
-            Shown::Nothing => ANONYMOUS.to_owned(),
-            Shown::Key(_) => "an unknown token".to_owned(),
-            Shown::Certificate(name) => format!("a certificate of {name}"),
+            ShownCredential::Nothing => ANONYMOUS.to_owned(),
+            ShownCredential::Key(_) => "an unknown token".to_owned(),
+            ShownCredential::Certificate(name) => format!("a certificate of {name}"),
         };
         self.report_denial(identity, false, request, &[], error);
     }
@@ -196,7 +196,8 @@ impl<R: Replicator> Service<R> {
         error: &ServiceError,
     ) {
         if let Some(listener) = self.call_listener.get() {
-            let (action, end) = (request.to_string(), CallEnd::Failed(error));
+            let action = request.to_string();
+            let end = CallEnd::Failed(error);
             listener(&AuditedCall { identity, is_known, action: &action, locks, end });
         }
     }

@@ -17,7 +17,7 @@ use crate::replicator::Replicator;
 impl<R: Replicator> Service<R> {
     /// Sets what answers for this node.
     pub fn on_question(&self, answer: OfClients) {
-        let _set_before = self.leader.of_clients.set(answer);
+        let _ = self.leader.of_clients.set(answer);
     }
 
     /// Asks all nodes. The answer of this one comes first.

@@ -31,7 +31,7 @@ use crate::error::ServiceError;
 use crate::replicator::{ForwardError, Leadership, Replicator};
 use crate::request::Request;
 use crate::trace_facts;
-use crate::traces::{self, Fact, Step};
+use crate::traces::{self, Fact, TraceStep};
 
 /// First pause between two tries. Doubles up to [`RETRY_PAUSE_MAX`]; a new leader ends it early.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -279,7 +279,7 @@ impl<R: Replicator> Service<R> {
         if self.is_draining() {
             return Err(ServiceError::ShuttingDown);
         }
-        let is_named = trace_facts::of_call(&call, traces::tell);
+        let is_named = trace_facts::of_call(&call, traces::record);
         let waits = call.wait().is_some();
         let is_too_late =
             request.is_overdue() && (matches!(call, Call::Read(_)) || call_takes_lock(&call));
@@ -296,7 +296,7 @@ impl<R: Replicator> Service<R> {
             return Err(ServiceError::NoLeader);
         }
         let in_time = if waits {
-            let _counted = caller.count_waiting()?;
+            let _waiting_guard = caller.count_waiting()?;
             tokio::select! {
                 biased;
                 answer = timeout(deadline, self.ask_leader(&mut pending)) => answer.map_err(|_| LATE),
@@ -316,7 +316,7 @@ impl<R: Replicator> Service<R> {
             return self.give_back(request, leases, &pending).await;
         }
         let mut reply = answer?;
-        trace_facts::of_reply(&reply, is_named, traces::tell);
+        trace_facts::of_reply(&reply, is_named, traces::record);
         caller.redact(&mut reply);
         Ok(reply)
     }
@@ -436,11 +436,12 @@ impl<R: Replicator> Service<R> {
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<Reply, ServiceError> {
         let asked = async {
-            let span = trace_facts::step(Step::Forward, &self.leadership);
-            span.tell(Fact::Leader(leader));
-            let (credential_id, call) = (pending.credential_id.clone(), pending.call.clone());
+            let span = trace_facts::step(TraceStep::Forward, &self.leadership);
+            span.record(Fact::Leader(leader));
+            let credential_id = pending.credential_id.clone();
+            let call = pending.call.clone();
             let answer = self.replicator.forward(leader, credential_id, call).await;
-            trace_facts::of_answer(&answer, |fact| span.tell(fact));
+            trace_facts::of_answer(&answer, |fact| span.record(fact));
             answer
         };
         if retry(&pending.call) == Retry::Never {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Service;
-use crate::access::{EXPIRED, Shown, UNKNOWN_TOKEN};
+use crate::access::{EXPIRED, ShownCredential, UNKNOWN_TOKEN};
 use crate::auth::key::{Hash, Key};
 use crate::break_glass::UseListener;
 use crate::caller::Caller;
@@ -21,18 +21,18 @@ impl<R: Replicator> Service<R> {
     /// anonymous while the cluster requires no credentials.
     pub fn identify(
         &self,
-        shown: Shown<'_>,
+        shown: ShownCredential<'_>,
         request: fmt::Arguments<'_>,
     ) -> Result<Caller, ServiceError> {
         if !self.requires_credentials() {
             return Ok(Caller::default());
         }
         let current = self.access.credentials.current();
-        let key = if let Shown::Key(word) = shown { Key::read(word) } else { None };
+        let key = if let ShownCredential::Key(word) = shown { Key::read(word) } else { None };
         let found = match shown {
-            Shown::Nothing => return Ok(Caller::default()),
-            Shown::Key(_) => key.as_ref().and_then(|key| current.book.of_key(key)),
-            Shown::Certificate(name) => current.book.of_certificate(name),
+            ShownCredential::Nothing => return Ok(Caller::default()),
+            ShownCredential::Key(_) => key.as_ref().and_then(|key| current.book.of_key(key)),
+            ShownCredential::Certificate(name) => current.book.of_certificate(name),
         };
         if found.is_none()
             && let Some(identity) = key.and_then(|key| self.access.break_glass.unlock(&key))
@@ -44,11 +44,11 @@ impl<R: Replicator> Service<R> {
         else {
             // One answer for unknown and revoked tokens, so that guessing reveals nothing.
             let error = ServiceError::Unauthenticated(match shown {
-                Shown::Certificate(name) => format!(
+                ShownCredential::Certificate(name) => format!(
                     "the client certificate names `{name}`, which has no rights here; give it some \
                      with `oarlock tokens create --certificate`"
                 ),
-                Shown::Nothing | Shown::Key(_) => UNKNOWN_TOKEN.into(),
+                ShownCredential::Nothing | ShownCredential::Key(_) => UNKNOWN_TOKEN.into(),
             });
             self.audit_unauthenticated(shown, request, &error);
             return Err(error);
@@ -93,6 +93,6 @@ impl<R: Replicator> Service<R> {
 
     /// Sets the listener for uses of the break-glass key. Call it once.
     pub fn on_break_glass(&self, listener: UseListener) {
-        let _set_before = self.access.break_glass.listener.set(listener);
+        let _ = self.access.break_glass.listener.set(listener);
     }
 }

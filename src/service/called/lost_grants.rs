@@ -42,11 +42,12 @@ const SHARED_MAX: u32 = 100;
 impl<R: Replicator> Service<R> {
     /// The reason that an operator gave for the force release of a lease, if the history has it.
     pub async fn reason_of(&self, ended: &Ended) -> Option<Reason> {
-        let token = ended.token.filter(|_| ended.how == EndReason::Forced)?;
+        let token = if ended.how == EndReason::Forced { ended.token? } else { return None };
         let has_ended =
             |machine: &Machine| matches!(machine.lease(ended.lease_id), LeaseView::Ended(_));
         self.find(|machine| has_ended(machine).then_some(())).await?;
-        let (replicator, search) = (self.replicator.as_ref(), TokenSearch::ended(token));
+        let replicator = self.replicator.as_ref();
+        let search = TokenSearch::ended(token);
         let grant = in_parts(replicator, search, GRANTS_AT_ONCE, Machine::search_token).await?;
         grant.end?.reason
     }

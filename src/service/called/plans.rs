@@ -49,14 +49,15 @@ impl<R: Replicator> Service<R> {
     pub fn new_plan(
         &self,
         request_id: Option<RequestId>,
-        (covers, owner): (LockName, Owner),
+        covers: LockName,
+        owner: Owner,
         metadata: Metadata,
         except: Vec<LockName>,
         when: When,
     ) -> Plan {
-        let id = request_id.map_or_else(|| (self.ids)(), |id| id.0);
+        let seed = request_id.map_or_else(|| (self.ids)(), |id| id.0);
         // UUIDs that one machine makes may share digits, so the id mixes all of them.
-        let id = format!("{:08x}", id.wrapping_mul(MIX) >> 96);
+        let id = format!("{:08x}", seed.wrapping_mul(MIX) >> 96);
         let secret = Secret((self.ids)());
         Plan { id, covers, owner, metadata, except, when, secret, maker: None, last: None }
     }

@@ -59,7 +59,8 @@ impl<R: Replicator> QueuePositions<R> {
         }
         let (sender, receiver) = watch::channel(Arc::new(self.read(name)));
         queues.insert(name.clone(), sender);
-        let (this, name) = (Arc::downgrade(self), name.clone());
+        let this = Arc::downgrade(self);
+        let name = name.clone();
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(READ_EVERY).await;

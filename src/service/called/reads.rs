@@ -180,8 +180,8 @@ impl<R: Replicator> Service<R> {
         let asked =
             part.map_or_else(|| vec![asked], |part| part.into_iter().map(Asked::Prefix).collect());
         let replicator = self.replicator.as_ref();
-        let (grants_max, bytes_max) =
-            (RECENT_MAX / asked.len().max(1), RECENT_BYTES_MAX / asked.len().max(1));
+        let grants_max = RECENT_MAX / asked.len().max(1);
+        let bytes_max = RECENT_BYTES_MAX / asked.len().max(1);
         let mut all: Option<RecentGrants> = None;
         for asked in asked {
             let search = RecentSearch::new(asked, after, grants_max, bytes_max);

@@ -16,7 +16,7 @@ pub type Batch = Arc<Vec<Event>>;
 
 /// The answer to a watcher that asks for events from a revision on.
 #[derive(Debug, Clone)]
-pub enum Found {
+pub enum FoundEvents {
     /// Some of the events may be older than the revision.
     Events(Batch),
     /// The ring has dropped the revision; `oldest` is the first that it has.
@@ -64,7 +64,8 @@ impl RecentEvents {
     /// Adds the events of one log entry.
     pub(crate) fn push(&self, events: Vec<Event>) {
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
-        let (first, next) = (first.revision.0, last.revision.0.saturating_add(1));
+        let first = first.revision.0;
+        let next = last.revision.0.saturating_add(1);
         {
             let mut ring = self.ring();
             if first != ring.next {
@@ -105,14 +106,16 @@ impl RecentEvents {
     }
 
     /// The first events at or after a revision.
-    pub fn read(&self, from: u64) -> Found {
+    pub fn read(&self, from: u64) -> FoundEvents {
         let ring = self.ring();
         if from < ring.oldest {
-            return Found::Gap { oldest: ring.oldest };
+            return FoundEvents::Gap { oldest: ring.oldest };
         }
         let ends_before = |batch: &Batch| batch.last().is_none_or(|last| last.revision.0 < from);
         let at = ring.batches.partition_point(ends_before);
-        ring.batches.get(at).map_or(Found::Nothing, |batch| Found::Events(Arc::clone(batch)))
+        ring.batches
+            .get(at)
+            .map_or(FoundEvents::Nothing, |batch| FoundEvents::Events(Arc::clone(batch)))
     }
 
     /// Wakes with each log entry that has events.
@@ -126,7 +129,7 @@ mod tests {
     use oarlock_core::event::EventKind;
     use oarlock_core::ids::{Revision, SessionId};
 
-    use super::{Event, Found, RecentEvents};
+    use super::{Event, FoundEvents, RecentEvents};
 
     fn events(revisions: std::ops::RangeInclusive<u64>) -> Vec<Event> {
         let kind = EventKind::SessionOpened { session_id: SessionId(1) };
@@ -137,10 +140,10 @@ mod tests {
     fn a_ring_starts_behind_the_revision_of_its_machine() {
         let recent = RecentEvents::new(7, 10);
         assert_eq!(recent.range(), (8, 8));
-        assert!(matches!(recent.read(7), Found::Gap { oldest: 8 }));
-        assert!(matches!(recent.read(8), Found::Nothing));
+        assert!(matches!(recent.read(7), FoundEvents::Gap { oldest: 8 }));
+        assert!(matches!(recent.read(8), FoundEvents::Nothing));
         recent.push(events(8..=9));
-        assert!(matches!(recent.read(9), Found::Events(_)));
+        assert!(matches!(recent.read(9), FoundEvents::Events(_)));
     }
 
     #[test]
@@ -148,9 +151,9 @@ mod tests {
         let recent = RecentEvents::new(0, 10);
         recent.push(events(1..=3));
         recent.push(events(20..=21));
-        assert!(matches!(recent.read(4), Found::Gap { oldest: 20 }));
+        assert!(matches!(recent.read(4), FoundEvents::Gap { oldest: 20 }));
         recent.skip_to(30);
-        assert!(matches!(recent.read(22), Found::Gap { oldest: 31 }));
+        assert!(matches!(recent.read(22), FoundEvents::Gap { oldest: 31 }));
         recent.skip_to(5);
         assert_eq!(recent.range(), (31, 31));
     }

@@ -14,7 +14,7 @@ use crate::replicator::Replicator;
 
 /// How often a stream checks whether its node is in contact with a majority.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// A stream ends after so many failed checks in a row, which take longer than an election.
+/// A stream ends after this many failed checks in a row, which take longer than an election.
 const FAILED_CHECKS_MAX: u32 = 5;
 
 impl<R: Replicator> Service<R> {

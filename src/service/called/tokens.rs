@@ -23,7 +23,7 @@ pub const TTL_MS_MIN: u64 = 1_000;
 
 /// A request for a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct NewCredential {
     pub name: String,
     /// Whether clients prove it by a certificate with that name, instead of an access token.
     pub certificate: bool,
@@ -37,7 +37,7 @@ impl<R: Replicator> Service<R> {
     pub async fn create_credential(
         &self,
         request: &Request,
-        wanted: Wanted,
+        wanted: NewCredential,
         first: bool,
     ) -> Result<Result<(String, Option<Key>), TokensRefusal>, ServiceError> {
         let key = (!wanted.certificate).then(|| Key::new((self.ids)(), (self.ids)()));
@@ -75,8 +75,8 @@ impl<R: Replicator> Service<R> {
 }
 
 /// The call that creates a credential.
-fn creation(id: String, hash: Option<Hash>, wanted: Wanted, first: bool) -> TokensCall {
-    let Wanted { name, rights, ttl_ms, quotas, certificate: _ } = wanted;
+fn creation(id: String, hash: Option<Hash>, wanted: NewCredential, first: bool) -> TokensCall {
+    let NewCredential { name, rights, ttl_ms, quotas, certificate: _ } = wanted;
     let Quotas { requests_per_second, waiting, streams, locks, sessions } = quotas;
     TokensCall::Create {
         id,

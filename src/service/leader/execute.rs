@@ -14,7 +14,7 @@ use crate::leader::waiters::{Waiter, Wake};
 use crate::quota::{account_of, charged, within_quota};
 use crate::replicator::{ProposeError, Replicator};
 use crate::trace_facts;
-use crate::traces::{Fact, Step};
+use crate::traces::{Fact, TraceStep};
 
 /// Why a wait in a queue is over.
 enum WaitEnd {
@@ -150,7 +150,7 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         commands: Vec<Command>,
     ) -> Vec<Result<Outcome, ServiceError>> {
-        let _span = trace_facts::step(Step::Propose, &self.leadership);
+        let _span = trace_facts::step(TraceStep::Propose, &self.leadership);
         let results = self.replicator.propose_all(commands).await;
         results.iter().flatten().for_each(|outcome| self.observer.outcome(outcome));
         results.into_iter().map(|result| result.map_err(ServiceError::from)).collect()
@@ -158,10 +158,10 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Step 7, propose: puts the command into the log and returns its outcome once it is applied.
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
-        let span = trace_facts::step(Step::Propose, &self.leadership);
-        let is_named = trace_facts::of_command(command, |fact| span.tell(fact));
+        let span = trace_facts::step(TraceStep::Propose, &self.leadership);
+        let is_named = trace_facts::of_command(command, |fact| span.record(fact));
         let outcome = self.replicator.propose(command.clone()).await;
-        trace_facts::of_proposal(&outcome, is_named, |fact| span.tell(fact));
+        trace_facts::of_proposal(&outcome, is_named, |fact| span.record(fact));
         let outcome = outcome?;
         self.observer.outcome(&outcome);
         Ok(outcome)
@@ -198,10 +198,10 @@ impl<R: Replicator> LeaderService<R> {
         position: u64,
         term: u64,
     ) -> WaitEnd {
-        let span = trace_facts::step(Step::Wait, &self.leadership);
-        span.tell(Fact::Position(position));
+        let span = trace_facts::step(TraceStep::Wait, &self.leadership);
+        span.record(Fact::Position(position));
         if let Some(name) = lock {
-            span.tell(Fact::Lock(name));
+            span.record(Fact::Lock(name));
         }
         let mut leadership = self.replicator.leadership();
         let mut draining = self.draining.clone();
@@ -213,7 +213,7 @@ impl<R: Replicator> LeaderService<R> {
             }
             _ = draining.wait_for(|draining| *draining) => WaitEnd::Draining,
         };
-        span.tell(Fact::Outcome(end.label()));
+        span.record(Fact::Outcome(end.label()));
         end
     }
 
@@ -224,13 +224,15 @@ impl<R: Replicator> LeaderService<R> {
         let outcome = match outcome {
             Outcome::Granted(grant) if !is_alive(&grant, now) => {
                 match Box::pin(self.refresh_grant(*grant)).await? {
-                    Ok(grant) => Outcome::Granted(Box::new(grant)),
-                    Err(ended) => gone(ended),
+                    Refreshed::Held(grant) => Outcome::Granted(Box::new(grant)),
+                    Refreshed::Ended(ended) => gone(ended),
                 }
             }
             Outcome::GrantedMany(grants) if !grants.iter().all(|grant| is_alive(grant, now)) => {
-                let grants = Box::pin(self.refresh_grants(grants)).await?;
-                grants.map_or_else(gone, Outcome::GrantedMany)
+                match Box::pin(self.refresh_grants(grants)).await? {
+                    Refreshed::Held(grants) => Outcome::GrantedMany(grants),
+                    Refreshed::Ended(ended) => gone(ended),
+                }
             }
             outcome => return Ok(Reply { now, body: ReplyBody::Outcome(outcome) }),
         };
@@ -241,29 +243,31 @@ impl<R: Replicator> LeaderService<R> {
     async fn refresh_grants(
         &self,
         mut grants: Vec<Grant>,
-    ) -> Result<Result<Vec<Grant>, Ended>, ServiceError> {
+    ) -> Result<Refreshed<Vec<Grant>>, ServiceError> {
         for grant in &mut grants {
             match self.refresh_grant(grant.clone()).await? {
-                Ok(fresh) => *grant = fresh,
-                Err(ended) => return Ok(Err(ended)),
+                Refreshed::Held(fresh) => *grant = fresh,
+                Refreshed::Ended(ended) => return Ok(Refreshed::Ended(ended)),
             }
         }
-        Ok(Ok(grants))
+        Ok(Refreshed::Held(grants))
     }
 
     /// Looks up a grant whose deadline has passed. The client may have renewed it since. If not,
     /// the log has to end it before the caller learns that, because until then other clients see it
     /// held.
-    async fn refresh_grant(&self, grant: Grant) -> Result<Result<Grant, Ended>, ServiceError> {
+    async fn refresh_grant(&self, grant: Grant) -> Result<Refreshed<Grant>, ServiceError> {
         let mut turn = None;
         loop {
             let now = self.replicator.lease_now();
             if is_alive(&grant, now) {
-                return Ok(Ok(grant));
+                return Ok(Refreshed::Held(grant));
             }
             match self.replicator.with_machine(|machine| machine.lease(grant.lease_id)) {
-                LeaseView::Held(fresh) if is_alive(&fresh, now) => return Ok(Ok(fresh)),
-                LeaseView::Ended(ended) => return Ok(Err(ended)),
+                LeaseView::Held(fresh) if is_alive(&fresh, now) => {
+                    return Ok(Refreshed::Held(fresh));
+                }
+                LeaseView::Ended(ended) => return Ok(Refreshed::Ended(ended)),
                 // One `Advance` ends all leases that are due, so callers take turns to propose it.
                 LeaseView::Held(_) if turn.is_none() => {
                     turn = Some(self.advance_turn.lock().await);
@@ -273,7 +277,7 @@ impl<R: Replicator> LeaderService<R> {
                 }
                 // The state no longer remembers the lease, so it ended long ago.
                 LeaseView::Waiting { .. } | LeaseView::Unknown => {
-                    return Ok(Err(Ended {
+                    return Ok(Refreshed::Ended(Ended {
                         lease_id: grant.lease_id,
                         name: grant.name,
                         token: Some(grant.token),
@@ -284,6 +288,12 @@ impl<R: Replicator> LeaderService<R> {
             }
         }
     }
+}
+
+/// What became of a grant whose deadline has passed.
+enum Refreshed<T> {
+    Held(T),
+    Ended(Ended),
 }
 
 const LEADER_LOST: &str = "the leader was lost while the request waited";

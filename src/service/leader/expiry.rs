@@ -89,7 +89,7 @@ impl<R: Replicator> LeaderService<R> {
             let stands_still = last_now.replace(now) == Some(now);
             let least = if stands_still { STILL_SLEEP_MIN } else { SLEEP_MIN };
             let tick = every.map(|every| every.saturating_sub(idle));
-            self.sleep(due, tick, (now, least), next_look).await;
+            self.sleep(due, tick, now, least, next_look).await;
         }
     }
 
@@ -99,7 +99,8 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         due: Option<LeaseTime>,
         tick: Option<Duration>,
-        (now, least): (LeaseTime, Duration),
+        now: LeaseTime,
+        least: Duration,
         next_look: Sleep,
     ) {
         let until_due = due.map(|due| Duration::from_micros(due.0.saturating_sub(now.0)));

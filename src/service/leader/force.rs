@@ -14,7 +14,7 @@ use crate::replicator::Replicator;
 
 /// Grants that are ended with one call to the log.
 const GRANTS_AT_ONCE: usize = 512;
-/// Most bytes of ended grants in one answer. A message between nodes has 16 MiB at most.
+/// Maximum size of the ended grants in one answer. A message between nodes has 16 MiB at most.
 const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Bytes of an ended grant, without the name of its lock.
 const ENDED_BYTES: usize = 64;
@@ -45,8 +45,8 @@ impl<R: Replicator> LeaderService<R> {
         let shown_max = ANSWER_BYTES_MAX / (name.as_str().len() + ENDED_BYTES);
         loop {
             let left = self.tokens_of(name).into_iter().filter(|token| Some(*token) <= newest);
-            let left = left.take(GRANTS_AT_ONCE).map(|token| force(ForceTarget::Token(token)));
-            let commands: Vec<Command> = left.collect();
+            let commands: Vec<Command> =
+                left.take(GRANTS_AT_ONCE).map(|token| force(ForceTarget::Token(token))).collect();
             if commands.is_empty() {
                 return Ok(reply);
             }

@@ -44,7 +44,7 @@ const IDS_AHEAD_MAX: u64 = 1_000;
 /// How often a leader looks for removals that an earlier leader did not complete.
 const REMOVALS_LOOK: Duration = Duration::from_secs(1);
 
-/// Concurrent invitations compete for the next id. After so many tries one gives up.
+/// Concurrent invitations compete for the next id. An invitation fails after this many tries.
 const INVITE_TRIES_MAX: u32 = 8;
 
 impl<R: Replicator> LeaderService<R> {
@@ -199,7 +199,9 @@ impl<R: Replicator> LeaderService<R> {
         let leaving = format!("{LEAVING}{node_id}");
         let members = self.replicator.status().members;
         let member = members.iter().find(|member| member.id == node_id);
-        if let Some(member) = member.filter(|_| self.record(&leaving).is_none()) {
+        if let Some(member) = member
+            && self.record(&leaving).is_none()
+        {
             self.put(&leaving, Some(&member.peer_address), Expected::Anything).await?;
         }
         let changed = self.apply(change).await?;
@@ -227,7 +229,8 @@ impl<R: Replicator> LeaderService<R> {
             });
             for node_id in leaving.into_iter().filter(|id| !self.is_member(*id)) {
                 if let Ok(_turn) = self.members_turn.try_lock() {
-                    let _is_repeated_later = self.record_removed(node_id).await;
+                    // After a failure, the leader repeats this later.
+                    let _ = self.record_removed(node_id).await;
                 }
             }
         }

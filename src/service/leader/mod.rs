@@ -39,7 +39,7 @@ use crate::observer::OfClients;
 use crate::queries::look;
 use crate::replicator::{Leadership, Replicator};
 use crate::trace_facts;
-use crate::traces::{Fact, Step};
+use crate::traces::{Fact, TraceStep};
 use crate::wait_estimate::HoldTimes;
 
 /// The leader's part of the service. Every node has one. While the node does not lead, it answers only what it knows
@@ -167,9 +167,9 @@ impl<R: Replicator> LeaderService<R> {
     /// Answers a query as leader. A majority confirms the leadership after the query arrived, so
     /// the answer contains every change that was acknowledged before.
     async fn read(&self, query: &Query) -> Result<Reply, ServiceError> {
-        let span = trace_facts::step(Step::Confirm, &self.leadership);
+        let span = trace_facts::step(TraceStep::Confirm, &self.leadership);
         if let Some(name) = query.lock() {
-            span.tell(Fact::Lock(name));
+            span.record(Fact::Lock(name));
         }
         self.replicator.read_barrier().await?;
         Ok(look(self.replicator.as_ref(), query).await)

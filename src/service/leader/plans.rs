@@ -16,14 +16,14 @@ use crate::call::{PlansCall, PlansRefusal, PlansReply, Reply, ReplyBody};
 use crate::error::ServiceError;
 use crate::labels;
 use crate::leader::LeaderService;
-use crate::plans::plan::{Plan, Step};
+use crate::plans::plan::{Plan, PlanStep};
 use crate::plans::{all_plans, is_held, key_of, read};
 use crate::replicator::Replicator;
 use crate::required_rights::scope_of;
 
-/// Most plans of a cluster.
+/// Maximum number of plans in a cluster.
 pub(super) const PLANS_MAX: usize = 100;
-/// Most plans of a cluster when a caller without the right `force` makes one. The others are kept for those who have it
+/// The limit for a caller without the right `force`. The remaining plans are kept for those who have it
 /// and can remove plans.
 const PLANS_WITHOUT_FORCE_MAX: usize = 80;
 
@@ -48,8 +48,8 @@ impl<R: Replicator> LeaderService<R> {
         let reply = match call {
             PlansCall::Make { covers, plan } => self.make_plan(credential_id, covers, plan).await?,
             PlansCall::Remove { id } => {
-                let plan = self.record(&key_of(id)).as_ref().and_then(read);
-                let plan = plan.filter(|plan| self.access.knows_plan(credential_id, plan));
+                let stored = self.record(&key_of(id)).as_ref().and_then(read);
+                let plan = stored.filter(|plan| self.access.knows_plan(credential_id, plan));
                 if let Some(plan) = &plan {
                     let by = self.access.permit_removal(credential_id, plan)?;
                     // First, so that a repeat after a lost answer finds the plan.
@@ -193,11 +193,11 @@ impl<R: Replicator> LeaderService<R> {
         let expected = Expected::At(record.revision);
         match plan.step(now_ms, |lease_id| is_held(self.replicator.as_ref(), lease_id)) {
             None => {}
-            Some(Step::End(lease_id)) => self.lift(lease_id, None).await?,
-            Some(Step::Forget) => {
+            Some(PlanStep::End(lease_id)) => self.lift(lease_id, None).await?,
+            Some(PlanStep::Forget) => {
                 self.put(&key, None, expected).await?;
             }
-            Some(Step::Begin(window)) => {
+            Some(PlanStep::Begin(window)) => {
                 if let Some(why) = plan.unreadable() {
                     let covers = plan.covers.as_str();
                     tracing::error!(

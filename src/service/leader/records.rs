@@ -28,8 +28,10 @@ impl<R: Replicator> LeaderService<R> {
         expected: Expected,
     ) -> Result<bool, ServiceError> {
         let key = RecordKey::new(key).map_err(|invalid| unexpected(&invalid.0))?;
-        let value = text.map(|text| RecordValue::new(text.as_bytes())).transpose();
-        let value = value.map_err(|invalid| unexpected(&invalid.0))?;
+        let value = text
+            .map(|text| RecordValue::new(text.as_bytes()))
+            .transpose()
+            .map_err(|invalid| unexpected(&invalid.0))?;
         match self.replicator.propose(Command::PutRecord { key, value, expected }).await? {
             Outcome::RecordPut(_) => Ok(true),
             Outcome::Rejected(Rejection::RecordChanged { .. }) => Ok(false),

@@ -12,9 +12,9 @@ use crate::auth::needs;
 use crate::replicator::Replicator;
 use crate::required_rights::scope_of;
 
-/// Most freezes of a cluster when a client with the right `force` makes one.
+/// Maximum number of freezes in a cluster when a client with the right `force` makes one.
 const WITH_FORCE_MAX: usize = FREEZES_MAX - PLANS_MAX;
-/// The same without that right.
+/// Maximum number of freezes in a cluster when any other client makes one.
 const WITHOUT_FORCE_MAX: usize = 1_000;
 
 impl<R: Replicator> LeaderService<R> {

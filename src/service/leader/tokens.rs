@@ -14,7 +14,7 @@ use crate::error::ServiceError;
 use crate::leader::LeaderService;
 use crate::replicator::Replicator;
 
-/// Most credentials of a cluster: half of all records, so that records of members always fit.
+/// Maximum number of credentials in a cluster: half of all records, so that records of members always fit.
 const CREDENTIALS_MAX: usize = 5_000;
 /// Nodes that do not know this level cannot read a credential with the right to take backups.
 const LEVEL_OF_BACKUPS: u16 = 5;
@@ -75,7 +75,8 @@ impl<R: Replicator> LeaderService<R> {
         if self.record(&key).is_none() {
             return Ok(TokensReply::Revoked { existed: false });
         }
-        let (book, now) = (book_of(self.replicator.as_ref()), self.replicator.lease_now());
+        let book = book_of(self.replicator.as_ref());
+        let now = self.replicator.lease_now();
         if book.has_admin(now, None) && !book.has_admin(now, Some(id)) {
             return Ok(TokensReply::Refused(TokensRefusal::LastAdmin));
         }

@@ -23,10 +23,10 @@ const KEPT_FOR: Duration = Duration::from_millis(200);
 
 /// Locks that are being changed, and turns that other nodes keep.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Turns(Arc<Mutex<State>>);
+pub(super) struct Turns(Arc<Mutex<TurnsState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct TurnsState {
     /// One line of clients for each lock that has any. Clients get the mutex in the order in which they came.
     lines: BTreeMap<LockName, Arc<FairMutex<()>>>,
     kept: BTreeMap<u64, Turn>,
@@ -35,18 +35,18 @@ struct State {
 
 /// The right to change some locks next. It ends when it is dropped.
 #[derive(Debug)]
-pub(super) struct Turn(Vec<Place>);
+pub(super) struct Turn(Vec<FirstPlace>);
 
 /// The first place in the line of one lock.
 #[derive(Debug)]
-struct Place {
+struct FirstPlace {
     name: LockName,
     guard: Option<OwnedMutexGuard<()>>,
     turns: Turns,
 }
 
 impl Turns {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TurnsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,7 +56,7 @@ impl Turns {
         let mut places = Vec::with_capacity(names.len());
         for name in names {
             // Made before the wait, because it removes the line if the client gives up.
-            let mut place = Place { name: name.clone(), guard: None, turns: self.clone() };
+            let mut place = FirstPlace { name: name.clone(), guard: None, turns: self.clone() };
             let line = Arc::clone(self.state().lines.entry(name.clone()).or_default());
             place.guard = Some(line.lock_owned().await);
             places.push(place);
@@ -108,7 +108,7 @@ impl Turn {
     }
 }
 
-impl Drop for Place {
+impl Drop for FirstPlace {
     fn drop(&mut self) {
         drop(self.guard.take());
         let mut state = self.turns.state();

@@ -80,7 +80,7 @@ impl Waiters {
         let senders: Vec<_> = self.entries().senders.extract_if(all, |_, _| true).collect();
         for (_, sender) in senders {
             // Fails if the call has just ended; dropping its `Waiter` does the rest.
-            let _is_received = sender.send(wake.clone());
+            let _ = sender.send(wake.clone());
         }
     }
 

@@ -14,7 +14,7 @@ use crate::plans::zone::zone;
 const FORM: &str =
     "write it like `fri 17:00 to mon 08:00`, `mon-fri 18:00 to 07:00` or `daily 12:00 to 13:00`";
 /// No window is longer than a week. A change of the clocks may close the gap between two of them, which are one then: it
-/// began at most so many days ago.
+/// began at most this many days ago.
 const DAYS_BACK: i64 = 15;
 /// The windows of the next week are whole if those of the week after are known.
 const DAYS_AHEAD: i64 = 15;
@@ -93,8 +93,10 @@ impl Recurrence {
         };
         let mut windows: Vec<Window> = Vec::new();
         for days in -DAYS_BACK..=DAYS_AHEAD {
-            let date = today.checked_add(days.days()).ok();
-            let date = date.filter(|date| self.days.contains(&date.weekday()));
+            let date = today
+                .checked_add(days.days())
+                .ok()
+                .filter(|date| self.days.contains(&date.weekday()));
             let Some(next) = date.and_then(|date| self.beginning_on(date)) else { continue };
             match windows.last_mut() {
                 Some(last) if next.from_ms <= last.until_ms => {
@@ -156,7 +158,8 @@ fn days_of(text: &str) -> Option<Vec<Weekday>> {
     let mut days = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (mut next, last) = (day(first)?, day(last)?);
+        let mut next = day(first)?;
+        let last = day(last)?;
         while next != last {
             days.push(next);
             next = next.next();

@@ -55,18 +55,18 @@ pub enum When {
 /// Whether a plan has a freeze in force now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Its next window has not begun.
+    /// The next window has not begun.
     Waits,
     InForce,
-    /// Its freeze was lifted, and stays so until the next window.
+    /// The freeze was lifted, and stays so until the next window.
     Lifted,
-    /// Its freeze should be in force, and never was.
+    /// The freeze should be in force, and never was.
     Missing,
 }
 
 /// What the leader has to do for a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum PlanStep {
     Begin(Window),
     End(LeaseId),
     /// The plan is over for good.
@@ -119,7 +119,7 @@ impl Plan {
 
     /// What has to be done at that time by the clock of the leader, which may be wrong: an earlier leader with another
     /// clock may have begun the window already, or ended it.
-    pub(crate) fn step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<Step> {
+    pub(crate) fn step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<PlanStep> {
         let once = if let When::Once(window) = self.when { Some(window) } else { None };
         // An earlier leader may have been lost between the freeze and the record of it.
         let mut frozen = self.last.or(once).into_iter().chain(self.unknown());
@@ -129,17 +129,17 @@ impl Plan {
         let is_past =
             |last: &Window| last.until_ms <= now_ms || *last == UNKNOWN && !windows.contains(last);
         if let Some(last) = in_force.filter(is_past) {
-            return Some(Step::End(self.lease_id(last)));
+            return Some(PlanStep::End(self.lease_id(last)));
         }
         // One that never began may seem over only by a wrong clock.
         let kept_ms = if self.last.is_some() { 0 } else { MISSED_KEPT_MS };
         let is_over = once.is_some_and(|once| once.until_ms.saturating_add(kept_ms) <= now_ms);
         if is_over && in_force.is_none() {
-            return Some(Step::Forget);
+            return Some(PlanStep::Forget);
         }
         let now = windows.first().copied().filter(|window| window.has(now_ms))?;
         let is_begun = self.last == Some(now) || in_force.is_some();
-        (!is_begun).then_some(Step::Begin(now))
+        (!is_begun).then_some(PlanStep::Begin(now))
     }
 
     /// The freeze of one window. Its lease id is always the same, so that two leaders make one freeze.
@@ -174,9 +174,8 @@ impl Plan {
     /// The leases of all freezes of this plan that may be in force at that time.
     pub(crate) fn lease_ids(&self, now_ms: u64) -> Vec<LeaseId> {
         let once = if let When::Once(window) = self.when { Some(window) } else { None };
-        let windows = self.last.into_iter().chain(once).chain(self.unknown());
-        let windows = windows.chain(self.windows(now_ms));
-        windows.map(|window| self.lease_id(window)).collect()
+        let known = self.last.into_iter().chain(once).chain(self.unknown());
+        known.chain(self.windows(now_ms)).map(|window| self.lease_id(window)).collect()
     }
 
     /// Whether both come from one request.
@@ -271,9 +270,9 @@ mod tests {
             let shown = now + wrong_ms - HOUR_MS;
             match plan.step(shown, |lease_id| log.held.contains_key(&lease_id)) {
                 None => {}
-                Some(Step::End(lease_id)) => log.end(lease_id, now),
-                Some(Step::Forget) => panic!("it comes again"),
-                Some(Step::Begin(window)) => {
+                Some(PlanStep::End(lease_id)) => log.end(lease_id, now),
+                Some(PlanStep::Forget) => panic!("it comes again"),
+                Some(PlanStep::Begin(window)) => {
                     let lease_id = plan.lease_id(window);
                     // The log knows a freeze by its lease id, and refuses a second one.
                     if let Entry::Vacant(free) = log.held.entry(lease_id) {
@@ -333,11 +332,14 @@ mod tests {
         let window = Window { from_ms: BEGIN_MS, until_ms: BEGIN_MS + HOUR_MS };
         let plan = Plan { when: When::Once(window), ..plan("", "") };
         assert_eq!(plan.step(BEGIN_MS - 1, |_| false), None);
-        assert_eq!(plan.step(BEGIN_MS, |_| false), Some(Step::Begin(window)));
+        assert_eq!(plan.step(BEGIN_MS, |_| false), Some(PlanStep::Begin(window)));
         let begun = plan.begun(window);
         assert_eq!(begun.step(BEGIN_MS, |_| false), None, "an operator lifted it");
-        assert_eq!(begun.step(window.until_ms, |_| true), Some(Step::End(begun.lease_id(window))));
-        assert_eq!(begun.step(window.until_ms, |_| false), Some(Step::Forget));
+        assert_eq!(
+            begun.step(window.until_ms, |_| true),
+            Some(PlanStep::End(begun.lease_id(window)))
+        );
+        assert_eq!(begun.step(window.until_ms, |_| false), Some(PlanStep::Forget));
     }
     #[test]
     fn what_a_node_cannot_read_stays_frozen_until_another_one_can() {
@@ -345,15 +347,15 @@ mod tests {
         let now = BEGIN_MS + 10 * HOUR_MS;
         let unreadable = plan("daily 00:00 to 01:00", "Moon/Tycho");
         assert!(unreadable.unreadable().expect("a reason").contains("Moon/Tycho"));
-        assert_eq!(unreadable.step(now, |_| false), Some(Step::Begin(UNKNOWN)));
+        assert_eq!(unreadable.step(now, |_| false), Some(PlanStep::Begin(UNKNOWN)));
         assert!(unreadable.freeze(UNKNOWN, now).is_some());
         assert_eq!(unreadable.standing(now, |_| false), Standing::Missing);
         let begun = unreadable.begun(UNKNOWN);
         assert_eq!(begun.step(now, |_| true), None);
         assert_eq!(begun.standing(now, |_| true), Standing::InForce);
         let read = Plan { when: plan("daily 00:00 to 01:00", "UTC").when, ..begun };
-        assert_eq!(read.step(now, |_| true), Some(Step::End(read.lease_id(UNKNOWN))));
-        assert_eq!(read.step(window.from_ms, |_| false), Some(Step::Begin(window)));
+        assert_eq!(read.step(now, |_| true), Some(PlanStep::End(read.lease_id(UNKNOWN))));
+        assert_eq!(read.step(window.from_ms, |_| false), Some(PlanStep::Begin(window)));
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The calls that a node reports to the audit log, with the credential of the caller.
 
 use super::*;
-use crate::access::Shown;
+use crate::access::ShownCredential;
 use crate::auth::credential::Quotas;
 use crate::auth::right::{Right, Scope, Verb};
-use crate::called::tokens::Wanted;
+use crate::called::tokens::NewCredential;
 use crate::caller::Caller;
 use crate::observer::CallEnd;
 
@@ -35,9 +35,9 @@ fn taken(heard: &Heard) -> Vec<String> {
     std::mem::take(&mut *heard.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn wanted(name: &str, rights: Vec<Right>) -> Wanted {
+fn wanted(name: &str, rights: Vec<Right>) -> NewCredential {
     let quotas = Quotas::default();
-    Wanted { name: name.to_owned(), certificate: false, rights, ttl_ms: None, quotas }
+    NewCredential { name: name.to_owned(), certificate: false, rights, ttl_ms: None, quotas }
 }
 
 /// Creates the administrator. Returns its id and its access token.
@@ -51,7 +51,7 @@ async fn first_of<R: Replicator>(service: &Service<R>) -> (String, String) {
 }
 
 fn known<R: Replicator>(service: &Service<R>, word: &str) -> Caller {
-    service.identify(Shown::Key(word), format_args!("a test")).expect("known")
+    service.identify(ShownCredential::Key(word), format_args!("a test")).expect("known")
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +116,7 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
     let verbs = [Verb::Inspect, Verb::Admin];
     service.permit_one_of(&ci, &verbs, format_args!("GET /v1/x")).expect_err("no right");
     denied("GET /v1/x", "lacks the right inspect");
-    let shown = Shown::Key("oarkey1-0000000000000000-00000000000000000000000000000000");
+    let shown = ShownCredential::Key("oarkey1-0000000000000000-00000000000000000000000000000000");
     service.identify(shown, format_args!("GET /v1/x")).expect_err("unknown");
     assert!(taken(&heard)[0].starts_with("an unknown token GET /v1/x [] "));
     let nobody = Caller::default();

@@ -7,23 +7,24 @@ use oarlock_core::ids::SessionId;
 
 use super::doubts::{Failure, Scripted};
 use super::*;
-use crate::access::Shown;
+use crate::access::ShownCredential;
 use crate::auth::credential::Quotas;
 use crate::auth::right::Right;
-use crate::called::tokens::Wanted;
+use crate::called::tokens::NewCredential;
 
-fn bounded(locks: Option<u32>, sessions: Option<u32>) -> Wanted {
+fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };
     let rights = vec!["acquire".parse().expect("a right")];
-    Wanted { name: "one".to_owned(), certificate: false, rights, ttl_ms: None, quotas }
+    NewCredential { name: "one".to_owned(), certificate: false, rights, ttl_ms: None, quotas }
 }
 
 /// Creates a credential with these quotas, after an administrator. Returns its id.
-async fn credential<R: Replicator>(service: &Service<R>, wanted: Wanted) -> String {
-    let first = Wanted { rights: Right::all(), ..bounded(None, None) };
+async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) -> String {
+    let first = NewCredential { rights: Right::all(), ..bounded(None, None) };
     let made = service.create_credential(&Request::default(), first, true).await;
     let key = made.expect("an answer").expect("made").1.expect("a key");
-    let admin = service.identify(Shown::Key(&key.word()), format_args!("a test")).expect("known");
+    let admin =
+        service.identify(ShownCredential::Key(&key.word()), format_args!("a test")).expect("known");
     service
         .create_credential(&Request::new(admin.clone()), wanted, false)
         .await

@@ -9,17 +9,17 @@ use oarlock_core::time::LeaseTime;
 
 use super::doubts::{Failure, Scripted};
 use super::*;
-use crate::access::Shown;
+use crate::access::ShownCredential;
 use crate::auth::credential::{Quotas, RECORDS};
 use crate::auth::key::Key;
 use crate::auth::right::{Right, Scope, Verb};
 use crate::call::{PlansRefusal, TokensRefusal};
-use crate::called::tokens::Wanted;
+use crate::called::tokens::NewCredential;
 use crate::caller::Caller;
 use crate::plans::plan::When;
 
-fn wanted(rights: &[&str], ttl_ms: Option<u64>) -> Wanted {
-    Wanted {
+fn wanted(rights: &[&str], ttl_ms: Option<u64>) -> NewCredential {
+    NewCredential {
         name: "one".to_owned(),
         certificate: false,
         rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
@@ -30,11 +30,12 @@ fn wanted(rights: &[&str], ttl_ms: Option<u64>) -> Wanted {
 
 /// Creates the administrator, and a token with those rights. Returns its id and its text.
 async fn closed<R: Replicator>(service: &Service<R>, rights: &[&str]) -> (Caller, String, String) {
-    let first = Wanted { rights: Right::all(), ..wanted(&[], None) };
+    let first = NewCredential { rights: Right::all(), ..wanted(&[], None) };
     let made = service.create_credential(&Request::default(), first, true).await;
     let (_, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
-    let admin = service.identify(Shown::Key(&word), format_args!("a test")).expect("known");
+    let admin =
+        service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known");
     let made =
         service.create_credential(&Request::new(admin.clone()), wanted(rights, None), false).await;
     let (id, key) = made.expect("an answer").expect("made");
@@ -57,7 +58,8 @@ async fn a_leader_decides_again_what_a_follower_let_in() {
     let refused = by("0123456789abcdef", acquire(8, 0, None)).await;
     assert!(matches!(refused, Err(ServiceError::Unauthenticated(_))), "{refused:?}");
 
-    let caller = pair.far.identify(Shown::Key(&word), format_args!("a test")).expect("known");
+    let caller =
+        pair.far.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known");
     let revoked = pair.far.revoke_credential(&Request::new(admin.clone()), &id).await;
     assert_eq!(revoked, Ok(Ok(true)));
     let refused = by(&id, Call::Propose(release(7))).await;
@@ -95,8 +97,10 @@ async fn what_is_forwarded_carries_the_name_of_its_caller() {
     }
     pair.follower.near.set_leadership(leads(2, 1));
     pair.near.access.credentials.look_for_snapshot();
-    let caller =
-        pair.near.identify(Shown::Key(&word), format_args!("a test")).expect("known there as well");
+    let caller = pair
+        .near
+        .identify(ShownCredential::Key(&word), format_args!("a test"))
+        .expect("known there as well");
     assert_eq!(caller.name(), "one");
     let call = acquire(7, 0, None);
     let reply =
@@ -115,10 +119,10 @@ async fn a_credential_ends_by_the_lease_clock_at_both_ends() {
         .await;
     let (id, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
-    assert!(service.identify(Shown::Key(&word), format_args!("a test")).is_ok());
+    assert!(service.identify(ShownCredential::Key(&word), format_args!("a test")).is_ok());
     assert!(solo.lease_now() < LeaseTime(60_000_000));
     sleep(Duration::from_secs(61)).await;
-    assert!(service.identify(Shown::Key(&word), format_args!("a test")).is_err());
+    assert!(service.identify(ShownCredential::Key(&word), format_args!("a test")).is_err());
     let refused = service.call_of_peer(Some(id), acquire(7, 0, None)).await;
     assert!(matches!(refused, Err(ServiceError::Unauthenticated(_))), "{refused:?}");
 }
@@ -129,7 +133,8 @@ async fn of_two_revocations_at_once_one_finds_the_last_administrator() {
     let (_replicator, service) = Scripted::new(vec![None, None, slow(), slow(), slow(), slow()]);
     let (admin, other, word) = closed(&service, &["admin"]).await;
     let first = service.credentials().into_iter().find(|(it, _)| it.id != other).expect("there").0;
-    let another = service.identify(Shown::Key(&word), format_args!("a test")).expect("known");
+    let another =
+        service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known");
     let [admin, another] = [admin, another].map(Request::new);
     let (one, two) = tokio::join!(
         service.revoke_credential(&admin, &other),
@@ -162,7 +167,7 @@ async fn a_key_of_the_configuration_opens_when_no_other_does_and_every_use_is_to
     let (_admin, _, _) = closed(&pair.far, &["inspect"]).await;
     let spare = Key::new(1, 77);
     let shown = spare.word();
-    let open = || pair.far.identify(Shown::Key(&shown), format_args!("GET /v1/tokens"));
+    let open = || pair.far.identify(ShownCredential::Key(&shown), format_args!("GET /v1/tokens"));
     assert!(open().is_err(), "it is configured nowhere");
     let heard = Arc::new(Mutex::new(Vec::new()));
     let told = Arc::clone(&heard);
@@ -213,7 +218,7 @@ async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
     // A follower knows only the time of the last log entry.
     sleep(Duration::from_millis(30 * 60_000 + 100)).await;
     assert!(applied() >= began.plus_ms(3_600_000), "{:?}", applied());
-    assert!(service.identify(Shown::Key(&word), format_args!("a test")).is_err());
+    assert!(service.identify(ShownCredential::Key(&word), format_args!("a test")).is_err());
     let over = applied();
     sleep(Duration::from_mins(10)).await;
     assert_eq!(applied(), over, "nothing is left to run out");
@@ -223,13 +228,13 @@ async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
 async fn a_token_without_force_leaves_plans_for_those_who_have_it() {
     let (_solo, service) = leader();
     let (admin, _, word) = closed(&service, &["acquire"]).await;
-    let one = service.identify(Shown::Key(&word), format_args!("a test")).expect("known");
+    let one = service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known");
     let plan = async |caller: &Caller, number: u128| {
         let every = "daily 12:00 to 13:00".to_owned();
         let when = When::Weekly { every, zone: "UTC".to_owned() };
-        let names = (name(), Owner::new("me").expect("an owner"));
+        let owner = Owner::new("me").expect("an owner");
         let id = Some(RequestId(number));
-        let plan = service.new_plan(id, names, Metadata::default(), Vec::new(), when);
+        let plan = service.new_plan(id, name(), owner, Metadata::default(), Vec::new(), when);
         service.plan_freeze(&Request::new(caller.clone()), plan).await
     };
     let full = |limit| Ok(Err(PlansRefusal::TooMany { limit }));

@@ -37,7 +37,8 @@ impl Collector {
     }
 
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let (authority, deadline) = (self.authority.clone(), self.deadline);
+        let authority = self.authority.clone();
+        let deadline = self.deadline;
         // Sockets and timers need the runtime, and this is another thread.
         let sending = async move { tokio::time::timeout(deadline, post(authority, request)).await };
         match self.runtime.spawn(sending).await? {

@@ -21,12 +21,12 @@ mod on;
 #[cfg(feature = "otel")]
 mod variables;
 #[cfg(feature = "otel")]
-pub use on::{Entrance, Span, Traces, carried, step, tell};
+pub use on::{Entrance, Span, Traces, carried, record, step};
 
 #[cfg(not(feature = "otel"))]
 mod off;
 #[cfg(not(feature = "otel"))]
-pub use off::{Entrance, Span, Traces, carried, step, tell};
+pub use off::{Entrance, Span, Traces, carried, record, step};
 
 use oarlock_core::ids::LockName;
 use oarlock_text::text;
@@ -47,7 +47,7 @@ pub struct Settings<'a> {
 
 /// A part of the work on a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum TraceStep {
     /// A follower asks the leader.
     Forward,
     /// A command on its way through the log: queued, replicated, committed, applied.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use futures_util::future::BoxFuture;
 use hyper::{HeaderMap, Method};
 
-use super::{Fact, Settings, Step};
+use super::{Fact, Settings, TraceStep};
 
 /// No traces.
 #[derive(Debug, Clone, Default)]
@@ -64,7 +64,7 @@ impl Span {
         false
     }
 
-    pub fn tell(&self, _fact: Fact<'_>) {}
+    pub fn record(&self, _fact: Fact<'_>) {}
 
     pub fn answered(&self, _status: u16) {}
 
@@ -75,11 +75,11 @@ impl Span {
 }
 
 /// No span.
-pub fn step(_step: Step) -> Span {
+pub fn step(_step: TraceStep) -> Span {
     Span(())
 }
 
-pub fn tell(_fact: Fact<'_>) {}
+pub fn record(_fact: Fact<'_>) {}
 
 /// Returns the work unchanged.
 pub fn carried<F: Future>(work: F) -> F {

@@ -20,7 +20,7 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 use super::collector::Collector;
-use super::{Fact, Settings, Step, problem, variables};
+use super::{Fact, Settings, TraceStep, problem, variables};
 
 /// How long queued spans may take to reach the collector when the node stops.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(2);
@@ -142,18 +142,18 @@ impl Entrance {
         let parent = TraceContextPropagator::new()
             .extract_with_context(&Context::new(), &HeaderExtractor(headers));
         let span = teller.open("HTTP", SpanKind::Server, &parent);
-        let Some(told) = span.inner() else { return span };
+        let Some(inner) = span.inner() else { return span };
         let known = known(method);
         let name = known.unwrap_or("HTTP");
-        told.update_name(route.map_or_else(|| name.to_owned(), |route| format!("{name} {route}")));
-        told.set_attribute(KeyValue::new("http.request.method", known.unwrap_or("_OTHER")));
-        told.set_attribute(KeyValue::new("url.scheme", self.scheme));
+        inner.update_name(route.map_or_else(|| name.to_owned(), |route| format!("{name} {route}")));
+        inner.set_attribute(KeyValue::new("http.request.method", known.unwrap_or("_OTHER")));
+        inner.set_attribute(KeyValue::new("url.scheme", self.scheme));
         if let Some(route) = route {
-            told.set_attribute(KeyValue::new("http.route", route));
+            inner.set_attribute(KeyValue::new("http.route", route));
         }
         if let Some(at) = self.at {
-            told.set_attribute(KeyValue::new("server.address", at.ip().to_string()));
-            told.set_attribute(KeyValue::new("server.port", i64::from(at.port())));
+            inner.set_attribute(KeyValue::new("server.address", at.ip().to_string()));
+            inner.set_attribute(KeyValue::new("server.port", i64::from(at.port())));
         }
         span
     }
@@ -187,7 +187,7 @@ impl Span {
         self.0.is_some()
     }
 
-    pub fn tell(&self, fact: Fact<'_>) {
+    pub fn record(&self, fact: Fact<'_>) {
         if let Some(span) = self.inner() {
             span.set_attribute(attribute(fact));
         }
@@ -213,19 +213,19 @@ impl Span {
 }
 
 /// Opens a step below the current span, or none if there is no current span.
-pub fn step(step: Step) -> Span {
+pub fn step(step: TraceStep) -> Span {
     let (name, kind) = match step {
-        Step::Forward => ("forward to leader", SpanKind::Client),
-        Step::Propose => ("propose", SpanKind::Internal),
-        Step::Wait => ("wait in queue", SpanKind::Internal),
-        Step::Confirm => ("confirm leadership", SpanKind::Internal),
+        TraceStep::Forward => ("forward to leader", SpanKind::Client),
+        TraceStep::Propose => ("propose", SpanKind::Internal),
+        TraceStep::Wait => ("wait in queue", SpanKind::Internal),
+        TraceStep::Confirm => ("confirm leadership", SpanKind::Internal),
     };
     let open = |context: &Context| Some(context.get::<Teller>()?.open(name, kind, context));
     Context::map_current(open).unwrap_or_default()
 }
 
 /// Records a fact in the current span, if there is one.
-pub fn tell(fact: Fact<'_>) {
+pub fn record(fact: Fact<'_>) {
     Context::map_current(|context| {
         if context.get::<Teller>().is_some() {
             context.span().set_attribute(attribute(fact));

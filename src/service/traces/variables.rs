@@ -108,9 +108,9 @@ pub(super) fn resource(settings: &Settings<'_>) -> Resource {
         ("service.version", env!("CARGO_PKG_VERSION").to_owned()),
         ("service.instance.id", settings.node_id.to_string()),
     ];
-    let own = own.into_iter().filter(|(key, _)| !names(&format!("{key}=")));
+    let unset = own.into_iter().filter(|(key, _)| !names(&format!("{key}=")));
     resource
-        .with_attributes(own.map(|(key, value)| opentelemetry::KeyValue::new(key, value)))
+        .with_attributes(unset.map(|(key, value)| opentelemetry::KeyValue::new(key, value)))
         .build()
 }
 

@@ -23,12 +23,12 @@ const QUEUED_LOOK: Duration = Duration::from_millis(20);
 
 /// What finds a request in a queue.
 #[derive(Clone, Copy)]
-struct Place {
+struct QueuePlace {
     lease_id: LeaseId,
     request_id: Option<RequestId>,
 }
 
-impl Place {
+impl QueuePlace {
     /// The place of a call that may wait in a queue.
     fn of(call: &Call) -> Option<Self> {
         let Call::Propose(command) = call else { return None };
@@ -50,7 +50,7 @@ impl<R: Replicator> App<R> {
     }
 
     async fn call(&self, call: Call) -> Result<Reply, Refusal> {
-        if let Some(place) = Place::of(&call) {
+        if let Some(place) = QueuePlace::of(&call) {
             // Boxed, because most calls do not wait and need not have room for this.
             return Box::pin(self.ask_in_queue(call, place)).await;
         }
@@ -95,7 +95,7 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    async fn ask_in_queue(&self, call: Call, place: Place) -> Result<Reply, Refusal> {
+    async fn ask_in_queue(&self, call: Call, place: QueuePlace) -> Result<Reply, Refusal> {
         tokio::select! {
             biased;
             reply = self.service.call_as(&self.request, call) => Ok(reply?),
@@ -105,7 +105,7 @@ impl<R: Replicator> App<R> {
 
     /// Ends the connection once its client has hung up and the request is known to be queued: until
     /// then the lock may be granted at once, and the client reads the answer.
-    async fn leave_with_client(&self, place: Place) -> Infallible {
+    async fn leave_with_client(&self, place: QueuePlace) -> Infallible {
         self.client.input_ended().await;
         while !self.is_queued(place).await {
             tokio::time::sleep(QUEUED_LOOK).await;
@@ -115,7 +115,7 @@ impl<R: Replicator> App<R> {
     }
 
     /// Whether the request stands in a queue, as far as this node has applied the log.
-    async fn is_queued(&self, place: Place) -> bool {
+    async fn is_queued(&self, place: QueuePlace) -> bool {
         let is_repeat = |id| !self.service.waiting_of_request(id).is_empty();
         if place.request_id.is_some_and(is_repeat) {
             return true;

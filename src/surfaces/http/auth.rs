@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Method};
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
@@ -25,7 +25,7 @@ pub(super) fn authorize<'a, R: Replicator>(
     app: &App<R>,
     route: &Route,
     method: &Method,
-    credentials: impl FnOnce() -> Result<Shown<'a>, ServiceError>,
+    credentials: impl FnOnce() -> Result<ShownCredential<'a>, ServiceError>,
 ) -> Result<Option<Caller>, Refusal> {
     if !app.service.requires_credentials() {
         return Ok(None);

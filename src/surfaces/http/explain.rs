@@ -42,7 +42,7 @@ impl<R: Replicator> App<R> {
         let estimate = self.service.hold_times.estimate_ms(&contention.name, first, position, now);
         // No request is granted before the lock reopens.
         let closed_ms = why.reopens_in_ms.unwrap_or(0);
-        let estimate_ms = estimate.filter(|_| busy).map(|ms| ms.max(closed_ms));
+        let estimate_ms = if busy { estimate.map(|ms| ms.max(closed_ms)) } else { None };
         Why { estimate_ms, ..why }
     }
 

@@ -88,7 +88,8 @@ impl Route {
 /// Splits a pattern at its placeholder.
 const fn split(pattern: &str) -> (&str, &str) {
     let bytes = pattern.as_bytes();
-    let (mut begin, mut end) = (0, bytes.len());
+    let mut begin = 0;
+    let mut end = bytes.len();
     while begin < bytes.len() && bytes[begin] != b'{' {
         begin += 1;
     }

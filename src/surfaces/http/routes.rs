@@ -20,7 +20,7 @@ use tower_service::Service as _;
 use super::app::App;
 use super::auth;
 use super::beside::{self, Surfaces};
-use super::calls::frequent::{Kind, answer_routed};
+use super::calls::frequent::{FrequentKind, answer_routed};
 use super::calls::{
     backup, freezes, hold, leases, locks, many, members, node, plans, records, sessions, tokens,
     watch,
@@ -45,13 +45,13 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
         (Route::new("/metrics", needs::LIST).for_administration(), get(at_once(node::metrics::<R>))),
         (Route::new("/openapi.json", &[]), get(node::openapi())),
         (Route::new("/v1/locks", needs::LIST).except(&[("POST", needs::HOLD)]), get(locks::list::<R>).post(many::acquire::<R>)),
-        (LOCK, get(frequent(Kind::Inspect)).post(frequent(Kind::Acquire)).delete(locks::force_release::<R>)),
-        (LEASE, get(leases::look::<R>).delete(frequent(Kind::Release))),
-        (LEASE_RENEW, post(frequent(Kind::Renew))),
+        (LOCK, get(frequent(FrequentKind::Inspect)).post(frequent(FrequentKind::Acquire)).delete(locks::force_release::<R>)),
+        (LEASE, get(leases::look::<R>).delete(frequent(FrequentKind::Release))),
+        (LEASE_RENEW, post(frequent(FrequentKind::Renew))),
         (Route::new("/v1/leases/{id}/hand-over", needs::HOLD), post(many::hand_over::<R>)),
         (Route::new("/v1/sessions", needs::HOLD), post(sessions::open::<R>)),
         (Route::new("/v1/sessions/{id}", needs::HOLD), get(sessions::look::<R>).delete(sessions::close::<R>)),
-        (SESSION_RENEW, post(frequent(Kind::RenewSession))),
+        (SESSION_RENEW, post(frequent(FrequentKind::RenewSession))),
         (Route::new("/v1/freezes", needs::ASK).except(&[("POST", needs::HOLD)]), get(freezes::list::<R>).post(freezes::freeze::<R>)),
         (Route::new("/v1/freezes/lift", needs::FORCE), post(freezes::lift::<R>)),
         (Route::new("/v1/freezes/{id}", needs::UNPLAN), delete(plans::remove::<R>)),
@@ -150,8 +150,8 @@ impl<R: Replicator> Api<R> {
     }
 
     fn refuse_method(&self, allow: Option<&HeaderValue>) -> Response {
-        let allow = allow.and_then(|allow| allow.to_str().ok()).unwrap_or_default();
-        let allow = allow.replace(',', ", ");
+        let allow =
+            allow.and_then(|allow| allow.to_str().ok()).unwrap_or_default().replace(',', ", ");
         let detail = format!("this path supports {allow}");
         let mut refused = problems::METHOD_NOT_ALLOWED.refuse(detail).into_response();
         if let Ok(allow) = HeaderValue::try_from(allow) {

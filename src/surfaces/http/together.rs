@@ -21,8 +21,8 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 use tokio::sync::oneshot;
 
-/// Most commands in one call. The refusal of each may name ten holders with their metadata, and all fit into a frame between
-/// nodes.
+/// Maximum number of commands in one call. The refusal of each may name ten holders with their metadata, and all fit into a
+/// frame between nodes.
 const TOGETHER_MAX: usize = 64;
 
 type Answer = Result<Reply, ServiceError>;

@@ -37,24 +37,24 @@ pub(super) const LOST: &str = "no existing lock lease found";
 #[derive(Debug)]
 pub(super) enum Failed {
     /// Said in the `err` field.
-    Told(String),
+    Message(String),
     /// The caller has no right to the call.
     Denied(ServiceError),
 }
 
 impl From<ServiceError> for Failed {
     fn from(error: ServiceError) -> Self {
-        if error.is_denial() { Self::Denied(error) } else { Self::Told(error.to_string()) }
+        if error.is_denial() { Self::Denied(error) } else { Self::Message(error.to_string()) }
     }
 }
 
 /// One client at one node.
-pub(super) struct Locks<'a, R: Replicator> {
+pub(super) struct LockgateLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
     pub(super) request: &'a Request,
 }
 
-impl<R: Replicator> Locks<'_, R> {
+impl<R: Replicator> LockgateLocks<'_, R> {
     /// Takes a lock, or fails at once. Clients then ask again every 2 s.
     pub(super) async fn acquire(
         &self,
@@ -63,7 +63,7 @@ impl<R: Replicator> Locks<'_, R> {
         is_shared: bool,
     ) -> Result<(LeaseId, Token), Failed> {
         let lease_id = self.service.mint_lease_id();
-        let ttl = Ttl::new(TTL_MS).map_err(|invalid| Failed::Told(invalid.0))?;
+        let ttl = Ttl::new(TTL_MS).map_err(|invalid| Failed::Message(invalid.0))?;
         let acquire = Acquire {
             lease_id,
             name,
@@ -76,13 +76,13 @@ impl<R: Replicator> Locks<'_, R> {
             metadata: Metadata::default(),
             lock_delay: LockDelay::NONE,
         };
-        let taken = || Failed::Told(TAKEN.to_owned());
+        let taken = || Failed::Message(TAKEN.to_owned());
         match self.propose(ask::take(Command::Acquire(acquire))).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
             Ok(Err(
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),
             )) => Err(taken()),
-            Ok(Err(rejection)) => Err(Failed::Told(refused(&rejection))),
+            Ok(Err(rejection)) => Err(Failed::Message(refused(&rejection))),
             Err(error @ ServiceError::OverQuota { .. }) => Err(error.into()),
             Err(error) if error.is_denial() => Err(error.into()),
             // Programs that use lockgate give up at any other text.
@@ -148,11 +148,11 @@ impl<R: Replicator> Locks<'_, R> {
     /// The answer to a renewal or release that had no effect. Mostly the client has lost its lock.
     async fn refusal(&self, rejection: &Rejection, name: &LockName) -> Failed {
         let (Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = rejection else {
-            return Failed::Told(refused(rejection));
+            return Failed::Message(refused(rejection));
         };
         let lock = self.service.ask(self.request, ask::lock(name.clone(), 0)).await;
         let is_taken = lock.is_ok_and(|lock| lock.body.holder_count > 0);
-        Failed::Told(if is_taken { LOST_AND_TAKEN } else { LOST }.to_owned())
+        Failed::Message(if is_taken { LOST_AND_TAKEN } else { LOST }.to_owned())
     }
 }
 

@@ -14,8 +14,8 @@ use oarlock_service::request::Request;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::locks::{Failed, Locks};
-use super::wire::{Acquired, Done, Fields, Handle, Health, Malformed, NewClient};
+use super::locks::{Failed, LockgateLocks};
+use super::wire::{Acquired, ErrAnswer, Fields, Handle, Health, Malformed, NewClient};
 use crate::net::http::{
     self, BodyLimits, HttpRequest, HttpSurface, Identified, TEXT, encode, with_type,
 };
@@ -32,7 +32,7 @@ pub struct Lockgate<R: Replicator> {
 
 /// One of the calls about locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum LockAction {
     Acquire,
     Renew,
     Release,
@@ -40,9 +40,9 @@ enum Kind {
 
 /// What a path asks for.
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum LockgateRoute {
     /// With the beginning of the lock's name.
-    Lock(Kind, String),
+    Lock(LockAction, String),
     NewClient,
     Health,
     Welcome,
@@ -63,7 +63,9 @@ impl<R: Replicator> Lockgate<R> {
         let Some(asked) = asked(path) else { return not_found(path) };
         // Before the body is read. Every client may make the other calls.
         let request = match request {
-            Err(refused) if matches!(asked, Asked::Lock(..)) => return failed(refused.into()),
+            Err(refused) if matches!(asked, LockgateRoute::Lock(..)) => {
+                return failed(refused.into());
+            }
             request => request.unwrap_or_default(),
         };
         let (parts, body) = http.into_parts();
@@ -80,20 +82,20 @@ impl<R: Replicator> Lockgate<R> {
             fields => fields,
         };
         let answer = match asked {
-            Asked::Lock(kind, prefix) => {
+            LockgateRoute::Lock(kind, prefix) => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 self.lock(kind, &prefix, &request, address, fields).await
             }
-            Asked::NewClient => optional(fields).map(|_| {
+            LockgateRoute::NewClient => optional(fields).map(|_| {
                 let bits = self.service.mint_lease_id().0;
                 let id = uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid();
                 json(&NewClient { err: String::new(), client_id: id.to_string() })
             }),
-            Asked::Health => optional(fields).and_then(|mut fields| {
+            LockgateRoute::Health => optional(fields).and_then(|mut fields| {
                 let echo = fields.text("echo")?;
                 Ok(json(&Health { err: String::new(), echo, status: "OK" }))
             }),
-            Asked::Welcome => {
+            LockgateRoute::Welcome => {
                 let page =
                     "oarlock serves werf here: werf --synchronization http://HOST:PORT/werf\n";
                 Ok(with_type(StatusCode::OK, TEXT, page))
@@ -107,7 +109,7 @@ impl<R: Replicator> Lockgate<R> {
 
     async fn lock(
         &self,
-        kind: Kind,
+        kind: LockAction,
         prefix: &str,
         request: &Request,
         address: Option<SocketAddr>,
@@ -115,23 +117,25 @@ impl<R: Replicator> Lockgate<R> {
     ) -> Result<Response, Malformed> {
         let mut fields = fields?;
         // A client sends a release once, perhaps with its last breath.
-        let request = if kind == Kind::Acquire { request.clone() } else { request.detached() };
-        let locks = Locks { service: &self.service, request: &request };
+        let request =
+            if kind == LockAction::Acquire { request.clone() } else { request.detached() };
+        let locks = LockgateLocks { service: &self.service, request: &request };
         let named = |name: &str| -> Result<LockName, Failed> {
-            names::from_key(prefix, name.as_bytes()).map_err(|invalid| Failed::Told(invalid.0))
+            names::from_key(prefix, name.as_bytes()).map_err(|invalid| Failed::Message(invalid.0))
         };
-        if kind != Kind::Acquire {
+        if kind != LockAction::Acquire {
             let handle = Handle::of(fields)?;
             let done = match named(&handle.lock_name) {
-                Ok(name) if kind == Kind::Renew => locks.renew(&handle.uuid, &name).await,
+                Ok(name) if kind == LockAction::Renew => locks.renew(&handle.uuid, &name).await,
                 Ok(name) => locks.release(&handle.uuid, &name).await,
                 Err(failed) => Err(failed),
             };
-            return Ok(done.map_or_else(failed, |()| json(&Done { err: String::new() })));
+            return Ok(done.map_or_else(failed, |()| json(&ErrAnswer { err: String::new() })));
         }
         let lock_name = fields.text("lockName")?;
         let mut options = fields.object("opts")?;
-        let (is_shared, acquirer) = (options.truth("shared")?, options.text("acquirerId")?);
+        let is_shared = options.truth("shared")?;
+        let acquirer = options.text("acquirerId")?;
         let owner = match acquirer.as_str() {
             "" => unnamed(&request.caller, "lockgate client", address),
             acquirer => owner(acquirer, address),
@@ -148,7 +152,7 @@ impl<R: Replicator> Lockgate<R> {
                 http::add_token(answer.headers_mut(), token);
                 answer
             }
-            Err(Failed::Told(err)) => json(&Acquired { lock_handle: Handle::default(), err }),
+            Err(Failed::Message(err)) => json(&Acquired { lock_handle: Handle::default(), err }),
             Err(denied) => failed(denied),
         })
     }
@@ -164,25 +168,25 @@ impl<R: Replicator> HttpSurface for Lockgate<R> {
     }
 }
 
-fn asked(path: &str) -> Option<Asked> {
+fn asked(path: &str) -> Option<LockgateRoute> {
     // An address that ends in a slash gives a double one here.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let (root, namespace, call) = match segments.as_slice() {
         ["lockgate", namespace, call] => ("lockgate", namespace, *call),
         ["werf", client_id, "locker", call] => ("werf", client_id, *call),
-        ["werf"] => return Some(Asked::Welcome),
-        ["werf", "health"] => return Some(Asked::Health),
-        ["werf", "new-client-id"] => return Some(Asked::NewClient),
+        ["werf"] => return Some(LockgateRoute::Welcome),
+        ["werf", "health"] => return Some(LockgateRoute::Health),
+        ["werf", "new-client-id"] => return Some(LockgateRoute::NewClient),
         _ => return None,
     };
     let kind = match call {
-        "acquire" => Kind::Acquire,
-        "renew-lease" => Kind::Renew,
-        "release" => Kind::Release,
+        "acquire" => LockAction::Acquire,
+        "renew-lease" => LockAction::Renew,
+        "release" => LockAction::Release,
         _ => return None,
     };
     let namespace = percent_decode_str(namespace).decode_utf8_lossy();
-    Some(Asked::Lock(kind, format!("{root}/{}/", names::segment(&namespace))))
+    Some(LockgateRoute::Lock(kind, format!("{root}/{}/", names::segment(&namespace))))
 }
 
 fn not_found(path: &str) -> Response {
@@ -197,7 +201,7 @@ fn not_found(path: &str) -> Response {
 /// The answer to a renewal or release that failed, and to every call without a right.
 fn failed(failed: Failed) -> Response {
     match failed {
-        Failed::Told(err) => json(&Done { err }),
+        Failed::Message(err) => json(&ErrAnswer { err }),
         Failed::Denied(error) => {
             let status = match error {
                 ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,

@@ -85,7 +85,7 @@ pub(super) struct Acquired {
 
 /// The answer to a renewal or release. An empty text is success.
 #[derive(Debug, Serialize)]
-pub(super) struct Done {
+pub(super) struct ErrAnswer {
     pub(super) err: String,
 }
 

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::error::ServiceError;
 
 use super::surface::Peer;
@@ -13,11 +13,11 @@ use super::surface::Peer;
 pub(crate) fn credentials_of<'a>(
     headers: &'a HeaderMap,
     peer: Option<&'a Peer>,
-) -> Result<Shown<'a>, ServiceError> {
+) -> Result<ShownCredential<'a>, ServiceError> {
     let mut headers = headers.get_all(AUTHORIZATION).iter();
     let header = headers.next().map(|header| {
         // One that cannot be read, or comes twice, is no key.
-        header.to_str().ok().filter(|_| headers.next().is_none()).unwrap_or_default()
+        if headers.next().is_none() { header.to_str().unwrap_or_default() } else { "" }
     });
     credentials(header, peer)
 }
@@ -37,13 +37,15 @@ pub(crate) fn password_of(headers: &HeaderMap) -> Option<String> {
 pub(crate) fn credentials<'a>(
     header: Option<&'a str>,
     peer: Option<&'a Peer>,
-) -> Result<Shown<'a>, ServiceError> {
+) -> Result<ShownCredential<'a>, ServiceError> {
     let Some(header) = header else {
         let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        return Ok(certificate.map_or(Shown::Nothing, Shown::Certificate));
+        return Ok(certificate.map_or(ShownCredential::Nothing, ShownCredential::Certificate));
     };
     match header.split_once(' ') {
-        Some((scheme, word)) if scheme.eq_ignore_ascii_case("bearer") => Ok(Shown::Key(word)),
+        Some((scheme, word)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Ok(ShownCredential::Key(word))
+        }
         Some(_) | None => Err(ServiceError::Unauthenticated(
             "the Authorization header has to be `Bearer` and one access token".to_owned(),
         )),

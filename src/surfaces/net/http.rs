@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use oarlock_core::ids::Token;
 use oarlock_service::Service;
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
@@ -57,7 +57,7 @@ pub(crate) fn identify<R: Replicator>(
     asked: fmt::Arguments<'_>,
 ) -> Result<Caller, ServiceError> {
     if let Some(token) = password_of(request.headers()) {
-        return service.identify(Shown::Key(&token), asked);
+        return service.identify(ShownCredential::Key(&token), asked);
     }
     let peer = request.extensions().get::<Peer>();
     service.identify(credentials_of(request.headers(), peer)?, asked)
@@ -88,7 +88,7 @@ impl BodyLimits {
 pub(crate) enum Unread {
     /// It has more bytes than it may, and was drained.
     TooLarge(usize),
-    /// The same, and the client may still be sending it.
+    /// The body is too large, and the client may still be sending it.
     FarTooLarge(usize),
     TooSlow,
     /// The client closed its side before the end, or sent a malformed chunk.
@@ -180,7 +180,7 @@ async fn gather(mut body: Body, limits: BodyLimits) -> Result<Bytes, Unread> {
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // A lease fits, so that most answers are not moved while they are written.
     let mut text = Vec::with_capacity(512);
-    let _infallible = serde_json::to_writer(&mut text, value);
+    let _ = serde_json::to_writer(&mut text, value);
     text
 }
 

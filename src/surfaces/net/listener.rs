@@ -76,8 +76,9 @@ pub async fn serve<S: Surface>(
                 let is_extra = slot.is_none();
                 let local_address = stream.local_addr().ok();
                 let peer = Peer { address, local_address, certificate: None, is_extra };
-                let (surface, stopping) = (surface.clone(), stopping.subscribe());
-                let serving = connection(stream, (surface, peer), tls.clone(), stopping, slot);
+                let surface = surface.clone();
+                let stopping = stopping.subscribe();
+                let serving = connection(stream, surface, peer, tls.clone(), stopping, slot);
                 let task = connections.spawn(serving);
                 if is_extra {
                     add_extra(&mut extra, task);
@@ -122,7 +123,8 @@ fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
 
 async fn connection<S: Surface>(
     stream: TcpStream,
-    (surface, mut peer): (S, Peer),
+    surface: S,
+    mut peer: Peer,
     tls: Option<Arc<Material>>,
     stopping: watch::Receiver<bool>,
     _slot: Option<OwnedSemaphorePermit>,
@@ -134,8 +136,8 @@ async fn connection<S: Surface>(
     if let Err(error) = keep_alive(&stream) {
         tracing::debug!(peer = %address, %error, "probe a silent connection");
     }
-    let extra = || tokio::time::sleep(EXTRA_TIMEOUT).map(|()| CloseReason::Extra).boxed();
-    let extra = peer.is_extra.then(extra);
+    let expire = || tokio::time::sleep(EXTRA_TIMEOUT).map(|()| CloseReason::Extra).boxed();
+    let extra = peer.is_extra.then(expire);
     let Some(tls) = tls else {
         let end = CloseReason::wait_for(extra, stopping);
         return surface.connection(Box::new(stream), peer, end).await;
@@ -162,7 +164,8 @@ async fn connection<S: Surface>(
             Box::pin(surface.connection(Box::new(stream), peer, end)).await;
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            let (why, name) = (explain(&error), refused.unwrap_or_default());
+            let why = explain(&error);
+            let name = refused.unwrap_or_default();
             if let Some(unlogged) = tls.refusals.note(&name, &why, now_s()) {
                 tracing::warn!(
                     peer = %address, name, why, unlogged,

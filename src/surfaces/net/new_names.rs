@@ -119,7 +119,8 @@ fn check_form(characters: &[char]) -> Result<(), Invalid> {
 /// emoji, and the selector that makes a symbol an emoji.
 fn is_shown(characters: &[char], at: usize) -> bool {
     let near = |at: Option<usize>| at.and_then(|at| characters.get(at)).copied().unwrap_or('/');
-    let (before, after) = (near(at.checked_sub(1)), near(at.checked_add(1)));
+    let before = near(at.checked_sub(1));
+    let after = near(at.checked_add(1));
     match near(Some(at)) {
         NON_JOINER => {
             let is_mark = |character: &&char| canonical_combining_class(**character) != 0;

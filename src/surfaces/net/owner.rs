@@ -18,8 +18,8 @@ pub(crate) fn owner(name: &str, address: Option<SocketAddr>) -> Owner {
     let mut short: String = name.chars().filter(|it| !it.is_control()).collect();
     short.truncate(short.floor_char_boundary(NAME_BYTES_MAX));
     let address = address.map(|address| address.to_string()).unwrap_or_default();
-    let text = format!("{} {address}", short.trim());
-    let text = if text.trim().is_empty() { "unknown" } else { text.trim() };
+    let joined = format!("{} {address}", short.trim());
+    let text = if joined.trim().is_empty() { "unknown" } else { joined.trim() };
     Owner::new(text).expect("a short text without control characters is an owner")
 }
 

@@ -39,7 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> ReadWrite for S {}
 /// Closes the sending side. Fails if the connection was reset before: the client had not read everything.
 pub(crate) async fn close<S: AsyncWrite + Unpin>(stream: &mut S) -> io::Result<()> {
     // A shutdown hides that. A write without bytes only reports it.
-    let _no_bytes = stream.write(&[]).await?;
+    let _ = stream.write(&[]).await?;
     stream.shutdown().await
 }
 

@@ -37,7 +37,7 @@ pub(super) fn written_integer(text: &[u8]) -> Option<i64> {
         number.checked_mul(10)?.checked_add(sign * i64::from(digit))
     };
     let number = digits.iter().try_fold(0, append);
-    number.filter(|_| is_as_written)
+    if is_as_written { number } else { None }
 }
 
 /// Whether an argument is this word, in any case.
@@ -61,7 +61,8 @@ pub(super) fn exact_sum(one: &[u8], other: &[u8]) -> Option<String> {
     let digits = format!("{:0>1$}", sum.unsigned_abs(), PLACES + 1);
     let (whole, places) = digits.split_at(digits.len() - PLACES);
     let places = places.trim_end_matches('0');
-    let (sign, point) = (if sum < 0 { "-" } else { "" }, if places.is_empty() { "" } else { "." });
+    let sign = if sum < 0 { "-" } else { "" };
+    let point = if places.is_empty() { "" } else { "." };
     Some([sign, whole, point, places].concat())
 }
 

@@ -17,9 +17,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::arguments::is;
+use super::clients::registry::Listed;
 use super::parse::{Parser, RawCommand};
 use super::reply::{Reply, Version};
-use super::session::{Session, Shared};
+use super::session::{ListenerState, Session};
 use crate::net::client::WatchedStream;
 use crate::net::surface::{ClientStream, CloseReason, Peer, Surface, close};
 
@@ -38,11 +39,11 @@ const USUAL_REPLY_BYTES: usize = 64;
 const BATCH_MAX: usize = 1_024;
 /// How much a client may send while it leaves replies unread. Beyond that the rest stays in the socket.
 const AHEAD_BYTES_MAX: usize = 1024 * 1024;
-/// The same limit, and that of a command, for a client that still has to authenticate.
+/// The limit of unread input, and of a command, for a client that still has to authenticate.
 const STRANGER_BYTES_MAX: usize = 16 * 1024;
 
 /// The Redis protocol of one node.
-pub struct Redis<R: Replicator>(Arc<Shared<R>>);
+pub struct Redis<R: Replicator>(Arc<ListenerState<R>>);
 
 impl<R: Replicator> Clone for Redis<R> {
     fn clone(&self) -> Self {
@@ -53,7 +54,7 @@ impl<R: Replicator> Clone for Redis<R> {
 impl<R: Replicator> Redis<R> {
     /// `wall_ms` is the wall clock in milliseconds since 1970: clients may give the end of a key by it.
     pub fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
-        Self(Arc::new(Shared::new(service, wall_ms)))
+        Self(Arc::new(ListenerState::new(service, wall_ms)))
     }
 }
 
@@ -73,13 +74,8 @@ impl<R: Replicator> Surface for Redis<R> {
         let mut parser = Parser::default();
         let mut input = Input::default();
         let listed = Arc::clone(session.listed());
-        let end = async {
-            tokio::select! {
-                why = end => why,
-                () = listed.killed.notified() => CloseReason::Extra,
-            }
-        };
-        let (mut end, mut out) = (pin!(end), Vec::new());
+        let mut end = pin!(end_or_kill(end, &listed));
+        let mut out = Vec::new();
         loop {
             out.clear();
             // Idle connections keep no memory of long replies.
@@ -88,7 +84,7 @@ impl<R: Replicator> Surface for Redis<R> {
             let batch = tokio::select! {
                 biased;
                 batch = next_batch(&mut stream, &mut parser, &mut input) => Some(batch),
-                heard = session.messages(&mut out) => match heard {
+                received = session.messages(&mut out) => match received {
                     Ok(()) => None,
                     Err(why) => {
                         return tracing::debug!(peer = %address, why, "end a subscription");
@@ -138,6 +134,14 @@ impl<R: Replicator> Surface for Redis<R> {
     }
 }
 
+/// Returns when the listener ends the connection, or another client kills it.
+async fn end_or_kill(end: impl Future<Output = CloseReason>, listed: &Listed) -> CloseReason {
+    tokio::select! {
+        why = end => why,
+        () = listed.killed.notified() => CloseReason::Extra,
+    }
+}
+
 /// What has arrived from a client, and is no part of a command that was read.
 #[derive(Default)]
 struct Input {
@@ -168,7 +172,7 @@ async fn answer<R: Replicator>(
         biased;
         () = answering.as_mut() => false,
         why = end => {
-            let _replies_so_far = why.last(address, answering).await;
+            let _ = why.last(address, answering).await;
             true
         }
     }
@@ -204,7 +208,7 @@ async fn hang_up<S: AsyncRead + AsyncWrite + Unpin>(
     mut space: BytesMut,
     reads_rest: bool,
 ) {
-    let _client_may_be_gone = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
+    let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
     if !reads_rest {
         return;
     }
@@ -214,17 +218,17 @@ async fn hang_up<S: AsyncRead + AsyncWrite + Unpin>(
             space.reserve(READ_BYTES);
         }
     };
-    let _client_may_send_more = timeout(REST_TIMEOUT, rest).await;
+    let _ = timeout(REST_TIMEOUT, rest).await;
 }
 
 async fn refuse<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
     let mut out = Vec::new();
     Reply::error(why).write(Version::Two, &mut out);
-    let told = async {
+    let sending = async {
         stream.write_all(&out).await?;
         stream.shutdown().await
     };
-    let _client_may_be_gone = timeout(Duration::from_secs(1), told).await;
+    let _ = timeout(Duration::from_secs(1), sending).await;
 }
 
 /// Waits for commands and takes all that have arrived, with the error if the bytes behind them are no command.

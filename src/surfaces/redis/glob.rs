@@ -3,7 +3,8 @@
 /// Whether a text matches a pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`. Takes at most as many steps as
 /// the product of both lengths.
 pub(super) fn is_match(pattern: &[u8], key: &[u8]) -> bool {
-    let (mut at, mut read) = (0, 0);
+    let mut at = 0;
+    let mut read = 0;
     // Where the last star stands, and the first byte that it does not cover yet.
     let mut star: Option<(usize, usize)> = None;
     while read < key.len() {
@@ -39,7 +40,8 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
 /// The length of a set of bytes with its closing bracket, if the byte is in it.
 fn class(set: &[u8], byte: u8) -> Option<usize> {
     let is_inverted = set.first() == Some(&b'^');
-    let (mut at, mut is_in) = (usize::from(is_inverted), false);
+    let mut at = usize::from(is_inverted);
+    let mut is_in = false;
     while let Some(&first) = set.get(at) {
         at += 1;
         if first == b']' {

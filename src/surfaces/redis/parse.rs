@@ -11,13 +11,13 @@ use smallvec::SmallVec;
 use super::arguments::written_integer;
 use super::reply::Reply;
 
-/// Most arguments of a command, its name included. Clean-up scripts name thousands of keys at once.
+/// Maximum number of arguments of a command, its name included. Clean-up scripts name thousands of keys at once.
 const ARGUMENTS_MAX: usize = 16 * 1_024;
 /// Redis refuses more arguments.
 const COUNT_MAX: usize = 0x7fff_ffff;
 /// Arguments that take no memory of their own.
 const USUAL_ARGUMENTS: usize = 8;
-/// Most bytes of a command: a value of 1 MiB, and what belongs to it. Keys and values have limits of their own.
+/// Maximum size of a command: a value of 1 MiB, and what belongs to it. Keys and values have limits of their own.
 const COMMAND_BYTES_MAX: usize = (1024 + 64) * 1024;
 /// Redis refuses more in one argument.
 const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -119,8 +119,9 @@ impl Parser {
     }
 
     fn expect(&mut self, length: i64) -> Result<(), Reply> {
-        let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
-        let length = length.ok_or_else(|| error("invalid bulk length"))?;
+        let Ok(length @ ..=BULK_BYTES_MAX) = usize::try_from(length) else {
+            return Err(error("invalid bulk length"));
+        };
         self.bytes = self.bytes.saturating_add(length);
         if self.bytes > COMMAND_BYTES_MAX {
             return Err(error(&format!("a command has at most {COMMAND_BYTES_MAX} bytes here")));
@@ -163,7 +164,8 @@ fn number(text: &[u8], invalid: &str) -> Result<Option<(i64, usize)>, Reply> {
 /// Takes a typed command: words between spaces, with quotes as in a shell.
 fn typed(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
     let Some((line, length)) = line(buffer, "too big inline request")? else { return Ok(None) };
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let (word, after) = word(rest).ok_or_else(|| error("unbalanced quotes in request"))?;
         words.push(word.into());
@@ -176,7 +178,9 @@ fn typed(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
 /// Splits off the first word. `None` if a quote is not closed, or a closed one is not followed by a
 /// space.
 fn word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (mut word, mut quote, mut at) = (Vec::new(), None, 0);
+    let mut word = Vec::new();
+    let mut quote = None;
+    let mut at = 0;
     while let Some(&byte) = text.get(at) {
         at += 1;
         match (quote, byte) {

@@ -11,7 +11,7 @@ use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::query::KeyView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::auth::right::{Scope, Verb};
 use oarlock_service::caller::Caller;
 use oarlock_service::error::ServiceError;
@@ -39,7 +39,7 @@ const REMEMBERED_MAX: usize = 1_000;
 const NODE_ID_SHIFT: u32 = 40;
 
 /// What all connections of a listener share.
-pub(super) struct Shared<R: Replicator> {
+pub(super) struct ListenerState<R: Replicator> {
     pub(super) service: Arc<Service<R>>,
     /// The wall clock in milliseconds since 1970.
     pub(super) wall_ms: fn() -> u64,
@@ -55,9 +55,10 @@ pub(super) struct Shared<R: Replicator> {
     pub(super) clients: Arc<Clients>,
 }
 
-impl<R: Replicator> Shared<R> {
+impl<R: Replicator> ListenerState<R> {
     pub(super) fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
-        let (followers, clients) = (Arc::default(), Arc::default());
+        let followers = Arc::default();
+        let clients = Arc::default();
         service.on_question(answer_here(&followers, &clients));
         // The ids of clients differ from node to node, so that one can end a client of another.
         let first = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
@@ -147,7 +148,7 @@ pub(super) struct Queue {
 
 /// One client.
 pub(super) struct Session<R: Replicator> {
-    pub(super) shared: Arc<Shared<R>>,
+    pub(super) shared: Arc<ListenerState<R>>,
     /// Travels with the calls for the present commands.
     pub(super) request: Request,
     pub(super) client: Client,
@@ -175,12 +176,12 @@ impl<R: Replicator> LeaseIds for Session<R> {
 }
 
 impl<R: Replicator> Session<R> {
-    pub(super) fn new(shared: Arc<Shared<R>>, peer: Peer) -> Self {
+    pub(super) fn new(shared: Arc<ListenerState<R>>, peer: Peer) -> Self {
         let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         let client = Client::new(&shared.service.pauses);
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
-            listed: shared.clients.add(id, (peer.address, peer.local_address)),
+            listed: shared.clients.add(id, peer.address, peer.local_address),
             request: client.request(Caller::default()).within(DEADLINE),
             client,
             is_known: false,
@@ -216,12 +217,12 @@ impl<R: Replicator> Session<R> {
         self.transaction = Transaction::default();
         if let Some(certificate) = self.peer.certificate.clone() {
             // Without a right of its own, the client may still show a token.
-            let _refused = self.identify(Shown::Certificate(&certificate));
+            let _ = self.identify(ShownCredential::Certificate(&certificate));
         }
         self.rename();
     }
 
-    pub(super) fn identify(&mut self, shown: Shown<'_>) -> Result<(), ServiceError> {
+    pub(super) fn identify(&mut self, shown: ShownCredential<'_>) -> Result<(), ServiceError> {
         let asked = format_args!("AUTH from {}", self.peer.address);
         self.request.caller = self.shared.service.identify(shown, asked)?;
         self.is_known = self.shared.service.requires_credentials();
@@ -288,8 +289,11 @@ impl<R: Replicator> Session<R> {
 
     fn rename(&mut self) {
         let chosen = self.facts.name.as_ref().or(self.facts.library.as_ref());
-        let chosen = chosen.map(|name| String::from_utf8_lossy(name).into_owned());
-        let name = if self.is_known { Some(self.request.caller.name().to_owned()) } else { chosen };
+        let name = if self.is_known {
+            Some(self.request.caller.name().to_owned())
+        } else {
+            chosen.map(|name| String::from_utf8_lossy(name).into_owned())
+        };
         self.owner = owner(name.as_deref().unwrap_or("redis client"), Some(self.peer.address));
     }
 }

@@ -10,7 +10,7 @@ use oarlock_core::limits::{PAYLOAD_BYTES_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5}
 const IN_PARTS: &[u8] = b"parts ";
 /// One step changes the parts of two states, the state and its lock.
 const PARTS_MAX: usize = (STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 - 2) / 2;
-/// Most bytes of a packed state.
+/// Maximum size of a packed state.
 pub(super) const PACKED_BYTES_MAX: usize = PARTS_MAX * PAYLOAD_BYTES_MAX;
 
 /// The payload of a state, and its parts if it has any.
@@ -39,8 +39,8 @@ pub(super) fn divide(state: &LockName, packed: &[u8], id: LeaseId) -> Result<Sto
 
 /// The locks with the parts of a state; none if it has no parts.
 pub(super) fn names(state: &LockName, payload: &Payload) -> Vec<LockName> {
-    let text = payload.as_bytes().strip_prefix(IN_PARTS);
-    let text = text.and_then(|text| std::str::from_utf8(text).ok());
+    let text =
+        payload.as_bytes().strip_prefix(IN_PARTS).and_then(|text| std::str::from_utf8(text).ok());
     let Some((id, count)) = text.and_then(|text| text.split_once(' ')) else { return Vec::new() };
     let count = count.parse::<usize>().unwrap_or_default().min(PARTS_MAX);
     // A name that a client chooses has two digits behind each `%`.

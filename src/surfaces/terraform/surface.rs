@@ -41,7 +41,7 @@ const STATE_LIMITS: BodyLimits = BodyLimits {
 pub struct Terraform<R: Replicator>(pub(super) Arc<Service<R>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum StateAction {
     Lock,
     Unlock,
     Read,
@@ -66,20 +66,21 @@ impl<R: Replicator> Terraform<R> {
             return Err(Failed::new(StatusCode::NOT_FOUND, &why));
         }
         let kind = kind(prefix, parts.method.as_str()).ok_or_else(|| no_method(prefix))?;
-        let (lock, state) = (named("terraform/", name)?, named("terraform-state/", name)?);
+        let lock = named("terraform/", name)?;
+        let state = named("terraform-state/", name)?;
         // Only a lock is of no use without its client: a late unlock or state names the lock that it is for.
-        let request = if kind == Kind::Lock { request? } else { request?.detached() };
+        let request = if kind == StateAction::Lock { request? } else { request?.detached() };
         let backend = Backend { service: &self.0, request: &request, lock, state };
         match kind {
-            Kind::Lock => backend.lock(&http::read(body, BodyLimits::SMALL).await?).await?,
-            Kind::Unlock => unlock(&backend, body).await?,
-            Kind::Read => return read(&backend).await,
-            Kind::Write => {
+            StateAction::Lock => backend.lock(&http::read(body, BodyLimits::SMALL).await?).await?,
+            StateAction::Unlock => unlock(&backend, body).await?,
+            StateAction::Read => return read(&backend).await,
+            StateAction::Write => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 let writer = unnamed(&request.caller, "terraform client", address);
                 write(&backend, &parts.uri, &writer, body).await?;
             }
-            Kind::Delete => backend.delete().await?,
+            StateAction::Delete => backend.delete().await?,
         }
         Ok(with_type(StatusCode::OK, TEXT, ""))
     }
@@ -98,13 +99,13 @@ impl<R: Replicator> HttpSurface for Terraform<R> {
     }
 }
 
-fn kind(prefix: &str, method: &str) -> Option<Kind> {
+fn kind(prefix: &str, method: &str) -> Option<StateAction> {
     Some(match (prefix, method) {
-        (STATES | LOCKS, "LOCK") | (LOCKS, "POST" | "PUT") => Kind::Lock,
-        (_, "UNLOCK") | (LOCKS, "DELETE") | (UNLOCKS, "POST" | "PUT") => Kind::Unlock,
-        (STATES, "GET" | "HEAD") => Kind::Read,
-        (STATES, "POST" | "PUT") => Kind::Write,
-        (STATES, "DELETE") => Kind::Delete,
+        (STATES | LOCKS, "LOCK") | (LOCKS, "POST" | "PUT") => StateAction::Lock,
+        (_, "UNLOCK") | (LOCKS, "DELETE") | (UNLOCKS, "POST" | "PUT") => StateAction::Unlock,
+        (STATES, "GET" | "HEAD") => StateAction::Read,
+        (STATES, "POST" | "PUT") => StateAction::Write,
+        (STATES, "DELETE") => StateAction::Delete,
         _ => return None,
     })
 }

@@ -3,10 +3,10 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
-use oarlock_service::called::tokens::Wanted;
+use oarlock_service::called::tokens::NewCredential;
 use oarlock_service::caller::Caller;
 use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
@@ -76,11 +76,11 @@ async fn caller(node: &Node, by: &Caller, rights: Vec<Right>) -> Caller {
     let service = &node.0.0;
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
-    let wanted = Wanted { name, certificate: false, rights, ttl_ms: None, quotas };
+    let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
     let made = service.create_credential(&Request::new(by.clone()), wanted, is_first).await;
     let (_, key) = made.expect("an answer").expect("made");
     let word = key.expect("a key").word();
-    service.identify(Shown::Key(&word), format_args!("a test")).expect("known")
+    service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known")
 }
 
 #[tokio::test]

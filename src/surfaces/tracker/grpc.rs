@@ -15,7 +15,7 @@ use percent_encoding::{CONTROLS, utf8_percent_encode};
 
 use super::document::{Document, LockRequest, page_of};
 use super::error::{Code, Failed};
-use super::locks::Locks;
+use super::locks::TrackerLocks;
 use super::protobuf::{Message, Value, fields};
 
 /// A message begins with a flag for compression and its length.
@@ -37,7 +37,7 @@ pub(super) fn take_message(arrived: &mut BytesMut) -> Result<Option<BytesMut>, F
 
 /// Answers one call of the lock service.
 pub(super) async fn call<R: Replicator>(
-    locks: &Locks<'_, R>,
+    locks: &TrackerLocks<'_, R>,
     method: &str,
     body: &[u8],
 ) -> Result<Message, Failed> {
@@ -51,7 +51,9 @@ pub(super) async fn call<R: Replicator>(
         String::from_utf8(bytes.to_vec()).map_err(|_| malformed())
     };
     let wanted = || -> Result<LockRequest, Failed> {
-        let (service, who, environment) = (text(2)?, text(3)?, text(4)?);
+        let service = text(2)?;
+        let who = text(3)?;
+        let environment = text(4)?;
         Ok(LockRequest { service, who, environment, resource: text(5)?, event_id: text(6)? })
     };
     let in_answer = |document: &Document| Message::default().message(1, &lock(document));
@@ -84,9 +86,9 @@ fn wrapped_number(wrapper: &[u8]) -> Option<usize> {
 }
 
 fn lock(document: &Document) -> Message {
-    let since = humantime::parse_rfc3339(&document.created_at).ok();
-    let since = since.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-    let since = since.unwrap_or_default();
+    let created_at = humantime::parse_rfc3339(&document.created_at).ok();
+    let since =
+        created_at.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
     let created =
         Message::default().number(1, since.as_secs()).number(2, since.subsec_nanos().into());
     Message::default()
@@ -115,8 +117,8 @@ pub(super) fn trailers(failed: Option<&Failed>) -> HeaderMap {
     let code = failed.map_or(0, |failed| u16::from(failed.code.0));
     trailers.insert("grpc-status", code.into());
     if let Some(failed) = failed {
-        let encoded = failed.message.replace('%', "%25");
-        let encoded = utf8_percent_encode(&encoded, CONTROLS).to_string();
+        let escaped = failed.message.replace('%', "%25");
+        let encoded = utf8_percent_encode(&escaped, CONTROLS).to_string();
         if let Ok(message) = HeaderValue::try_from(encoded) {
             trailers.insert("grpc-message", message);
         }

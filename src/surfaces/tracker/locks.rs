@@ -19,18 +19,19 @@ use crate::net::owner::owner;
 const PAGE: u32 = 1_000;
 
 /// The locks of Tracker, for one caller.
-pub(super) struct Locks<'a, R: Replicator> {
+pub(super) struct TrackerLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
     pub(super) request: &'a Request,
     /// The wall clock in milliseconds since 1970, for the date of a lock.
     pub(super) wall_ms: u64,
 }
 
-impl<R: Replicator> Locks<'_, R> {
+impl<R: Replicator> TrackerLocks<'_, R> {
     pub(super) async fn create(&self, wanted: LockRequest) -> Result<Document, Failed> {
         let Self { service, request, .. } = self;
         let document = wanted.document(self.service.mint_lease_id().0, self.wall_ms);
-        let (name, payload) = (document.lock()?, Payload::new(&document.write())?);
+        let name = document.lock()?;
+        let payload = Payload::new(&document.write())?;
         let changed = service.change(request, [name.clone()], |keys, changes| {
             if let Some(holder) = holder(keys, &name) {
                 return Err(Failed::taken(holder));
@@ -50,8 +51,9 @@ impl<R: Replicator> Locks<'_, R> {
     /// Releases the lock, also for clients that have not taken it.
     pub(super) async fn unlock(&self, id: &str) -> Result<(), Failed> {
         // Scripts unlock when they end, and may not wait for the answer.
-        let (service, request) = (self.service, &self.request.detached());
-        let locks = Locks { service, request, wall_ms: self.wall_ms };
+        let service = self.service;
+        let request = &self.request.detached();
+        let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
         let Some((name, _)) = locks.find(id).await? else { return Err(Failed::unknown_id(id)) };
         let changed = service.change(request, [name.clone()], |keys, changes| {
             holder(keys, &name).filter(|it| it.id == id).ok_or_else(|| Failed::unknown_id(id))?;
@@ -89,7 +91,8 @@ impl<R: Replicator> Locks<'_, R> {
 
     /// All locks, in the order of their names.
     pub(super) async fn list(&self) -> Result<Vec<Document>, Failed> {
-        let (mut documents, mut after) = (Vec::new(), None);
+        let mut documents = Vec::new();
+        let mut after = None;
         loop {
             let page = self.page(after, Age::Current).await?;
             documents.extend(page.keys.iter().filter_map(|(_, view)| document(view)));

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::document::{Document, LockRequest, page_of};
 use super::error::{Code, Failed};
-use super::locks::Locks;
+use super::locks::TrackerLocks;
 use super::protobuf::Message;
 use super::{grpc, reflection};
 use crate::net::browser;
@@ -34,7 +34,7 @@ pub struct Tracker<R: Replicator> {
 
 /// What a path and method ask for.
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum TrackerRoute {
     Create,
     Get(String),
     Update(String),
@@ -44,7 +44,7 @@ enum Asked {
 
 /// A lock by itself, and its fields beside it.
 #[derive(Serialize)]
-struct Lock<'a> {
+struct LockAnswer<'a> {
     lock: &'a Document,
     #[serde(flatten)]
     fields: &'a Document,
@@ -61,7 +61,7 @@ struct Unlocked<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct List<'a> {
+struct ListAnswer<'a> {
     locks: &'a [Document],
     total_count: usize,
     total: usize,
@@ -90,25 +90,28 @@ impl<R: Replicator> Tracker<R> {
         let (parts, body) = http.into_parts();
         let asked = asked(&parts.method, parts.uri.path())?;
         let request = request?;
-        if matches!(asked, Asked::Unlock(_)) && !browser::may_act(&parts.headers) {
+        if matches!(asked, TrackerRoute::Unlock(_)) && !browser::may_act(&parts.headers) {
             let why = "a link or a page of another site can have caused this request in a browser";
             return Err(Failed::new(Code::PERMISSION_DENIED, why));
         }
-        let locks = Locks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
+        let locks =
+            TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
         let wanted = async {
             let body = http::read(body, BodyLimits::SMALL).await?;
             LockRequest::read(&body).map_err(|why| Failed::new(Code::INVALID_ARGUMENT, why))
         };
         Ok(match asked {
-            Asked::Create => lock(&locks.create(wanted.await?).await?),
-            Asked::Update(id) => lock(&locks.update(&id, &wanted.await?).await?),
-            Asked::Get(id) => lock(&locks.get(&id).await?),
-            Asked::Unlock(id) => {
+            TrackerRoute::Create => lock(&locks.create(wanted.await?).await?),
+            TrackerRoute::Update(id) => lock(&locks.update(&id, &wanted.await?).await?),
+            TrackerRoute::Get(id) => lock(&locks.get(&id).await?),
+            TrackerRoute::Unlock(id) => {
                 locks.unlock(&id).await?;
-                let (message, count, success) = ("lock deleted", "1", true);
+                let message = "lock deleted";
+                let count = "1";
+                let success = true;
                 answer(&Unlocked { message, id: &id, count, success })
             }
-            Asked::List => {
+            TrackerRoute::List => {
                 let (page, per_page) = pages(parts.uri.query().unwrap_or_default())?;
                 list(&locks.list().await?, page, per_page)
             }
@@ -118,7 +121,8 @@ impl<R: Replicator> Tracker<R> {
     /// Answers a call by gRPC.
     async fn call(&self, request: Identified, method: &str, body: Body) -> Result<Message, Failed> {
         let request = request?;
-        let locks = Locks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
+        let locks =
+            TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
         grpc::call(&locks, method, &http::read(body, BodyLimits::SMALL).await?).await
     }
 }
@@ -142,8 +146,8 @@ impl<R: Replicator> HttpSurface for Tracker<R> {
             if !path.starts_with(PREFIX) {
                 return reflection::answer(http.into_body());
             }
-            let answer = self.respond(request, http).await;
-            let mut answer = answer.unwrap_or_else(|failed| refused(&failed));
+            let mut answer =
+                self.respond(request, http).await.unwrap_or_else(|failed| refused(&failed));
             // A GET unlocks, and no list stays true.
             answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
             answer
@@ -151,16 +155,16 @@ impl<R: Replicator> HttpSurface for Tracker<R> {
     }
 }
 
-fn asked(method: &Method, path: &str) -> Result<Asked, Failed> {
+fn asked(method: &Method, path: &str) -> Result<TrackerRoute, Failed> {
     let path = path.strip_prefix(PREFIX).unwrap_or_default().trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let decoded = |id: &str| percent_decode_str(id).decode_utf8_lossy().into_owned();
     let (asked, wanted) = match segments.as_slice() {
-        ["lock"] => (Asked::Create, Method::POST),
-        ["lock", id] if method == Method::PUT => (Asked::Update(decoded(id)), Method::PUT),
-        ["locks", "list"] => (Asked::List, Method::GET),
-        ["lock" | "locks", id] => (Asked::Get(decoded(id)), Method::GET),
-        ["unlock", id] => (Asked::Unlock(decoded(id)), Method::GET),
+        ["lock"] => (TrackerRoute::Create, Method::POST),
+        ["lock", id] if method == Method::PUT => (TrackerRoute::Update(decoded(id)), Method::PUT),
+        ["locks", "list"] => (TrackerRoute::List, Method::GET),
+        ["lock" | "locks", id] => (TrackerRoute::Get(decoded(id)), Method::GET),
+        ["unlock", id] => (TrackerRoute::Unlock(decoded(id)), Method::GET),
         _ => return Err(Failed::new(Code::NOT_FOUND, "Not Found")),
     };
     if *method == wanted {
@@ -172,7 +176,8 @@ fn asked(method: &Method, path: &str) -> Result<Asked, Failed> {
 
 /// The number of the page, from 1 on, and how many locks a page has.
 fn pages(query: &str) -> Result<(usize, Option<usize>), Failed> {
-    let (mut page, mut per_page) = (1, None);
+    let mut page = 1;
+    let mut per_page = None;
     for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
         let number = || {
             value.parse::<usize>().map_err(|_| {
@@ -189,16 +194,18 @@ fn pages(query: &str) -> Result<(usize, Option<usize>), Failed> {
 }
 
 fn lock(document: &Document) -> Response {
-    answer(&Lock { lock: document, fields: document })
+    answer(&LockAnswer { lock: document, fields: document })
 }
 
 fn list(documents: &[Document], page: usize, per_page: Option<usize>) -> Response {
-    let (total, (locks, per_page)) = (documents.len(), page_of(documents, page, per_page));
-    answer(&List { locks, total_count: total, total, page, per_page })
+    let total = documents.len();
+    let (locks, per_page) = page_of(documents, page, per_page);
+    answer(&ListAnswer { locks, total_count: total, total, page, per_page })
 }
 
 fn refused(failed: &Failed) -> Response {
-    let (message, existing_lock) = (failed.message.as_str(), failed.existing.as_deref());
+    let message = failed.message.as_str();
+    let existing_lock = failed.existing.as_deref();
     let body = Refused { code: failed.code.0, message, details: [], error: message, existing_lock };
     let mut answer = answer(&body);
     *answer.status_mut() = failed.code.1;

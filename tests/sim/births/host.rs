@@ -112,7 +112,7 @@ impl Host {
             Box::pin(async move { peers.join_through_any(join).await })
         };
         process.handle().spawn(async move {
-            service.tell_addresses(own.peer_address, own.api_address, through_members).await;
+            service.announce_addresses(own.peer_address, own.api_address, through_members).await;
         });
         let (local, replicator) = (Arc::clone(&process.local), Arc::clone(&process.replicator));
         process.handle().spawn(presence::give_way(local, move || replicator.cluster_age()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
-use oarlock_service::called::recent_events::Found;
+use oarlock_service::called::recent_events::FoundEvents;
 use oarlock_service::caller::Caller;
 use tokio::task::JoinHandle;
 
@@ -71,7 +71,7 @@ impl Watcher {
         let mut witness = lock(&self.outside.witness);
         for _ in 0..BATCHES_MAX {
             match open.service.recent().read(self.from) {
-                Found::Events(batch) => {
+                FoundEvents::Events(batch) => {
                     let new = batch.iter().filter(|event| event.revision.0 >= self.from);
                     for event in new {
                         witness.watched(self.id, &Seen::Event(event));
@@ -79,11 +79,11 @@ impl Watcher {
                     let last = batch.last().map_or(self.from, |event| event.revision.0);
                     self.from = last + 1;
                 }
-                Found::Gap { oldest } => {
+                FoundEvents::Gap { oldest } => {
                     witness.watched(self.id, &Seen::Gap(oldest));
                     self.from = oldest;
                 }
-                Found::Nothing => return,
+                FoundEvents::Nothing => return,
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Members that move: the leader changes their addresses. `Service::tell_addresses` has their side.
+//! Members that move: the leader changes their addresses. `Service::announce_addresses` has their side.
 
 use super::unsafe_address;
 use crate::call::{Join, KnownMember, MembersRefusal, MembersReply, TokenProblem};
@@ -41,7 +41,8 @@ impl<R: Replicator> LeaderService<R> {
         let to = wanted.peer_address.clone();
         let changed = self.apply(MemberChange::Move(wanted)).await?;
         if changed == MembersReply::Changed {
-            let (node, from) = (member.node_id, member.peer_address);
+            let node = member.node_id;
+            let from = member.peer_address;
             tracing::info!(node, from, to, "a member moved");
         }
         Ok(changed)
@@ -56,5 +57,5 @@ fn moving(join: &Join, status: &ClusterStatus) -> Option<KnownMember> {
             && it.instance_id != 0
     };
     let is_own_cluster = status.cluster_id == Some(join.token.cluster_id);
-    status.members.iter().map(known).find(is_same).filter(|_| is_own_cluster)
+    if is_own_cluster { status.members.iter().map(known).find(is_same) } else { None }
 }

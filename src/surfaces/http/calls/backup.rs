@@ -26,14 +26,18 @@ const PIECE_BYTES: u64 = 256 * 1024;
 
 pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     request.nothing().await?;
-    // It ends by itself, so a stop of the node lets it end; but only so many at once.
+    // It ends by itself, so a stop of the node lets it end; but the number of streams is limited.
     let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
-    let (bytes, applied_index) = (backup.bytes, backup.applied_index);
-    let (service, caller) = (Arc::clone(&request.app.service), request.app.caller().clone());
+    let bytes = backup.bytes;
+    let applied_index = backup.applied_index;
+    let service = Arc::clone(&request.app.service);
+    let caller = request.app.caller().clone();
     let pieces = stream::try_unfold(0, move |offset| {
-        let _held_while_open = &place;
-        let (backup, service, caller) = (Arc::clone(&backup), Arc::clone(&service), caller.clone());
+        let _stream_guard = &place;
+        let backup = Arc::clone(&backup);
+        let service = Arc::clone(&service);
+        let caller = caller.clone();
         async move {
             let piece = tokio::select! {
                 biased;

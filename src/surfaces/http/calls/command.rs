@@ -43,7 +43,8 @@ pub(crate) async fn acquire_many<R: Replicator>(
     request: wire::AcquireManyRequest,
     key: Option<&str>,
 ) -> Result<AcquireMany, Refusal> {
-    let (count, most) = (request.locks.len(), limits::LOCKS_PER_ACQUIRE_MAX);
+    let count = request.locks.len();
+    let most = limits::LOCKS_PER_ACQUIRE_MAX;
     if count == 0 || count > most {
         let detail = format!("`locks` names {count} locks; one request takes 1 to {most}");
         return Err(Refusal::bad_request(detail));
@@ -99,7 +100,7 @@ pub(crate) fn many(request: AcquireMany, terms: &wire::Terms) -> Result<Command,
     Ok(Command::AcquireAs(Box::new(with_terms(request, terms)?)))
 }
 
-/// The same with terms, also where it has none.
+/// Adds the terms to an acquire, also if they are empty.
 pub(crate) fn with_terms(request: AcquireMany, terms: &wire::Terms) -> Result<AcquireAs, Refusal> {
     let terms = terms_of(terms)?;
     let is_exclusive = request.claims.iter().all(|claim| claim.mode == Mode::Exclusive);

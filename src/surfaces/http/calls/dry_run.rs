@@ -105,7 +105,7 @@ fn rights<R: Replicator>(app: &App<R>, lock: &LockName, terms: &Terms) -> Vec<Ob
     lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 
-/// The same terms, passing all freezes and newer builds.
+/// A copy of the terms that passes all freezes and newer builds.
 fn passing(terms: &Terms) -> Terms {
     let passes = Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
     Terms { passes, ..terms.clone() }

@@ -80,9 +80,9 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
         if wanted.ttl_ms.is_some() {
             return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
         }
-        let names = (covers, Owner::new(&wanted.owner)?);
+        let owner = Owner::new(&wanted.owner)?;
         let metadata = command::metadata_of(Some(metadata))?;
-        let plan = request.app.service.new_plan(request_id, names, metadata, except, when);
+        let plan = request.app.service.new_plan(request_id, covers, owner, metadata, except, when);
         return Ok(answer(&plans::make(&request.app, plan).await?));
     }
     let claim = Claim {
@@ -134,8 +134,9 @@ async fn running<R: Replicator>(
         };
         let Ok((now, locks, next)) = page else { break };
         let held = locks.iter().filter_map(|it| Some((it.name.to_string(), it.holders.first()?)));
-        let held = held.take(RUNNING_SHOWN_MAX - running.len());
-        running.extend(held.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
+        let shown = held.take(RUNNING_SHOWN_MAX - running.len());
+        running
+            .extend(shown.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
         after = next.map(|next| next.to_string());
         if after.is_none() || running.len() >= RUNNING_SHOWN_MAX {
             break;
@@ -149,11 +150,12 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
     let plans = plans::list(&request.app, lock.as_ref(), &prefix);
-    let (service, caller) = (&request.app.service, request.app.caller());
+    let service = &request.app.service;
+    let caller = request.app.caller();
     // An empty list would say that nothing is frozen.
     let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
     service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
-    let only = service.part_of_freezes(caller, &prefix).filter(|_| lock.is_none());
+    let only = if lock.is_none() { service.part_of_freezes(caller, &prefix) } else { None };
     let read = ask::freezes(lock, prefix);
     let (Reply { now, body: freezes }, staleness_ms) =
         request.app.read(read, parameters.stale()?).await?;

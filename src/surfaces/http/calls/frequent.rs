@@ -17,7 +17,7 @@ use crate::net::http::{JSON, with_type};
 
 /// What a frequent request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FrequentKind {
     Acquire,
     Inspect,
     Release,
@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     RenewSession,
 }
 
-impl Kind {
+impl FrequentKind {
     /// What a request asks for, and the name or id in its path. The router decides likewise.
     pub(crate) fn of<'a>(method: &Method, path: &'a str) -> Option<(Self, &'a str)> {
         let named = |kind: Self| Some((kind, LOCK.argument(path)?));
@@ -54,7 +54,7 @@ impl Kind {
 }
 
 /// What a frequent request asks for, with the name or id from its path.
-pub(crate) enum Call {
+pub(crate) enum FrequentCall {
     Acquire(LockName),
     Inspect(LockName),
     Release(LeaseId),
@@ -62,21 +62,21 @@ pub(crate) enum Call {
     RenewSession(SessionId),
 }
 
-impl Call {
-    pub(crate) fn new(kind: Kind, argument: &str) -> Result<Self, Refusal> {
+impl FrequentCall {
+    pub(crate) fn new(kind: FrequentKind, argument: &str) -> Result<Self, Refusal> {
         Ok(match kind {
-            Kind::Acquire => Self::Acquire(name::from_path(argument)?),
-            Kind::Inspect => Self::Inspect(name::from_path(argument)?),
-            Kind::Release => Self::Release(name::lease_id(argument)?),
-            Kind::Renew => Self::Renew(name::lease_id(argument)?),
-            Kind::RenewSession => Self::RenewSession(name::session_id(argument)?),
+            FrequentKind::Acquire => Self::Acquire(name::from_path(argument)?),
+            FrequentKind::Inspect => Self::Inspect(name::from_path(argument)?),
+            FrequentKind::Release => Self::Release(name::lease_id(argument)?),
+            FrequentKind::Renew => Self::Renew(name::lease_id(argument)?),
+            FrequentKind::RenewSession => Self::RenewSession(name::session_id(argument)?),
         })
     }
 }
 
 /// A frequent request, whichever reader of HTTP it came through.
 pub(crate) struct Frequent<'a> {
-    pub(crate) call: Call,
+    pub(crate) call: FrequentCall,
     /// Whether the client accepts what this node knows, without asking the leader.
     pub(crate) is_stale: bool,
     /// Whether an acquire may stand in a queue.
@@ -91,38 +91,44 @@ pub(crate) async fn answer<R: Replicator>(
     request: Frequent<'_>,
 ) -> Result<Vec<u8>, Refusal> {
     let Frequent { call, is_stale, may_wait, idempotency_key, body } = request;
-    if let Call::Release(_) | Call::Renew(_) | Call::RenewSession(_) = call {
+    if let FrequentCall::Release(_) | FrequentCall::Renew(_) | FrequentCall::RenewSession(_) = call
+    {
         body::expect_nothing(body)?;
     }
     match call {
-        Call::Acquire(lock) => locks::acquire(app, lock, may_wait, idempotency_key, body).await,
+        FrequentCall::Acquire(lock) => {
+            locks::acquire(app, lock, may_wait, idempotency_key, body).await
+        }
         // Boxed, because the others are more frequent and need not have room for it.
-        Call::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
-        Call::Release(lease_id) => leases::release(app, lease_id).await,
-        Call::Renew(lease_id) => leases::renew(app, lease_id).await,
-        Call::RenewSession(session_id) => sessions::renew(app, session_id).await,
+        FrequentCall::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
+        FrequentCall::Release(lease_id) => leases::release(app, lease_id).await,
+        FrequentCall::Renew(lease_id) => leases::renew(app, lease_id).await,
+        FrequentCall::RenewSession(session_id) => sessions::renew(app, session_id).await,
     }
 }
 
 /// Answers a frequent request that came through axum. What is wrong with its path is said before its body is
 /// read.
 pub(crate) async fn answer_routed<R: Replicator>(
-    kind: Kind,
+    kind: FrequentKind,
     mut request: ApiRequest<R>,
 ) -> Result<Response, Refusal> {
-    let call = Call::new(kind, request.argument())?;
+    let call = FrequentCall::new(kind, request.argument())?;
     let parameters = request.query(match kind {
-        Kind::Inspect => &["consistency"],
-        Kind::Acquire => &["dry_run"],
-        Kind::Release | Kind::Renew | Kind::RenewSession => &[],
+        FrequentKind::Inspect => &["consistency"],
+        FrequentKind::Acquire => &["dry_run"],
+        FrequentKind::Release | FrequentKind::Renew | FrequentKind::RenewSession => &[],
     })?;
-    let (is_stale, is_dry_run) = (parameters.stale()?, parameters.is_set("dry_run")?);
-    let body = if kind == Kind::Inspect { Bytes::new() } else { request.bytes().await? };
-    let idempotency_key = if kind == Kind::Acquire { request.idempotency_key()? } else { None };
-    let (app, body) = (&request.app, &body[..]);
+    let is_stale = parameters.stale()?;
+    let is_dry_run = parameters.is_set("dry_run")?;
+    let body = if kind == FrequentKind::Inspect { Bytes::new() } else { request.bytes().await? };
+    let idempotency_key =
+        if kind == FrequentKind::Acquire { request.idempotency_key()? } else { None };
+    let app = &request.app;
+    let body = &body[..];
     let json = match call {
-        Call::Acquire(lock) if is_dry_run => dry_run::acquire(app, lock, body).await?,
-        Call::Acquire(lock) if sse::wanted(request.headers()) => {
+        FrequentCall::Acquire(lock) if is_dry_run => dry_run::acquire(app, lock, body).await?,
+        FrequentCall::Acquire(lock) if sse::wanted(request.headers()) => {
             return locks::acquire_with_events(app, lock, idempotency_key, body).await;
         }
         call => {

@@ -60,8 +60,8 @@ async fn refused<R: Replicator>(
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
-            let name = Box::pin(unavailable(app, asked)).await;
-            let name = name.unwrap_or_else(|| ended.name.clone());
+            let name =
+                Box::pin(unavailable(app, asked)).await.unwrap_or_else(|| ended.name.clone());
             return wait_timeout(app, &Ended { name, ..ended.clone() }).await;
         }
         _ => return app.refusal(&rejection, now).await,

@@ -31,7 +31,7 @@ use serde::de::{self, IntoDeserializer as _};
 use serde::{Deserialize as _, Serialize};
 
 use super::sse::StreamEnd;
-use super::wait::{self, Step, Wait};
+use super::wait::{self, Wait, WaitStep};
 use super::{command, leases, sse};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -48,7 +48,7 @@ const NOTE: &str = "the node keeps the lock while this connection lives, and fre
                     after the connection is lost. You may learn of a loss after another client was \
                     granted the lock: let the resource refuse smaller tokens";
 
-enum State<R: Replicator> {
+enum HoldState<R: Replicator> {
     Waiting(Wait<R, Box<Grant>>, Duration),
     Held(Hold<R>),
     Over,
@@ -98,16 +98,16 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     request.app.service.permit(request.app.caller(), Verb::Acquire, scope)?;
     let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
-    let state = State::Waiting(Wait::one(&request.app, Command::Acquire(acquire)), every);
-    Ok(sse::respond(place, state, State::next))
+    let state = HoldState::Waiting(Wait::one(&request.app, Command::Acquire(acquire)), every);
+    Ok(sse::respond(place, state, HoldState::next))
 }
 
 /// The body of an acquire that says the same as these parameters.
 fn wanted(parameters: &Parameters, grace_ms: u64) -> Result<wire::AcquireRequest, Refusal> {
     let text = |key| parameters.text(key).map(str::to_owned);
-    let mode =
+    let parsed =
         parameters.text("mode").map(|name| wire::Mode::deserialize(name.into_deserializer()));
-    let mode = mode.transpose().map_err(|_: de::value::Error| {
+    let mode = parsed.transpose().map_err(|_: de::value::Error| {
         Refusal::bad_request("`mode` has to be exclusive, shared or permits")
     })?;
     let permits_max = u64::from(limits::PERMITS_MAX);
@@ -124,17 +124,18 @@ fn wanted(parameters: &Parameters, grace_ms: u64) -> Result<wire::AcquireRequest
     })
 }
 
-impl<R: Replicator> State<R> {
+impl<R: Replicator> HoldState<R> {
     async fn next(self) -> Option<(Bytes, Self)> {
         match self {
             Self::Over => None,
             Self::Waiting(mut wait, every) => match wait.step(every.min(sse::PING_EVERY)).await {
-                Step::Tell(frame) => Some((frame, Self::Waiting(wait, every))),
-                Step::Over(answer) => Some(match *answer {
+                WaitStep::Send(frame) => Some((frame, Self::Waiting(wait, every))),
+                WaitStep::Over(answer) => Some(match *answer {
                     Ok((grant, now)) => {
                         let lease = translate::lease(&grant, now);
                         let granted = Held { lease, note: NOTE.to_owned() };
-                        let (lease_id, lock) = (grant.lease_id, grant.name);
+                        let lease_id = grant.lease_id;
+                        let lock = grant.name;
                         let app = wait.app;
                         // A lease that a reconnect continues may expire soon.
                         let left = Duration::from_millis(granted.lease.remaining_ms.unwrap_or(0));
@@ -177,10 +178,10 @@ struct Lost {
 impl<R: Replicator> Hold<R> {
     /// An event if another request waits first, or a newer build.
     fn news(&mut self) -> Option<Bytes> {
-        let told = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
+        let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
         let wanted = self.wanted.as_ref()?;
-        let is_told = told.is_some_and(|told| wanted.is_same(&told));
-        (!is_told).then(|| sse::event("wanted", None, wanted))
+        let is_sent = previous.is_some_and(|previous| wanted.is_same(&previous));
+        (!is_sent).then(|| sse::event("wanted", None, wanted))
     }
 
     /// Renews the lease once, after the pause. If the lease or the stream has ended, returns the last

@@ -146,7 +146,7 @@ fn name_of_cursor(cursor: &str) -> Result<String, Refusal> {
     // An empty one would mean the first page, which a client that lost its cursor must not take
     // for the next.
     let fits = (1..=2 * limits::NAME_BYTES_MAX).contains(&cursor.len());
-    let bytes = bytes_of(cursor).filter(|_| is_digits && fits);
+    let bytes = if is_digits && fits { bytes_of(cursor) } else { None };
     bytes
         .and_then(|bytes| String::from_utf8(bytes).ok())
         .ok_or_else(|| Refusal::bad_request("`cursor` has to be the cursor of an earlier page"))
@@ -200,8 +200,9 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     let lock = name::checked(&wanted.name)?;
     let reply = request.app.ask(ask::fence(lock.clone(), Token(wanted.token))).await?;
     let Some(grant) = reply.body else {
-        let newest = newest_token(&request.app, lock).await;
-        let newest = newest.map(|newest| format!("; its newest token is {newest}"));
+        let newest = newest_token(&request.app, lock)
+            .await
+            .map(|newest| format!("; its newest token is {newest}"));
         let detail = format!(
             "token {} does not hold `{}` now; stop acting on it{}",
             wanted.token,

@@ -23,8 +23,8 @@ pub(crate) async fn acquire<R: Replicator>(
     let body = request.bytes().await?;
     let WithTerms { request: wanted, terms } = body::parse_with_terms(&body)?;
     let key = request.idempotency_key()?;
-    let many = command::acquire_many(&request.app, wanted, key).await?;
-    let many = command::many(many, &terms)?;
+    let acquire = command::acquire_many(&request.app, wanted, key).await?;
+    let many = command::many(acquire, &terms)?;
     if sse::wanted(request.headers()) {
         return wait::respond(Wait::many(&request.app, many), |grants, now| leases_of(grants, now));
     }

@@ -33,7 +33,8 @@ pub(crate) async fn invite<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     }
     let invited = request.app.ask(ask::invite(node_id, ttl_ms)).await?.body;
     let (token, expires_in_ms) = invited.map_err(|refusal| refused(&refusal))?;
-    let (node_id, join_token) = (token.node_id, token.to_string());
+    let node_id = token.node_id;
+    let join_token = token.to_string();
     Ok(answer(&Invitation { node_id, join_token, expires_in_ms }))
 }
 

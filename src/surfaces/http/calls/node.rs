@@ -95,7 +95,7 @@ pub(crate) async fn transfer_leader<R: Replicator>(
         Transfer::NotInTime => {
             Err(problem.refuse("no node took over in time; look at `GET /v1/cluster`").unknown())
         }
-        Transfer::NotHeard => Err(problem.refuse(
+        Transfer::Unresponsive => Err(problem.refuse(
             "the node has not answered the leader lately, so the leader keeps its role; check that the \
              node runs",
         )),

@@ -21,8 +21,8 @@ const SHOWN_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// The plan that the request asks for. A request with only `until` wants a freeze that begins now, and gets its `for_ms`.
 pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Option<When>, Refusal> {
     let refused = |why: &str| Err(Refusal::bad_request(why));
-    let until = wanted.until.as_deref().map(|text| moment_ms("until", text));
-    let until = until.transpose().map_err(Refusal::bad_request)?;
+    let parsed = wanted.until.as_deref().map(|text| moment_ms("until", text));
+    let until = parsed.transpose().map_err(Refusal::bad_request)?;
     let is_said = wanted.for_ms != TtlMs::Absent;
     if is_said && (until.is_some() || wanted.from.is_some() || wanted.every.is_some()) {
         return refused(

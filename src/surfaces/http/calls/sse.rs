@@ -37,7 +37,8 @@ pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 /// The end of a stream of that caller.
 pub(crate) fn end_of<R: Replicator>(app: &App<R>) -> StreamEnd {
-    let (service, caller) = (Arc::clone(&app.service), app.caller().clone());
+    let service = Arc::clone(&app.service);
+    let caller = app.caller().clone();
     Box::pin(async move { service.streams_end(&caller).await })
 }
 
@@ -87,7 +88,7 @@ where
     N: FnMut(S) -> F + Send + 'static,
 {
     let frames = stream::unfold(state, move |state| {
-        let _held_while_open = &place;
+        let _stream_guard = &place;
         let frame = next(state);
         async move { frame.await.map(|(frame, state)| (Ok::<_, Infallible>(frame), state)) }
     });

@@ -8,7 +8,7 @@ use oarlock_client::wire::{
 use oarlock_service::auth::credential::{self, Credential, Proof, Quotas, RIGHTS_MAX};
 use oarlock_service::auth::right::Right;
 use oarlock_service::call::TokensRefusal;
-use oarlock_service::called::tokens::{TTL_MS_MAX, TTL_MS_MIN, Wanted};
+use oarlock_service::called::tokens::{NewCredential, TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
@@ -59,7 +59,7 @@ pub(crate) async fn create<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     if quotas.requests_per_second.is_some_and(|it| it == 0 || it > 1_000_000) {
         return Err(Refusal::bad_request("`requests_per_second` has to be 1 to 1000000"));
     }
-    let wanted = Wanted {
+    let wanted = NewCredential {
         name: wanted.name,
         certificate: wanted.certificate.unwrap_or(false),
         rights: rights.map_err(|error| Refusal::bad_request(&error.0))?,
@@ -85,9 +85,14 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         ));
     }
     let FirstTokenRequest { name } = request.json().await?;
-    let (rights, quotas) = (Right::all(), Quotas::default());
-    make(&request.app, Wanted { name, certificate: false, rights, ttl_ms: None, quotas }, true)
-        .await
+    let rights = Right::all();
+    let quotas = Quotas::default();
+    make(
+        &request.app,
+        NewCredential { name, certificate: false, rights, ttl_ms: None, quotas },
+        true,
+    )
+    .await
 }
 
 /// Whether the process that sent the request belongs to a user that may read the files of this node anyway.
@@ -100,7 +105,7 @@ async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool
 
 async fn make<R: Replicator>(
     app: &App<R>,
-    wanted: Wanted,
+    wanted: NewCredential,
     first: bool,
 ) -> Result<Response, Refusal> {
     if !credential::is_name(&wanted.name) {
@@ -114,7 +119,8 @@ async fn make<R: Replicator>(
             "`ttl_ms` has to be {TTL_MS_MIN} to {TTL_MS_MAX}; without it the token does not expire"
         )));
     }
-    let (name, expires_in_ms) = (wanted.name.clone(), wanted.ttl_ms);
+    let name = wanted.name.clone();
+    let expires_in_ms = wanted.ttl_ms;
     let (token_id, key) = app.service.create_credential(&app.request, wanted, first).await??;
     tracing::info!(audit = true, id = token_id, name, by = app.caller().name(), "token made");
     let access_token = key.map(|key| key.word());

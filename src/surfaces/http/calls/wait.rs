@@ -49,8 +49,8 @@ struct Queued {
     name: LockName,
     lease_id: LeaseId,
     rounds: Option<watch::Receiver<Arc<QueueSnapshot>>>,
-    /// The position and the freezes that the client was told last.
-    told: Option<(u64, Vec<Token>)>,
+    /// The position and the freezes in the last event.
+    last_sent: Option<(u64, Vec<Token>)>,
 }
 
 /// The data of a `queued` event. The lease id is the right to leave the queue and to release the lock, so
@@ -63,15 +63,16 @@ struct QueuedEvent {
 }
 
 /// What a wait brings next.
-pub(crate) enum Step<T> {
-    Tell(Bytes),
+pub(crate) enum WaitStep<T> {
+    Send(Bytes),
     Over(Box<Answer<T>>),
 }
 
 impl<R: Replicator> Wait<R, Box<Grant>> {
     pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
-        let (places, asks) = (places_of(&acquire), app.clone());
-        Self::new(app, places, async move {
+        let (places, request_id) = places_of(&acquire);
+        let asks = app.clone();
+        Self::new(app, places, request_id, async move {
             let reply = asks.ask(ask::outcome(acquire)).await?;
             grant::granted(&asks, reply).await
         })
@@ -80,8 +81,10 @@ impl<R: Replicator> Wait<R, Box<Grant>> {
 
 impl<R: Replicator> Wait<R, Vec<Grant>> {
     pub(crate) fn many(app: &App<R>, many: Command) -> Self {
-        let (places, asks, asked) = (places_of(&many), app.clone(), grant::locks_of(&many));
-        Self::new(app, places, async move {
+        let (places, request_id) = places_of(&many);
+        let asks = app.clone();
+        let asked = grant::locks_of(&many);
+        Self::new(app, places, request_id, async move {
             let reply = asks.ask(ask::outcome(many)).await?;
             grant::granted_many(&asks, reply, &asked).await
         })
@@ -93,14 +96,15 @@ fn places_of(command: &Command) -> (Vec<Queued>, Option<RequestId>) {
     let Descriptor { lock, queueing, claims, request_id, .. } = Descriptor::of(command);
     let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
     let many = claims.iter().map(|claim| (claim.name.clone(), claim.lease_id));
-    let place = |(name, lease_id)| Queued { name, lease_id, rounds: None, told: None };
+    let place = |(name, lease_id)| Queued { name, lease_id, rounds: None, last_sent: None };
     (one.into_iter().chain(many).map(place).collect(), request_id)
 }
 
 impl<R: Replicator, T> Wait<R, T> {
     fn new(
         app: &App<R>,
-        (places, request): (Vec<Queued>, Option<RequestId>),
+        places: Vec<Queued>,
+        request: Option<RequestId>,
         answer: impl Future<Output = Answer<T>> + Send + 'static,
     ) -> Self {
         let answer = Box::pin(traces::carried(answer));
@@ -108,12 +112,12 @@ impl<R: Replicator, T> Wait<R, T> {
     }
 
     /// Waits for the answer, a new place, or the time for a sign of life.
-    pub(crate) async fn step(&mut self, ping_every: Duration) -> Step<T> {
+    pub(crate) async fn step(&mut self, ping_every: Duration) -> WaitStep<T> {
         if !self.began {
             self.began = true;
             tokio::select! {
                 biased;
-                answer = &mut self.answer => return Step::Over(Box::new(answer)),
+                answer = &mut self.answer => return WaitStep::Over(Box::new(answer)),
                 () = tokio::time::sleep(QUIET) => {}
             }
             self.look_at_places();
@@ -123,18 +127,18 @@ impl<R: Replicator, T> Wait<R, T> {
         loop {
             tokio::select! {
                 biased;
-                answer = &mut self.answer => return Step::Over(Box::new(answer)),
+                answer = &mut self.answer => return WaitStep::Over(Box::new(answer)),
                 (at, round) = round(&mut self.places) => {
                     let is_placed = |place: &Queued| round.position(place.lease_id).is_some();
                     if !self.places.get(at).is_some_and(is_placed) {
                         self.resume();
                     }
                     let place = self.places.get_mut(at);
-                    if let Some(frame) = place.and_then(|place| place.tell(&self.app, &round)) {
-                        return Step::Tell(frame);
+                    if let Some(frame) = place.and_then(|place| place.event(&self.app, &round)) {
+                        return WaitStep::Send(frame);
                     }
                 }
-                () = &mut ping => return Step::Tell(sse::ping()),
+                () = &mut ping => return WaitStep::Send(sse::ping()),
             }
         }
     }
@@ -162,13 +166,13 @@ impl<R: Replicator, T> Wait<R, T> {
 
 impl Queued {
     /// The place as an event, if it or a freeze has changed since the last one.
-    fn tell<R: Replicator>(&mut self, app: &App<R>, ranked: &QueueSnapshot) -> Option<Bytes> {
+    fn event<R: Replicator>(&mut self, app: &App<R>, ranked: &QueueSnapshot) -> Option<Bytes> {
         let position = ranked.position(self.lease_id)?;
         let news = Some((position, ranked.frozen_by.clone()));
-        if self.told == news {
+        if self.last_sent == news {
             return None;
         }
-        self.told = news;
+        self.last_sent = news;
         let contention = contention::of_view(&ranked.view);
         let why = app.why_here(&contention, position.saturating_sub(1), ranked.view.now);
         let estimate_ms = why.estimate_ms;
@@ -180,16 +184,19 @@ impl Queued {
 
 /// The next round of any of the locks, and which.
 async fn round(places: &mut [Queued]) -> (usize, Arc<QueueSnapshot>) {
-    let changes = places.iter_mut().enumerate().filter_map(|(at, place)| {
-        let rounds = place.rounds.as_mut()?;
-        Some(Box::pin(async move {
-            match rounds.changed().await {
-                Ok(()) => (at, Arc::clone(&rounds.borrow_and_update())),
-                Err(_closed) => std::future::pending().await,
-            }
-        }))
-    });
-    let changes: Vec<_> = changes.collect();
+    let changes = places
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(at, place)| {
+            let rounds = place.rounds.as_mut()?;
+            Some(Box::pin(async move {
+                match rounds.changed().await {
+                    Ok(()) => (at, Arc::clone(&rounds.borrow_and_update())),
+                    Err(_closed) => std::future::pending().await,
+                }
+            }))
+        })
+        .collect::<Vec<_>>();
     if changes.is_empty() {
         return std::future::pending().await;
     }
@@ -206,8 +213,8 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     Ok(sse::respond(place, Some(wait), move |wait| async move {
         let mut wait = wait?;
         Some(match wait.step(sse::PING_EVERY).await {
-            Step::Tell(frame) => (frame, Some(wait)),
-            Step::Over(answer) => match *answer {
+            WaitStep::Send(frame) => (frame, Some(wait)),
+            WaitStep::Over(answer) => match *answer {
                 Ok((grant, now)) => (sse::event("granted", None, &granted(&grant, now)), None),
                 Err(refusal) => (refused(&refusal), None),
             },

@@ -16,7 +16,7 @@ use oarlock_client::stream::{End, Gap, Only, WatchEvent};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::LockName;
 use oarlock_service::called::reads::concerns_one;
-use oarlock_service::called::recent_events::Found;
+use oarlock_service::called::recent_events::FoundEvents;
 use oarlock_service::labels;
 use oarlock_service::replicator::Replicator;
 use tokio::sync::watch;
@@ -71,7 +71,8 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, R
     let ended = sse::end_of(&request.app);
     let only = part.as_ref().map(|only| sse::event("only", None, &Only { only: only.clone() }));
     let ready = only.into_iter().chain([sse::complete_to(from)]).collect();
-    let (beginnings, ping) = (part.unwrap_or(vec![prefix]), Box::pin(sleep(sse::PING_EVERY)));
+    let beginnings = part.unwrap_or(vec![prefix]);
+    let ping = Box::pin(sleep(sse::PING_EVERY));
     let app = request.app.clone();
     let catches_up = Box::pin(sleep(CATCH_UP));
     let watch = Watch { app, beginnings, from, ready, ping, catches_up, news, ended, over: false };
@@ -109,23 +110,23 @@ impl<R: Replicator> Watch<R> {
             }
             self.news.borrow_and_update();
             match self.app.service.recent().read(self.from) {
-                Found::Events(batch) => self.take(&batch),
-                Found::Gap { oldest } => {
+                FoundEvents::Events(batch) => self.take(&batch),
+                FoundEvents::Gap { oldest } => {
                     self.from = oldest;
                     let gap = Gap { oldest_revision: oldest };
                     self.ready.push_back(sse::event("gap", None, &gap));
                 }
-                Found::Nothing if self.is_of_another_cluster() => self.begin_anew(),
-                Found::Nothing => self.wait().await,
+                FoundEvents::Nothing if self.is_of_another_cluster() => self.begin_anew(),
+                FoundEvents::Nothing => self.wait().await,
             }
         }
     }
 
     fn take(&mut self, batch: &[Event]) {
         for event in batch.iter().filter(|event| event.revision.0 >= self.from) {
-            if let Some(told) = told(event, &self.beginnings) {
-                let id = told.revision.to_string();
-                self.ready.push_back(sse::event(&told.kind, Some(&id), &told));
+            if let Some(shown) = watch_event(event, &self.beginnings) {
+                let id = shown.revision.to_string();
+                self.ready.push_back(sse::event(&shown.kind, Some(&id), &shown));
             }
         }
         if let Some(last) = batch.last() {
@@ -176,7 +177,7 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
 
 /// An event as watchers see it; `None` if it is about no lock, or about another. A freeze has the name of what it
 /// covers.
-fn told(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
+fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
     let name = lock_of(&event.kind).filter(|name| concerns_one(name, beginnings))?;
     let frozen = name.frozen();
     let of_kind = |kind: &str| WatchEvent {

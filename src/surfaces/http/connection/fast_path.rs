@@ -24,7 +24,7 @@ use super::fast_request::FastRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
 use crate::http::auth;
-use crate::http::calls::frequent::{self, Call, Frequent};
+use crate::http::calls::frequent::{self, Frequent, FrequentCall};
 use crate::http::wire::error::Refusal;
 use crate::http::wire::json;
 use crate::net::credentials;
@@ -60,7 +60,8 @@ pub(crate) struct FastPath<'a, R: Replicator> {
 impl<R: Replicator> FastPath<'_, R> {
     /// Answers plain requests until another kind of request comes, or the input ends.
     pub(crate) async fn serve(mut self) -> io::Result<After> {
-        let (mut read, mut answer) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut answer = Vec::new();
         loop {
             if read.is_empty() {
                 for buffer in [&mut read, &mut answer] {
@@ -152,7 +153,7 @@ pub(crate) async fn write_refusal<R: Replicator>(
     text: &mut Vec<u8>,
 ) -> bool {
     let (head, body) = refusal.into_response().into_parts();
-    let _infallible = write!(text, "HTTP/1.1 {}\r\n", head.status);
+    let _ = write!(text, "HTTP/1.1 {}\r\n", head.status);
     for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
         for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
             text.extend_from_slice(part);
@@ -212,7 +213,7 @@ async fn dispatch<R: Replicator>(
     request: &FastRequest<'_>,
     may_wait: bool,
 ) -> Result<Vec<u8>, Refusal> {
-    let call = Call::new(request.kind, request.argument)?;
+    let call = FrequentCall::new(request.kind, request.argument)?;
     let FastRequest { idempotency_key, body, .. } = *request;
     frequent::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
 }

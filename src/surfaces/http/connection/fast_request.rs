@@ -9,7 +9,7 @@ use std::mem::MaybeUninit;
 use axum::http::Method;
 use httparse::{Request, Status};
 
-use crate::http::calls::frequent::Kind;
+use crate::http::calls::frequent::FrequentKind;
 use crate::http::calls::sse;
 
 /// Largest request that is plain. hyper and the handlers bound the larger ones.
@@ -21,7 +21,7 @@ const HEADERS_MAX: usize = 32;
 /// What a plain request says, as it was sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FastRequest<'a> {
-    pub(crate) kind: Kind,
+    pub(crate) kind: FrequentKind,
     pub(crate) method: Method,
     /// The name or id in the path.
     pub(crate) argument: &'a str,
@@ -66,8 +66,10 @@ impl<'a> FastRequest<'a> {
             return None;
         }
         let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
-        let (kind, argument) = Kind::of(&method, path)?;
-        let (mut authorization, mut idempotency_key, mut length) = (None, None, None);
+        let (kind, argument) = FrequentKind::of(&method, path)?;
+        let mut authorization = None;
+        let mut idempotency_key = None;
+        let mut length = None;
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             let value = || text(header.value);
@@ -81,7 +83,7 @@ impl<'a> FastRequest<'a> {
                 }
                 6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => return None,
                 // With a GET it may be the only sign of a browser, whose requests `net::browser` checks.
-                15 if is("accept-language") && kind == Kind::Inspect => return None,
+                15 if is("accept-language") && kind == FrequentKind::Inspect => return None,
                 // The others say how the body comes, ask for something before it, or come from a browser.
                 6 if is("origin") || is("expect") => return None,
                 7 if is("upgrade") || is("trailer") => return None,
@@ -98,12 +100,14 @@ impl<'a> FastRequest<'a> {
 
 /// The bytes of a path that can be read in one way only, and begin no query.
 const IN_PATHS: [bool; 256] = {
-    let (mut table, mut byte) = ([false; 256], b'!');
+    let mut table = [false; 256];
+    let mut byte = b'!';
     while byte <= b'~' {
         table[byte as usize] = true;
         byte += 1;
     }
-    let (others, mut at) = (b"\"#<>?[\\]^`{|}", 0);
+    let others = b"\"#<>?[\\]^`{|}";
+    let mut at = 0;
     while at < others.len() {
         table[others[at] as usize] = false;
         at += 1;
@@ -114,7 +118,7 @@ const IN_PATHS: [bool; 256] = {
 /// What may stand in the value of a header that is read as a text.
 fn text(value: &[u8]) -> Option<&str> {
     let is_plain = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
-    std::str::from_utf8(value).ok().filter(|_| is_plain)
+    if is_plain { std::str::from_utf8(value).ok() } else { None }
 }
 
 /// A header that comes twice is for hyper and the handlers to refuse.
@@ -145,12 +149,15 @@ mod tests {
                        Idempotency-Key: k\r\nauthorization: Bearer word\r\n";
         let sent = request("POST", "/v1/locks/deploy/prod%20x", headers, "{}DELETE");
         let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
-        assert_eq!((read.kind, read.argument), (Kind::Acquire, "deploy/prod%20x"));
+        assert_eq!((read.kind, read.argument), (FrequentKind::Acquire, "deploy/prod%20x"));
         assert_eq!((read.idempotency_key, read.authorization), (Some("k"), Some("Bearer word")));
         assert_eq!((read.body, &sent[read.bytes..]), (&b"{}"[..], "DELETE"));
         let sent = request("DELETE", LEASE, "", "");
         let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
-        assert_eq!((read.kind, read.body, read.bytes), (Kind::Release, &b""[..], sent.len()));
+        assert_eq!(
+            (read.kind, read.body, read.bytes),
+            (FrequentKind::Release, &b""[..], sent.len())
+        );
     }
 
     #[test]

@@ -52,11 +52,11 @@ pub(crate) async fn serve<R: Replicator>(
     let connection = Arc::new((api, peer));
     let service =
         service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let serving = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection);
+    let mut connection = pin!(serving);
     let ended = tokio::select! {
         biased;
         ended = connection.as_mut() => Some(ended),

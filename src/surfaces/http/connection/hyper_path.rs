@@ -42,7 +42,7 @@ const LINGER: Duration = Duration::from_secs(2);
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// What the requests of a connection share.
-struct Connection<R: Replicator> {
+struct HyperConnection<R: Replicator> {
     api: Api<R>,
     peer: Peer,
     /// Whether the last answer was given before its whole request was read.
@@ -56,8 +56,8 @@ pub(crate) async fn serve<R: Replicator>(
     peer: Peer,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
-    let connection = Arc::new(Connection { api, peer, is_sending: AtomicBool::new(false) });
-    let Connection { api: Api { app, .. }, peer, is_sending } = &*connection;
+    let connection = Arc::new(HyperConnection { api, peer, is_sending: AtomicBool::new(false) });
+    let HyperConnection { api: Api { app, .. }, peer, is_sending } = &*connection;
     let address = peer.address;
     let stream = SharedStream::new(stream);
     let ended = converse(&stream, Arc::clone(&connection), end).await;
@@ -126,7 +126,7 @@ async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
     let is_there = surface::close(&mut stream).await.is_ok();
     if is_there && lingers {
         let rest = async { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await };
-        let _may_go_on = tokio::time::timeout(LINGER, rest).await;
+        let _ = tokio::time::timeout(LINGER, rest).await;
     }
     is_there
 }
@@ -134,19 +134,19 @@ async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
 /// Answers requests until the connection ends; `None` if it ends without another word.
 async fn converse<R: Replicator>(
     stream: &SharedStream,
-    connection: Arc<Connection<R>>,
+    connection: Arc<HyperConnection<R>>,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) -> Option<hyper::Result<()>> {
     let Peer { address, is_extra, .. } = connection.peer;
     let service =
         service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
-    let connection = http1::Builder::new()
+    let serving = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .header_read_timeout(None)
         .half_close(true)
         .keep_alive(!is_extra)
         .serve_connection(TokioIo::new(stream.clone()), service);
-    let mut connection = pin!(connection);
+    let mut connection = pin!(serving);
     let why = tokio::select! {
         biased;
         ended = unless_missed(connection.as_mut(), |it| stream.poll_missed(it)) => return ended,
@@ -159,10 +159,10 @@ async fn converse<R: Replicator>(
 
 /// Answers one request.
 async fn answer<R: Replicator>(
-    connection: Arc<Connection<R>>,
+    connection: Arc<HyperConnection<R>>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    let Connection { api, peer, is_sending } = &*connection;
+    let HyperConnection { api, peer, is_sending } = &*connection;
     let client = api.app.client.clone();
     client.start_request();
     let phase = PhaseGuard(client.clone());
@@ -200,7 +200,7 @@ impl Drop for PhaseGuard {
 fn kept(answer: Response, phase: PhaseGuard) -> Response {
     answer.map(|body| {
         Body::from_stream(body.into_data_stream().inspect(move |_| {
-            let _kept_until_the_end = &phase;
+            let _phase_guard = &phase;
         }))
     })
 }

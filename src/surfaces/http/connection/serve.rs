@@ -47,7 +47,8 @@ impl<R: Replicator> Surface for Api<R> {
         // Traces begin with headers that the fast path does not read.
         if !self.app.entrance.is_open() && !peer.is_extra {
             let closing = AtomicBool::new(false);
-            let (app, peer) = (&self.app, &peer);
+            let app = &self.app;
+            let peer = &peer;
             let mut fast_path = pin!(serve_frequent(app, peer, &mut stream, &closing));
             let after = tokio::select! {
                 biased;

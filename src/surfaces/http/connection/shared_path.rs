@@ -59,7 +59,8 @@ pub(crate) async fn serve<R: Replicator>(
     authorization: Option<&str>,
 ) -> io::Result<()> {
     send(stream, SWITCHED).await?;
-    let (mut input, mut answers) = (Input::default(), Vec::new());
+    let mut input = Input::default();
+    let mut answers = Vec::new();
     let together = Arc::<Together>::default();
     let apps = Apps::new(app, &together);
     let mut calls = Calls::new(&app.service, &together);
@@ -148,7 +149,8 @@ struct Calls<'a, R: Replicator> {
 
 impl<'a, R: Replicator> Calls<'a, R> {
     fn new(service: &'a Service<R>, together: &'a Together) -> Self {
-        let (requests, proposals) = (FuturesOrdered::new(), FuturesUnordered::new());
+        let requests = FuturesOrdered::new();
+        let proposals = FuturesUnordered::new();
         Self { service, together, requests, proposals }
     }
 
@@ -177,7 +179,7 @@ impl<'a, R: Replicator> Calls<'a, R> {
 async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
     stream.shutdown().await?;
     let rest = async { while stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {} };
-    let _closed_by_then = timeout(REST_TIMEOUT, rest).await;
+    let _ = timeout(REST_TIMEOUT, rest).await;
     Ok(())
 }
 

@@ -11,7 +11,7 @@ const HEADERS_MAX: usize = 16;
 /// The request, and what it says.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Upgrade {
-    /// Its length.
+    /// The length of the request.
     pub(crate) bytes: usize,
     /// Goes for all requests without one of their own.
     pub(crate) authorization: Option<String>,

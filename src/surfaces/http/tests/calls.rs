@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::Node;
-use crate::http::calls::frequent::{Call, Frequent, Kind, answer};
+use crate::http::calls::frequent::{Frequent, FrequentCall, FrequentKind, answer};
 use crate::net::http::encode;
 
 #[tokio::test(start_paused = true)]
@@ -47,10 +47,10 @@ async fn the_fast_path_and_the_router_understand_each_path_alike() {
         .iter()
         .flat_map(|path| [Method::POST, Method::DELETE, Method::GET].map(|method| (path, method)))
     {
-        let Some((kind, argument)) = Kind::of(&method, path) else { continue };
+        let Some((kind, argument)) = FrequentKind::of(&method, path) else { continue };
         frequent += 1;
         let node = Node::new();
-        let answered = match Call::new(kind, argument) {
+        let answered = match FrequentCall::new(kind, argument) {
             Ok(call) => {
                 let (is_stale, idempotency_key) = (false, None);
                 let request =

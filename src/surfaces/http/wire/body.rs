@@ -78,13 +78,15 @@ fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
     if !error.is_data() {
         return Refusal::bad_request(format!("the body is not valid JSON: {text}"));
     }
-    let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
-    let why = why
+    let why = text
+        .rsplit_once(" at line ")
+        .map_or(text.as_str(), |(why, _)| why)
         .replace("expected u64", "expected a whole number")
         .replace("expected u32", "expected a whole number below 2^32");
     // Other errors name their field.
-    let field = numbers::field_at(json, error.line(), error.column());
-    let field = field.filter(|_| why.starts_with("invalid ")).map(|field| format!("`{field}`: "));
-    let field = field.unwrap_or_default();
+    let field = match numbers::field_at(json, error.line(), error.column()) {
+        Some(field) if why.starts_with("invalid ") => format!("`{field}`: "),
+        _ => String::new(),
+    };
     Refusal::bad_request(format!("the body is not as expected: {field}{why}"))
 }

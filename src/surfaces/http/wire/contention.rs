@@ -138,8 +138,7 @@ fn held_by(contention: &Contention, now: LeaseTime) -> String {
 /// A text of a client as part of a sentence: not too long, and without characters that hide something.
 fn short(text: &str) -> String {
     let is_cut = text.chars().nth(REASON_CHARS_MAX).is_some();
-    let kept = text.chars().take(REASON_CHARS_MAX);
-    let kept = kept.flat_map(|it| {
+    let kept = text.chars().take(REASON_CHARS_MAX).flat_map(|it| {
         let escaped = it.is_control().then(|| it.escape_unicode());
         let plain = (!it.is_control()).then_some(it);
         escaped.into_iter().flatten().chain(plain)

@@ -12,7 +12,7 @@ use oarlock_core::ids::{Invalid, Reason};
 use oarlock_service::error::ServiceError;
 use serde::Serialize;
 
-use super::problems::{self, Kind};
+use super::problems::{self, ProblemKind};
 use crate::net::http::{encode, with_type};
 
 /// An answer that refuses a request.
@@ -38,12 +38,12 @@ pub(crate) struct Body {
     freezes: Vec<Freeze>,
 }
 
-impl Kind {
+impl ProblemKind {
     /// Refuses a request. `detail` is a sentence that a person can act on.
     pub(crate) fn refuse(self, detail: impl Into<String>) -> Refusal {
         let problem = Problem::new(self.name, self.title, self.status, detail.into());
-        let problem = Body { problem, freezes: Vec::new() };
-        Refusal(Box::new(Parts { problem, retry_after: self.is_temporary(), closes: false }))
+        let body = Body { problem, freezes: Vec::new() };
+        Refusal(Box::new(Parts { problem: body, retry_after: self.is_temporary(), closes: false }))
     }
 }
 
@@ -56,7 +56,7 @@ impl Refusal {
         problems::NOT_FOUND.refuse("the API does not have this path; `GET /` lists all paths")
     }
 
-    pub(crate) fn full(kind: Kind, what: &str, limit: u64) -> Self {
+    pub(crate) fn full(kind: ProblemKind, what: &str, limit: u64) -> Self {
         let detail = format!("the limit of {limit} {what} is reached; try again later");
         kind.refuse(detail).with(|problem| problem.limit = Some(limit))
     }
@@ -137,8 +137,8 @@ impl From<ServiceError> for Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let Parts { problem, retry_after, closes } = *self.0;
-        let status = StatusCode::from_u16(problem.problem.status);
-        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status = StatusCode::from_u16(problem.problem.status)
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = with_type(status, "application/problem+json", encode(&problem));
         let headers = response.headers_mut();
         if retry_after {

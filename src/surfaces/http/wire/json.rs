@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::translate;
 
-/// Most answers fit, so that their text is not moved while it is written.
+/// Room for a usual answer, so that its text is not moved while it is written.
 const BYTES: usize = 512;
 
 /// A [`wire::Lease`].
@@ -65,7 +65,8 @@ pub(crate) fn released(ended: &Ended) -> Vec<u8> {
 
 /// Adds the fields of another object.
 pub(crate) fn extend<T: Serialize>(json: &mut Vec<u8>, more: &T) {
-    let _brace = json.pop();
+    // Removes the closing brace.
+    json.pop();
     let at = json.len();
     value(more, json);
     if let Some(brace) = json.get_mut(at) {
@@ -95,7 +96,7 @@ pub(crate) fn number(it: u64, json: &mut Vec<u8>) {
 }
 
 fn value<T: Serialize + ?Sized>(value: &T, json: &mut Vec<u8>) {
-    let _infallible = serde_json::to_writer(json, value);
+    let _ = serde_json::to_writer(json, value);
 }
 
 #[cfg(test)]

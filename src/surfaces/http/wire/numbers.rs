@@ -17,8 +17,8 @@ pub(crate) fn whole(literal: &str) -> Option<String> {
     if !is_number || (integer.len() > 1 && integer.starts_with('0')) {
         return None;
     }
-    let digits = format!("{integer}{fraction}");
-    let digits = digits.trim_end_matches('0');
+    let padded = format!("{integer}{fraction}");
+    let digits = padded.trim_end_matches('0');
     if digits.is_empty() {
         return Some("0".to_owned());
     }

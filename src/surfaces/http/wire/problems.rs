@@ -2,14 +2,14 @@
 
 /// A kind of problem, as `application/problem+json` shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Kind {
+pub(crate) struct ProblemKind {
     /// The stable code in `type`.
     pub(crate) name: &'static str,
     pub(crate) status: u16,
     pub(crate) title: &'static str,
 }
 
-impl Kind {
+impl ProblemKind {
     /// Whether the same request may succeed soon. The answer then has `Retry-After`.
     pub(crate) fn is_temporary(self) -> bool {
         let is_busy = matches!(self.status, 429 | 503) && self != TOKENS_EXHAUSTED;
@@ -20,9 +20,9 @@ impl Kind {
 /// Declares a constant for each kind, and the list of all for the published description.
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $status:literal, $title:literal;)*) => {
-        $(pub(crate) const $kind: Kind = Kind { name: $name, status: $status, title: $title };)*
+        $(pub(crate) const $kind: ProblemKind = ProblemKind { name: $name, status: $status, title: $title };)*
         #[cfg(test)]
-        pub(crate) const PROBLEMS: &[Kind] = &[$($kind),*];
+        pub(crate) const PROBLEMS: &[ProblemKind] = &[$($kind),*];
     };
 }
 

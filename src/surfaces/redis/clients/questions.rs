@@ -20,7 +20,8 @@ pub(crate) const KILL: &[u8] = b"kill";
 
 /// Answers for the clients of this node.
 pub(crate) fn answer_here(followers: &Arc<Followers>, clients: &Arc<Clients>) -> OfClients {
-    let (followers, clients) = (Arc::clone(followers), Arc::clone(clients));
+    let followers = Arc::clone(followers);
+    let clients = Arc::clone(clients);
     Box::new(move |question| {
         let words: Vec<Bytes> = question.iter().map(|word| Bytes::copy_from_slice(word)).collect();
         match words.split_first() {

@@ -57,12 +57,14 @@ impl Clients {
     pub(crate) fn add(
         self: &Arc<Self>,
         id: i64,
-        (address, local_address): (SocketAddr, Option<SocketAddr>),
+        address: SocketAddr,
+        local_address: Option<SocketAddr>,
     ) -> Entry {
-        let (since, clients) = (Stopwatch::start(), Arc::clone(self));
-        let (facts, killed) = (Mutex::default(), Notify::new());
-        let listed = Listed { id, address, local_address, since, facts, killed, clients };
-        let listed = Arc::new(listed);
+        let since = Stopwatch::start();
+        let clients = Arc::clone(self);
+        let facts = Mutex::default();
+        let killed = Notify::new();
+        let listed = Arc::new(Listed { id, address, local_address, since, facts, killed, clients });
         self.all().insert(id, Arc::clone(&listed));
         Entry(listed)
     }
@@ -151,7 +153,9 @@ impl Listed {
         let text = |text: Option<Bytes>| {
             String::from_utf8_lossy(&text.unwrap_or_default()).replace(char::is_whitespace, "_")
         };
-        let (id, address, age) = (self.id, self.address, self.since.time().as_secs());
+        let id = self.id;
+        let address = self.address;
+        let age = self.since.time().as_secs();
         let local_address = self.local_address.map(|it| it.to_string()).unwrap_or_default();
         let flags = if topics == (0, 0) { 'N' } else { 'P' };
         let resp = if version == Version::Three { 3 } else { 2 };

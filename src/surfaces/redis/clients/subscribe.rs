@@ -13,7 +13,7 @@ use oarlock_core::outcome::{EndReason, Ended};
 use oarlock_service::Service;
 use oarlock_service::auth::needs;
 use oarlock_service::auth::right::Scope;
-use oarlock_service::called::recent_events::Found;
+use oarlock_service::called::recent_events::FoundEvents;
 use oarlock_service::caller::{Caller, Counted};
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
@@ -134,7 +134,8 @@ impl Subscription {
         // Subscribed before the range is read, so that no event falls in between.
         let news = service.recent().news();
         let (_, from) = service.recent().range();
-        let (ending, caller) = (Arc::clone(service), caller.clone());
+        let ending = Arc::clone(service);
+        let caller = caller.clone();
         let follower = caller.clone();
         let end: Pin<Box<dyn Future<Output = _> + Send>> =
             Box::pin(async move { ending.streams_end(&caller).await });
@@ -183,17 +184,17 @@ impl Subscription {
         loop {
             self.news.borrow_and_update();
             match service.recent().read(self.from) {
-                Found::Gap { .. } => return Err("the client reads too slowly"),
-                Found::Events(batch) => {
+                FoundEvents::Gap { .. } => return Err("the client reads too slowly"),
+                FoundEvents::Events(batch) => {
                     for event in batch.iter().filter(|event| event.revision.0 >= self.from) {
-                        self.tell(event, version, out);
+                        self.send(event, version, out);
                     }
                     self.from = batch.last().map_or(self.from, |last| last.revision.0 + 1);
                     if !out.is_empty() {
                         return Ok(());
                     }
                 }
-                Found::Nothing => {
+                FoundEvents::Nothing => {
                     let end = self.end.get_mut().unwrap_or_else(PoisonError::into_inner);
                     tokio::select! {
                         biased;
@@ -207,11 +208,12 @@ impl Subscription {
         }
     }
 
-    fn tell(&self, event: &Event, version: Version, out: &mut Vec<u8>) {
+    fn send(&self, event: &Event, version: Version, out: &mut Vec<u8>) {
         match &event.kind {
             EventKind::Published(message) => {
-                let (channel, text) = (message.channel.as_bytes(), message.text.as_bytes());
-                self.tell_message(channel, text, version, out);
+                let channel = message.channel.as_bytes();
+                let text = message.text.as_bytes();
+                self.send_message(channel, text, version, out);
             }
             // A name may be a secret, so only those learn of its end who could ask for the lock.
             EventKind::Ended { ended, .. } if self.caller.sees(&ended.name) => {
@@ -220,14 +222,14 @@ impl Subscription {
                     [("space", &key[..]), ("event", what.as_bytes())].map(|(kind, subject)| {
                         [format!("__key{kind}@{database}__:").as_bytes(), subject].concat()
                     });
-                self.tell_message(&space, what.as_bytes(), version, out);
-                self.tell_message(&event, &key, version, out);
+                self.send_message(&space, what.as_bytes(), version, out);
+                self.send_message(&event, &key, version, out);
             }
             _ => {}
         }
     }
 
-    fn tell_message(&self, channel: &[u8], text: &[u8], version: Version, out: &mut Vec<u8>) {
+    fn send_message(&self, channel: &[u8], text: &[u8], version: Version, out: &mut Vec<u8>) {
         for topic in self.topics.iter().filter(|topic| topic.has(channel)) {
             let mut parts = match topic {
                 Topic::Channel(_) => vec![Reply::bulk(b"message")],
@@ -268,7 +270,7 @@ pub(crate) fn answer(
         ("punsubscribe", false, Topic::Pattern),
     ];
     let (word, follows, topic) = kinds.into_iter().find(|(word, ..)| is(name, word))?;
-    let told = |text: Reply, left: usize| {
+    let confirmation = |text: Reply, left: usize| {
         Reply::Push(vec![Reply::bulk(word.as_bytes()), text, Reply::count(left)])
     };
     let mut topics: Vec<Topic> = arguments.iter().cloned().map(topic).collect();
@@ -299,7 +301,7 @@ pub(crate) fn answer(
     }
     if topics.is_empty() {
         let left = subscription.as_ref().map_or(0, |it| it.topics.len());
-        return Some(vec![told(Reply::Nil, left)]);
+        return Some(vec![confirmation(Reply::Nil, left)]);
     }
     let mut replies = Vec::with_capacity(topics.len());
     for topic in topics {
@@ -311,7 +313,7 @@ pub(crate) fn answer(
                 subscription.forget(&topic);
             }
         }
-        replies.push(told(text, subscription.as_ref().map_or(0, |it| it.topics.len())));
+        replies.push(confirmation(text, subscription.as_ref().map_or(0, |it| it.topics.len())));
     }
     if subscription.as_ref().is_some_and(|it| it.topics.is_empty()) {
         *subscription = None;

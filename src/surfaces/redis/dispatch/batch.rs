@@ -23,7 +23,7 @@ use super::transaction;
 use crate::redis::arguments::is;
 use crate::redis::clients::subscribe::{self, Subscription};
 use crate::redis::error;
-use crate::redis::keys::answer::{Answer, wants_free_key};
+use crate::redis::keys::answer::{WriteAnswer, wants_free_key};
 use crate::redis::keys::look::Look;
 use crate::redis::keys::space::{Key, Missing, Space};
 use crate::redis::parse::RawCommand;
@@ -60,21 +60,21 @@ struct Write {
     wants_free: bool,
     /// Transactions that the steps take.
     parts: usize,
-    answer: Answer,
+    answer: WriteAnswer,
     request: RawCommand,
 }
 
 impl Write {
-    fn new(steps: Vec<Step>, answer: Answer, request: RawCommand) -> Self {
-        let (wants_free, parts) =
-            (wants_free_key(&steps), steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1));
+    fn new(steps: Vec<Step>, answer: WriteAnswer, request: RawCommand) -> Self {
+        let wants_free = wants_free_key(&steps);
+        let parts = steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
         Self { steps, wants_free, parts, answer, request }
     }
 
     /// The key, if the write stands for a script.
     fn scripted(&self) -> Option<&LockName> {
-        let step = self.steps.first().filter(|_| self.answer == Answer::Owned);
-        step.map(|step| &step.name)
+        let step = self.steps.first()?;
+        (self.answer == WriteAnswer::Owned).then_some(&step.name)
     }
 
     /// Moves the steps into transactions.
@@ -102,7 +102,7 @@ impl<R: Replicator> Session<R> {
                 Some(Ok(plan)) => plan,
                 Some(Err(reply)) => {
                     self.finish(&mut group, out).await;
-                    self.tell(&reply, out);
+                    self.send(&reply, out);
                     continue;
                 }
                 None => {
@@ -110,7 +110,7 @@ impl<R: Replicator> Session<R> {
                     let replies = self.answer_alone(&request).await;
                     self.list();
                     for reply in &replies.unwrap_or_else(|refused| vec![refused]) {
-                        self.tell(reply, out);
+                        self.send(reply, out);
                     }
                     if self.is_over {
                         return;
@@ -129,8 +129,7 @@ impl<R: Replicator> Session<R> {
                         Some(at_most) => Box::pin(self.compute_patiently(&plan, at_most)).await,
                         None => self.compute(&plan).await,
                     };
-                    let reply = everywhere::counted(self, &request, reply).await;
-                    self.tell(&reply, out);
+                    self.send(&everywhere::counted(self, &request, reply).await, out);
                 }
             }
         }
@@ -138,7 +137,7 @@ impl<R: Replicator> Session<R> {
     }
 
     /// Appends a reply, and counts it.
-    fn tell(&self, reply: &Reply, out: &mut Vec<u8>) {
+    fn send(&self, reply: &Reply, out: &mut Vec<u8>) {
         let took = self.shared.clock.time().saturating_sub(self.began);
         self.shared.service.observer().replied(error::code(reply), took);
         reply.write(self.facts.version, out);
@@ -170,7 +169,8 @@ impl<R: Replicator> Session<R> {
             return Err(error::unauthenticated());
         }
         self.count_request()?;
-        let (shared, caller) = (&self.shared, &self.request.caller);
+        let shared = &self.shared;
+        let caller = &self.request.caller;
         let begin = || Ok(Subscription::new(&shared.service, caller, &shared.followers)?);
         if let Some(replies) = subscribe::answer(&mut self.subscription, begin, request) {
             return Ok(replies);
@@ -233,7 +233,7 @@ impl<R: Replicator> Session<R> {
             let mut has_to_run = false;
             let replies = results.by_ref().take(parts).map(|result| match result {
                 Ok(outcome) => {
-                    has_to_run |= answer == Answer::Owned
+                    has_to_run |= answer == WriteAnswer::Owned
                         && matches!(outcome, Outcome::Rejected(Rejection::Unexpected { .. }));
                     answer.of_outcome(wants_free, outcome)
                 }
@@ -244,7 +244,7 @@ impl<R: Replicator> Session<R> {
                 let done = Box::pin(eval::answer(self, &request)).await.unwrap_or(Ok(reply));
                 reply = done.unwrap_or_else(|refused| refused);
             }
-            self.tell(&reply, out);
+            self.send(&reply, out);
         }
     }
 
@@ -274,14 +274,14 @@ impl<R: Replicator> Session<R> {
                 let key = |name| keys.views.get(name).map_or(Key::Free, Key::of);
                 for (names, look) in &reads {
                     let keys_of: Vec<Key<'_>> = names.iter().map(key).collect();
-                    let reply = look.reply(&keys_of, keys.now);
-                    let mut reply = reply.unwrap_or_else(|refused| refused);
+                    let mut reply =
+                        look.reply(&keys_of, keys.now).unwrap_or_else(|refused| refused);
                     if let (Look::Value, Some(name)) = (look, names.first())
                         && keys_of.iter().any(long::is_long)
                     {
                         reply = self.long_value(name, out.len()).await;
                     }
-                    self.tell(&reply, out);
+                    self.send(&reply, out);
                 }
             }
             Err(refused) if refused.is_denial() && reads.len() > 1 => {
@@ -293,13 +293,13 @@ impl<R: Replicator> Session<R> {
             Err(refused) => {
                 let reply = Reply::from(refused);
                 for _ in reads {
-                    self.tell(&reply, out);
+                    self.send(&reply, out);
                 }
             }
         }
     }
 
-    /// The reply to GET behind so many bytes of other replies.
+    /// The reply to GET behind this many bytes of other replies.
     async fn long_value(&self, name: &LockName, behind: usize) -> Reply {
         if behind > REPLY_BYTES_MAX {
             return Reply::error("LOADING the replies before this one are too long; ask again");

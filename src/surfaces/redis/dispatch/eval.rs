@@ -95,7 +95,8 @@ async fn text<R: Replicator>(
     by_digest: bool,
 ) -> Result<Bytes, Reply> {
     if !by_digest {
-        let (scripts, digest) = (&session.shared.scripts, script::digest(script));
+        let scripts = &session.shared.scripts;
+        let digest = script::digest(script);
         if scripts.get(&digest).is_none() {
             scripts.insert(digest, Script::new(script.clone()));
         }
@@ -125,9 +126,10 @@ async fn find<R: Replicator>(
     let Some(Key::Held { payload, .. }) = keys.views.get(&name).map(Key::of) else {
         return Ok(None);
     };
-    let text = value::text(&payload).map(Bytes::copy_from_slice);
     // A client could write any text under this name.
-    let text = text.filter(|text| script::digest(text) == *digest);
+    let text = value::text(&payload)
+        .map(Bytes::copy_from_slice)
+        .filter(|text| script::digest(text) == *digest);
     if let Some(text) = &text {
         session.shared.scripts.insert(digest.clone(), Script::new(text.clone()));
     }

@@ -37,7 +37,8 @@ pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes
 }
 
 async fn pubsub<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
-    let (service, caller) = (&session.shared.service, &session.request.caller);
+    let service = &session.shared.service;
+    let caller = &session.request.caller;
     service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("PUBSUB"))?;
     let [word, channels @ ..] = arguments else {
         return Ok(look(&session.shared.followers, name, arguments));
@@ -52,9 +53,9 @@ async fn pubsub<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[B
             *count += more.parse::<i64>().unwrap_or_default();
         }
     }
-    let told =
+    let pairs =
         channels.iter().cloned().map(Reply::Bulk).zip(counts.into_iter().map(Reply::Integer));
-    Ok(Reply::Array(told.flat_map(|(channel, count)| [channel, count]).collect()))
+    Ok(Reply::Array(pairs.flat_map(|(channel, count)| [channel, count]).collect()))
 }
 
 async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> Done {
@@ -90,8 +91,8 @@ pub(crate) async fn counted<R: Replicator>(
     }
     let question = [REACH.to_vec(), channel.to_vec()];
     let others = session.shared.service.ask_other_nodes(&question, COUNT_DEADLINE).await;
-    let counts = others.into_iter().flatten();
-    let counts = counts.filter_map(|it| from_utf8(&it).ok()?.parse::<i64>().ok());
+    let counts =
+        others.into_iter().flatten().filter_map(|it| from_utf8(&it).ok()?.parse::<i64>().ok());
     Reply::Integer(own + counts.sum::<i64>())
 }
 

@@ -1,7 +1,7 @@
 //! Commands about the connection and the server, which need no key.
 
 use bytes::Bytes;
-use oarlock_service::access::Shown;
+use oarlock_service::access::ShownCredential;
 use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::{integer, is, wrong_count};
@@ -119,7 +119,7 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
 /// Identifies the client by a token.
 fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
     let word = std::str::from_utf8(token).unwrap_or_default().trim();
-    let identified = session.identify(Shown::Key(word));
+    let identified = session.identify(ShownCredential::Key(word));
     identified.map_err(|refused| Reply::Error(format!("WRONGPASS {refused}")))
 }
 
@@ -153,7 +153,9 @@ fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
         if is(option, "AUTH") {
             let token = options.next().and_then(|_user| options.next());
             authenticate(session, token.ok_or_else(wrong)?)?;
-        } else if let Some(given) = options.next().filter(|_| is(option, "SETNAME")) {
+        } else if is(option, "SETNAME")
+            && let Some(given) = options.next()
+        {
             name = Some(given.clone());
         } else {
             return Err(wrong());

@@ -138,7 +138,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
     let unused = if is_done { before } else { Some(long) };
     if let Some(unused) = unused {
         // Without this, a later value takes the place.
-        let _outcome = propose(session, unused.steps(&key, &Change::Release)?).await;
+        let _ = propose(session, unused.steps(&key, &Change::Release)?).await;
     }
     Ok(answer.of_outcome(wants_free, outcome))
 }
@@ -154,7 +154,8 @@ async fn take_place<R: Replicator>(
         (0..PLACES).map(|place| name(&place.to_string())).collect::<Result<Vec<_>, _>>()?;
     let views = read(session, places.iter().chain([key])).await?;
     let before = Long::of(views.get(key));
-    let (mut free, mut used) = (Vec::new(), Vec::new());
+    let mut free = Vec::new();
+    let mut used = Vec::new();
     for (place, name) in places.iter().enumerate() {
         match views.get(name) {
             Some(KeyView::Free) | None => free.push((place, Expect::Free)),
@@ -201,9 +202,9 @@ async fn left_behind<R: Replicator>(
 
 /// Holds a lock of a place for a short time.
 fn put<R: Replicator>(session: &Session<R>, payload: Payload) -> Result<Change, Reply> {
-    let ttl = PayloadTtl::new(PART_KEPT_MS).map(NewTtl::Ms);
-    let ttl = ttl.map_err(|invalid| Reply::Error(format!("ERR {invalid}")))?;
-    Ok(Change::Put(session.context().put_of(payload, ttl)))
+    let ttl =
+        PayloadTtl::new(PART_KEPT_MS).map_err(|invalid| Reply::Error(format!("ERR {invalid}")))?;
+    Ok(Change::Put(session.context().put_of(payload, NewTtl::Ms(ttl))))
 }
 
 async fn store<R: Replicator>(
@@ -258,7 +259,8 @@ async fn value_now<R: Replicator>(
     let Some(long) = Long::of(views.get(key)) else {
         return get(&views.get(key).map_or(Key::Free, Key::of)).map(Some);
     };
-    let (names, id) = (long.parts()?, long.id.digits());
+    let names = long.parts()?;
+    let id = long.id.digits();
     let views = read(session, &names).await?;
     let mut value = Vec::with_capacity(long.length.min(LONG_BYTES_MAX));
     for name in &names {

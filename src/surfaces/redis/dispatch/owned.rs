@@ -8,7 +8,7 @@ use bytes::Bytes;
 use oarlock_core::command::{Change, Expect};
 
 use crate::redis::arguments::{integer, is, ttl};
-use crate::redis::keys::answer::Answer;
+use crate::redis::keys::answer::WriteAnswer;
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::payload;
 use crate::redis::plans::commands::Context;
@@ -30,7 +30,7 @@ pub(crate) fn plan(
     } else {
         return None;
     };
-    let effect = script?.effect.filter(|_| count.as_ref() == b"1")?;
+    let effect = if count.as_ref() == b"1" { script?.effect? } else { return None };
     let change = match (effect, rest) {
         (Effect::Delete, _) => Change::Release,
         (Effect::Expire(unit), [time, ..]) => {
@@ -40,5 +40,5 @@ pub(crate) fn plan(
         (Effect::Expire(_), []) => return None,
     };
     let step = step(context.name(key).ok()?, Expect::Is(payload(value).ok()?), change);
-    Some(Plan::Write(vec![step], Answer::Owned))
+    Some(Plan::Write(vec![step], WriteAnswer::Owned))
 }

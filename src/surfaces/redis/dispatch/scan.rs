@@ -58,7 +58,8 @@ async fn page<R: Replicator>(
     after: Option<&LockName>,
     kind: Option<&Bytes>,
 ) -> Result<Page, Reply> {
-    let (prefix, after) = (prefix.to_owned(), after.map(|name| name.as_str().to_owned()));
+    let prefix = prefix.to_owned();
+    let after = after.map(|name| name.as_str().to_owned());
     let service = &session.shared.service;
     let Some(kind) = kind else {
         let page = service.ask(&session.request, ask::locks(prefix, after, PAGE_KEYS)).await?.body;
@@ -83,7 +84,9 @@ fn key_of(name: &LockName, prefix: &str, pattern: &[u8]) -> Option<Reply> {
 }
 
 async fn keys<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Done {
-    let (prefix, mut found, mut after) = (prefix(session.facts.database), Vec::new(), None);
+    let prefix = prefix(session.facts.database);
+    let mut found = Vec::new();
+    let mut after = None;
     let narrow = [prefix, literal(pattern)].concat();
     loop {
         let page = page(session, &narrow, after.as_ref(), None).await?;
@@ -100,9 +103,10 @@ async fn keys<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Done {
 
 async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Bytes]) -> Done {
     let invalid = || Reply::error("ERR invalid cursor");
-    let cursor = std::str::from_utf8(cursor).ok().and_then(|text| text.parse::<u64>().ok());
-    let cursor = cursor.ok_or_else(invalid)?;
-    let (mut pattern, mut kind) = (&b"*"[..], None);
+    let cursor: u64 =
+        std::str::from_utf8(cursor).ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
+    let mut pattern = &b"*"[..];
+    let mut kind = None;
     for option in options.chunks(2) {
         match option {
             [word, value] if is(word, "MATCH") => pattern = value,
@@ -123,7 +127,9 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
             )
         })?),
     };
-    let (prefix, mut found, mut seen) = (prefix(session.facts.database), Vec::new(), 0);
+    let prefix = prefix(session.facts.database);
+    let mut found = Vec::new();
+    let mut seen = 0;
     let next = loop {
         let page = page(session, prefix, after.as_ref(), kind).await?;
         seen += page.seen;
@@ -143,7 +149,9 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
 }
 
 async fn size<R: Replicator>(session: &Session<R>) -> Done {
-    let (prefix, mut count, mut after) = (prefix(session.facts.database), 0, None);
+    let prefix = prefix(session.facts.database);
+    let mut count = 0;
+    let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
         count += page.seen;

@@ -29,7 +29,7 @@ const BYTES_MAX: usize = 2 * 1024 * 1024;
 enum Work {
     Plan(Plan),
     Script(Eval),
-    Answer(Reply),
+    WriteAnswer(Reply),
 }
 
 impl Transaction {
@@ -172,12 +172,12 @@ fn is_same(before: &KeyView, now: Option<&KeyView>) -> bool {
 
 async fn work<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Work {
     if let Some(plan) = table::plan(&session.context(), request) {
-        return plan.map_or_else(Work::Answer, Work::Plan);
+        return plan.map_or_else(Work::WriteAnswer, Work::Plan);
     }
     if let Some(eval) = eval::prepare(session, request).await {
-        return eval.map_or_else(Work::Answer, Work::Script);
+        return eval.map_or_else(Work::WriteAnswer, Work::Script);
     }
-    Work::Answer(greeting::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok))
+    Work::WriteAnswer(greeting::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok))
 }
 
 impl Work {
@@ -185,7 +185,7 @@ impl Work {
         match self {
             Self::Plan(plan) => plan.names(),
             Self::Script(eval) => eval.names(context).unwrap_or_default(),
-            Self::Answer(_) => BTreeSet::new(),
+            Self::WriteAnswer(_) => BTreeSet::new(),
         }
     }
 
@@ -193,7 +193,7 @@ impl Work {
         match self {
             Self::Plan(plan) => plan.run(space),
             Self::Script(eval) => eval.run(context, space),
-            Self::Answer(reply) => Ok(reply.clone()),
+            Self::WriteAnswer(reply) => Ok(reply.clone()),
         }
     }
 }

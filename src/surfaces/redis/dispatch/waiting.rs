@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
-use oarlock_service::called::recent_events::Found;
+use oarlock_service::called::recent_events::FoundEvents;
 use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
@@ -21,7 +21,8 @@ impl<R: Replicator> Session<R> {
     pub(crate) async fn compute_patiently(&self, plan: &Plan, at_most: Duration) -> Reply {
         let service = &self.shared.service;
         let place = || Ok((service.stream_place()?, self.request.caller.count_stream()?));
-        let (names, mut place_kept) = (plan.names(), None);
+        let names = plan.names();
+        let mut place_kept = None;
         let mut over = std::pin::pin!(sleep(at_most));
         loop {
             // Before the keys are read, so that no grant falls in between.
@@ -56,8 +57,8 @@ impl<R: Replicator> Session<R> {
         loop {
             news.borrow_and_update();
             match events.read(from) {
-                Found::Gap { .. } => return,
-                Found::Events(batch) => {
+                FoundEvents::Gap { .. } => return,
+                FoundEvents::Events(batch) => {
                     let is_grant = |kind: &EventKind| matches!(kind, EventKind::Granted { grant, .. } if names.contains(&grant.name));
                     let mut new = batch.iter().filter(|event| event.revision.0 >= from);
                     if new.any(|event| is_grant(&event.kind)) {
@@ -65,7 +66,7 @@ impl<R: Replicator> Session<R> {
                     }
                     from = batch.last().map_or(from, |last| last.revision.0 + 1);
                 }
-                Found::Nothing => {
+                FoundEvents::Nothing => {
                     if news.changed().await.is_err() {
                         return;
                     }

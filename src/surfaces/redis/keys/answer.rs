@@ -9,7 +9,7 @@ use crate::redis::reply::Reply;
 
 /// How the reply tells what the steps of a write did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum WriteAnswer {
     /// `OK`, or nil if a key is not as expected.
     Ok,
     /// 1, or 0 if a key is not as expected.
@@ -20,7 +20,7 @@ pub(crate) enum Answer {
     Owned,
 }
 
-impl Answer {
+impl WriteAnswer {
     /// The reply to a write that the core decided about. `wants_free` as in [`wants_free_key`].
     pub(crate) fn of_outcome(self, wants_free: bool, outcome: Outcome) -> Reply {
         let deleted = match outcome {
@@ -61,7 +61,7 @@ pub(crate) fn wants_free_key(steps: &[Step]) -> bool {
 
 /// Does one step on a key that was read. Replies with `reply`, unless another protocol holds the key.
 pub(crate) fn write(step: &Step, reply: Reply, space: &mut Space<'_>) -> Result<Reply, Missing> {
-    Ok(match Answer::One.run(std::slice::from_ref(step), space)? {
+    Ok(match WriteAnswer::One.run(std::slice::from_ref(step), space)? {
         refused @ Reply::Error(_) => refused,
         _ => reply,
     })
@@ -77,7 +77,8 @@ pub(crate) fn holder(contention: &Contention) -> String {
 }
 
 fn held_elsewhere(contention: &Contention) -> Reply {
-    let (name, holder) = (contention.name.as_str(), holder(contention));
+    let name = contention.name.as_str();
+    let holder = holder(contention);
     Reply::Error(format!(
         "ERR the lock {name} is {holder} through another protocol, which Redis commands do not change"
     ))

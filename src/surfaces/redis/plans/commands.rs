@@ -15,12 +15,12 @@ use crate::net::names;
 use crate::redis::arguments::{Unit, float, integer, is, syntax, ttl, wrong_count};
 use crate::redis::clients::subscribe::{Followers, MESSAGE_BYTES_MAX};
 use crate::redis::error;
-use crate::redis::keys::answer::Answer;
+use crate::redis::keys::answer::WriteAnswer;
 use crate::redis::keys::look::Look;
 use crate::redis::keys::steps::{delete, expire, step};
 use crate::redis::keys::value::{payload, raw};
 use crate::redis::reply::Reply;
-use crate::redis::structures::edit::{Edit, End};
+use crate::redis::structures::edit::{Edit, ListSide};
 
 /// Creates random ids for the grants that commands begin.
 pub(crate) trait LeaseIds: Sync {
@@ -121,9 +121,10 @@ fn given(
     command: &str,
 ) -> Result<Option<NewTtl>, Reply> {
     let number = integer(number)?;
-    let left_ms = unit.left_ms(number, context.wall_ms).filter(|_| number > 0);
-    let left_ms = left_ms.ok_or_else(|| invalid_expiry(command))?;
-    Ok(ttl(left_ms))
+    match unit.left_ms(number, context.wall_ms) {
+        Some(left_ms) if number > 0 => Ok(ttl(left_ms)),
+        _ => Err(invalid_expiry(command)),
+    }
 }
 
 fn invalid_expiry(command: &str) -> Reply {
@@ -131,7 +132,9 @@ fn invalid_expiry(command: &str) -> Reply {
 }
 
 pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let (mut expect, mut time, mut gets) = (None, None, false);
+    let mut expect = None;
+    let mut time = None;
+    let mut gets = false;
     let mut options = arguments[2..].iter();
     while let Some(option) = options.next() {
         let condition = if is(option, "NX") {
@@ -151,7 +154,9 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
             gets = true;
         } else if is(option, "KEEPTTL") && time.is_none() {
             time = Some((None, option));
-        } else if let Some(unit) = Unit::of(option).filter(|_| time.is_none()) {
+        } else if time.is_none()
+            && let Some(unit) = Unit::of(option)
+        {
             time = Some((Some(unit), options.next().ok_or_else(syntax)?));
         } else {
             return Err(syntax());
@@ -165,19 +170,19 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
     let name = context.name(&arguments[0])?;
     let change = context.put(&arguments[1], ttl)?;
     let step = step(name, expect.unwrap_or(Expect::Anything), change);
-    Ok(if gets { get_and(step) } else { Plan::Write(vec![step], Answer::Ok) })
+    Ok(if gets { get_and(step) } else { Plan::Write(vec![step], WriteAnswer::Ok) })
 }
 
 pub(crate) fn put_all(
     context: &Context<'_>,
     arguments: &[Bytes],
     expect: &Expect,
-    answer: Answer,
+    answer: WriteAnswer,
 ) -> Result<Plan, Reply> {
     let mut steps: Vec<Step> = Vec::with_capacity(arguments.len() / 2);
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
-            return Err(wrong_count(if answer == Answer::Ok { b"mset" } else { b"msetnx" }));
+            return Err(wrong_count(if answer == WriteAnswer::Ok { b"mset" } else { b"msetnx" }));
         };
         let name = context.name(key)?;
         // The last value of a repeated key counts.
@@ -201,7 +206,7 @@ pub(crate) fn put_for(
     let ttl = given(context, unit, &arguments[1], command)?;
     let change = context.put(&arguments[2], ttl)?;
     let step = step(context.name(&arguments[0])?, Expect::Anything, change);
-    Ok(Plan::Write(vec![step], Answer::Ok))
+    Ok(Plan::Write(vec![step], WriteAnswer::Ok))
 }
 
 /// Does a step, and answers the value from before it.
@@ -237,7 +242,7 @@ pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<P
 
 pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     match arguments {
-        [key] => Ok(Plan::Write(delete([context.name(key)?]), Answer::Deleted)),
+        [key] => Ok(Plan::Write(delete([context.name(key)?]), WriteAnswer::Deleted)),
         [key, option, value] => {
             let expect = if is(option, "IFEQ") {
                 Expect::Is
@@ -259,7 +264,7 @@ pub(crate) fn delete_equal(
 ) -> Result<Plan, Reply> {
     let expect = expect(payload(&arguments[1])?);
     let step = step(context.name(&arguments[0])?, expect, Change::Release);
-    Ok(Plan::Write(vec![step], Answer::Deleted))
+    Ok(Plan::Write(vec![step], WriteAnswer::Deleted))
 }
 
 pub(crate) fn expire_in(
@@ -273,7 +278,7 @@ pub(crate) fn expire_in(
     let name = context.name(&arguments[0])?;
     let options = &arguments[2..];
     if options.is_empty() {
-        return Ok(Plan::Write(vec![expire(name, ttl)], Answer::One));
+        return Ok(Plan::Write(vec![expire(name, ttl)], WriteAnswer::One));
     }
     Ok(Plan::Compute(vec![name], Operation::Expire(ttl, conditions(options)?)))
 }
@@ -317,9 +322,9 @@ pub(crate) fn read(context: &Context<'_>, arguments: &[Bytes], edit: Edit) -> Re
 
 /// For how many seconds a client waits. 0 stands for ever.
 fn patience(seconds: &[u8]) -> Result<Duration, Reply> {
-    let seconds = float(seconds).filter(|seconds| seconds.is_finite());
-    let seconds =
-        seconds.ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))?;
+    let Some(seconds) = float(seconds).filter(|seconds| seconds.is_finite()) else {
+        return Err(Reply::error("ERR timeout is not a float or out of range"));
+    };
     if seconds < 0.0 {
         return Err(Reply::error("ERR timeout is negative"));
     }
@@ -328,17 +333,22 @@ fn patience(seconds: &[u8]) -> Result<Duration, Reply> {
 }
 
 /// BLPOP and BRPOP: keys, and behind them the time to wait.
-pub(crate) fn pop(context: &Context<'_>, arguments: &[Bytes], end: End) -> Result<Plan, Reply> {
+pub(crate) fn pop(
+    context: &Context<'_>,
+    arguments: &[Bytes],
+    end: ListSide,
+) -> Result<Plan, Reply> {
     let (seconds, keys) = arguments.split_last().ok_or_else(syntax)?;
-    let (at_most, put) = (patience(seconds)?, context.put_later()?);
+    let at_most = patience(seconds)?;
+    let put = context.put_later()?;
     Ok(Plan::Compute(context.names(keys)?, Operation::Pop(end, keys.to_vec(), put, at_most)))
 }
 
 /// LMOVE and BLMOVE: two lists, their ends, and for BLMOVE the time to wait.
 pub(crate) fn move_item(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     let end = |word: &Bytes| match word {
-        word if is(word, "LEFT") => Ok(End::Left),
-        word if is(word, "RIGHT") => Ok(End::Right),
+        word if is(word, "LEFT") => Ok(ListSide::Left),
+        word if is(word, "RIGHT") => Ok(ListSide::Right),
         _ => Err(syntax()),
     };
     let ends = (end(&arguments[2])?, end(&arguments[3])?);
@@ -349,7 +359,7 @@ pub(crate) fn move_item(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
 pub(crate) fn move_between(
     context: &Context<'_>,
     keys: &[Bytes],
-    ends: (End, End),
+    ends: (ListSide, ListSide),
     seconds: Option<&Bytes>,
 ) -> Result<Plan, Reply> {
     let at_most = seconds.map(|seconds| patience(seconds)).transpose()?;
@@ -362,25 +372,26 @@ const INTERSECTED_MAX: usize = 128;
 
 /// ZINTERSTORE: where to, the number of sorted sets, the sets, and how their scores are joined.
 pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let count = usize::try_from(integer(&arguments[1])?).ok().filter(|count| *count > 0);
-    let count = count.ok_or_else(|| {
-        Reply::error("ERR at least 1 input key is needed for 'zinterstore' command")
-    })?;
+    let Ok(count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
+        return Err(Reply::error("ERR at least 1 input key is needed for 'zinterstore' command"));
+    };
     if count > INTERSECTED_MAX {
         return Err(Reply::Error(format!(
             "ERR ZINTERSTORE reads at most {INTERSECTED_MAX} keys here"
         )));
     }
     let (keys, mut options) = arguments[2..].split_at_checked(count).ok_or_else(syntax)?;
-    let (mut weights, mut join): (_, Join) = (vec![1.0; count], |one, other| one + other);
+    let mut weights = vec![1.0; count];
+    let mut join: Join = |one, other| one + other;
     while let [word, rest @ ..] = options {
         if is(word, "WEIGHTS") {
             let (given, rest) = rest.split_at_checked(count).ok_or_else(syntax)?;
-            let given = given.iter().map(|weight| float(weight));
-            let given = given.collect::<Option<Vec<f64>>>();
-            weights = given.ok_or_else(|| Reply::error("ERR weight value is not a float"))?;
+            let parsed: Option<Vec<f64>> = given.iter().map(|weight| float(weight)).collect();
+            weights = parsed.ok_or_else(|| Reply::error("ERR weight value is not a float"))?;
             options = rest;
-        } else if let Some((how, rest)) = rest.split_first().filter(|_| is(word, "AGGREGATE")) {
+        } else if is(word, "AGGREGATE")
+            && let Some((how, rest)) = rest.split_first()
+        {
             join = match how {
                 how if is(how, "SUM") => |one, other| one + other,
                 how if is(how, "MIN") => f64::min,
@@ -424,7 +435,8 @@ pub(crate) fn add(context: &Context<'_>, arguments: &[Bytes], by: i64) -> Result
 }
 
 pub(crate) fn subtract(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let by = integer(&arguments[1])?.checked_neg();
-    let by = by.ok_or_else(|| Reply::error("ERR decrement would overflow"))?;
+    let Some(by) = integer(&arguments[1])?.checked_neg() else {
+        return Err(Reply::error("ERR decrement would overflow"));
+    };
     add(context, arguments, by)
 }

@@ -8,13 +8,13 @@ use oarlock_core::command::{Change, Expect, Message, NewTtl, Put, Step};
 use oarlock_core::ids::LockName;
 
 use crate::redis::arguments::integer;
-use crate::redis::keys::answer::{Answer, write};
+use crate::redis::keys::answer::{WriteAnswer, write};
 use crate::redis::keys::look::{Left, get, left};
 use crate::redis::keys::space::{Key, Missing, Space};
 use crate::redis::keys::steps::{expire, step};
 use crate::redis::keys::value::{Scores, Structure, payload, string, wrong_type};
 use crate::redis::reply::Reply;
-use crate::redis::structures::edit::{Edit, End};
+use crate::redis::structures::edit::{Edit, ListSide};
 use crate::redis::structures::lists;
 
 /// A change that depends on the key.
@@ -32,13 +32,13 @@ pub(crate) enum Operation {
     /// without one only reads.
     Edit(Edit, Vec<Bytes>, Option<Put>),
     /// Takes an item from the first of these lists that has one. A client of its own waits so long for one.
-    Pop(End, Vec<Bytes>, Put, Duration),
+    Pop(ListSide, Vec<Bytes>, Put, Duration),
     /// Moves an item from an end of one list to an end of another. A client of its own waits so long for one, if at
     /// all.
-    Move((End, End), Put, Option<Duration>),
+    Move((ListSide, ListSide), Put, Option<Duration>),
     /// Keeps the members that all sorted sets behind the first key have, with their joined scores, under the first key.
     Intersect(Vec<f64>, Join, Put),
-    /// Sends a message, which reaches so many clients of this node.
+    /// Sends a message, which reaches this many clients of this node.
     Publish(Message, usize),
 }
 
@@ -78,11 +78,11 @@ impl Operation {
         match self {
             Self::Publish(..) => Ok(Reply::Nil),
             Self::Edit(edit, arguments, put) => edit.run_on(name, arguments, put.as_ref(), space),
-            Self::Intersect(weights, join, put) => intersect(names, (weights, *join), put, space),
+            Self::Intersect(weights, join, put) => intersect(names, weights, *join, put, space),
             Self::Pop(end, keys, put, _) => pop(*end, names, keys, put, space),
-            Self::Move(ends, put, _) => {
+            Self::Move((from_end, to_end), put, _) => {
                 let Some(to) = names.get(1) else { return Ok(Reply::Nil) };
-                move_item(*ends, (name, to), put, space)
+                move_item(*from_end, *to_end, name, to, put, space)
             }
             Self::GetAnd(step) => match (get(&key), step) {
                 (Err(reply), _) | (Ok(reply), None) => Ok(reply),
@@ -95,7 +95,7 @@ impl Operation {
             Self::Persist => match key {
                 Key::Free | Key::Held { remaining_ms: None, .. } => Ok(Reply::Integer(0)),
                 Key::Held { .. } | Key::Other(_) => {
-                    Answer::One.run(&[expire(name.clone(), Some(NewTtl::Never))], space)
+                    WriteAnswer::One.run(&[expire(name.clone(), Some(NewTtl::Never))], space)
                 }
             },
             Self::Expire(ttl, conditions) => {
@@ -106,7 +106,7 @@ impl Operation {
                 if !conditions.are_met(new_ms, &left(&key, space.now()?)) {
                     return Ok(Reply::Integer(0));
                 }
-                Answer::One.run(&[expire(name.clone(), *ttl)], space)
+                WriteAnswer::One.run(&[expire(name.clone(), *ttl)], space)
             }
             Self::Add(by, put) => match add(&key, *by, put) {
                 Ok((sum, change)) => {
@@ -120,8 +120,10 @@ impl Operation {
 }
 
 fn move_item(
-    (from_end, to_end): (End, End),
-    (from, to): (&LockName, &LockName),
+    from_end: ListSide,
+    to_end: ListSide,
+    from: &LockName,
+    to: &LockName,
     put: &Put,
     space: &mut Space<'_>,
 ) -> Result<Reply, Missing> {
@@ -133,7 +135,7 @@ fn move_item(
         }
     }
     if from == to {
-        return rotate((from_end, to_end), from, put, space);
+        return rotate(from_end, to_end, from, put, space);
     }
     let item = match Edit::ListEnd(lists::pop, from_end).run_on(from, &[], Some(put), space)? {
         Reply::Bulk(item) => item,
@@ -148,12 +150,13 @@ fn move_item(
 
 /// Moves an item within its list, which is never empty meanwhile, and so keeps its time to live.
 fn rotate(
-    (from_end, to_end): (End, End),
+    from_end: ListSide,
+    to_end: ListSide,
     name: &LockName,
     put: &Put,
     space: &mut Space<'_>,
 ) -> Result<Reply, Missing> {
-    let place = Bytes::from_static(if from_end == End::Left { b"0" } else { b"-1" });
+    let place = Bytes::from_static(if from_end == ListSide::Left { b"0" } else { b"-1" });
     let item = Edit::List(lists::item).run_on(name, &[place], None, space)?;
     if let Reply::Bulk(text) = &item
         && from_end != to_end
@@ -167,7 +170,8 @@ fn rotate(
 
 fn intersect(
     names: &[LockName],
-    (weights, join): (&[f64], Join),
+    weights: &[f64],
+    join: Join,
     put: &Put,
     space: &mut Space<'_>,
 ) -> Result<Reply, Missing> {
@@ -213,7 +217,7 @@ fn intersect(
 }
 
 fn pop(
-    end: End,
+    end: ListSide,
     names: &[LockName],
     keys: &[Bytes],
     put: &Put,

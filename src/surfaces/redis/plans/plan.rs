@@ -15,7 +15,7 @@ use oarlock_core::ids::LockName;
 use oarlock_core::time::LeaseTime;
 
 use super::compute::Operation;
-use crate::redis::keys::answer::Answer;
+use crate::redis::keys::answer::WriteAnswer;
 use crate::redis::keys::look::Look;
 use crate::redis::keys::space::{Missing, Space};
 use crate::redis::reply::Reply;
@@ -23,7 +23,7 @@ use crate::redis::reply::Reply;
 /// What a command does.
 #[derive(Debug, Clone)]
 pub(crate) enum Plan {
-    Write(Vec<Step>, Answer),
+    Write(Vec<Step>, WriteAnswer),
     Look(Vec<LockName>, Look),
     Compute(Vec<LockName>, Operation),
 }

@@ -14,12 +14,12 @@ use super::commands::{
 use super::compute::Operation;
 use super::plan::Plan;
 use crate::redis::arguments::{Unit, integer, is, wrong_count};
-use crate::redis::keys::answer::Answer;
+use crate::redis::keys::answer::WriteAnswer;
 use crate::redis::keys::look::Look;
 use crate::redis::keys::steps::delete;
 use crate::redis::reply::Reply;
 use crate::redis::structures::edit::Edit::{Hash, List, ListEnd, Set, Sorted};
-use crate::redis::structures::edit::End;
+use crate::redis::structures::edit::ListSide;
 use crate::redis::structures::sorted_sets as sorted;
 use crate::redis::structures::{hashes, lists};
 
@@ -32,16 +32,16 @@ const MANY: usize = usize::MAX;
 const COMMANDS: &[(&str, usize, usize, Maker)] = &[
     ("SET", 2, MANY, set),
     ("GET", 1, 1, |it, args| look(it, args, Look::Value)),
-    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, Answer::One)),
-    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, Answer::One)),
-    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, Answer::Ok)),
+    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, WriteAnswer::One)),
+    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, WriteAnswer::One)),
+    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, WriteAnswer::Ok)),
     ("SETEX", 3, 3, |it, args| put_for(it, args, "setex", Unit::Seconds)),
     ("PSETEX", 3, 3, |it, args| put_for(it, args, "psetex", Unit::Milliseconds)),
     ("GETSET", 2, 2, get_set),
     ("GETDEL", 1, 1, get_delete),
     ("GETEX", 1, MANY, get_expire),
-    ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), Answer::Deleted))),
-    ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), Answer::Deleted))),
+    ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteAnswer::Deleted))),
+    ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteAnswer::Deleted))),
     ("DELEX", 1, 3, delete_if),
     ("DELIFEQ", 2, 2, |it, args| delete_equal(it, args, Expect::Is)),
     ("EXPIRE", 2, MANY, |it, args| expire_in(it, args, "expire", Unit::Seconds)),
@@ -83,21 +83,21 @@ const COMMANDS: &[(&str, usize, usize, Maker)] = &[
     ("LLEN", 1, 1, |it, args| read(it, args, List(lists::length))),
     ("LRANGE", 3, 3, |it, args| read(it, args, List(lists::range))),
     ("LINDEX", 2, 2, |it, args| read(it, args, List(lists::item))),
-    ("LPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, End::Left))),
-    ("RPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, End::Right))),
-    ("LPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, End::Left))),
-    ("RPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, End::Right))),
-    ("LPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, End::Left))),
-    ("RPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, End::Right))),
+    ("LPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, ListSide::Left))),
+    ("RPUSH", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push, ListSide::Right))),
+    ("LPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, ListSide::Left))),
+    ("RPUSHX", 2, MANY, |it, args| edit(it, args, ListEnd(lists::push_more, ListSide::Right))),
+    ("LPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, ListSide::Left))),
+    ("RPOP", 1, 2, |it, args| edit(it, args, ListEnd(lists::pop, ListSide::Right))),
     ("LPOS", 2, MANY, |it, args| read(it, args, List(lists::position))),
     ("LREM", 3, 3, |it, args| edit(it, args, List(lists::remove))),
     ("LTRIM", 3, 3, |it, args| edit(it, args, List(lists::trim))),
-    ("BLPOP", 2, MANY, |it, args| pop(it, args, End::Left)),
-    ("BRPOP", 2, MANY, |it, args| pop(it, args, End::Right)),
+    ("BLPOP", 2, MANY, |it, args| pop(it, args, ListSide::Left)),
+    ("BRPOP", 2, MANY, |it, args| pop(it, args, ListSide::Right)),
     ("LMOVE", 4, 4, move_item),
     ("BLMOVE", 5, 5, move_item),
-    ("RPOPLPUSH", 2, 2, |it, args| move_between(it, args, (End::Right, End::Left), None)),
-    ("BRPOPLPUSH", 3, 3, |it, args| move_between(it, &args[..2], (End::Right, End::Left), args.get(2))),
+    ("RPOPLPUSH", 2, 2, |it, args| move_between(it, args, (ListSide::Right, ListSide::Left), None)),
+    ("BRPOPLPUSH", 3, 3, |it, args| move_between(it, &args[..2], (ListSide::Right, ListSide::Left), args.get(2))),
 
     ("SCARD", 1, 1, |it, args| read(it, args, Set(lists::member_count))),
     ("SISMEMBER", 2, 2, |it, args| read(it, args, Set(lists::has_member))),

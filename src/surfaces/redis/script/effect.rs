@@ -33,7 +33,10 @@ const EARLY_RETURN: &str =
 
 impl Script {
     pub(in crate::redis) fn new(text: Bytes) -> Self {
-        let effect = effect(&text).filter(|_| super::check(&text).is_ok());
+        let effect = match effect(&text) {
+            Some(effect) if super::check(&text).is_ok() => Some(effect),
+            _ => None,
+        };
         Self { text, effect }
     }
 }

@@ -36,18 +36,18 @@ const HEAD: &[u8] = b"local _ENV <const>, _END <close> = _ENV, nil;";
 
 /// Why a script has no result.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum ScriptEnd {
     Missing(Missing),
     Error(String),
 }
 
-impl From<Missing> for End {
+impl From<Missing> for ScriptEnd {
     fn from(missing: Missing) -> Self {
         Self::Missing(missing)
     }
 }
 
-impl From<Error> for End {
+impl From<Error> for ScriptEnd {
     fn from(error: Error) -> Self {
         match error {
             Error::MemoryError(_) => out_of_memory(),
@@ -95,7 +95,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new() -> Result<Self, End> {
+    pub(super) fn new() -> Result<Self, ScriptEnd> {
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         // Without this option, mlua replaces `pcall` by one that no script can yield across.
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
@@ -110,21 +110,26 @@ impl Engine {
         Ok(Self { lua, environment, globals, start, compiled: BTreeMap::new(), meter })
     }
 
-    pub(super) fn compile(&mut self, source: &[u8]) -> Result<Function, End> {
+    pub(super) fn compile(&mut self, source: &[u8]) -> Result<Function, ScriptEnd> {
         if let Some(function) = self.compiled.get(source) {
             return Ok(function.clone());
         }
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(End::Error(format!("ERR script is longer than {SOURCE_BYTES_MAX} bytes")));
+            return Err(ScriptEnd::Error(format!(
+                "ERR script is longer than {SOURCE_BYTES_MAX} bytes"
+            )));
         }
-        let chunk = self.lua.load([HEAD, without_shebang(source)].concat());
-        let chunk = chunk.set_name("=user_script").set_environment(self.environment.clone());
+        let chunk = self
+            .lua
+            .load([HEAD, without_shebang(source)].concat())
+            .set_name("=user_script")
+            .set_environment(self.environment.clone());
         let function = match self.limited(self.memory_max(), || chunk.into_function()) {
             Ok(function) => function,
             Err(Error::SyntaxError { message: text, .. } | Error::RuntimeError(text)) => {
-                let text = first_line(&text).replace("<eof>", "'<eof>'");
-                let text = text.replace("<name>", "'<name>'");
-                return Err(End::Error(format!(
+                let text =
+                    first_line(&text).replace("<eof>", "'<eof>'").replace("<name>", "'<name>'");
+                return Err(ScriptEnd::Error(format!(
                     "ERR Error compiling script (new function): {text}"
                 )));
             }
@@ -143,7 +148,7 @@ impl Engine {
         keys: &[Bytes],
         arguments: &[Bytes],
         command: Command<'_>,
-    ) -> Result<Reply, End> {
+    ) -> Result<Reply, ScriptEnd> {
         let script = self.compile(source)?;
         self.globals.raw_set("KEYS", convert::strings(&self.lua, keys)?)?;
         self.globals.raw_set("ARGV", convert::strings(&self.lua, arguments)?)?;
@@ -161,13 +166,13 @@ impl Engine {
                     let text = output[0].as_string().map(|text| digest(&text.as_bytes()));
                     (Value::String(self.lua.create_string(text.unwrap_or_default())?), false)
                 }
-                b"cjson.decode" => self.told(match &output[0] {
+                b"cjson.decode" => self.returned(match &output[0] {
                     Value::String(text) => json::decode(&self.lua, &text.as_bytes()),
                     _ => Err(Error::RuntimeError("cjson.decode reads a string".to_owned())),
                 })?,
                 b"cjson.encode" => {
                     let text = json::encode(&output[0]);
-                    self.told(
+                    self.returned(
                         text.and_then(|text| self.lua.create_string(text)).map(Value::String),
                     )?
                 }
@@ -179,7 +184,7 @@ impl Engine {
     }
 
     /// The result of a function as the script gets it, and whether the function raises it.
-    fn told(&self, result: mlua::Result<Value>) -> Result<(Value, bool), End> {
+    fn returned(&self, result: mlua::Result<Value>) -> Result<(Value, bool), ScriptEnd> {
         match result {
             Ok(value) => Ok((value, false)),
             Err(Error::RuntimeError(why)) => {
@@ -190,7 +195,7 @@ impl Engine {
     }
 
     /// The reply to a command as the script gets it, and whether `redis.call` raises it.
-    fn call(&self, values: &MultiValue, command: Command<'_>) -> Result<(Value, bool), End> {
+    fn call(&self, values: &MultiValue, command: Command<'_>) -> Result<(Value, bool), ScriptEnd> {
         let reply = match convert::command(&self.lua, values)? {
             Ok(arguments) => command(arguments)?,
             Err(text) => Reply::Error(text.into()),
@@ -234,11 +239,11 @@ fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
 }
 
-fn failed(source: &[u8], output: &MultiValue) -> End {
+fn failed(source: &[u8], output: &MultiValue) -> ScriptEnd {
     let text = |at: usize| output[at].as_string().map(convert::line).unwrap_or_default();
     let place = text(1);
     let on = if place.is_empty() { "" } else { ", on @" };
-    End::Error(format!(
+    ScriptEnd::Error(format!(
         "{} script: {}{on}{}.",
         text(0),
         digest(source),
@@ -246,11 +251,11 @@ fn failed(source: &[u8], output: &MultiValue) -> End {
     ))
 }
 
-fn too_long() -> End {
+fn too_long() -> ScriptEnd {
     let limits = format!("{INSTRUCTIONS_MAX} instructions or {CPU_TIME_MAX:?}");
-    End::Error(format!("ERR script ended after {limits} of CPU time"))
+    ScriptEnd::Error(format!("ERR script ended after {limits} of CPU time"))
 }
 
-fn out_of_memory() -> End {
-    End::Error("ERR script ended: out of memory".into())
+fn out_of_memory() -> ScriptEnd {
+    ScriptEnd::Error("ERR script ended: out of memory".into())
 }

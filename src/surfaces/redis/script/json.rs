@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 const DEPTH_MAX: usize = 100;
 /// Longest text. A value has 16 KiB, and no limit of a script holds while a text is read or written.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
-/// A list may have so many gaps for each item, once it is longer than that.
+/// A list may have this many gaps for each item, once it is longer than that.
 const GAPS_MAX: i64 = 2;
 const GAPS_MATTER_FROM: i64 = 10;
 
@@ -125,7 +125,8 @@ fn write_table(table: &Table, depth: usize, out: &mut Vec<u8>) -> mlua::Result<(
 
 /// The length of a table whose keys count from 1; `None` if it is an object.
 fn length_of_list(table: &Table) -> mlua::Result<Option<i64>> {
-    let (mut length, mut count) = (0, 0);
+    let mut length = 0;
+    let mut count = 0;
     for pair in table.pairs::<Value, Value>() {
         let (Value::Integer(at @ 1..), _) = pair? else { return Ok(None) };
         length = length.max(at);

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use super::keys::space::Missing;
 use super::reply::Reply;
 pub(super) use effect::{Effect, Script};
-use engine::{End, Engine};
+use engine::{Engine, ScriptEnd};
 
 /// Scripts of lock clients have less than 2 KiB. The worst text of this size takes 15 ms to compile, and
 /// that time grows with the square of the size.
@@ -49,16 +49,16 @@ pub(super) fn run(
 ) -> Result<Reply, Missing> {
     match with_engine(|engine| engine.run(source, keys, arguments, command)) {
         Ok(reply) => Ok(reply),
-        Err(End::Error(text)) => Ok(Reply::Error(text)),
-        Err(End::Missing(missing)) => Err(missing),
+        Err(ScriptEnd::Error(text)) => Ok(Reply::Error(text)),
+        Err(ScriptEnd::Missing(missing)) => Err(missing),
     }
 }
 
 /// Compiles without running, for SCRIPT LOAD; the error is the reply.
 pub(super) fn check(source: &Bytes) -> Result<(), Reply> {
     match with_engine(|engine| engine.compile(source)) {
-        Ok(_) | Err(End::Missing(_)) => Ok(()),
-        Err(End::Error(text)) => Err(Reply::Error(text)),
+        Ok(_) | Err(ScriptEnd::Missing(_)) => Ok(()),
+        Err(ScriptEnd::Error(text)) => Err(Reply::Error(text)),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn digest(source: &[u8]) -> String {
     sha1_smol::Sha1::from(source).digest().to_string()
 }
 
-fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, End>) -> Result<T, End> {
+fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, ScriptEnd>) -> Result<T, ScriptEnd> {
     let mut engine = match ENGINE.take() {
         Some(engine) => engine,
         None => Engine::new()?,

@@ -16,7 +16,7 @@ type Function<T> = fn(&mut T, &[Bytes]) -> Done;
 
 /// An end of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum ListSide {
     Left,
     Right,
 }
@@ -26,7 +26,7 @@ pub(crate) enum Edit {
     Hash(Function<Fields>),
     List(Function<Items>),
     /// Changes a list at one end.
-    ListEnd(fn(&mut Items, &[Bytes], End) -> Done, End),
+    ListEnd(fn(&mut Items, &[Bytes], ListSide) -> Done, ListSide),
     Set(Function<Members>),
     Sorted(Function<Scores>),
 }
@@ -99,7 +99,8 @@ impl Edit {
 pub(crate) fn span(length: usize, first: i64, last: i64) -> std::ops::Range<usize> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let place = |at: i64| if at < 0 { at.saturating_add(length) } else { at };
-    let (first, end) = (place(first).max(0), place(last).min(length - 1).saturating_add(1));
+    let first = place(first).max(0);
+    let end = place(last).min(length - 1).saturating_add(1);
     match (usize::try_from(first), usize::try_from(end)) {
         (Ok(first), Ok(end)) if first < end => first..end,
         _ => 0..0,

@@ -80,10 +80,12 @@ pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> Done {
 
 pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> Done {
     let by = integer(&arguments[1])?;
-    let before = fields.get(&arguments[0]).map_or(Ok(0), |text| integer(text));
-    let before = before.map_err(|_| Reply::error("ERR hash value is not an integer"))?;
-    let sum = before.checked_add(by);
-    let sum = sum.ok_or_else(|| Reply::error("ERR increment or decrement would overflow"))?;
+    let Ok(before) = fields.get(&arguments[0]).map_or(Ok(0), |text| integer(text)) else {
+        return Err(Reply::error("ERR hash value is not an integer"));
+    };
+    let Some(sum) = before.checked_add(by) else {
+        return Err(Reply::error("ERR increment or decrement would overflow"));
+    };
     fields.insert(arguments[0].clone(), sum.to_string().into());
     Ok(Reply::Integer(sum))
 }

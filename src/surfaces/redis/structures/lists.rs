@@ -5,39 +5,40 @@
 
 use bytes::Bytes;
 
-use super::edit::{End, span};
+use super::edit::{ListSide, span};
 use crate::redis::arguments::{integer, is, syntax};
 use crate::redis::keys::value::{Items, Members};
 use crate::redis::reply::{Done, Reply};
 
-pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: End) -> Done {
+pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
     for item in arguments.iter().cloned() {
         match end {
-            End::Left => items.push_front(item),
-            End::Right => items.push_back(item),
+            ListSide::Left => items.push_front(item),
+            ListSide::Right => items.push_back(item),
         }
     }
     Ok(Reply::count(items.len()))
 }
 
 /// Pushes to a list that exists.
-pub(crate) fn push_more(items: &mut Items, arguments: &[Bytes], end: End) -> Done {
+pub(crate) fn push_more(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
     if items.is_empty() { Ok(Reply::Integer(0)) } else { push(items, arguments, end) }
 }
 
-fn take(items: &mut Items, end: End) -> Option<Bytes> {
+fn take(items: &mut Items, end: ListSide) -> Option<Bytes> {
     match end {
-        End::Left => items.pop_front(),
-        End::Right => items.pop_back(),
+        ListSide::Left => items.pop_front(),
+        ListSide::Right => items.pop_back(),
     }
 }
 
-pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: End) -> Done {
+pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
     let Some(count) = arguments.first() else {
         return Ok(take(items, end).map_or(Reply::Nil, Reply::Bulk));
     };
-    let count = integer(count).ok().and_then(|count| usize::try_from(count).ok());
-    let count = count.ok_or_else(|| Reply::error("ERR value is out of range, must be positive"))?;
+    let Some(count) = integer(count).ok().and_then(|count| usize::try_from(count).ok()) else {
+        return Err(Reply::error("ERR value is out of range, must be positive"));
+    };
     if items.is_empty() {
         return Ok(Reply::NoArray);
     }
@@ -66,7 +67,9 @@ pub(crate) fn item(items: &mut Items, arguments: &[Bytes]) -> Done {
 
 /// Where equal items are: the first one, or as many as COUNT says. A negative RANK begins at the right end.
 pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> Done {
-    let (mut rank, mut count, mut length_max) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut length_max = 0;
     let [item, options @ ..] = arguments else { return Err(syntax()) };
     for pair in options.chunks(2) {
         let [word, number] = pair else { return Err(syntax()) };
@@ -92,7 +95,8 @@ pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> Done {
     let all = |most: usize| if most == 0 { usize::MAX } else { most };
     let skipped = usize::try_from(rank.unsigned_abs()).unwrap_or(usize::MAX).saturating_sub(1);
     let equal = |at: &usize| items.get(*at) == Some(item);
-    let (places, most) = (0..items.len(), all(count.unwrap_or(1)));
+    let places = 0..items.len();
+    let most = all(count.unwrap_or(1));
     let found: Vec<Reply> = if rank > 0 {
         let looked_at = places.take(all(length_max));
         looked_at.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
@@ -113,9 +117,10 @@ pub(crate) fn trim(items: &mut Items, arguments: &[Bytes]) -> Done {
     Ok(Reply::ok())
 }
 
-/// Removes equal items: so many from the left, or from the right if the number is negative, or all if it is 0.
+/// Removes equal items: N from the left, or from the right if N is negative, or all if it is 0.
 pub(crate) fn remove(items: &mut Items, arguments: &[Bytes]) -> Done {
-    let (count, before) = (integer(&arguments[0])?, items.len());
+    let count = integer(&arguments[0])?;
+    let before = items.len();
     let mut left = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(count) => count,

@@ -46,7 +46,8 @@ struct Adding {
 impl Adding {
     /// Takes the options from the front of the arguments.
     fn new(arguments: &[Bytes]) -> Result<(Self, &[Bytes]), Reply> {
-        let (mut adding, mut rest) = (Self::default(), arguments);
+        let mut adding = Self::default();
+        let mut rest = arguments;
         while let [word, behind @ ..] = rest {
             let options = [
                 ("NX", &mut adding.only_new),
@@ -94,9 +95,11 @@ impl Adding {
 
 pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> Done {
     let (adding, rest) = Adding::new(arguments)?;
-    let pairs = rest.chunks_exact(2).map(|pair| Ok((number(&pair[0])?, &pair[1])));
-    let pairs: Vec<(f64, &Bytes)> = pairs.collect::<Result<_, Reply>>()?;
-    let (mut new, mut changed, mut last) = (0, 0, None);
+    let parsed = rest.chunks_exact(2).map(|pair| Ok((number(&pair[0])?, &pair[1])));
+    let pairs: Vec<(f64, &Bytes)> = parsed.collect::<Result<_, Reply>>()?;
+    let mut new = 0;
+    let mut changed = 0;
+    let mut last = None;
     for (given, member) in pairs {
         let before = scores.get(member).copied();
         last = adding.score(before, given)?;
@@ -115,8 +118,8 @@ pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> Done {
 
 pub(crate) fn increment(scores: &mut Scores, arguments: &[Bytes]) -> Done {
     let adding = Adding { increments: true, ..Adding::default() };
-    let new = adding.score(scores.get(&arguments[1]).copied(), number(&arguments[0])?)?;
-    let new = new.unwrap_or_default();
+    let before = scores.get(&arguments[1]).copied();
+    let new = adding.score(before, number(&arguments[0])?)?.unwrap_or_default();
     scores.insert(arguments[1].clone(), new);
     Ok(score(new))
 }
@@ -163,7 +166,8 @@ fn bound(text: &Bytes) -> Result<(f64, bool), Reply> {
 
 /// The places of all scores between two limits.
 fn between(all: &[Scored], least: &Bytes, most: &Bytes) -> Result<Range<usize>, Reply> {
-    let ((least, above), (most, below)) = (bound(least)?, bound(most)?);
+    let (least, above) = bound(least)?;
+    let (most, below) = bound(most)?;
     let first = all.partition_point(|(_, score)| *score < least || above && *score <= least);
     let end = all.partition_point(|(_, score)| *score < most || !below && *score <= most);
     Ok(first..end.max(first))
@@ -204,7 +208,8 @@ struct Listing {
 impl Listing {
     fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> Done {
         let [first, last, options @ ..] = arguments else { return Err(syntax()) };
-        let (mut options, names_all) = (options.iter(), !self.by_score && !self.from_top);
+        let mut options = options.iter();
+        let names_all = !self.by_score && !self.from_top;
         while let Some(option) = options.next() {
             if is(option, "WITHSCORES") {
                 self.with_scores = true;
@@ -240,11 +245,11 @@ impl Listing {
         let (skipped, most) = self.limit.unwrap_or((0, -1));
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX);
         let most = usize::try_from(most).unwrap_or(usize::MAX);
-        Ok(told(found.into_iter().skip(skipped).take(most), self.with_scores))
+        Ok(members_reply(found.into_iter().skip(skipped).take(most), self.with_scores))
     }
 }
 
-fn told(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
+fn members_reply(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
     if with_scores {
         Reply::Pairs(members.map(|(member, it)| (Reply::Bulk(member), score(it))).collect())
     } else {
@@ -280,7 +285,7 @@ fn pop(scores: &mut Scores, arguments: &[Bytes], all: impl Iterator<Item = Score
     Ok(match (count, gone.as_slice()) {
         // A single member is no list of pairs.
         (None, [(member, it)]) => Reply::Array(vec![Reply::Bulk(member.clone()), score(*it)]),
-        _ => told(gone.into_iter(), true),
+        _ => members_reply(gone.into_iter(), true),
     })
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oarlock_service::Options;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
-use oarlock_service::called::tokens::Wanted;
+use oarlock_service::called::tokens::NewCredential;
 use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 
@@ -17,7 +17,7 @@ async fn a_client_without_a_credential_takes_little_memory() {
     let service = solo::serve_with(&solo, Options { auth_required: true, ..Options::default() });
     let redis = Redis::new(Arc::clone(&service), || 1_800_000_000_000);
     let node = Node { solo, service, redis };
-    let admin = Wanted {
+    let admin = NewCredential {
         name: "admin".to_owned(),
         certificate: false,
         rights: Right::all(),
