@@ -77,5 +77,6 @@ async fn answer<R: Replicator>(
     let (api, peer) = &*connection;
     request.extensions_mut().insert(peer.clone());
     // hyper drops the answer of a request whose client is gone. Others of the connection go on.
+    api.app.client.checked().await;
     Ok(api.answer(request.map(Body::new)).await)
 }

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::http::Request;
 use futures_util::FutureExt as _;
+use hyper::client::conn::http2::handshake;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use oarlock_service::replicator::Leadership;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Node;
 use super::connections::post;
@@ -95,5 +99,23 @@ async fn after_a_pause_of_the_node_a_closed_side_costs_the_lock_and_no_other_ans
         client.read_to_string(&mut answer).await.expect("an answer");
         assert!(answer.starts_with(status), "{request}: {answer}");
         assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_pause_of_the_node_a_cancelled_http2_request_gets_no_lock() {
+    for (patience_ms, leases) in [(1, 0), (1_000, 1)] {
+        let node = Node::new().with_mirror();
+        let io = TokioIo::new(node.connect());
+        let (mut client, connection) = handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        let mut watch = Box::pin(node.service.pauses.watch());
+        assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
+        sleep(Duration::from_secs(1)).await;
+        let take = Request::post("http://x/v1/locks/a").body(Body::from(TAKE)).expect("a request");
+        // A client that gives up resets its stream, and keeps the connection.
+        let _ = timeout(Duration::from_millis(patience_ms), client.send_request(take)).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(node.service.node_state().totals.leases_held, leases, "{patience_ms} ms");
     }
 }
