@@ -1,45 +1,11 @@
 //! The command line.
 
-mod acquire;
-mod arguments;
-mod audit;
-mod backup;
-mod bench;
-mod dev;
-mod doctor;
-mod failure;
-mod fence;
-mod freezes;
-mod graph;
-mod inspect;
-mod locks;
-mod members;
-mod mode;
-mod notify;
-mod owner;
-mod pki;
-mod plans;
-mod prove;
-mod reach;
-mod ready;
-mod records;
-mod refusal;
-mod restore;
+mod cluster;
+mod commands;
+mod flags;
+mod output;
 mod run;
-mod serve;
-mod shell;
 mod signals;
-mod status;
-mod stderr;
-mod target;
-mod terms;
-mod time;
-mod timeline;
-mod tokens;
-mod visible;
-mod waiting;
-mod watch;
-mod why;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -52,9 +18,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(crate) use crate::cli::failure::Failure;
-use crate::cli::target::Target;
-use crate::cli::visible::visible;
+use crate::cli::cluster::diagnosis;
+use crate::cli::cluster::target::Target;
+use crate::cli::commands::{
+    acquire, audit, backup, bench, completions, dev, doctor, fence, freezes, inspect, locks,
+    members, notify, pki, prove, ready, records, restore, serve, status, tokens, watch, why,
+};
+pub(crate) use crate::cli::output::failure::Failure;
+use crate::cli::output::stderr;
+use crate::cli::output::visible::visible;
 
 #[cfg(not(feature = "proof"))]
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -152,7 +124,7 @@ enum Command {
     Restore(restore::Restore),
     Bench(bench::Bench),
     Prove(prove::Prove),
-    Completions(shell::Completions),
+    Completions(completions::Completions),
     /// Print the manual page
     ///
     /// Example: oarlock man | man -l -
@@ -235,10 +207,10 @@ fn run(target: Target, command: Command) -> Result<(), Failure> {
         Command::Audit(of) => audit::run(target, &of),
         Command::Restore(of) => restore::restore(target, &of),
         Command::Completions(of) => {
-            shell::completions(&of, Arguments::command());
+            completions::completions(&of, Arguments::command());
             Ok(())
         }
-        Command::Man => shell::man(Arguments::command()),
+        Command::Man => completions::man(Arguments::command()),
         Command::Tokens(tokens::OfTokens::BreakGlass) => tokens::break_glass(),
         Command::Ready(of) => on_runtime(1, ready::run(of)),
         Command::Doctor(of) => on_runtime(1, doctor::run(target, of)),
@@ -280,7 +252,7 @@ fn ask(
     target: &Target,
     work: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    on_runtime(worker_threads, reach::explained(target, Box::pin(work)))
+    on_runtime(worker_threads, diagnosis::explained(target, Box::pin(work)))
 }
 
 /// Runs the work on this number of threads; 0 means one per core. With one thread, tasks, timers and sockets stay on

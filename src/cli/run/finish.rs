@@ -10,12 +10,12 @@ use rustix::process::{Signal, kill_current_process_group};
 use tokio::time::timeout;
 
 use crate::cli::Failure;
+use crate::cli::flags::time::for_people;
 use crate::cli::run::ready::interruption;
 use crate::cli::run::supervise::{Ended, Ending, names};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, TOO_LONG, say};
 use crate::cli::signals::{Signals, asks_to_end, exit_code};
-use crate::cli::time::for_people;
 
 /// How long a cluster that does not answer holds up the exit.
 const DEADLINE: Duration = Duration::from_secs(5);

@@ -10,14 +10,15 @@ use oarlock_client::{Client, ClientError, LockGuard, since_boot};
 use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
-use crate::cli::owner::default_owner;
+use crate::cli::Failure;
+use crate::cli::flags::checks;
+use crate::cli::flags::owner::default_owner;
+use crate::cli::flags::time::ms;
 use crate::cli::run::finish::release;
 use crate::cli::run::ready::interruption;
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{Run, say};
 use crate::cli::signals::Signals;
-use crate::cli::time::ms;
-use crate::cli::{Failure, arguments};
 
 /// How often it looks who still holds a frozen lock.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ const NAMED_MAX: usize = 5;
 #[command(next_help_heading = "Deployments")]
 pub(super) struct OfFreeze {
     /// While the command runs, keep new clients away from this lock, or with a slash at its end from all below it
-    #[arg(long = "freeze", value_name = "NAME", value_parser = arguments::covered)]
+    #[arg(long = "freeze", value_name = "NAME", value_parser = checks::covered)]
     covers: Option<String>,
     /// Start the command once no other client holds a frozen lock, within --wait. Take a lock outside of --freeze: two
     /// that hold frozen ones would wait for each other

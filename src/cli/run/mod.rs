@@ -35,17 +35,19 @@ use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Lease, TtlMs, WithT
 use oarlock_client::{Client, ClientError, LockGuard, request_id, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX, WAIT_MS_MAX};
 
-use crate::cli::acquire::key_value;
-use crate::cli::mode::OfMode;
-use crate::cli::owner::default_owner;
-use crate::cli::reach;
-use crate::cli::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
+use crate::cli::cluster::diagnosis;
+use crate::cli::cluster::target::Target;
+use crate::cli::cluster::waiting::{self, Wanted};
+use crate::cli::commands::acquire::key_value;
+use crate::cli::commands::plans;
+use crate::cli::flags::checks;
+use crate::cli::flags::mode::OfMode;
+use crate::cli::flags::owner::default_owner;
+use crate::cli::flags::terms::OfTerms;
+use crate::cli::flags::time::{self, for_people, ms};
+use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
 use crate::cli::signals::Signals;
-use crate::cli::target::Target;
-use crate::cli::terms::OfTerms;
-use crate::cli::time::{self, for_people, ms};
-use crate::cli::waiting::{self, Wanted};
-use crate::cli::{Failure, arguments, note, plans};
+use crate::cli::{Failure, note};
 
 use finish::{give_back, release, result};
 use freeze::OfFreeze;
@@ -109,7 +111,7 @@ Only the token protects then: let what the command writes to refuse smaller ones
 #[command(after_help = HELP)]
 pub(super) struct Run {
     /// Names of the locks; a name may hold slashes
-    #[arg(required = true, value_name = "LOCK", value_parser = arguments::lock_name)]
+    #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name)]
     names: Vec<String>,
     /// The command and its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
@@ -303,7 +305,7 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let client = target.client();
     let wait_until = since_boot().saturating_add(run.wait);
     let take = run.take(&client, stop_before, &mut ready.signals, ready.terminal.as_ref());
-    let taken = ready.children.beside(reach::explained(target, Box::pin(take))).await;
+    let taken = ready.children.beside(diagnosis::explained(target, Box::pin(take))).await;
     let lock = match taken {
         Ok(lock) => lock,
         Err(failure) => return Err(run.not_taken(&client, failure).await),

@@ -4,8 +4,8 @@ use clap::{Args, ValueEnum};
 use oarlock_client::wire::Wanted;
 
 use crate::cli::Failure;
+use crate::cli::output::visible::in_one_line;
 use crate::cli::run::say;
-use crate::cli::visible::in_one_line;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Deployments")]

@@ -1,0 +1,5 @@
+//! How commands reach a cluster: endpoints and identity, why no node answers, and the wait for locks.
+
+pub(super) mod diagnosis;
+pub(super) mod target;
+pub(super) mod waiting;

@@ -1,0 +1,345 @@
+//! Where a command finds its cluster and what it shows of its caller: flags, then the variables of clients.
+//!
+//! Only commands that ask a cluster read the files of the caller, so that a wrong variable of a client stops
+//! neither `serve` nor `completions`.
+
+use std::net::ToSocketAddrs as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use oarlock_client::{Certified, Client, Identity, Options};
+use oarlock_node::config::Config;
+use oarlock_text::{pem, text};
+use serde::Serialize;
+
+use crate::cli::commands::ready;
+use crate::cli::flags::time;
+use crate::cli::{Failure, print, print_text};
+
+pub(crate) const TOKEN_ADVICE: &str = "the nodes ask for a token: name its file with --token-file, or put \
+                                       it into OARLOCK_ACCESS_TOKEN";
+
+/// Heading of these options in the help of each command.
+const HEADING: &str = "Options of all commands";
+
+/// Options of every command that speaks to a cluster.
+// The variables are read here and not by clap, which would take an empty one for a value.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Target {
+    /// Address of a node; name several, separated by commas, and any of them will do [env: `OARLOCK_ENDPOINTS`]
+    /// [default: 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
+    #[arg(long = "endpoint", value_name = "HOST:PORT", global = true, help_heading = HEADING)]
+    endpoints: Vec<String>,
+    /// Give up after this long, not counting --wait; `watch` gives up this long after its stream broke
+    #[arg(long, default_value = "15s", value_parser = time::parse, global = true, help_heading = HEADING)]
+    timeout: Duration,
+    /// File with your access token [env: `OARLOCK_TOKEN_FILE`, or the token itself in `OARLOCK_ACCESS_TOKEN`]
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    token_file: Option<PathBuf>,
+    /// Use TLS, and trust nodes with a certificate of the authority in this file [env: `OARLOCK_CA`]
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    ca: Option<PathBuf>,
+    /// File with your client certificate [env: `OARLOCK_CERT`]
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    cert: Option<PathBuf>,
+    /// File with the key of your client certificate [env: `OARLOCK_KEY`]
+    #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
+    key: Option<PathBuf>,
+    /// Send the token to other machines even without encryption [env: `OARLOCK_INSECURE`]
+    #[arg(long, global = true, help_heading = HEADING)]
+    insecure: bool,
+    #[arg(skip)]
+    identity: Identity,
+    /// Print text for people, or the JSON of the API for scripts; a failure is then a problem in JSON
+    #[arg(long, value_enum, default_value_t = Output::Text, global = true, help_heading = HEADING)]
+    output: Output,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Output {
+    Text,
+    Json,
+}
+
+impl Target {
+    /// Endpoints, identity and deadline of a client.
+    pub(crate) fn options(&self) -> Options {
+        Options {
+            endpoints: self.endpoints.clone(),
+            deadline: self.timeout,
+            identity: self.identity.clone(),
+        }
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::new(self.options())
+    }
+
+    /// A client of one node alone.
+    pub(crate) fn client_at(&self, address: &str, deadline: Duration) -> Client {
+        let endpoints = vec![address.to_owned()];
+        Client::new(Options { endpoints, deadline, ..self.options() })
+    }
+
+    /// The node of this machine, as its configuration describes it. The caller can read its files, and needs neither
+    /// an authority nor a name of the node.
+    pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, Failure> {
+        let config = Config::load(Some(config))?;
+        let own = [&config.admin_address, &config.api_address];
+        let address = ready::from_here(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
+        let found = address.to_socket_addrs();
+        let found = found.map_err(|error| Failure::usage(format!("find {address}: {error}")))?;
+        self.endpoints = found.map(|address| address.to_string()).collect();
+        if !config.tls_cert.is_empty() {
+            let certificate = PathBuf::from(config.tls_cert);
+            let identity = Identity::default().with_tls_to(&read(&certificate)?);
+            self.identity = identity.map_err(|error| Failure::usage(error.0))?;
+            self.ca = Some(certificate);
+        }
+        Ok(self)
+    }
+
+    /// Reads the endpoints, and the files that prove who the caller is.
+    pub(crate) fn identified(mut self) -> Result<Self, Failure> {
+        let given = self.endpoints.join(",");
+        let (source, given) = match variable("OARLOCK_ENDPOINTS") {
+            _ if !self.endpoints.is_empty() => ("--endpoint", given),
+            Some(given) => ("OARLOCK_ENDPOINTS", given),
+            None => ("--endpoint", Options::default().endpoints.join(",")),
+        };
+        let over_tls = text::list(&given).any(|it| it.starts_with("https://"));
+        self.endpoints = endpoints(source, &given)?;
+        let files = self.files()?;
+        if files.ca.is_none() && (over_tls || files.certified.is_some()) {
+            let text = "TLS needs the authority that signed the nodes' certificates: --ca FILE";
+            return Err(Failure::usage(text));
+        }
+        let (identity, target) = (files.identity(&self)?, self.clone());
+        self.identity = identity.renewed_by(move || {
+            // A file may be empty for a moment while it is written.
+            let has_all = |now: &Files| now.token.is_some() || files.token.is_none();
+            target.files().ok().filter(has_all)?.identity(&target).ok()
+        });
+        Ok(self)
+    }
+
+    /// Reads what proves who the caller is.
+    fn files(&self) -> Result<Files, Failure> {
+        let cert = file(self.cert.as_deref(), "OARLOCK_CERT");
+        let key = file(self.key.as_deref(), "OARLOCK_KEY");
+        if cert.is_some() != key.is_some() {
+            let text = "a client certificate needs both files: --cert and --key";
+            return Err(Failure::usage(text));
+        }
+        let certified =
+            cert.zip(key).map(|(cert, key)| Ok::<_, Failure>((pem(&cert)?, pem(&key)?)));
+        let ca = self.ca().map(|ca| pem(&ca)).transpose()?;
+        Ok(Files { ca, certified: certified.transpose()?, token: self.token()? })
+    }
+
+    fn token(&self) -> Result<Option<String>, Failure> {
+        let Some(path) = file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") else {
+            return Ok(variable("OARLOCK_ACCESS_TOKEN"));
+        };
+        // An empty file is no error: the cluster may have no tokens yet.
+        match text::access_token(&text::of_token_file(&read(&path)?)) {
+            Some(token) => Ok(Some(token.to_owned()).filter(|token| !token.is_empty())),
+            None => Err(Failure::usage(format!(
+                "{} does not hold one access token: that is a word that begins with `oarkey1-`, as \
+                 `oarlock tokens create` prints it",
+                path.display()
+            ))),
+        }
+    }
+
+    /// Advice for a caller without a token.
+    pub(crate) fn token_advice(&self) -> String {
+        match file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") {
+            Some(path) => format!("the nodes ask for a token, and {} is empty", path.display()),
+            None => TOKEN_ADVICE.to_owned(),
+        }
+    }
+
+    /// The endpoints as `host:port`.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.endpoints.clone()
+    }
+
+    /// File with the authority that signed the nodes' certificates, or its text.
+    fn ca(&self) -> Option<PathBuf> {
+        file(self.ca.as_deref(), "OARLOCK_CA")
+    }
+
+    /// Whether the caller speaks TLS.
+    pub(crate) fn speaks_tls(&self) -> bool {
+        self.ca().is_some()
+    }
+
+    /// The authority that signed the nodes' certificates, in PEM.
+    pub(crate) fn authority(&self) -> Option<Vec<u8>> {
+        pem(&self.ca()?).ok()
+    }
+
+    /// Whether the caller shows a token or a certificate.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.identity.bearer().is_none() && file(self.cert.as_deref(), "OARLOCK_CERT").is_none()
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Output::Json
+    }
+
+    pub(crate) fn show<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) {
+        match self.output {
+            Output::Text => print_text(&text(value)),
+            Output::Json => {
+                print(&format!("{}\n", serde_json::to_string(value).unwrap_or_default()));
+            }
+        }
+    }
+}
+
+/// What proves who the caller is, as its files or variables have it.
+struct Files {
+    ca: Option<Vec<u8>>,
+    /// A certificate and its key.
+    certified: Option<(Vec<u8>, Vec<u8>)>,
+    token: Option<String>,
+}
+
+impl Files {
+    fn identity(&self, target: &Target) -> Result<Identity, Failure> {
+        let mut identity = Identity::default();
+        if let Some(ca) = &self.ca {
+            let certified = self.certified.as_ref();
+            let certified = certified.map(|(certificate, key)| Certified { certificate, key });
+            identity = identity.with_tls(ca, certified).map_err(|error| {
+                Failure::usage(format!("{}; look at --ca, --cert and --key", error.0))
+            })?;
+        }
+        if let Some(token) = &self.token {
+            identity = identity.with_token(token).map_err(|error| Failure::usage(error.0))?;
+            if target.insecure || insecure_by_variable()? {
+                identity = identity.insecure();
+            }
+        }
+        Ok(identity)
+    }
+}
+
+/// A variable of clients; one that is set and empty counts as not set.
+fn variable(name: &str) -> Option<String> {
+    meant(&std::env::var(name).ok()?)
+}
+
+/// The value that a person meant by a text; none if it is empty.
+pub(crate) fn meant(given: &str) -> Option<String> {
+    Some(text::value(given).to_owned()).filter(|value| !value.is_empty())
+}
+
+/// The file that a flag names, else the one that a variable names.
+fn file(flag: Option<&Path>, name: &str) -> Option<PathBuf> {
+    let trimmed = |path: PathBuf| match path.to_str() {
+        Some(given) => PathBuf::from(text::value(given)),
+        None => path,
+    };
+    let named = |path: &PathBuf| !path.as_os_str().is_empty();
+    let by_variable = || std::env::var_os(name).map(|path| trimmed(path.into())).filter(named);
+    flag.map(|path| trimmed(path.into())).or_else(by_variable)
+}
+
+fn insecure_by_variable() -> Result<bool, Failure> {
+    let Some(given) = variable("OARLOCK_INSECURE") else { return Ok(false) };
+    text::truth(&given)
+        .ok_or_else(|| Failure::usage(format!("OARLOCK_INSECURE is true or false, not {given:?}")))
+}
+
+/// Reads `a:1, http://b:2/` as `a:1` and `b:2`.
+fn endpoints(source: &str, given: &str) -> Result<Vec<String>, Failure> {
+    let address = |entry: &str| {
+        let bare = entry.trim_start_matches("https://").trim_start_matches("http://");
+        let bare = bare.trim_end_matches('/');
+        let host = bare.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let host = host.map(|(host, _)| host).filter(|host| !host.is_empty());
+        let host = host.filter(|host| !host.contains(['/', '@']));
+        host.map(|_| bare.to_owned()).ok_or_else(|| {
+            let shown = text::quotable(entry);
+            Failure::usage(format!("{source} is HOST:PORT, such as node-1:7400, not {shown:?}"))
+        })
+    };
+    let addresses: Vec<String> = text::list(given).map(address).collect::<Result<_, _>>()?;
+    if addresses.is_empty() {
+        return Err(Failure::usage(format!("{source} names no node")));
+    }
+    Ok(addresses)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path).map_err(|error| unreadable(path, &error))
+}
+
+/// The PEM text of a file. CI systems keep such texts in variables, so the text itself may stand in place of the path.
+fn pem(path: &Path) -> Result<Vec<u8>, Failure> {
+    let bytes = match path.to_str() {
+        Some(text) if text.contains(text::PEM_MARKER) => text.as_bytes().to_vec(),
+        Some(_) | None => read(path)?,
+    };
+    pem::clean(&bytes).map_err(|error| unreadable(path, &error))
+}
+
+/// The failure of a file. Does not quote a secret that stands in the place of its path.
+fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> Failure {
+    Failure::usage(match path.to_str() {
+        Some(text) if text.contains(text::PEM_MARKER) => format!("read the PEM text: {error}"),
+        Some(text) if text::is_secret(text) => {
+            "an access token stands where the path of its file belongs: put it into OARLOCK_ACCESS_TOKEN".to_owned()
+        }
+        Some(_) | None => format!("read {}: {error}", path.display()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_in_the_place_of_a_path_is_used_or_refused_and_never_quoted() {
+        let token = Path::new("oarkey1-0123456789abcdef-secret");
+        let key = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret\\n-----END PRIVATE KEY-----");
+        assert!(pem(key).is_ok_and(|clean| clean.ends_with(b"-----END PRIVATE KEY-----\n")));
+        let cut = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret");
+        for told in [read(token).map(drop), pem(cut).map(drop)] {
+            let told = told.expect_err("it is no path").text;
+            assert!(!told.contains("secret"), "{told}");
+        }
+    }
+
+    #[derive(clap::Parser)]
+    struct Given {
+        #[command(flatten)]
+        target: Target,
+    }
+
+    #[test]
+    fn an_authority_is_given_as_a_file_or_as_its_text() {
+        let text = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), text).expect("written");
+        for given in [text, file.path().to_str().expect("UTF-8")] {
+            let Given { target } = clap::Parser::parse_from(["oarlock", &format!("--ca={given}")]);
+            assert_eq!(target.authority().as_deref(), Some(text.as_bytes()), "{given}");
+        }
+    }
+
+    #[test]
+    fn endpoints_are_read_as_people_write_them() {
+        let read = |given: &str| endpoints("--endpoint", given).ok();
+        let both = Some(vec!["a:1".to_owned(), "[::1]:2".to_owned()]);
+        assert_eq!(read(" a:1, [::1]:2\r\n"), both);
+        assert_eq!(read("\"http://a:1/,https://[::1]:2\""), both);
+        for wrong in ["a", "a:", ":1", "a:port", "a:1/path", "a:70000", ","] {
+            assert_eq!(read(wrong), None, "{wrong:?}");
+        }
+    }
+}

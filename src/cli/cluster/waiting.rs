@@ -1,0 +1,379 @@
+//! What `oarlock acquire` and `oarlock run` do until they have their locks: they show the place in the queue, on a
+//! terminal all the time and in a log now and then, and leave the queue when a signal ends the command.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::Future;
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
+
+use oarlock_client::stream::{Cause, Place, Why};
+use oarlock_client::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Lease, WithTerms};
+use oarlock_client::{Client, ClientError, Queued, Trust};
+use rustix::process::Signal;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::cli::flags::time::{for_people, ms};
+use crate::cli::output::visible::visible;
+use crate::cli::{Failure, note};
+
+/// How long a command may go on after a signal to take its request back.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(2);
+/// A client asks a second node after this time without an answer.
+const SLOW_ANSWER: Duration = Duration::from_millis(250);
+/// How often the line of a waiting command counts on.
+const TICK: Duration = Duration::from_secs(1);
+/// When a wait is long enough for a line in a log.
+const LONG: Duration = Duration::from_secs(5);
+/// Shortest time between two lines in a log, if the holders change quickly.
+const LOG_EVERY_MIN: Duration = Duration::from_secs(10);
+/// Time between two lines in a log while nothing changes.
+const LOG_EVERY: Duration = Duration::from_mins(5);
+/// Returns to the start of the line of a terminal and clears it.
+const CLEAR: &str = "\r\x1b[2K";
+
+/// A request for locks.
+#[derive(Clone)]
+pub(crate) struct Wanted {
+    pub(crate) with: WithTerms<AcquireManyRequest>,
+    /// Asks for the one lock under its own path.
+    pub(crate) is_single: bool,
+}
+
+/// One place in one queue.
+struct Told {
+    queued: Queued,
+    at: Instant,
+}
+
+/// The newest place in each queue, by the name of the lock.
+type Places = watch::Sender<BTreeMap<String, Told>>;
+
+impl Wanted {
+    fn names(&self) -> String {
+        let names = self.with.request.locks.iter().map(|claim| claim.name.as_str());
+        names.collect::<Vec<_>>().join(", ")
+    }
+
+    /// How many locks there are to choose from, if the request is for one of several.
+    fn choice(&self) -> Option<usize> {
+        let count = self.with.request.locks.len();
+        (self.with.terms.any == Some(true) && count > 1).then_some(count)
+    }
+
+    /// Explains why the locks were not granted. The refusal of a request for one of several names only one.
+    pub(crate) fn failure(&self, error: ClientError) -> Failure {
+        let failure = Failure::from(error);
+        match self.choice() {
+            Some(count)
+                if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
+            {
+                let text = format!("none of the {count} locks is free; {}", failure.text);
+                failure.saying(text)
+            }
+            _ => failure,
+        }
+    }
+
+    /// The place to tell: the one that is furthest from its lock, or of one of several locks the nearest one.
+    fn place<'a>(&self, places: &'a BTreeMap<String, Told>) -> Option<&'a Told> {
+        let distance = |told: &&Told| distance(&told.queued.place);
+        match self.choice() {
+            Some(_) => places.values().min_by_key(distance),
+            None => places.values().max_by_key(distance),
+        }
+    }
+
+    /// The same request with a wait, however short. The cluster remembers its id, so that no copy of it that is still
+    /// on the way takes a lock later.
+    fn remembered(&self) -> Self {
+        let mut wanted = self.clone();
+        let wait_ms = &mut wanted.with.request.wait_ms;
+        *wait_ms = Some(wait_ms.unwrap_or_default().max(1));
+        wanted
+    }
+
+    async fn ask(
+        &self,
+        client: &Client,
+        places: &Places,
+    ) -> Result<(Vec<Lease>, Trust), ClientError> {
+        let on_queued = |queued: Queued| {
+            let (name, at) = (queued.place.lock.clone(), Instant::now());
+            places.send_modify(|places| drop(places.insert(name, Told { queued, at })));
+        };
+        let request = &self.with.request;
+        match request.locks.as_slice() {
+            [claim] if self.is_single => {
+                let request = single(claim, request);
+                let granted = client.acquire_observed(&claim.name, request, on_queued).await;
+                granted.map(|(lease, trust)| (vec![lease], trust))
+            }
+            _ => {
+                let granted = client.acquire_with_terms(self.with.clone(), on_queued).await;
+                granted.map(|(granted, trust)| (granted.leases, trust))
+            }
+        }
+    }
+}
+
+/// The request for one of the locks alone.
+fn single(claim: &ClaimRequest, request: &AcquireManyRequest) -> AcquireRequest {
+    let all = request.clone();
+    AcquireRequest {
+        owner: all.owner,
+        ttl_ms: all.ttl_ms,
+        wait_ms: all.wait_ms,
+        mode: claim.mode,
+        permits: claim.permits,
+        limit: claim.limit,
+        lock_delay_ms: claim.lock_delay_ms,
+        session_id: all.session_id,
+        request_id: all.request_id,
+        grace_ms: all.grace_ms,
+        metadata: all.metadata,
+    }
+}
+
+/// Asks for locks and waits for the answer. A signal that interrupts it takes the request back, so that the next in line
+/// need not wait for its grace; that is the outer error. The request has a request id; with `is_new`, no other command
+/// uses it.
+pub(crate) async fn acquire(
+    client: &Client,
+    wanted: &Wanted,
+    is_new: bool,
+    interrupted: impl Future<Output = Signal>,
+) -> Result<Result<(Vec<Lease>, Trust), ClientError>, Failure> {
+    let (places, began) = (Places::default(), Instant::now());
+    let remembered = is_new.then(|| wanted.remembered());
+    let last = remembered.as_ref().unwrap_or(wanted);
+    let may_wait = wanted.with.request.wait_ms > Some(0);
+    let signal = tokio::select! {
+        biased;
+        signal = interrupted => signal,
+        answer = wanted.ask(client, &places) => {
+            clear(&places);
+            // After a slow answer several nodes were asked. One may refuse, and another one grant the same
+            // request a moment later, when the lock is free again.
+            let is_refused = matches!(&answer, Err(ClientError::Refused(it))
+                if ["lock-held", "frozen"].contains(&it.kind.as_str()));
+            if !is_refused || began.elapsed() <= SLOW_ANSWER {
+                return Ok(answer);
+            }
+            return Ok(match timeout(LEAVE_DEADLINE, last.ask(client, &places)).await {
+                Ok(Err(ClientError::Refused(it))) if it.status != 429 => answer,
+                Ok(Ok(granted)) => Ok(granted),
+                Ok(Err(_)) | Err(_) => {
+                    let why = "the lock was held, and a node that is silent may still take it";
+                    Err(ClientError::Unknown(why.to_owned()))
+                }
+            });
+        }
+        never = show(places.subscribe(), wanted), if is_terminal() => match never {},
+        never = log(places.subscribe(), wanted), if !is_terminal() && may_wait => match never {},
+    };
+    clear(&places);
+    let left = timeout(LEAVE_DEADLINE, leave(client, last, &places)).await;
+    let text = match left {
+        Ok(true) => "interrupted; the request was taken back".to_owned(),
+        Ok(false) | Err(_) => format!(
+            "interrupted, and no node confirmed that the request was taken back; see `oarlock inspect` \
+             for {}",
+            wanted.names()
+        ),
+    };
+    Err(Failure::exit(0, text).by_signal(signal))
+}
+
+/// Leaves the queues, and releases locks that were granted in the meantime. Returns whether nodes confirmed all of it.
+async fn leave(client: &Client, wanted: &Wanted, places: &Places) -> bool {
+    let (mut known, count) = (places.subscribe(), wanted.with.request.locks.len());
+    if known.borrow().len() < count {
+        // A repeat under the same request id finds the leases of the first request.
+        tokio::select! {
+            answer = wanted.ask(client, places) => return match answer {
+                Ok((leases, _)) => {
+                    release(client, leases.into_iter().map(|lease| lease.lease_id)).await
+                }
+                Err(error) => matches!(error, ClientError::Refused(_)),
+            },
+            _ = known.wait_for(|places| places.len() >= count) => {}
+        }
+    }
+    let lease_ids: Option<Vec<String>> =
+        known.borrow().values().map(|told| told.queued.lease_id.clone()).collect();
+    match lease_ids {
+        Some(lease_ids) => release(client, lease_ids).await,
+        // Nodes of the first release do not tell them.
+        None => false,
+    }
+}
+
+async fn release(client: &Client, lease_ids: impl IntoIterator<Item = String>) -> bool {
+    let mut all = true;
+    for lease_id in lease_ids {
+        let released = client.release(&lease_id).await;
+        // A refusal means that the lease is over.
+        all &= matches!(released, Ok(_) | Err(ClientError::Refused(_)));
+    }
+    all
+}
+
+fn is_terminal() -> bool {
+    std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
+}
+
+fn write(text: &str) {
+    let _closed = std::io::stderr().write_all(text.as_bytes());
+}
+
+fn clear(places: &Places) {
+    if is_terminal() && !places.borrow().is_empty() {
+        write(CLEAR);
+    }
+}
+
+/// Keeps one line of the terminal up to date.
+async fn show(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wanted) -> Infallible {
+    let mut shown = String::new();
+    loop {
+        let place = wanted
+            .place(&places.borrow_and_update())
+            .map(|told| line(&told.queued.place, told.at.elapsed(), wanted.choice()));
+        if let Some(line) = place.filter(|line| *line != shown) {
+            // Without wrapping, so that a long line is cut and can be cleared.
+            write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
+            shown = line;
+        }
+        tokio::select! {
+            changed = places.changed() => if changed.is_err() { return std::future::pending().await },
+            () = sleep(TICK) => {}
+        }
+    }
+}
+
+/// How far a request is from a lock. One for several locks is nearer to those that are free.
+fn distance(place: &Place) -> (bool, u64) {
+    (matches!(place.why.cause, Cause::Held | Cause::LockDelay), place.position)
+}
+
+/// Says in a log what a long wait waits for: when it begins to be long, when other clients hold the lock, and now and
+/// then.
+async fn log(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wanted) -> Infallible {
+    sleep(LONG).await;
+    loop {
+        let holders = |places: &BTreeMap<String, Told>| {
+            let why = wanted.place(places).map(|told| &told.queued.place.why);
+            why.map(|why| {
+                let tokens = why.holders.iter().map(|holder| holder.token).collect::<Vec<_>>();
+                (tokens, is_frozen(why))
+            })
+        };
+        let (text, told) = {
+            let places = places.borrow_and_update();
+            let line = wanted
+                .place(&places)
+                .map(|it| line(&it.queued.place, it.at.elapsed(), wanted.choice()));
+            let unheard = || format!("waiting for {}: no node has answered yet", wanted.names());
+            (line.unwrap_or_else(unheard), holders(&places))
+        };
+        let next = Instant::now() + LOG_EVERY;
+        note(&format!("oarlock: {text}"));
+        sleep(LOG_EVERY_MIN).await;
+        tokio::select! {
+            _ = places.wait_for(|places| holders(places) != told) => {}
+            () = sleep_until(next) => {}
+        }
+    }
+}
+
+/// Whether a freeze keeps the lock from all who wait.
+fn is_frozen(why: &Why) -> bool {
+    why.text.starts_with("frozen: ")
+}
+
+/// The place in the queue, the estimated wait, and the holder of the lock. `choice` is how many locks would do.
+fn line(place: &Place, since: Duration, choice: Option<usize>) -> String {
+    let left = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
+    let left = match left.map(|left| left.as_secs()) {
+        None => String::new(),
+        Some(0) => ", any moment now".to_owned(),
+        Some(seconds) => format!(", about {} left", for_people(ms(Duration::from_secs(seconds)))),
+    };
+    let held = match place.why.holders.as_slice() {
+        _ if is_frozen(&place.why) => place.why.text.clone(),
+        [] => place.why.text.clone(),
+        [one] => format!("held by {}", one.owner),
+        [first, others @ ..] => format!("held by {} and {} more", first.owner, others.len()),
+    };
+    let (lock, position) = (&place.lock, place.position);
+    let text = match choice {
+        Some(count) => {
+            format!("waiting for one of {count} locks: place {position} at {lock}{left}; {held}")
+        }
+        None => format!("waiting for {lock}: place {position}{left}; {held}"),
+    };
+    visible(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_client::wire::Terms;
+
+    use super::*;
+
+    fn place(estimate_ms: Option<u64>, owners: &[&str]) -> Place {
+        let holder = |owner: &&str| {
+            serde_json::json!({ "owner": owner, "mode": "shared", "token": 1, "since": "", "held_ms": 1,
+                "remaining_ms": null, "in_session": false })
+        };
+        let holders: Vec<_> = owners.iter().map(holder).collect();
+        let place = serde_json::json!({ "lock": "a", "position": 2, "estimate_ms": estimate_ms,
+            "why": { "cause": "held", "text": "it is closed", "holders": holders, "ahead": 1,
+                "reopens_in_ms": null, "estimate_ms": null } });
+        serde_json::from_value(place).expect("a place")
+    }
+
+    #[test]
+    fn the_line_of_a_wait_names_place_estimate_and_holders() {
+        let since = Duration::from_secs(5);
+        let expected = "waiting for a: place 2, about 1m left; held by ann";
+        assert_eq!(line(&place(Some(65_400), &["ann"]), since, None), expected);
+        let expected = "waiting for a: place 2, any moment now; held by ann and 2 more";
+        assert_eq!(line(&place(Some(4_000), &["ann", "bob", "eve"]), since, None), expected);
+        assert_eq!(line(&place(None, &[]), since, None), "waiting for a: place 2; it is closed");
+        let expected = "waiting for one of 4 locks: place 2 at a; held by ann";
+        assert_eq!(line(&place(None, &["ann"]), since, Some(4)), expected);
+        let reversed = line(&place(None, &["\u{202e}nna"]), since, None);
+        assert!(reversed.ends_with("held by \\u{202e}nna"), "{reversed}");
+    }
+
+    #[test]
+    fn a_refusal_of_one_of_several_locks_says_that_none_is_free() {
+        let refused = || {
+            let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
+                "outcome": "not_done", "lock": "a" });
+            ClientError::Refused(serde_json::from_value(problem).expect("a problem"))
+        };
+        let locks = ["a", "b"]
+            .map(|name| ClaimRequest { name: name.to_owned(), ..ClaimRequest::default() });
+        let request = AcquireManyRequest { locks: locks.into(), ..AcquireManyRequest::default() };
+        let mut wanted =
+            Wanted { with: WithTerms { request, terms: Terms::default() }, is_single: false };
+        let text = "a was not free within --wait";
+        assert_eq!(wanted.failure(refused()).text, text);
+        wanted.with.terms.any = Some(true);
+        assert_eq!(wanted.failure(refused()).text, format!("none of the 2 locks is free; {text}"));
+    }
+
+    #[test]
+    fn a_request_for_several_locks_waits_for_the_one_that_is_held() {
+        let held = place(None, &["ann"]);
+        let mut free = Place { position: 1, ..held.clone() };
+        free.why.cause = Cause::Queue;
+        assert!(distance(&held) > distance(&free));
+        let next = Place { position: 1, ..held };
+        assert!(distance(&next) > distance(&free), "as far in its queue, and not free");
+    }
+}

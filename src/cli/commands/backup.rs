@@ -1,0 +1,136 @@
+//! `backup`: the state of a running cluster in one file.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use oarlock_client::backup::Backup as Copy;
+use oarlock_node::{Source, Summary};
+
+use crate::cli::cluster::target::Target;
+use crate::cli::commands::restore::Shown;
+use crate::cli::{Failure, note};
+
+/// How often a long backup says on a terminal how far it is.
+const ON_TERMINAL_EVERY: Duration = Duration::from_secs(1);
+/// The same in a log, in which a usual backup leaves no line.
+const IN_LOG_EVERY: Duration = Duration::from_secs(5);
+
+/// Copy the state of a running cluster into a file
+///
+/// The copy is consistent, holds everything that was acknowledged before the command began, and is verified by
+/// checksums once it is written. The cluster goes on working. Keep the file as safe as the data directories: it
+/// holds lease ids, and a lease id is the right to release a lock.
+///
+/// Example: oarlock backup locks.backup
+#[derive(Debug, Args)]
+pub(crate) struct Backup {
+    /// File to create; `-` writes to standard output, without verification
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    replace: bool,
+}
+
+pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
+    if of.file.as_os_str() == "-" {
+        let mut copy = ask(target).await?;
+        // Standard output holds the copy, so no problem in JSON may follow.
+        let received = receive(&mut copy, &mut std::io::stdout()).await;
+        return received.map_err(Failure::with_result);
+    }
+    if of.file.exists() && !of.replace {
+        let file = of.file.display();
+        return Err(Failure::usage(format!("{file} exists: choose another name, or --replace")));
+    }
+    let mut name = of.file.as_os_str().to_owned();
+    name.push(".part");
+    let part = PathBuf::from(name);
+    let mut copy = ask(target).await?;
+    let kept = keep(&mut copy, &part, &of.file).await;
+    if kept.is_err() {
+        // The next backup tries again to remove it.
+        let _gone = fs::remove_file(&part);
+    }
+    let held = kept?;
+    target.show(&Shown::new(&held), |shown| {
+        format!("{}{}", shown.text(), format_args!("written to {}\n", of.file.display()))
+    });
+    Ok(())
+}
+
+/// Asks for a copy, and waits until a node has written it. Without a majority no node knows whether its state is complete.
+async fn ask(target: &Target) -> Result<Copy, Failure> {
+    let mut progress = Progress::begin();
+    let observe = |address: &str, rows: u64| {
+        progress.tell(|| format!("waiting for {address} to write its state: {rows} rows left"));
+    };
+    target.client().backup_observed(observe).await.map_err(|error| {
+        let failure = Failure::from(error);
+        if !failure.is_without_answer() {
+            return failure;
+        }
+        let text = format!(
+            "{}; if a majority is lost for good, a new cluster can begin with the data directory of a node that is \
+             left: see `oarlock restore --help`",
+            failure.text
+        );
+        failure.saying(text)
+    })
+}
+
+/// The file gets its name once it is durable and verified. Only its owner may read it: it holds lease ids.
+async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, Failure> {
+    let cannot = |error| writing(part, &error);
+    // A file that exists would keep its mode.
+    let _left_by_a_crash = fs::remove_file(part);
+    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
+    let mut out = out.map_err(cannot)?;
+    receive(copy, &mut out).await?;
+    out.sync_all().map_err(cannot)?;
+    let held = oarlock_node::inspect(&Source::Backup { file: part, others: &[] }, &|_| {})?;
+    fs::rename(part, file).map_err(cannot)?;
+    let parent = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
+    dir.map_err(|error| writing(file, &error))?;
+    Ok(held)
+}
+
+fn writing(path: &Path, error: &std::io::Error) -> Failure {
+    Failure::node(format!("write {}: {error}", path.display()))
+}
+
+async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), Failure> {
+    let mut progress = Progress::begin();
+    while let Some(piece) = copy.next().await? {
+        out.write_all(&piece).map_err(|error| Failure::node(format!("write the copy: {error}")))?;
+        let (done, all) = (copy.done / 1_000_000, copy.bytes / 1_000_000);
+        progress.tell(|| format!("{done} of {all} MB from {}", copy.address));
+    }
+    out.flush().map_err(|error| Failure::node(format!("write the copy: {error}")))
+}
+
+/// Says now and then how far a backup is.
+struct Progress {
+    told: Instant,
+    every: Duration,
+}
+
+impl Progress {
+    fn begin() -> Self {
+        let is_terminal = std::io::stderr().is_terminal();
+        let every = if is_terminal { ON_TERMINAL_EVERY } else { IN_LOG_EVERY };
+        Self { told: Instant::now(), every }
+    }
+
+    fn tell(&mut self, text: impl FnOnce() -> String) {
+        if self.told.elapsed() >= self.every {
+            self.told = Instant::now();
+            note(&text());
+        }
+    }
+}

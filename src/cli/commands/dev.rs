@@ -1,0 +1,303 @@
+//! `oarlock dev`: a real cluster on this machine in one command.
+//!
+//! Each node is a `serve` process of this same binary, a direct child, with its own directory, log
+//! and ports on loopback. The children hold the reading end of a pipe whose writing end lives
+//! here: however this process ends, they notice and stop.
+
+use std::fmt::Write as _;
+use std::io;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use oarlock_node::config::{Config, MemberConfig, Protocol};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cli::commands::ready;
+use crate::cli::{Failure, print, stop_signal};
+
+/// All nodes are ready within this time, or `dev` fails and shows why.
+const READY_DEADLINE: Duration = Duration::from_secs(30);
+
+/// A child ends within this time after SIGTERM, or is killed.
+const STOP_DEADLINE: Duration = Duration::from_secs(4);
+
+/// Start a cluster on this machine to try things out
+///
+/// Example: oarlock dev --port-base 7500
+#[derive(Debug, Args)]
+pub(crate) struct Dev {
+    /// Keep the data of the nodes here [default: a temporary directory, removed at the end]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Number of nodes, 1 to 9
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    nodes: u16,
+    /// HTTP port of node 1; each further node uses a port 10 higher, peers connect to the port above it, and
+    /// clients of Redis to the next one
+    #[arg(long, default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1..=65000))]
+    port_base: u16,
+}
+
+struct Node {
+    id: u64,
+    api_address: String,
+    log: PathBuf,
+    process: Child,
+    /// Whether its end was reported.
+    has_ended: bool,
+}
+
+impl Node {
+    fn pid(&self) -> u32 {
+        self.process.id().unwrap_or_default()
+    }
+
+    fn failed(&self, why: &str) -> Failure {
+        let (id, log) = (self.id, self.log.display());
+        Failure::unreachable(format!(
+            "node {id} {why}; the end of its log ({log}):\n{}",
+            tail(&self.log)
+        ))
+    }
+}
+
+/// Runs the cluster until SIGINT or SIGTERM.
+pub(crate) async fn run(dev: Dev) -> Result<(), Failure> {
+    let own = || std::env::temp_dir().join(format!("oarlock-dev-{}", std::process::id()));
+    let dir = dev.data_dir.clone().unwrap_or_else(own);
+    let _temporary = dev.data_dir.is_none().then(|| Temporary::new(&dir)).transpose()?;
+    let configs = configs(&dev, &dir);
+    refuse_busy_ports(&configs)?;
+    std::fs::create_dir_all(&dir).map_err(|e| Failure::usage(format!("{}: {e}", dir.display())))?;
+    let mut nodes = start(&dir, &configs)?;
+    let stopped = stop_signal();
+    tokio::pin!(stopped);
+    tokio::select! {
+        () = &mut stopped => {}
+        ready = wait_ready(&mut nodes) => {
+            if let Err(failure) = ready {
+                stop(nodes).await;
+                return Err(failure);
+            }
+            print(&greeting(&nodes, &dir, dev.port_base));
+            watch(&mut nodes, stopped).await;
+        }
+    }
+    print("stopping\n");
+    stop(nodes).await;
+    Ok(())
+}
+
+/// A directory that goes with this value.
+struct Temporary(PathBuf);
+
+impl Temporary {
+    fn new(path: &Path) -> Result<Self, Failure> {
+        std::fs::create_dir(path)
+            .map_err(|error| Failure::usage(format!("create {}: {error}", path.display())))?;
+        Ok(Self(path.to_owned()))
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _may_be_gone = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+fn configs(dev: &Dev, dir: &Path) -> Vec<Config> {
+    let address =
+        |node: u16, offset: u16| format!("127.0.0.1:{}", dev.port_base + 10 * (node - 1) + offset);
+    let member = |node: u16| MemberConfig {
+        id: node.into(),
+        peer_address: address(node, 1),
+        api_address: address(node, 0),
+    };
+    let members: Vec<_> = (1..=dev.nodes).map(member).collect();
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let config = |node: u16| Config {
+        node_id: node.into(),
+        data_dir: dir.join(format!("node{node}")),
+        api_address: address(node, 0),
+        redis_address: address(node, 2),
+        surfaces: Protocol::ALL.to_vec(),
+        peer_address: address(node, 1),
+        members: members.clone(),
+        worker_threads: (cores / members.len()).max(1),
+        ..Config::default()
+    };
+    (1..=dev.nodes).map(config).collect()
+}
+
+/// Names every busy port before anything is started.
+fn refuse_busy_ports(configs: &[Config]) -> Result<(), Failure> {
+    let addresses =
+        configs.iter().flat_map(|c| [&c.api_address, &c.peer_address, &c.redis_address]);
+    let busy: Vec<&str> = addresses
+        .filter(|address| {
+            matches!(TcpListener::bind(address.as_str()), Err(e) if e.kind() == io::ErrorKind::AddrInUse)
+        })
+        .map(String::as_str)
+        .collect();
+    if busy.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "in use: {}; stop what listens there, or choose other ports with --port-base",
+        busy.join(", ")
+    )))
+}
+
+fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, Failure> {
+    let program = std::env::current_exe()
+        .map_err(|error| Failure::usage(format!("find this program: {error}")))?;
+    let mut nodes = Vec::new();
+    // All members are here, so this is certain, and the nodes need not listen for an older cluster.
+    let is_new = configs.iter().all(|config| !config.data_dir.exists());
+    for config in configs {
+        let id = config.node_id;
+        let path = dir.join(format!("node{id}.toml"));
+        let log = dir.join(format!("node{id}.log"));
+        let failed = |error: &dyn std::fmt::Display| {
+            Failure::usage(format!("start node {id} in {}: {error}", dir.display()))
+        };
+        let text = toml::to_string(config).map_err(|e| failed(&e))?;
+        std::fs::write(&path, text).map_err(|e| failed(&e))?;
+        let output = std::fs::File::create(&log).map_err(|e| failed(&e))?;
+        let process = Command::new(&program)
+            .args(["serve", "--exit-with-stdin", "--config"])
+            .arg(&path)
+            .args(is_new.then_some("--new-cluster"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(output)
+            // A signal to the terminal's group is for us; we stop the children in our own way.
+            .process_group(0)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(|e| failed(&e))?;
+        let api_address = config.api_address.clone();
+        nodes.push(Node { id, api_address, log, process, has_ended: false });
+    }
+    Ok(nodes)
+}
+
+/// Fails as soon as a node ends, because a new cluster needs all of them.
+async fn wait_ready(nodes: &mut [Node]) -> Result<(), Failure> {
+    let deadline = Instant::now() + READY_DEADLINE;
+    for at in 0..nodes.len() {
+        while !is_ready(&nodes[at].api_address).await {
+            for node in nodes.iter_mut() {
+                if let Ok(Some(status)) = node.process.try_wait() {
+                    return Err(node.failed(&format!("ended ({status})")));
+                }
+            }
+            if Instant::now() > deadline {
+                let why = format!("is not ready after {} s", READY_DEADLINE.as_secs());
+                return Err(nodes[at].failed(&why));
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+    Ok(())
+}
+
+async fn is_ready(address: &str) -> bool {
+    let answer = timeout(Duration::from_secs(2), ready::ask(address, false)).await;
+    matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200"))
+}
+
+fn tail(path: &Path) -> String {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(15)..].join("\n")
+}
+
+/// How a person starts this program from any directory: by its name where the search path finds it, otherwise by
+/// its path, quoted for a shell.
+fn own_command() -> String {
+    const NAME: &str = "oarlock";
+    let Ok(program) = std::env::current_exe() else { return NAME.to_owned() };
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut found = std::env::split_paths(&path).map(|dir| dir.join(NAME));
+    let found = found.find(|file| file.is_file()).and_then(|file| file.canonicalize().ok());
+    if found == program.canonicalize().ok() {
+        return NAME.to_owned();
+    }
+    let program = program.display().to_string();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
+    if program.chars().all(is_plain) {
+        return program;
+    }
+    format!("'{}'", program.replace('\'', r"'\''"))
+}
+
+fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
+    let mut text =
+        format!("A cluster of {} is ready. Data and logs: {}\n\n", nodes.len(), dir.display());
+    for node in nodes {
+        let _infallible =
+            writeln!(text, "  node {}   http://{}   pid {}", node.id, node.api_address, node.pid());
+    }
+    let endpoints: Vec<&str> = nodes.iter().map(|node| node.api_address.as_str()).collect();
+    let export = if port_base == 7400 && nodes.len() == 3 {
+        String::new()
+    } else {
+        format!("  export OARLOCK_ENDPOINTS={}\n", endpoints.join(","))
+    };
+    let oarlock = own_command();
+    let _infallible = write!(
+        text,
+        "\nA browser shows the locks at each of these addresses. Try, in another terminal:\n\n\
+         {export}\
+         \x20 {oarlock} acquire deploy/prod --ttl 1m\n\
+         \x20 {oarlock} inspect deploy/prod\n\
+         \x20 curl -s http://127.0.0.1:{port_base}/v1/locks/deploy/prod\n\
+         \x20 {oarlock} force-release deploy/prod --all --reason trying --lock-delay 0s\n\
+         \x20 {oarlock} status\n\
+         \x20 redis-cli -p {} set job 1 nx ex 60    # clients of Redis work unchanged\n\
+         \x20 kill -9 {}    # one node dies, the others go on\n\
+         \x20 {oarlock} inspect deploy/prod\n\n\
+         Ctrl-C stops all nodes.\n",
+        port_base + 2,
+        nodes[0].pid()
+    );
+    text
+}
+
+/// Reports children that end, until it is time to stop. They are left down; the others go on.
+async fn watch(nodes: &mut [Node], stopped: impl Future<Output = ()>) {
+    let mut stopped = std::pin::pin!(stopped);
+    loop {
+        for node in nodes.iter_mut().filter(|node| !node.has_ended) {
+            if let Ok(Some(status)) = node.process.try_wait() {
+                node.has_ended = true;
+                let id = node.id;
+                print(&format!("node {id} ended ({status}); it is left down, the others go on\n"));
+            }
+        }
+        tokio::select! {
+            () = &mut stopped => return,
+            () = sleep(Duration::from_millis(200)) => {}
+        }
+    }
+}
+
+/// SIGTERM to all, SIGKILL to those that do not end in time.
+async fn stop(nodes: Vec<Node>) {
+    let ends = nodes.into_iter().map(async |Node { mut process, .. }| {
+        if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+            let _may_have_ended = kill_process(pid, Signal::TERM);
+        }
+        if timeout(STOP_DEADLINE, process.wait()).await.is_err() {
+            let _may_have_ended = process.kill().await;
+        }
+    });
+    join_all(ends).await;
+}

@@ -1,0 +1,245 @@
+//! Checks the certificates of one configuration: whether a node can use them, and whether others
+//! accept them.
+
+use std::path::Path;
+
+use oarlock_node::config::Config;
+use oarlock_node::{api_files, peer_files};
+use oarlock_text::text;
+use oarlock_tls::material::{Callers, Material, NotAccepted, TlsPaths, judge};
+use oarlock_tls::validity::{Validity, now_s};
+use oarlock_tls::{name, revoked};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+
+use super::{Check, Finding, fail, pass, warn};
+
+const RENEW: &str = "renew it with `oarlock pki node` where the authority is, and put it in place: it is used \
+                     within seconds, without a restart";
+
+/// A finding for each certificate that is configured for the node with this id.
+pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
+    let api = api_files(config).map(|files| {
+        let judged = of(files, Callers::Known, &|leaf, _| named_as_advertised(config, leaf));
+        judged.named("api cert")
+    });
+    let peers = peer_files(config).map(|files| {
+        let signed_by = files.authority.clone();
+        let judged = of(files, Callers::Certified, &|leaf, chain| {
+            named_as_node(config, node_id, leaf)?;
+            let Some(path) = signed_by.as_deref() else { return Ok(()) };
+            signed(path, chain)?;
+            is_told_apart(config, path)
+        });
+        judged.named("peer cert")
+    });
+    let lists = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
+    let lists = lists.into_iter().filter(|(_, path)| !path.is_empty());
+    let lists = lists.map(|(check, path)| list(Path::new(path)).named(check));
+    api.into_iter().chain(peers).chain(lists).collect()
+}
+
+/// Whether a list of revoked certificates can be read, and is not due for renewal.
+fn list(path: &Path) -> Finding {
+    let told = path.display();
+    let text = std::fs::read(path).map_err(|error| format!("{told}: {error}"));
+    let lists = text.and_then(|text| revoked::lists(path, &text).map_err(|error| error.0));
+    let lists = match lists {
+        Ok(lists) => lists,
+        Err(why) => {
+            return fail(why, "make it anew with `oarlock pki revoke`, readable by the service");
+        }
+    };
+    let known: Option<Vec<Validity>> = lists.iter().map(revoked::current).collect();
+    let next = known.and_then(|all| all.into_iter().min_by_key(|it| it.to_s));
+    listed(&told.to_string(), next, now_s())
+}
+
+/// Judges the list that expires first; `None` if one of them has no date.
+fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
+    const RENEW: &str = "make it anew with `oarlock pki revoke` where the authority is, and put it in \
+                         place; until then what was revoked since is let in";
+    let Some(next) = next else {
+        return warn(format!("{path} does not say until when it is the newest"), RENEW);
+    };
+    let left_s = next.left_s(now_s);
+    if left_s <= 0 {
+        warn(format!("{path} should have been made anew {} ago", span(-left_s)), RENEW)
+    } else if next.is_nearly_over(now_s) {
+        warn(format!("{path} should be made anew within {}", span(left_s)), RENEW)
+    } else {
+        pass(format!("{path} is the newest for {}", span(left_s)))
+    }
+}
+
+/// Checks the certificate and its whole chain.
+type Judge<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
+
+fn of(files: TlsPaths, callers: Callers, also: Judge<'_>) -> Finding {
+    let path = files.certificate.display().to_string();
+    let material = match Material::read(files, callers, &[b"doctor"]) {
+        Ok(material) => material,
+        Err(error) => {
+            let advice = "certificate, key and authority must be readable by the service, in PEM, and \
+                          belong together";
+            return fail(error.0, advice);
+        }
+    };
+    let chain = material.chain();
+    let judged = chain.first().map_or(Ok(()), |leaf| also(leaf, &chain));
+    let lasting = lasting(&path, material.validity(), now_s());
+    match judged {
+        // If the certificate has expired or is not valid yet, `lasting` explains that better than
+        // the check of the signature.
+        Err(finding) if lasting.verdict != super::Verdict::Fail => {
+            Finding { found: format!("{path}: {}", finding.found), ..finding }
+        }
+        Err(_) | Ok(()) => lasting,
+    }
+}
+
+/// How long the certificate is valid.
+fn lasting(path: &str, validity: Validity, now_s: i64) -> Finding {
+    let left_s = validity.left_s(now_s);
+    if left_s <= 0 {
+        fail(format!("{path} expired {} ago", span(-left_s)), RENEW)
+    } else if validity.from_s > now_s {
+        let found = format!("{path} is not valid before another {} s", validity.from_s - now_s);
+        fail(found, "set the clock of this machine, or the one that signed it; else renew it")
+    } else if validity.is_nearly_over(now_s) {
+        warn(format!("{path} expires in {}", span(left_s)), RENEW)
+    } else {
+        pass(format!("{path} is good for {}", span(left_s)))
+    }
+}
+
+/// Days, or hours where those would say little.
+fn span(seconds: i64) -> String {
+    match seconds {
+        ..172_800 => format!("{} hours", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Whether peers accept the certificate for this node.
+fn named_as_node(config: &Config, node_id: u64, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
+    let wanted = name::of_node(node_id, &config.cluster_name);
+    match name::node_in(leaf, &config.cluster_name) {
+        Some(id) if id == node_id => Ok(()),
+        Some(id) => Err(fail(
+            format!("it is of node {id}, and peers look for {wanted}"),
+            "the file of another node was copied, or this one joined under a new id: make the certificate \
+             of that id with `oarlock pki node`, and put it in place",
+        )),
+        None => Err(fail(
+            format!("it names no node of this cluster; peers look for {wanted}"),
+            "is cluster_name right? `oarlock pki node` makes the right one",
+        )),
+    }
+}
+
+/// Whether clients accept the certificate for the address that this node advertises.
+fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
+    let listed = config.members.iter().find(|member| member.id == config.node_id);
+    let address = listed.map_or_else(|| config.advertised().1, |member| member.api_address.clone());
+    let host = text::host(&address);
+    let fits = webpki::EndEntityCert::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
+    let fits =
+        fits.is_some_and(|(leaf, host)| leaf.verify_is_valid_for_subject_name(&host).is_ok());
+    if fits {
+        return Ok(());
+    }
+    Err(warn(
+        format!("it is not for {host}, where clients are told to come"),
+        "make it anew with `oarlock pki node … --host` and every name that clients use",
+    ))
+}
+
+/// Whether peers with the same authority accept the certificate now.
+fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
+    let advice = "sign the certificates of all nodes with one authority, and configure that on all";
+    let foreign = |why: &dyn std::fmt::Display| {
+        fail(format!("peers refuse it: {why} ({})", path.display()), advice)
+    };
+    let text = std::fs::read(path).map_err(|error| foreign(&error))?;
+    judge(path, &text, chain, UnixTime::now()).map_err(|why| match why {
+        NotAccepted::Authority(error) => foreign(&error),
+        NotAccepted::Certificate(error) => foreign(&error),
+    })
+}
+
+/// Whether nodes of other clusters have other names, if their authority may sign for them, too.
+fn is_told_apart(config: &Config, authority: &Path) -> Result<(), Finding> {
+    let text = std::fs::read(authority).unwrap_or_default();
+    // `oarlock pki init` names the authority after the cluster.
+    let own = format!("oarlock {}", config.cluster_name);
+    let is_own = |certificate: CertificateDer<'_>| {
+        let anchor = webpki::anchor_from_trusted_cert(&certificate);
+        anchor.is_ok_and(|it| it.subject.windows(own.len()).any(|part| part == own.as_bytes()))
+    };
+    let is_usual = config.cluster_name == Config::default().cluster_name;
+    let mut authorities = CertificateDer::pem_slice_iter(&text).filter_map(Result::ok);
+    if !is_usual || authorities.all(is_own) {
+        return Ok(());
+    }
+    Err(warn(
+        format!(
+            "{} may sign for other clusters, too, and cluster_name is the default: a node of another such \
+             cluster would pass for one of this",
+            authority.display()
+        ),
+        "give this cluster a cluster_name of its own and certificates with that name, or an authority of \
+         its own (`oarlock pki init`)",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::commands::doctor::Verdict;
+
+    #[test]
+    fn a_list_of_revoked_certificates_that_should_be_newer_is_warned_of() {
+        let judged = |now_s: i64| {
+            let dates = Validity { from_s: 0, to_s: 300 * 86_400 };
+            listed("ca.crl", Some(dates), now_s)
+        };
+        assert_eq!(judged(86_400).verdict, Verdict::Pass);
+        let soon = judged(290 * 86_400);
+        assert!(soon.verdict == Verdict::Warn && soon.found.contains("10 days"), "{soon:?}");
+        assert!(judged(310 * 86_400).found.contains("9 days ago"));
+        assert_eq!(listed("ca.crl", None, 0).verdict, Verdict::Warn);
+    }
+
+    #[test]
+    fn a_usual_name_under_an_authority_of_others_is_warned_of() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("ca.crt");
+        let told_apart = |authority: &str, cluster_name: &str| {
+            let key = rcgen::KeyPair::generate().expect("a key");
+            let mut params = rcgen::CertificateParams::default();
+            params.distinguished_name.push(rcgen::DnType::CommonName, authority);
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            let signed = params.self_signed(&key).expect("a certificate");
+            std::fs::write(&path, signed.pem()).expect("written");
+            let config = Config { cluster_name: cluster_name.to_owned(), ..Config::default() };
+            is_told_apart(&config, &path).is_ok()
+        };
+        assert!(told_apart("oarlock oarlock", "oarlock") && told_apart("Company CA", "locks"));
+        assert!(!told_apart("Company CA", "oarlock"));
+    }
+
+    #[test]
+    fn a_certificate_that_is_short_lived_by_design_is_warned_of_in_its_last_third_alone() {
+        let judged = |life_h: i64, left_h: i64| {
+            let validity = Validity { from_s: 0, to_s: life_h * 3_600 };
+            lasting("a.crt", validity, (life_h - left_h) * 3_600)
+        };
+        assert_eq!(judged(24, 20).verdict, Verdict::Pass);
+        let soon = judged(24, 7);
+        assert!(soon.verdict == Verdict::Warn && soon.found.contains("7 hours"), "{soon:?}");
+        assert_eq!(judged(24 * 365, 24 * 40).verdict, Verdict::Pass);
+        assert_eq!(judged(24 * 365, 24 * 29).verdict, Verdict::Warn);
+        assert_eq!(judged(24, -1).verdict, Verdict::Fail);
+    }
+}

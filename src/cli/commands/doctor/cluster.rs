@@ -1,0 +1,366 @@
+//! Checks a running cluster: which nodes answer, and whether they agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use oarlock_client::wire::Cluster;
+
+use super::{Check, Finding, fail, pass, warn};
+use crate::cli::cluster::diagnosis::{self, CLEAR_ADVICE, Unheard};
+use crate::cli::cluster::target::{TOKEN_ADVICE, Target};
+use crate::cli::output::refusal::TLS_ADVICE;
+
+/// Longest time for the metrics of a node; all nodes are asked at once.
+const METRICS_DEADLINE: Duration = Duration::from_secs(3);
+
+const NO_LEADER_ADVICE: &str = "a majority of the voters must run and reach each other: start what is down; if a majority is \
+                                lost for good, see `oarlock restore --help`";
+/// A leader hears its majority several times a second.
+const QUORUM_WARN_MS: u64 = 2_000;
+/// After this time another node would lead if there were a majority.
+const QUORUM_FAIL_MS: u64 = 10_000;
+/// A member that is this far behind is down, or will need a snapshot.
+const LAG_WARN_ENTRIES: u64 = 10_000;
+
+/// Ten times the usual distance between two snapshots. As `OarlockNoSnapshot` in `cluster/alerts.yml`.
+const UNSAVED_WARN_ENTRIES: u64 = 500_000;
+
+/// The metric that names the version of a node.
+const BUILD: &str = "oarlock_build{";
+/// The metric of a leader that counts members with another state.
+const DIFFERENT: &str = "oarlock_members_different ";
+/// The metric that is 1 if the view of the state hangs.
+const HANGS: &str = "oarlock_view_hangs ";
+
+/// The answers of one address.
+struct Asked {
+    address: String,
+    cluster: Result<Cluster, Unheard>,
+    /// The labels of its build: version, protocol, level.
+    build: Option<String>,
+    /// How many members have another state, if this node leads.
+    different: u64,
+    /// Whether its view of the state hangs.
+    hangs: bool,
+}
+
+pub(super) async fn examine(target: &Target) -> Vec<Check> {
+    let mut asked = ask(target, target.addresses()).await;
+    // Members that are missing from the endpoints are asked at the address that they advertise.
+    let named: BTreeSet<u64> = answers(&asked).map(|it| it.node_id).collect();
+    let known: BTreeMap<u64, String> = answers(&asked)
+        .flat_map(|it| it.members.iter().map(|member| (member.id, member.api_address.clone())))
+        .collect();
+    let more = known.into_iter().filter(|(id, _)| !named.contains(id));
+    let more = more.map(|(_, address)| address);
+    let more = more.filter(|address| asked.iter().all(|it| it.address != *address)).collect();
+    asked.extend(ask(target, more).await);
+
+    let reachable = reachable(&asked).named("reachable");
+    if answers(&asked).next().is_none() {
+        return vec![reachable];
+    }
+    vec![
+        reachable,
+        identity(&asked).named("cluster"),
+        leader(&asked).named("leader"),
+        quorum(&asked).named("quorum"),
+        members(&asked).named("members"),
+        states(&asked).named("states"),
+        snapshots(&asked).named("snapshots"),
+        builds(&asked).named("builds"),
+    ]
+}
+
+async fn ask(target: &Target, addresses: Vec<String>) -> Vec<Asked> {
+    let asking = addresses.into_iter().map(|address| async {
+        let cluster = diagnosis::ask(target, &address).await;
+        let page = match &cluster {
+            Ok(_) => target.client_at(&address, METRICS_DEADLINE).metrics().await.ok(),
+            Err(_) => None,
+        };
+        let number = |name| page.as_deref().and_then(|page| number(page, name)).unwrap_or(0);
+        let (different, hangs) = (number(DIFFERENT), number(HANGS) > 0);
+        Asked { address, cluster, build: page.as_deref().and_then(build), different, hangs }
+    });
+    join_all(asking).await
+}
+
+fn answers(asked: &[Asked]) -> impl Iterator<Item = &Cluster> {
+    asked.iter().filter_map(|it| it.cluster.as_ref().ok())
+}
+
+fn build(page: &str) -> Option<String> {
+    let line = page.lines().find_map(|line| line.strip_prefix(BUILD))?;
+    Some(line.split('}').next()?.replace('"', "").replace(',', ", "))
+}
+
+/// The value of a metric without labels.
+fn number(page: &str, name: &str) -> Option<u64> {
+    page.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
+}
+
+/// Members that applied the same entries have the same state, unless a disk or a build was wrong.
+fn states(asked: &[Asked]) -> Finding {
+    match asked.iter().map(|it| it.different).max() {
+        None | Some(0) => pass("no member differs from the leader"),
+        Some(count) => fail(
+            format!("{count} members have another state than the leader"),
+            "the log of the leader names them: replace them one by one; if it grants nothing, see `Members \
+             whose states differ` in docs/backup.md",
+        ),
+    }
+}
+
+/// Without snapshots the log of a node grows until its disk is full.
+fn snapshots(asked: &[Asked]) -> Finding {
+    let unsaved = |it: &Cluster| it.last_log_index.saturating_sub(it.snapshot_index);
+    let without = answers(asked).find(|it| unsaved(it) > UNSAVED_WARN_ENTRIES);
+    if let Some(node) = without {
+        let (id, entries) = (node.node_id, unsaved(node));
+        warn(
+            format!("node {id} has {entries} log entries since its newest snapshot"),
+            "unless it is very busy, its log grows until the disk is full: look at its log and its disk, and restart it",
+        )
+    } else if let Some(Asked { address, .. }) = asked.iter().find(|it| it.hangs) {
+        warn(
+            format!("sled hangs on {address}, so it keeps the view of its state in memory"),
+            "locks and snapshots go on: restart that node when it suits you",
+        )
+    } else {
+        pass("no log goes far beyond the newest snapshot")
+    }
+}
+
+fn reachable(asked: &[Asked]) -> Finding {
+    let missed = asked.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?)));
+    let missed: Vec<(&String, &Unheard)> = missed.collect();
+    let found = format!("{} of {} nodes answer", asked.len() - missed.len(), asked.len());
+    let Some((address, reason)) = missed.iter().max_by_key(|(_, reason)| !reason.is_silence())
+    else {
+        return pass(found);
+    };
+    let silent = || {
+        let silent = missed.iter().filter(|(_, reason)| reason.is_silence());
+        let silent: Vec<&str> = silent.map(|(address, _)| address.as_str()).collect();
+        format!("silent: {}", silent.join(", "))
+    };
+    let (why, advice) = match reason {
+        Unheard::NeedsToken(_) => (format!("{address} asks for a token"), TOKEN_ADVICE),
+        Unheard::Refused(problem) => {
+            (format!("{address}: {}", problem.detail), "use a token with the right `inspect`")
+        }
+        Unheard::SpeaksTls => (format!("{address} speaks TLS"), TLS_ADVICE),
+        Unheard::SpeaksClear => (format!("{address} does not speak TLS"), CLEAR_ADVICE),
+        Unheard::BadCertificate(why) => (
+            format!("{address} runs, and {why}"),
+            "give that node a certificate of this authority for the name in --endpoint (`oarlock pki node`); it \
+             is used without a restart",
+        ),
+        Unheard::Gone(_) | Unheard::Silent(_) if missed.len() == asked.len() => {
+            (silent(), "check --endpoint, and whether the nodes run")
+        }
+        Unheard::Gone(_) | Unheard::Silent(_) => (
+            silent(),
+            "start those nodes, or remove them with `oarlock members remove`; take removed ones out of \
+                        --endpoint and OARLOCK_ENDPOINTS",
+        ),
+    };
+    let found = format!("{found}; {why}");
+    if missed.len() == asked.len() { fail(found, advice) } else { warn(found, advice) }
+}
+
+fn identity(asked: &[Asked]) -> Finding {
+    let ids: BTreeSet<&str> = answers(asked).filter_map(|it| it.cluster_id.as_deref()).collect();
+    match ids.len() {
+        0 => fail("no cluster was formed", "start all first members: see their logs"),
+        1 => pass(ids.into_iter().collect::<String>()),
+        _ => fail(
+            format!("{} clusters: {ids:?}", ids.len()),
+            "the endpoints belong to different clusters: correct them",
+        ),
+    }
+}
+
+fn leader(asked: &[Asked]) -> Finding {
+    let leaders: BTreeSet<u64> = answers(asked).filter_map(|it| it.leader_id).collect();
+    let unready: Vec<String> =
+        answers(asked).filter(|it| !it.ready).map(|it| it.node_id.to_string()).collect();
+    // A node that is cut off keeps naming the last leader that it knew.
+    let none_is_ready = answers(asked).all(|it| !it.ready);
+    let mut ids = leaders.iter();
+    match (ids.next(), ids.next()) {
+        (Some(_), _) if none_is_ready => fail(
+            format!("no node is in touch with a leader; the last that they knew: {leaders:?}"),
+            NO_LEADER_ADVICE,
+        ),
+        (None, _) => fail("there is no leader", NO_LEADER_ADVICE),
+        (Some(_), Some(_)) => warn(
+            format!("the nodes name different ones: {leaders:?}"),
+            "an election may be under way: look again; else look at the network between them",
+        ),
+        (Some(leader), None) if unready.is_empty() => pass(format!("node {leader}")),
+        (Some(leader), None) => warn(
+            format!("node {leader}, and not ready: node {}", unready.join(", ")),
+            "they are out of touch or far behind: look at their logs and network",
+        ),
+    }
+}
+
+fn quorum(asked: &[Asked]) -> Finding {
+    let age = answers(asked).filter_map(|it| it.quorum_age_ms).min();
+    match age {
+        None => fail(
+            "no node knows of a majority",
+            "until a majority is back nothing is granted, and no lease ends: start what is down",
+        ),
+        Some(age) if age > QUORUM_FAIL_MS => fail(
+            format!("a majority answered {age} ms ago"),
+            "until a majority is back nothing is granted, and no lease ends: start what is down",
+        ),
+        Some(age) if age > QUORUM_WARN_MS => warn(
+            format!("a majority answered {age} ms ago"),
+            "slow disks or a slow network: see `oarlock doctor --config` on the machines",
+        ),
+        Some(age) => pass(format!("a majority answered {age} ms ago")),
+    }
+}
+
+fn members(asked: &[Asked]) -> Finding {
+    // The leader knows how far the others are behind. Every node knows the members.
+    let leads = answers(asked).find(|it| it.leader_id == Some(it.node_id));
+    let Some(told) = leads.or_else(|| answers(asked).next()) else {
+        return fail("unknown", "no node answers");
+    };
+    let voters = told.members.iter().filter(|member| member.voter).count();
+    let learners = told.members.len() - voters;
+    let behind: Vec<String> = told
+        .members
+        .iter()
+        .filter(|member| member.lag_entries.is_some_and(|lag| lag > LAG_WARN_ENTRIES))
+        .map(|member| format!("node {}", member.id))
+        .collect();
+    let found = format!("{voters} voters, {learners} learners");
+    if voters < 3 {
+        warn(found, "the loss of one stops the cluster: add members up to three")
+    } else if voters % 2 == 0 {
+        warn(found, "an even number survives no more losses than one less: add one")
+    } else if behind.is_empty() {
+        pass(found)
+    } else {
+        warn(format!("{found}; far behind: {}", behind.join(", ")), "are they up, and fast?")
+    }
+}
+
+fn builds(asked: &[Asked]) -> Finding {
+    let told: BTreeSet<&str> = asked.iter().filter_map(|it| it.build.as_deref()).collect();
+    let silent = asked.iter().any(|it| it.cluster.is_ok() && it.build.is_none());
+    let list = told.iter().copied().collect::<Vec<_>>().join("; ");
+    match told.len() {
+        _ if silent => warn(
+            list,
+            "a node does not tell what it is: give the token the right inspect, ask where its metrics are \
+             (admin_address), or upgrade it",
+        ),
+        1 => pass(list),
+        _ => warn(list, "finish the upgrade: nodes of different builds are for hours, not days"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::commands::doctor::Verdict;
+
+    fn node(node_id: u64, change: impl FnOnce(&mut Cluster)) -> Asked {
+        let member = |id: u64| oarlock_client::wire::Member {
+            id,
+            api_address: format!("n{id}:7400"),
+            peer_address: format!("n{id}:7401"),
+            voter: true,
+            lag_entries: None,
+        };
+        let mut cluster = Cluster {
+            cluster_id: Some("c".to_owned()),
+            node_id,
+            leader_id: Some(1),
+            term: 1,
+            members: (1..=3).map(member).collect(),
+            last_log_index: 9,
+            applied_index: 9,
+            snapshot_index: 0,
+            quorum_age_ms: Some(40),
+            ready: true,
+        };
+        change(&mut cluster);
+        let page = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n";
+        Asked {
+            address: format!("n{node_id}:7400"),
+            cluster: Ok(cluster),
+            build: build(page),
+            different: 0,
+            hangs: false,
+        }
+    }
+
+    fn silent() -> Asked {
+        unheard(Unheard::Silent("no answer".to_owned()))
+    }
+
+    fn unheard(reason: Unheard) -> Asked {
+        let (address, cluster) = ("gone:7400".to_owned(), Err(reason));
+        Asked { address, cluster, build: None, different: 0, hangs: false }
+    }
+
+    #[test]
+    fn a_healthy_cluster_passes_everything() {
+        let asked: Vec<Asked> = (1..=3).map(|id| node(id, |_| ())).collect();
+        let all = [reachable, identity, leader, quorum, members, snapshots, builds];
+        for finding in all.map(|check| check(&asked)) {
+            assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
+        }
+        assert_eq!(builds(&asked).found, "version=1, protocol=3");
+    }
+
+    #[test]
+    fn what_is_wrong_is_found() {
+        let judged = |check: fn(&[Asked]) -> Finding, asked: &[Asked]| check(asked).verdict;
+        assert_eq!(judged(reachable, &[silent()]), Verdict::Fail);
+        assert_eq!(judged(reachable, &[node(1, |_| ()), silent()]), Verdict::Warn);
+        for (reason, advice) in [
+            (Unheard::NeedsToken(String::new()), "--token-file"),
+            (Unheard::SpeaksTls, "--ca"),
+            (Unheard::BadCertificate("its certificate has expired".to_owned()), "pki node"),
+        ] {
+            let finding = reachable(&[silent(), unheard(reason)]);
+            assert!(finding.advice.is_some_and(|it| it.contains(advice)), "{finding:?}");
+        }
+        let stranger = node(2, |it| it.cluster_id = Some("d".to_owned()));
+        assert_eq!(judged(identity, &[node(1, |_| ()), stranger]), Verdict::Fail);
+        assert_eq!(judged(leader, &[node(1, |it| it.leader_id = None)]), Verdict::Fail);
+        let other = node(2, |it| it.leader_id = Some(2));
+        assert_eq!(judged(leader, &[node(1, |_| ()), other]), Verdict::Warn);
+        assert_eq!(judged(leader, &[node(1, |it| it.ready = false)]), Verdict::Fail);
+        let lost = [node(1, |_| ()), node(2, |it| it.ready = false)];
+        assert_eq!(judged(leader, &lost), Verdict::Warn);
+        assert_eq!(judged(quorum, &[node(1, |it| it.quorum_age_ms = None)]), Verdict::Fail);
+        assert_eq!(judged(quorum, &[node(1, |it| it.quorum_age_ms = Some(9_000))]), Verdict::Warn);
+        assert_eq!(judged(quorum, &[node(1, |it| it.quorum_age_ms = Some(90_000))]), Verdict::Fail);
+        assert_eq!(judged(members, &[node(1, |it| it.members.truncate(2))]), Verdict::Warn);
+        let behind = node(1, |it| it.members[2].lag_entries = Some(20_000));
+        assert_eq!(judged(members, &[behind]), Verdict::Warn);
+        let page = "# TYPE oarlock_members_different gauge\noarlock_members_different 2\n";
+        let other =
+            Asked { different: number(page, DIFFERENT).expect("a number"), ..node(1, |_| ()) };
+        assert_eq!(judged(states, &[node(2, |_| ()), other]), Verdict::Fail);
+        assert_eq!(judged(states, &[node(1, |_| ()), node(2, |_| ())]), Verdict::Pass);
+        let grown = node(1, |it| it.last_log_index = 600_000);
+        assert_eq!(judged(snapshots, &[grown]), Verdict::Warn);
+        let hung = Asked { hangs: true, ..node(1, |_| ()) };
+        assert_eq!(judged(snapshots, &[node(2, |_| ()), hung]), Verdict::Warn);
+        let upgraded = Asked { build: Some("version=2".to_owned()), ..node(2, |_| ()) };
+        assert_eq!(judged(builds, &[node(1, |_| ()), upgraded]), Verdict::Warn);
+    }
+}

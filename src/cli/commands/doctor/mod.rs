@@ -1,0 +1,121 @@
+//! `oarlock doctor`: what could go wrong on this machine or in a cluster, each with what to do.
+//!
+//! Changes nothing but a small file in the data directory, which it removes. Every check is bounded
+//! in time, so that a disk or a node that hangs is a finding and not a hanging doctor.
+
+mod certificates;
+mod cluster;
+mod machine;
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Serialize;
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+
+const EXAMPLES: &str = "\
+Without --config it examines the cluster at the endpoints: nodes that answer, leader, quorum, members,
+versions. With --config it examines this machine for a node with that configuration, which may run or not:
+configuration, disk, clocks, limits, certificates, access, peers.
+
+Every finding is `pass`, `warn` (it works, but needs attention) or `FAIL` (it does not work, or a guarantee is
+at risk), with what to do. The exit code is 0 without a failure, 1 with one.
+
+Examples:
+  oarlock doctor --config /etc/oarlock/oarlock.toml
+  oarlock doctor --endpoint 10.0.0.1:7400,10.0.0.2:7400 --output json";
+
+/// Find what is wrong with the cluster, or with this machine (--config), and say what to do
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Doctor {
+    /// Examine this machine, for a node with this configuration, instead of the cluster
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Verdict {
+    Pass,
+    Warn,
+    Fail,
+}
+
+/// What one check found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Finding {
+    verdict: Verdict,
+    found: String,
+    /// What to do; nothing where all is well.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advice: Option<&'static str>,
+}
+
+impl Finding {
+    fn named(self, check: &'static str) -> Check {
+        Check { check, finding: self }
+    }
+}
+
+/// A finding with the name of its check.
+#[derive(Debug, Serialize)]
+struct Check {
+    check: &'static str,
+    #[serde(flatten)]
+    finding: Finding,
+}
+
+fn pass(found: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Pass, found: found.into(), advice: None }
+}
+
+fn warn(found: impl Into<String>, advice: &'static str) -> Finding {
+    Finding { verdict: Verdict::Warn, found: found.into(), advice: Some(advice) }
+}
+
+fn fail(found: impl Into<String>, advice: &'static str) -> Finding {
+    Finding { verdict: Verdict::Fail, found: found.into(), advice: Some(advice) }
+}
+
+#[derive(Serialize)]
+struct Examined {
+    findings: Vec<Check>,
+    warnings: usize,
+    failures: usize,
+}
+
+pub(crate) async fn run(target: &Target, of: Doctor) -> Result<(), Failure> {
+    let findings = match &of.config {
+        Some(path) => machine::examine(path, target.authority()).await,
+        None => cluster::examine(target).await,
+    };
+    let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
+    let (warnings, failures) = (count(Verdict::Warn), count(Verdict::Fail));
+    let findings = Examined { findings, warnings, failures };
+    target.show(&findings, described);
+    match failures {
+        0 => Ok(()),
+        1 => Err(Failure::refused("one check failed").with_result()),
+        many => Err(Failure::refused(format!("{many} checks failed")).with_result()),
+    }
+}
+
+fn described(findings: &Examined) -> String {
+    let mut text = String::new();
+    for Check { check, finding } in &findings.findings {
+        let verdict = match finding.verdict {
+            Verdict::Pass => "pass",
+            Verdict::Warn => "warn",
+            Verdict::Fail => "FAIL",
+        };
+        let _infallible = writeln!(text, "{verdict}  {check:<14} {}", finding.found);
+        if let Some(advice) = finding.advice {
+            let _infallible = writeln!(text, "      {:<14} -> {advice}", "");
+        }
+    }
+    text
+}

@@ -1,0 +1,139 @@
+//! The commands that end leases, list locks and move leadership: `renew`, `release`, `list`, `force-release`,
+//! `transfer`. They ask through the client and print for people, or JSON for scripts.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use oarlock_client::wire::ListedLocks;
+use oarlock_core::limits;
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+use crate::cli::commands::acquire::granted;
+use crate::cli::commands::graph;
+use crate::cli::flags::checks::{lease_id, lock_name};
+use crate::cli::flags::time;
+use crate::cli::flags::time::ms;
+use crate::cli::output::visible::of_part;
+
+#[derive(Debug, Args)]
+pub(crate) struct OfLease {
+    /// Lease id, as `oarlock acquire` printed it
+    #[arg(value_parser = lease_id)]
+    lease_id: String,
+}
+
+pub(crate) async fn renew(target: &Target, of: OfLease) -> Result<(), Failure> {
+    let (lease, _) = target.client().renew(&of.lease_id).await?;
+    target.show(&lease, granted);
+    Ok(())
+}
+
+pub(crate) async fn release(target: &Target, of: OfLease) -> Result<(), Failure> {
+    let released = target.client().release(&of.lease_id).await?;
+    target.show(&released, |released| format!("{} is released\n", released.lock));
+    Ok(())
+}
+
+/// List locks with their first holder, or show who waits for whom (--graph)
+///
+/// Example: oarlock list deploy/
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Show only locks whose names start with this
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Show at most so many locks
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+    /// Go on where the previous page ended; it printed this cursor
+    #[arg(long)]
+    cursor: Option<String>,
+    /// Show who waits for whom
+    #[arg(long, conflicts_with_all = ["cursor", "limit"])]
+    graph: bool,
+}
+
+pub(crate) async fn list(target: &Target, list: List) -> Result<(), Failure> {
+    if list.graph {
+        return graph::show(target, &list.prefix).await;
+    }
+    let cursor = list.cursor.as_deref();
+    let listed = target.client().list_visible(&list.prefix, list.limit, cursor).await?;
+    target.show(&listed, |ListedLocks { page, only, .. }| {
+        let mut text = String::new();
+        for lock in &page.locks {
+            let owner = lock.holders.first().map_or("-", |holder| holder.owner.as_str());
+            let _infallible =
+                writeln!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
+        }
+        if let Some(cursor) = &page.cursor {
+            let _infallible = writeln!(text, "more: --cursor '{cursor}'");
+        }
+        let text = if text.is_empty() { "no locks\n".to_owned() } else { text };
+        text + &of_part(only)
+    });
+    Ok(())
+}
+
+/// Take a lock away from its holder
+///
+/// The lock then stays closed for --lock-delay, so that the former holder notices before another one begins.
+///
+/// With --token and --lock-delay it also decides about a lock that is closed because that holder was lost:
+/// 0s opens it. If another client has the lock by then, nothing changes.
+///
+/// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 died" --lock-delay 0s
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("holder").args(["token", "all"]).required(true))]
+pub(crate) struct ForceRelease {
+    /// Name of the lock
+    #[arg(value_parser = lock_name)]
+    name: String,
+    /// Take it from the holder with this fencing token alone, as `oarlock inspect` shows it, or open the lock
+    /// that it left closed
+    #[arg(long)]
+    token: Option<u64>,
+    /// Take it from every holder, also from one that gets it while you type
+    #[arg(long)]
+    all: bool,
+    /// Say why; the history keeps it
+    #[arg(long)]
+    reason: String,
+    /// Keep the lock closed for this long [default: for what remains of the lease]
+    #[arg(long, value_parser = time::between(0, limits::LOCK_DELAY_MS_MAX))]
+    lock_delay: Option<Duration>,
+}
+
+pub(crate) async fn force_release(target: &Target, force: ForceRelease) -> Result<(), Failure> {
+    let lock_delay_ms = force.lock_delay.map(ms);
+    let client = target.client();
+    let forced =
+        client.force_release(&force.name, force.token, &force.reason, lock_delay_ms).await?;
+    // The lock may be closed for longer than the operator expects.
+    let now = client.inspect(&force.name, false).await.ok();
+    let now = now.and_then(|lock| lock.why).map(|why| format!("; now: {}", why.text));
+    let now = now.unwrap_or_default();
+    target.show(&forced, |forced| match forced.released.len() {
+        0 => format!("{}: nothing was taken, it had no such holder{now}\n", forced.lock),
+        1 => format!("{}: taken from 1 holder{now}\n", forced.lock),
+        count => format!("{}: taken from {count} holders{now}\n", forced.lock),
+    });
+    Ok(())
+}
+
+/// Hand leadership to another node
+///
+/// Example: oarlock transfer 2
+#[derive(Debug, Args)]
+pub(crate) struct Transfer {
+    /// Id of the node that takes over [default: the voter that is closest behind]
+    node: Option<u64>,
+}
+
+pub(crate) async fn transfer(target: &Target, of: Transfer) -> Result<(), Failure> {
+    let leader = target.client().transfer_leader(of.node).await?;
+    target.show(&leader, |leader| format!("node {} leads\n", leader.leader_id));
+    Ok(())
+}

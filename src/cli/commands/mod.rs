@@ -1,0 +1,29 @@
+//! The commands, one file or folder for each command or family of commands. `oarlock run` has a folder of its own
+//! beside this one.
+
+pub(super) mod acquire;
+pub(super) mod audit;
+pub(super) mod backup;
+pub(super) mod bench;
+pub(super) mod completions;
+pub(super) mod dev;
+pub(super) mod doctor;
+pub(super) mod fence;
+pub(super) mod freezes;
+pub(super) mod graph;
+pub(super) mod inspect;
+pub(super) mod locks;
+pub(super) mod members;
+pub(super) mod notify;
+pub(super) mod pki;
+pub(super) mod plans;
+pub(super) mod prove;
+pub(super) mod ready;
+pub(super) mod records;
+pub(super) mod restore;
+pub(super) mod serve;
+pub(super) mod status;
+pub(super) mod timeline;
+pub(super) mod tokens;
+pub(super) mod watch;
+pub(super) mod why;

@@ -1,0 +1,255 @@
+//! The texts of the notices. Parts that clients wrote stay text in one line, without control characters, and are cut.
+
+use ::time::OffsetDateTime;
+use oarlock_client::Client;
+use oarlock_client::stream::WatchEvent;
+use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter};
+
+use super::On;
+use crate::cli::flags::time::{for_people, wall_ms};
+use crate::cli::output::visible::in_one_line;
+
+/// Most notices in one message.
+pub(super) const TOGETHER_MAX: usize = 20;
+/// Longest part of a text that a client wrote, in characters.
+const PART_MAX: usize = 300;
+/// Longest link; browsers and chats take no longer ones.
+const LINK_BYTES_MAX: usize = 2_000;
+/// A notice that is older tells its age. Clocks of machines differ by less.
+const OLD_MS: u64 = 120_000;
+
+/// What the webhook is told about one thing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Notice {
+    /// For programs: an event of `--on`, or `waiting`, `held` or `gap`.
+    pub(super) kind: &'static str,
+    pub(super) lock: String,
+    pub(super) text: String,
+    /// The job of the holder.
+    pub(super) link: Option<String>,
+    /// Wall clock of what happened.
+    pub(super) at_ms: Option<u64>,
+}
+
+impl Notice {
+    /// The text, with its age if the webhook gets it late.
+    pub(super) fn line(&self, now_ms: u64) -> String {
+        let age_ms = self.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
+        let age_ms = age_ms / 1_000 * 1_000;
+        if age_ms < OLD_MS {
+            return self.text.clone();
+        }
+        format!("{} ({} ago)", self.text, for_people(age_ms))
+    }
+}
+
+impl On {
+    /// The event of this type, if one of them has a notice.
+    pub(super) fn of(kind: &str, how: Option<&str>) -> Option<Self> {
+        match kind {
+            "frozen" => Some(Self::Frozen),
+            "thawed" => Some(Self::Thawed),
+            "forced" => Some(Self::Forced),
+            "expired" | "session-expired" => Some(Self::Expired),
+            "granted" if how == Some("override") => Some(Self::Override),
+            _ => None,
+        }
+    }
+}
+
+/// Wall clock, in milliseconds since 1970.
+pub(super) fn now_ms() -> u64 {
+    u64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1_000_000).unwrap_or_default()
+}
+
+/// What the cluster knows besides the event.
+#[derive(Debug, Default)]
+struct Details {
+    metadata: Metadata,
+    at_ms: Option<u64>,
+    /// For how long a freeze was made.
+    span_ms: Option<u64>,
+}
+
+impl Details {
+    async fn of(client: &Client, on: On, event: &WatchEvent) -> Self {
+        let Some(token) = event.token else { return Self::default() };
+        if on == On::Frozen {
+            let freezes =
+                client.freezes(&event.lock).await.map(|it| it.freezes).unwrap_or_default();
+            let freeze = freezes.into_iter().find(|freeze| freeze.token == token);
+            return freeze.map(|freeze| Self::of_freeze(freeze, now_ms())).unwrap_or_default();
+        }
+        client.grant_of_token(token).await.map(|it| Self::of_grant(it, on)).unwrap_or_default()
+    }
+
+    fn of_freeze(freeze: Freeze, now_ms: u64) -> Self {
+        let at_ms = wall_ms(&freeze.since);
+        let gone_by_ms = at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
+        let span_ms = freeze.ends_in_ms.map(|left_ms| left_ms.saturating_add(gone_by_ms));
+        Self { metadata: freeze.metadata, at_ms, span_ms }
+    }
+
+    fn of_grant(grant: PastGrant, on: On) -> Self {
+        let at = if on == On::Override { Some(&grant.since) } else { grant.until.as_ref() };
+        let at_ms = at.and_then(|at| wall_ms(at));
+        Self { metadata: grant.metadata, at_ms, span_ms: None }
+    }
+}
+
+/// The notice of an event, with what the cluster still knows of it.
+pub(super) async fn of_event(client: &Client, on: On, event: &WatchEvent) -> Notice {
+    with_details(on, event, &Details::of(client, on, event).await)
+}
+
+fn with_details(on: On, event: &WatchEvent, details: &Details) -> Notice {
+    let (lock, owner) = (name(&event.lock), part(event.owner.as_deref().unwrap_or("a client")));
+    let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", for_people(ms)));
+    let span = details.span_ms.map_or_else(String::new, |ms| format!(" for {}", for_people(ms)));
+    let (kind, text) = match on {
+        On::Frozen => ("frozen", format!("{lock} frozen by {owner}{span}")),
+        On::Thawed => ("thawed", format!("{lock} thawed{after}")),
+        On::Forced => ("forced", format!("{lock} taken from {owner}{after}")),
+        On::Expired => ("expired", format!("{lock} lost by {owner}{after}")),
+        On::Override => ("override", format!("{lock} taken by {owner} with an override")),
+    };
+    Notice {
+        kind,
+        lock: event.lock.clone(),
+        text: text + &why(event.reason.as_deref()),
+        link: link(&details.metadata, event.owner.as_deref()),
+        at_ms: details.at_ms,
+    }
+}
+
+/// Some events can no longer be told.
+pub(super) fn of_gap(prefix: &str) -> Notice {
+    let about = if prefix.is_empty() { String::new() } else { format!(" about {}", part(prefix)) };
+    let text = format!(
+        "some notices{about} are missing: the cluster no longer has all events since the last one"
+    );
+    Notice { kind: "gap", lock: prefix.to_owned(), text, ..Notice::default() }
+}
+
+/// A lock that one client has held for long.
+pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
+    let (held, owner) = (for_people(holder.held_ms), part(&holder.owner));
+    let reason = why(holder.metadata.get("reason").map(String::as_str));
+    Notice {
+        kind: "held",
+        lock: lock.to_owned(),
+        text: format!("{} held for {held} by {owner}{reason}", name(lock)),
+        link: link(&holder.metadata, Some(&holder.owner)),
+        at_ms: None,
+    }
+}
+
+/// A lock for which one client has waited for long.
+pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notice {
+    let (owner, since) = (part(&waiter.owner), for_people(waiter.waiting_ms));
+    let held =
+        |it: &Holder| format!("; held by {} for {}", part(&it.owner), for_people(it.held_ms));
+    let held = holder.map_or_else(String::new, held);
+    Notice {
+        kind: "waiting",
+        lock: lock.to_owned(),
+        text: format!("{}: {owner} has waited for {since}{held}", name(lock)),
+        link: holder.and_then(|holder| link(&holder.metadata, Some(&holder.owner))),
+        at_ms: None,
+    }
+}
+
+/// There are more long waits and holds than fit into a message.
+pub(super) fn of_others(count: usize, prefix: &str) -> Notice {
+    let text = format!("and {count} more; see `oarlock list {}`", part(prefix));
+    Notice { kind: "others", lock: prefix.to_owned(), text, ..Notice::default() }
+}
+
+/// Stands for notices that the webhook cannot read.
+pub(super) fn of_refused(count: usize) -> Notice {
+    let text = format!("{count} notices are left out here; the log of `oarlock notify` has them");
+    Notice { kind: "others", text, ..Notice::default() }
+}
+
+fn name(lock: &str) -> String {
+    if lock == "/" { "all locks".to_owned() } else { part(lock) }
+}
+
+fn why(reason: Option<&str>) -> String {
+    reason.map_or_else(String::new, |reason| format!(": {}", part(reason)))
+}
+
+/// Text of a client in one line, not too long.
+fn part(text: &str) -> String {
+    let text = in_one_line(text);
+    match text.char_indices().nth(PART_MAX) {
+        Some((end, _)) => format!("{}\u{2026}", &text[..end]),
+        None => text,
+    }
+}
+
+/// The link to the job: from the metadata, or the owner itself, as CI systems get it by default.
+fn link(metadata: &Metadata, owner: Option<&str>) -> Option<String> {
+    let given = ["job", "url"].iter().filter_map(|key| metadata.get(*key).map(String::as_str));
+    given.chain(owner).find(|link| is_link(link)).map(str::to_owned)
+}
+
+fn is_link(text: &str) -> bool {
+    let is_web = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
+    let is_plain =
+        |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '|' | '"' | '`' | '\\');
+    is_web && text.len() <= LINK_BYTES_MAX && text.chars().all(is_plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(on: On, owner: &str, reason: &str) -> Notice {
+        let event = WatchEvent {
+            lock: "prod/".to_owned(),
+            owner: Some(owner.to_owned()),
+            reason: Some(reason.to_owned()).filter(|reason| !reason.is_empty()),
+            held_ms: Some(7_200_000).filter(|_| on != On::Frozen),
+            ..WatchEvent::default()
+        };
+        let span_ms = Some(7_200_000).filter(|_| on == On::Frozen);
+        with_details(on, &event, &Details { span_ms, at_ms: Some(1_000), ..Details::default() })
+    }
+
+    #[test]
+    fn a_notice_is_one_short_line() {
+        for (on, text) in [
+            (On::Frozen, "prod/ frozen by anna for 2h: migration"),
+            (On::Thawed, "prod/ thawed after 2h: migration"),
+            (On::Forced, "prod/ taken from anna after 2h: migration"),
+            (On::Expired, "prod/ lost by anna after 2h: migration"),
+            (On::Override, "prod/ taken by anna with an override: migration"),
+        ] {
+            assert_eq!(told(on, "anna", "migration").text, text);
+        }
+        let late = told(On::Frozen, "anna", "");
+        assert_eq!(late.line(100_000), "prod/ frozen by anna for 2h");
+        assert_eq!(late.line(721_000), "prod/ frozen by anna for 2h (12m ago)");
+    }
+
+    #[test]
+    fn texts_of_clients_stay_in_their_line_and_are_cut() {
+        let text = told(On::Frozen, "a\nb\u{202e}", &"x".repeat(1_000)).text;
+        assert!(text.starts_with(r"prod/ frozen by a\nb\u{202e} for 2h: xxx"), "{text}");
+        assert!(text.ends_with("x\u{2026}") && text.chars().count() < 400, "{text}");
+    }
+
+    #[test]
+    fn a_link_leads_to_the_job() {
+        let metadata = |key: &str, link: &str| Metadata::from([(key.to_owned(), link.to_owned())]);
+        let ci = Some("https://ci/7".to_owned());
+        assert_eq!(link(&metadata("job", "https://ci/7"), Some("anna")), ci);
+        assert_eq!(link(&metadata("url", "https://ci/7"), None), ci);
+        assert_eq!(link(&Metadata::new(), Some("https://ci/7")), ci);
+        for wrong in ["javascript:alert(1)", "https://a|b", "https://a b", "https://a>", "build 7"]
+        {
+            assert_eq!(link(&metadata("job", wrong), None), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! `oarlock pki`: a private certificate authority for clusters without one. It signs certificates
+//! of nodes and clients on the machine where it is kept, and sends nothing anywhere.
+
+mod authority;
+mod configuration;
+mod node;
+
+use std::fmt::Write as _;
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use oarlock_service::auth::credential::{bytes_of, hex, is_name};
+use oarlock_tls::material::{NotAccepted, judge};
+use oarlock_tls::pem::{Unusable, certificates};
+use oarlock_tls::validity::Validity;
+use oarlock_tls::{name, revoked};
+use rcgen::{
+    CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
+    KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
+};
+use rustls::pki_types::UnixTime;
+use time::OffsetDateTime;
+
+use self::authority::{issuer, key_pair};
+use self::node::node;
+use crate::cli::{Failure, print};
+
+/// New certificates begin this long ago, so that machines with a slow clock accept them.
+const BACKDATED: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
+
+/// File with the revoked certificates, beside the authority.
+const LIST: &str = "ca.crl";
+/// The numbers on that list, from which the next one is made.
+const REVOKED: &str = "revoked";
+
+/// What the authority does.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OfPki {
+    /// Make the authority of a cluster: ca.crt for all nodes and clients, ca.key to be kept secret
+    Init {
+        #[command(flatten)]
+        place: Place,
+        /// Name of the cluster, as in the configuration of its nodes
+        #[arg(long, default_value = "oarlock")]
+        cluster_name: String,
+        /// Days until it expires
+        #[arg(long, default_value_t = 3650)]
+        days: u32,
+    },
+    /// Make or renew the certificate of a node, for its peers and for clients, and write its configuration
+    ///
+    /// The first --host is its address in the configurations of all nodes. Without --host the names of the present
+    /// certificate stay.
+    ///
+    /// Example: oarlock pki node 1 --host 10.0.0.1
+    Node {
+        #[command(flatten)]
+        place: Place,
+        /// Id of the node
+        id: u64,
+        /// Name or IP address at which clients reach the node; may be given several times, and loopback is
+        /// always included
+        #[arg(long = "host", value_name = "HOST")]
+        hosts: Vec<String>,
+        /// Days until it expires
+        #[arg(long, default_value_t = 365)]
+        days: u32,
+    },
+    /// Revoke certificates: make or extend the list of those that nodes refuse
+    ///
+    /// Without a certificate it renews the list. A renewed certificate keeps the key and number of the one before,
+    /// so both are revoked together; the next certificate of that name gets a new key.
+    ///
+    /// Example: oarlock pki revoke client-deploy
+    Revoke {
+        #[command(flatten)]
+        place: Place,
+        /// Files of certificates, or their names in the directory, such as client-deploy or node-3
+        #[arg(value_name = "CERTIFICATE")]
+        certificates: Vec<String>,
+        /// Write the list to this file [default: ca.crl in the directory]
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+        /// Days until the list should be renewed; it stays in force after that
+        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..))]
+        days: u32,
+    },
+    /// Make or renew the certificate of a client
+    ///
+    /// Example: oarlock pki client deploy
+    Client {
+        #[command(flatten)]
+        place: Place,
+        /// Name to which `oarlock tokens create --certificate` gives rights
+        name: String,
+        /// Days until it expires
+        #[arg(long, default_value_t = 365)]
+        days: u32,
+    },
+}
+
+/// Where the authority is kept.
+#[derive(Debug, Args)]
+pub(crate) struct Place {
+    /// Directory of the authority and of the certificates that it signs
+    #[arg(long, default_value = "pki", value_name = "DIR")]
+    dir: PathBuf,
+}
+
+pub(crate) fn run(of: &OfPki) -> Result<(), Failure> {
+    match of {
+        OfPki::Init { place, cluster_name, days } => init(&place.dir, cluster_name, *days),
+        OfPki::Node { place, id, hosts, days } => node(&place.dir, *id, hosts, *days),
+        OfPki::Client { place, name, days } => client(&place.dir, name, *days),
+        OfPki::Revoke { place, certificates, out, days } => {
+            let beside = || place.dir.join(LIST);
+            let out = out.clone().unwrap_or_else(beside);
+            revoke(&place.dir, certificates, &out, *days)
+        }
+    }
+}
+
+fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
+    Failure::usage(format!("{what}: {error}"))
+}
+
+fn at(path: &Path) -> impl FnOnce(std::io::Error) -> Failure + '_ {
+    move |error| failed(&path.display().to_string(), error)
+}
+
+fn good_for(params: &mut CertificateParams, days: u32) {
+    let now = OffsetDateTime::now_utc();
+    params.not_before = now - BACKDATED;
+    params.not_after = now + DAY * days;
+}
+
+fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), Failure> {
+    let settings = format!("cluster_name = {cluster_name:?}");
+    oarlock_node::config::Config::parse(&settings, [])
+        .map_err(|error| failed("--cluster-name", error))?;
+    fs::create_dir_all(dir).map_err(at(dir))?;
+    if dir.join("ca.key").exists() {
+        return Err(Failure::usage(format!(
+            "{} holds an authority already; a new one would not know what it signed",
+            dir.display()
+        )));
+    }
+    let key = KeyPair::generate().map_err(|error| failed("make a key", error))?;
+    let mut params = authority::params(&authority::new_name(cluster_name, &key));
+    good_for(&mut params, days);
+    let certificate = params.self_signed(&key).map_err(|error| failed("sign", error))?;
+    write(&dir.join("cluster-name"), cluster_name, 0o644)?;
+    write(&dir.join("ca.crt"), &certificate.pem(), 0o644)?;
+    write(&dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
+    print(&format!(
+        "{0}/ca.crt is for every node and client. {0}/ca.key signs: keep it where no node is.\n",
+        dir.display()
+    ));
+    Ok(())
+}
+
+fn client(dir: &Path, client: &str, days: u32) -> Result<(), Failure> {
+    if !is_name(client) {
+        return Err(Failure::usage(
+            "the name of a client is letters, digits, dots, hyphens and underscores",
+        ));
+    }
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, client);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    let uri = name::of_client(client).try_into().map_err(|error| failed("the name", error))?;
+    params.subject_alt_names.push(SanType::URI(uri));
+    let files = sign(dir, &format!("client-{client}"), params, days)?;
+    print(&format!(
+        "oarlock --ca {} --cert {} --key {} … is `{client}`; give it rights with\n\n  oarlock tokens \
+         create {client} --certificate --right …\n",
+        dir.join("ca.crt").display(),
+        files.0.display(),
+        files.1.display()
+    ));
+    Ok(())
+}
+
+/// Adds serial numbers to the file `revoked`, and signs a list of all numbers in it.
+fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), Failure> {
+    let now = OffsetDateTime::now_utc();
+    let mut lines = revoked_before(dir)?;
+    let mut keys = Vec::new();
+    for name in named {
+        let path =
+            if Path::new(name).exists() { name.into() } else { dir.join(format!("{name}.crt")) };
+        let serial = serial(dir, &path)?;
+        let known = |line: &str| line.split(' ').next() == Some(serial.as_str());
+        if !lines.lines().any(known) {
+            let _infallible = writeln!(lines, "{serial} {} {name}", now.unix_timestamp());
+        }
+        keys.push(path.with_extension("key"));
+    }
+    let list = list(dir, &lines, days)?;
+    // First the numbers, so that no later list lacks one that is on this.
+    write(&dir.join(REVOKED), &lines, 0o644)?;
+    write(out, &list, 0o644)?;
+    for key in keys.iter().filter(|key| key.starts_with(dir) && key.exists()) {
+        fs::rename(key, key.with_extension("key-revoked")).map_err(at(key))?;
+    }
+    print(&format!(
+        "{} on the list. Put it on every node, where the list before it was, or name it there:\n\n  \
+         tls_revoked = \"{1}\"\n  peer_tls_revoked = \"{1}\"\n",
+        lines.lines().count(),
+        out.display()
+    ));
+    Ok(())
+}
+
+/// The lines of the file `revoked`: a serial number, the time, and how the user named the certificate.
+fn revoked_before(dir: &Path) -> Result<String, Failure> {
+    let path = dir.join(REVOKED);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(at(&path)),
+    }
+}
+
+/// Signs a list of the numbers in these lines.
+fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
+    let now = OffsetDateTime::now_utc();
+    let listed = |line: &str| {
+        let mut words = line.split(' ');
+        let number = bytes_of(words.next()?)?;
+        let at = words.next()?.parse().ok()?;
+        Some(RevokedCertParams {
+            serial_number: SerialNumber::from_slice(&number),
+            revocation_time: OffsetDateTime::from_unix_timestamp(at).ok()?,
+            reason_code: None,
+            invalidity_date: None,
+        })
+    };
+    let revoked_certs: Option<Vec<_>> = lines.lines().map(listed).collect();
+    let revoked_certs = revoked_certs.ok_or_else(|| {
+        Failure::usage(format!("{} is not as it was written", dir.join(REVOKED).display()))
+    })?;
+    let list = CertificateRevocationListParams {
+        this_update: now - BACKDATED,
+        next_update: now + DAY * days,
+        crl_number: SerialNumber::from(now.unix_timestamp().cast_unsigned()),
+        issuing_distribution_point: None,
+        revoked_certs,
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(&issuer(dir)?);
+    list.and_then(|list| list.pem()).map_err(|error| failed("sign", error))
+}
+
+/// The serial number of a certificate, in hexadecimal digits. Rejects a certificate of another
+/// authority: its number on this list would revoke nothing, or a certificate that is still needed.
+fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
+    let unusable = |Unusable(why)| Failure::usage(why);
+    let text = fs::read(path).map_err(at(path))?;
+    let chain = certificates(path, &text).map_err(unusable)?;
+    let ca = dir.join("ca.crt");
+    let text = fs::read(&ca).map_err(at(&ca))?;
+    // Judged at the first second of its validity, because an expired certificate may still be
+    // revoked.
+    let from_s = chain.first().and_then(Validity::of).map(|it| it.from_s);
+    let from = Duration::from_secs(from_s.and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
+    judge(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
+        NotAccepted::Authority(error) => unusable(error),
+        NotAccepted::Certificate(error) => Failure::usage(format!(
+            "{} was not signed by the authority in {} for a node or a client ({error}): revoke it \
+             where it was made (--dir)",
+            path.display(),
+            dir.display()
+        )),
+    })?;
+    let serial = chain.first().and_then(revoked::serial);
+    let serial = serial.ok_or_else(|| failed(&path.display().to_string(), "it has no number"))?;
+    Ok(hex(&serial))
+}
+
+/// Signs a certificate. A renewal keeps the existing key.
+fn sign(
+    dir: &Path,
+    file: &str,
+    mut params: CertificateParams,
+    days: u32,
+) -> Result<(PathBuf, PathBuf), Failure> {
+    let issuer = issuer(dir)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.use_authority_key_identifier_extension = true;
+    good_for(&mut params, days);
+    let (certificate_path, key_path) =
+        (dir.join(format!("{file}.crt")), dir.join(format!("{file}.key")));
+    let key = match fs::read(&key_path) {
+        Ok(text) => key_pair(&key_path, &text)?,
+        Err(_) => KeyPair::generate().map_err(|error| failed("make a key", error))?,
+    };
+    let signed = params.signed_by(&key, &issuer).map_err(|error| failed("sign", error))?;
+    write(&key_path, &key.serialize_pem(), 0o600)?;
+    write(&certificate_path, &signed.pem(), 0o644)?;
+    Ok((certificate_path, key_path))
+}
+
+/// Writes the file atomically, because a node may read it at any moment.
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let beside = path.with_extension("new");
+    let _left_by_a_crash = fs::remove_file(&beside);
+    let file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside);
+    let mut file = file.map_err(at(&beside))?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    written.and_then(|()| fs::rename(&beside, path)).map_err(at(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_later_list_lacks_a_certificate_that_was_revoked() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("an authority");
+        client(dir, "ci", 9).expect("a certificate");
+        let nowhere = dir.join("none").join(LIST);
+        revoke(dir, &["client-ci".to_owned()], &nowhere, 9).expect_err("no such directory");
+        assert_eq!(revoked_before(dir).expect("numbers").lines().count(), 1);
+    }
+}

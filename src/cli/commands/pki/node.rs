@@ -1,0 +1,169 @@
+//! Certificates of nodes, and the configurations that go with them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::Path;
+
+use oarlock_tls::name;
+use oarlock_tls::pem::{Unusable, certificates};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
+
+use super::authority::cluster_name;
+use super::configuration::{self, Member};
+use super::{LIST, at, failed, list, revoked_before, sign, write};
+use crate::cli::{Failure, print};
+
+/// Names in the certificate of every node beside its own.
+const ALWAYS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Days until the first list of revoked certificates should be renewed.
+const LIST_DAYS: u32 = 365;
+
+/// Makes or renews the certificate of a node. Without `hosts`, those of the present certificate stay.
+pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(), Failure> {
+    let cluster_name = cluster_name(dir)?;
+    let present = hosts_of(dir, id, &cluster_name);
+    let (hosts, present) = if hosts.is_empty() {
+        let present = present?;
+        (present.clone().unwrap_or_default(), present)
+    } else {
+        (hosts.to_vec(), present.ok().flatten())
+    };
+    let mut params = CertificateParams::default();
+    let own = name::of_node(id, &cluster_name);
+    params.distinguished_name.push(DnType::CommonName, own.clone());
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let names = [own.as_str()].into_iter().chain(ALWAYS);
+    for host in names.chain(hosts.iter().map(String::as_str)) {
+        params.subject_alt_names.push(alternative(host)?);
+    }
+    sign(dir, &format!("node-{id}"), params, days)?;
+    if !dir.join(LIST).exists() {
+        write(&dir.join(LIST), &list(dir, &revoked_before(dir)?, LIST_DAYS)?, 0o644)?;
+    }
+    configure(dir, &cluster_name)?;
+    print(&told(dir, id, &hosts, present.as_deref()));
+    Ok(())
+}
+
+fn alternative(host: &str) -> Result<SanType, Failure> {
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(SanType::IpAddress(ip));
+    }
+    let name = host.try_into().map_err(|error| failed(&format!("--host {host}"), error))?;
+    Ok(SanType::DnsName(name))
+}
+
+/// What the user does with the files.
+fn told(dir: &Path, id: u64, hosts: &[String], present: Option<&[String]>) -> String {
+    let dir = dir.display();
+    let mut text = if hosts.is_empty() {
+        format!(
+            "{dir}/node-{id}.crt is good only on the machine of the node: name its address with --host\n"
+        )
+    } else {
+        format!("{dir}/node-{id}.crt is for {}\n", hosts.join(", "))
+    };
+    let gone = present.unwrap_or_default().iter().filter(|host| !hosts.contains(host));
+    let gone: Vec<&str> = gone.map(String::as_str).collect();
+    if !gone.is_empty() {
+        let _infallible = writeln!(text, "It is no longer for {}", gone.join(", "));
+    }
+    if present.is_some() {
+        text.push_str("Copy it over the old one: the node uses it within five seconds.\n");
+    } else if hosts.iter().all(|host| ALWAYS.contains(&host.as_str())) && !hosts.is_empty() {
+        text.push_str(
+            "No configuration is written: other machines need another address than this one.\n",
+        );
+    } else if !hosts.is_empty() {
+        let _infallible = writeln!(
+            text,
+            "Copy it to /etc/oarlock on that machine, with node-{id}.key, ca.crt and {LIST}, and node-{id}.toml \
+             as oarlock.toml."
+        );
+    }
+    text
+}
+
+/// The hosts for which the present certificate of a node was made; `None` if there is none.
+fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String>>, Failure> {
+    let path = dir.join(format!("node-{id}.crt"));
+    let text = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(at(&path))?,
+    };
+    let chain = certificates(&path, &text).map_err(|Unusable(why)| Failure::usage(why))?;
+    let own = name::of_node(id, cluster_name);
+    let mut hosts = chain.first().map(name::hosts_in).unwrap_or_default();
+    hosts.retain(|host| *host != own && !ALWAYS.contains(&host.as_str()));
+    Ok(Some(hosts))
+}
+
+/// Writes the configurations of all nodes whose key and address are here, because each lists all of them.
+fn configure(dir: &Path, cluster_name: &str) -> Result<(), Failure> {
+    let mut members = Vec::new();
+    for entry in fs::read_dir(dir).map_err(at(dir))? {
+        let name = entry.map_err(at(dir))?.file_name();
+        let id = name.to_str().and_then(|it| it.strip_prefix("node-")?.strip_suffix(".key"));
+        let Some(id) = id.and_then(|id| id.parse().ok()) else { continue };
+        let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
+        members.extend(hosts.into_iter().next().map(|host| Member { id, host }));
+    }
+    // A machine whose disk was lost comes back under a new id.
+    members.sort_unstable_by_key(|member| Reverse(member.id));
+    let mut hosts = BTreeSet::new();
+    members.retain(|member| hosts.insert(member.host.clone()));
+    members.reverse();
+    members.iter().try_for_each(|member| {
+        let text = configuration::text(member, &members, cluster_name);
+        write(&dir.join(format!("node-{}.toml", member.id)), &text, 0o644)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::commands::pki::init;
+
+    #[test]
+    fn a_renewed_certificate_keeps_its_hosts_unless_others_are_named() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("an authority");
+        let hosts = |names: &[&str]| names.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
+        let present = || hosts_of(dir, 1, "locks").expect("a certificate").expect("it is there");
+        let both = hosts(&["10.0.0.1", "locks-1.example.com"]);
+        node(dir, 1, &both, 9).expect("made");
+        node(dir, 1, &[], 9).expect("renewed");
+        assert_eq!(present(), both);
+        node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("renewed");
+        assert_eq!(present(), ["10.0.0.9"]);
+        let told = told(dir, 1, &present(), Some(&both));
+        assert!(told.contains("no longer for 10.0.0.1, locks-1.example.com"), "{told}");
+    }
+
+    #[test]
+    fn the_configuration_of_each_node_lists_all_of_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("an authority");
+        for id in 1..=3 {
+            node(dir, id, &[format!("10.0.0.{id}")], 9).expect("made");
+        }
+        for id in 1..=3 {
+            let text = fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("written");
+            let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
+            assert_eq!((config.node_id, config.members.len()), (id, 3));
+        }
+        assert!(dir.join(LIST).exists(), "the configurations name it");
+        // Without the address of node 1, the others would form another cluster.
+        fs::write(dir.join("node-1.crt"), "damaged").expect("written");
+        let told = node(dir, 2, &[], 9).expect_err("node 1 is missing").text;
+        assert!(told.contains("node-1.crt"), "{told}");
+    }
+}

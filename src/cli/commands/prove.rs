@@ -1,0 +1,365 @@
+//! `oarlock prove`: runs the clients of our fault tests against the user's own cluster, and checks
+//! the results by the same rules.
+//!
+//! The clients use locks below an unused prefix while the operator injects faults; then the
+//! recorded history is checked. The command removes its locks at the end, and bounds its load and
+//! its time.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use oarlock_client::{Client, ClientError};
+use oarlock_jepsen::checker::{self, Verdict};
+use oarlock_jepsen::history::{History, Records};
+use oarlock_jepsen::report::{self, Heading};
+use oarlock_jepsen::workload::{self, Locks, Plan, Stuck, Workload};
+use serde::Serialize;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use crate::cli::cluster::target::Target;
+use crate::cli::flags::time::{self, for_people, ms};
+use crate::cli::{Failure, note, stop_signal};
+
+/// Longest run. Its history still fits in memory.
+const FOR_MAX: Duration = Duration::from_hours(1);
+/// Most calls of a run, from its time and rate. Each takes about 300 bytes.
+const CALLS_MAX: u64 = 2_000_000;
+/// Deadline of each call of a client, without its wait. Shorter than for users: a late answer
+/// proves less, and a cut connection should show.
+const CALL_DEADLINE: Duration = Duration::from_secs(5);
+/// How long clients may take to finish, even if all their calls run into their deadlines.
+const END_DEADLINE: Duration = Duration::from_mins(2);
+/// How long it may then take until every lock can be acquired.
+const FREE_DEADLINE: Duration = Duration::from_mins(2);
+/// Deadline of the requests that find out which nodes answer.
+const PROBE_DEADLINE: Duration = Duration::from_millis(800);
+
+const EXAMPLES: &str = "\
+Cut cables, kill nodes, suspend them, fill their disks: while it runs, break whatever your cluster should
+survive. The clients take, share, renew, queue for and abandon locks below an unused prefix, and record every
+call with its answer. At the end the rules of oarlock's own fault tests judge the record: no two holders at once,
+tokens that only grow, no lease ended early, first come first served, fresh reads, nothing lost. Nothing is left
+behind. It needs no special rights.
+
+Examples:
+  oarlock prove                                  a minute against the nodes on this machine
+  oarlock prove --endpoint a:7400,b:7400,c:7400 --for 10m --rate 100 --out report
+
+Exit codes:
+  0  no violation found
+  1  a violation; the report shows it
+  2  it could not be judged: wrong usage, the prefix is in use, nothing was granted, or the cluster
+     was not whole again at the end
+  3  no node or no leader could be reached at the start; nothing was done
+  130  interrupted once more after Ctrl-C had ended the work; nothing is judged";
+
+/// Run test clients against your cluster while you break it, and check the locks that they got
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Prove {
+    /// Use locks whose names start with this; none may exist yet [default: prove-RANDOM/]
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Let the clients work for this long, at most 1h; Ctrl-C ends that early and judges the record so far
+    #[arg(long = "for", default_value = "60s", value_parser = time::parse, value_name = "TIME")]
+    time: Duration,
+    /// Number of clients
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(2..=256))]
+    clients: u16,
+    /// Make at most so many calls per second, all clients together
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=5000))]
+    rate: u32,
+    /// Write report.html and history.edn into this directory [default: oarlock-prove-RANDOM]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+/// The result of a run, for scripts.
+#[derive(Debug, Serialize)]
+struct Summary {
+    /// `ok`, `violation` or `unknown`.
+    verdict: &'static str,
+    why: Option<String>,
+    seconds: f64,
+    calls: usize,
+    unknown: usize,
+    grants: usize,
+    expiries: usize,
+    longest_outage_ms: u64,
+    report: String,
+    history: String,
+}
+
+pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
+    let failed = |error| Failure::usage(format!("the system gave no random number: {error}"));
+    let run = getrandom::u32().map_err(failed)?;
+    let plan = prove.plan(target, run)?;
+    is_unused(target, &plan).await?;
+    let history = Arc::new(History::default());
+    let workload = Workload::start(&plan, &history);
+    note(&format!("{} clients work below {}", plan.clients, plan.locks.prefix()));
+    let mut end = Box::pin(stop_signal());
+    tokio::select! {
+        () = sleep(prove.time) => {}
+        () = &mut end => note("ending early"),
+        () = tell_progress(&workload, &history, target) => {}
+    }
+    let client = target.client();
+    let prefix = plan.locks.prefix();
+    let finished = unless(stop_signal(), finish(workload, &plan, &client)).await;
+    let finished = finished.ok_or_else(|| {
+        Failure::interrupted(format!(
+            "interrupted: nothing is judged, and not all is cleaned up. Below {prefix} leases run out \
+             by themselves and values stay: look with `oarlock list {prefix}`"
+        ))
+    })?;
+    let problem = finished.err();
+    note("judging; Ctrl-C ends it without a verdict");
+    let out = prove.out.clone().unwrap_or_else(|| format!("oarlock-prove-{run:08x}").into());
+    let commands = prove.commands(&plan);
+    let records = history.take();
+    let left = left_behind(problem.as_ref(), prefix);
+    // Runs in a thread of its own that ends with the process, because the check cannot be
+    // interrupted.
+    let judging = tokio::task::spawn_blocking(move || judge(&records, problem, &out, &commands));
+    let judged = unless(stop_signal(), judging).await;
+    let judged = judged.ok_or_else(|| {
+        Failure::interrupted(format!("interrupted while judging: nothing is judged, {left}"))
+    })?;
+    let summary = judged.map_err(|error| Failure::usage(format!("judge: {error}")))??;
+    target.show(&summary, text);
+    let why = || summary.why.clone().unwrap_or_default();
+    match summary.verdict {
+        "ok" => Ok(()),
+        "violation" => Err(Failure::refused(why()).with_result()),
+        _ => Err(Failure::usage(why()).with_result()),
+    }
+}
+
+impl Prove {
+    fn plan(&self, target: &Target, run: u32) -> Result<Plan, Failure> {
+        if self.time > FOR_MAX || self.time < Duration::from_secs(1) {
+            return Err(Failure::usage("--for is at least a second and at most an hour"));
+        }
+        if self.time.as_secs() * u64::from(self.rate) > CALLS_MAX {
+            return Err(Failure::usage(format!(
+                "more than {CALLS_MAX} calls would not fit in memory: a lower --rate, or less --for"
+            )));
+        }
+        let prefix = self.prefix.clone().unwrap_or_else(|| format!("prove-{run:08x}/"));
+        if prefix.trim_matches('/').is_empty() {
+            return Err(Failure::usage(
+                "--prefix must name a place of its own, as in scratch/prove/",
+            ));
+        }
+        Ok(Plan {
+            redis: Vec::new(),
+            endpoints: target.addresses(),
+            identity: target.options().identity,
+            locks: Locks::new(&prefix, self.clients),
+            clients: self.clients,
+            rate: Some(self.rate),
+            seed: run.into(),
+            deadline: CALL_DEADLINE,
+        })
+    }
+
+    fn commands(&self, plan: &Plan) -> String {
+        format!(
+            "oarlock prove --endpoint {} --for {} --clients {} --rate {}\n\
+             oarlock status --endpoint {}\n\
+             oarlock history LOCK    (a lock of the picture: who held it, and how that ended)",
+            plan.endpoints.join(","),
+            for_people(ms(self.time)),
+            self.clients,
+            self.rate,
+            plan.endpoints.join(",")
+        )
+    }
+}
+
+/// Rejects a prefix that is in use: the run must not touch locks of other clients, and the rules do
+/// not apply to those.
+async fn is_unused(target: &Target, plan: &Plan) -> Result<(), Failure> {
+    let (client, prefix) = (target.client(), plan.locks.prefix());
+    for name in plan.locks.names().iter().take(1) {
+        if let Err(ClientError::Refused(problem)) = client.inspect(name, false).await {
+            return Err(Failure::usage(format!("--prefix: {}", problem.detail)));
+        }
+    }
+    let found = client.list(prefix, 1, None).await?;
+    let Some(lock) = found.locks.first() else { return Ok(()) };
+    Err(Failure::usage(format!(
+        "the prefix {prefix} is in use, there is {}: choose another --prefix, or none",
+        lock.lock
+    )))
+}
+
+/// The result of the work, or `None` if `stop` completes first.
+async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        done = work => Some(done),
+        () = stop => None,
+    }
+}
+
+/// Says whether locks remain below the prefix after the clients have ended.
+fn left_behind(problem: Option<&Stuck>, prefix: &str) -> String {
+    match problem {
+        None => format!("and nothing is left below {prefix}"),
+        Some(stuck) => format!("and not all below {prefix} is cleaned up: {stuck}"),
+    }
+}
+
+/// Ends the clients and checks that no lock remains.
+async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), Stuck> {
+    workload.stop(END_DEADLINE).await.map_err(Stuck::Unreachable)?;
+    note("every lock is taken once more and released");
+    let free = timeout(FREE_DEADLINE, workload::every_lock_is_acquirable(plan)).await;
+    free.unwrap_or_else(|_| {
+        let why = format!("the locks could not all be taken within {FREE_DEADLINE:?}");
+        Err(Stuck::Unreachable(why))
+    })?;
+    let page = client.list(plan.locks.prefix(), 1, None).await;
+    let page = page.map_err(|error| Stuck::Unreachable(error.to_string()))?;
+    page.locks.first().map_or(Ok(()), |lock| {
+        let why = format!("{} is still there, though everything was released", lock.lock);
+        Err(Stuck::Held(why))
+    })
+}
+
+fn judge(
+    records: &Records,
+    problem: Option<Stuck>,
+    out: &std::path::Path,
+    commands: &str,
+) -> Result<Summary, Failure> {
+    let verdict = checker::check(records);
+    let stuck = problem.as_ref().map(ToString::to_string);
+    let title = "oarlock prove";
+    let heading = Heading { title, commands, verdict: &verdict, problem: stuck.as_deref() };
+    report::write(out, &heading, records).map_err(Failure::usage)?;
+    let (word, why) = outcome(&verdict, problem);
+    let took = records.operations.iter().map(|operation| operation.returned_at).max();
+    let path = |name: &str| out.join(name).display().to_string();
+    Ok(Summary {
+        verdict: word,
+        why,
+        seconds: took.unwrap_or_default().as_secs_f64(),
+        calls: records.operations.len(),
+        unknown: records.unknown(),
+        grants: records.grants(),
+        expiries: report::expiries(records).all,
+        longest_outage_ms: ms(records.longest_gap()),
+        report: path("report.html"),
+        history: path("history.edn"),
+    })
+}
+
+/// Reports a violation before anything that could not be checked.
+fn outcome(verdict: &Verdict, problem: Option<Stuck>) -> (&'static str, Option<String>) {
+    let violation = verdict.violation().map(str::to_owned);
+    let unknown = verdict.unknown().map(str::to_owned);
+    match (violation, problem, unknown) {
+        (Some(why), ..) | (None, Some(Stuck::Held(why)), _) => ("violation", Some(why)),
+        (None, Some(Stuck::Unreachable(why)), _) | (None, None, Some(why)) => {
+            ("unknown", Some(why))
+        }
+        (None, None, None) => ("ok", None),
+    }
+}
+
+fn text(summary: &Summary) -> String {
+    let verdict = match summary.verdict {
+        "ok" => "no violation found",
+        "violation" => "VIOLATION",
+        _ => "not judged",
+    };
+    format!(
+        "{verdict}: {:.0} s, {} calls, {} of unknown outcome, {} grants, {} expiries, at most {} \
+         without a grant\nreport  {}\nhistory {}\n",
+        summary.seconds,
+        summary.calls,
+        summary.unknown,
+        summary.grants,
+        summary.expiries,
+        for_people(summary.longest_outage_ms),
+        summary.report,
+        summary.history
+    )
+}
+
+/// Prints one line a second, without end.
+async fn tell_progress(workload: &Workload, history: &History, target: &Target) {
+    let probe = |endpoint: String| {
+        let client = target.client_at(&endpoint, PROBE_DEADLINE);
+        (endpoint, client)
+    };
+    let probes: BTreeMap<String, Client> = target.addresses().into_iter().map(probe).collect();
+    let began = Instant::now();
+    let mut longest = Duration::ZERO;
+    let mut every_second = interval(Duration::from_secs(1));
+    every_second.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    every_second.tick().await;
+    loop {
+        every_second.tick().await;
+        let nodes = who_answers(&probes).await;
+        let counts = history.counts();
+        let gap = workload.now().saturating_sub(history.last_grant_at().unwrap_or_default());
+        longest = longest.max(gap);
+        note(&format!(
+            "{:>4} s  {} calls  {} grants  {} left to expire  {} unknown  longest without a grant \
+             {:.1} s  {nodes}",
+            began.elapsed().as_secs(),
+            counts.operations,
+            counts.grants,
+            counts.left,
+            counts.unknown,
+            longest.as_secs_f64()
+        ));
+    }
+}
+
+/// Which endpoints answer that they are ready, and who leads.
+async fn who_answers(probes: &BTreeMap<String, Client>) -> String {
+    let asking = probes.iter().map(async |(endpoint, client)| (endpoint, client.cluster().await));
+    let mut silent = Vec::new();
+    let mut leader = None;
+    for (endpoint, answer) in join_all(asking).await {
+        match answer {
+            Ok(cluster) if cluster.ready => leader = leader.max(cluster.leader_id),
+            Ok(_) | Err(_) => silent.push(endpoint.as_str()),
+        }
+    }
+    let leader = leader.map_or("no node leads".to_owned(), |id| format!("node {id} leads"));
+    if silent.is_empty() {
+        return format!("all nodes answer, {leader}");
+    }
+    format!("not {}, {leader}", silent.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn judging_ends_when_it_is_interrupted() {
+        let (goes_on, waits) = std::sync::mpsc::sync_channel::<()>(1);
+        let judging = tokio::task::spawn_blocking(move || waits.recv().is_ok());
+        assert!(unless(std::future::ready(()), judging).await.is_none(), "it did not wait for it");
+        drop(goes_on);
+        assert_eq!(unless(std::future::pending(), std::future::ready(7)).await, Some(7));
+    }
+
+    #[test]
+    fn whoever_interrupts_learns_what_is_left() {
+        assert!(left_behind(None, "scratch/").contains("nothing is left below scratch/"));
+        let stuck = Stuck::Unreachable("no leader".to_owned());
+        let left = left_behind(Some(&stuck), "scratch/");
+        assert!(left.contains("scratch/") && left.contains("no leader"), "{left}");
+    }
+}

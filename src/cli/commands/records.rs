@@ -1,0 +1,222 @@
+//! The commands about what is remembered or carried: `history`, `value`, `session`.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use oarlock_client::wire::{Metadata, PastGrant, Session, SessionRequest, Value};
+use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+use crate::cli::commands::acquire::key_value;
+use crate::cli::commands::timeline;
+use crate::cli::flags::checks::{covered, lease_id, lock_name, session_id};
+use crate::cli::flags::owner::default_owner;
+use crate::cli::flags::time::{self, for_people, ms};
+
+/// Show who held a lock, when, and how it ended
+///
+/// Example: oarlock history deploy/prod
+///
+/// Example: oarlock history deploy/ --timeline
+#[derive(Debug, Args)]
+pub(crate) struct History {
+    /// Name of the lock; with --timeline also a prefix that ends in a slash, or / for all locks
+    #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = covered)]
+    name: Option<String>,
+    /// Draw who held, who waited and what was frozen
+    #[arg(long, conflicts_with_all = ["token", "limit", "before"])]
+    timeline: bool,
+    /// Draw at most this much time
+    #[arg(long, value_name = "TIME", default_value = "6h", requires = "timeline", value_parser = time::between(60_000, 31 * 86_400_000))]
+    last: Duration,
+    /// Show the one grant with this fencing token, whatever its lock
+    #[arg(long)]
+    token: Option<u64>,
+    /// Show at most so many grants
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+    /// Go on with the grants before this token; the previous page printed it
+    #[arg(long, value_name = "TOKEN", conflicts_with = "token")]
+    before: Option<u64>,
+}
+
+pub(crate) async fn history(target: &Target, of: History) -> Result<(), Failure> {
+    let client = target.client();
+    match (of.name, of.token) {
+        (_, Some(token)) => {
+            let grant = client.grant_of_token(token).await?;
+            target.show(&grant, |grant| format!("{}\n{}", grant.lock, grants(&[grant])));
+        }
+        (Some(name), None) if of.timeline => timeline::show(target, &name, of.last).await?,
+        (Some(name), None) if name.ends_with('/') => {
+            return Err(Failure::usage(
+                "this needs the name of one lock; --timeline shows all below a prefix",
+            ));
+        }
+        (Some(name), None) => {
+            let page = client.history(&name, of.before, of.limit).await?;
+            target.show(&page, |page| {
+                if page.grants.is_empty() {
+                    return format!("nothing is remembered of {}\n", page.lock);
+                }
+                let mut text = grants(&page.grants.iter().collect::<Vec<_>>());
+                if let Some(next) = page.next {
+                    let _infallible = writeln!(text, "more: --before {next}");
+                }
+                text
+            });
+        }
+        (None, None) => return Err(Failure::usage("name a lock, or a --token")),
+    }
+    Ok(())
+}
+
+fn grants(grants: &[&PastGrant]) -> String {
+    let mut text =
+        format!("{:>10}  {:<24} {:<26} {:<14} ENDED\n", "TOKEN", "OWNER", "SINCE", "HELD");
+    for grant in grants {
+        let held = for_people(grant.held_ms);
+        let how = grant.how.as_deref().unwrap_or("still held");
+        let reason = grant.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
+        let _infallible = writeln!(
+            text,
+            "{:>10}  {:<24} {:<26} {held:<14} {how}{reason}",
+            grant.token, grant.owner, grant.since
+        );
+    }
+    text
+}
+
+/// The text that a lock carries; only its holder can write it.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OfValue {
+    /// Show the value, who wrote it, and under which fencing token
+    Get {
+        /// Name of the lock
+        #[arg(value_parser = lock_name)]
+        name: String,
+    },
+    /// Write the value, or delete it
+    ///
+    /// Example: oarlock value set deploy/prod "version 7" --lease LEASE
+    Set {
+        /// Name of the lock
+        #[arg(value_parser = lock_name)]
+        name: String,
+        /// New text, at most 4 KiB
+        #[arg(required_unless_present = "delete", conflicts_with = "delete")]
+        value: Option<String>,
+        /// Id of the lease that holds the lock
+        #[arg(long, value_name = "ID", value_parser = lease_id)]
+        lease: String,
+        /// Delete the value
+        #[arg(long)]
+        delete: bool,
+    },
+}
+
+pub(crate) async fn value(target: &Target, of: OfValue) -> Result<(), Failure> {
+    let client = target.client();
+    match of {
+        OfValue::Get { name } => target.show(&client.value(&name).await?, valued),
+        OfValue::Set { name, value: Some(value), lease, .. } => {
+            target.show(&client.set_value(&name, &lease, &value).await?, valued);
+        }
+        OfValue::Set { name, value: None, lease, .. } => {
+            let deleted = client.delete_value(&name, &lease).await?;
+            target.show(&deleted, |deleted| {
+                let what =
+                    if deleted.deleted { "the value is deleted" } else { "there was no value" };
+                format!("{}: {what}\n", deleted.lock)
+            });
+        }
+    }
+    Ok(())
+}
+
+fn valued(value: &Value) -> String {
+    let now = if value.current { "the present holder" } else { "a former holder" };
+    format!(
+        "{}\n  lock   {}\n  token  {}\n  owner  {}, {now}\n  since  {}\n",
+        value.value, value.lock, value.token, value.owner, value.written
+    )
+}
+
+/// Sessions, each of which keeps many leases alive with one renewal.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OfSession {
+    /// Open a session
+    ///
+    /// Example: oarlock session open --ttl 1m
+    Open {
+        /// End the session, and all its leases, after this long without a renewal
+        #[arg(long, default_value = "30s", value_parser = time::between(TTL_MS_MIN, TTL_MS_MAX))]
+        ttl: Duration,
+        /// Tell others who you are [default: as for `oarlock acquire`]
+        #[arg(long)]
+        owner: Option<String>,
+        /// Make the request repeatable: a repeat with the same UUID opens no second session
+        #[arg(long, value_name = "UUID")]
+        request_id: Option<String>,
+        /// Show this to others, such as a link to the job; may be given several times
+        #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value)]
+        metadata: Vec<(String, String)>,
+    },
+    /// Renew a session, and with it all its leases
+    Renew(OneSession),
+    /// Close a session, and release all its leases
+    Close(OneSession),
+    /// Show a session
+    Show(OneSession),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct OneSession {
+    /// Session id, as `oarlock session open` printed it
+    #[arg(value_parser = session_id)]
+    session_id: String,
+}
+
+pub(crate) async fn session(target: &Target, of: OfSession) -> Result<(), Failure> {
+    let client = target.client();
+    match of {
+        OfSession::Open { ttl, owner, request_id, metadata } => {
+            let metadata: Metadata = metadata.into_iter().collect();
+            let request = SessionRequest {
+                owner: owner.unwrap_or_else(default_owner),
+                ttl_ms: ms(ttl),
+                request_id,
+                metadata: Some(metadata),
+            };
+            target.show(&client.open_session(request).await?, |session| {
+                let id = &session.session_id;
+                format!(
+                    "{}take locks with it: oarlock acquire NAME --session {id}\n",
+                    open(session)
+                )
+            });
+        }
+        OfSession::Renew(of) => {
+            target.show(&client.renew_session(&of.session_id).await?, open);
+        }
+        OfSession::Show(of) => target.show(&client.session(&of.session_id).await?, open),
+        OfSession::Close(of) => {
+            let closed = client.close_session(&of.session_id).await?;
+            target
+                .show(&closed, |closed| format!("closed; {} leases ended\n", closed.leases_ended));
+        }
+    }
+    Ok(())
+}
+
+fn open(session: &Session) -> String {
+    format!(
+        "session {}\n  owner   {}\n  left    {}\n  leases  {}\n",
+        session.session_id,
+        session.owner,
+        for_people(session.remaining_ms),
+        session.leases
+    )
+}

@@ -1,0 +1,237 @@
+//! `restore`: a new cluster that begins with the state of a backup, or of a node that is left of the old one.
+
+use std::cell::Cell;
+use std::io::{IsTerminal, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use oarlock_node::config::Config;
+use oarlock_node::{Given, Origin, RestoreStep, Source, Summary};
+use serde::Serialize;
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+use crate::cli::flags::time;
+
+/// How often a long restore says how far it is.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// Start a new cluster with the state of a backup, or of a node that is left
+///
+/// Run it once, on the first member with the lowest id, before any node of the new cluster starts; all data
+/// directories must be empty. Then start the nodes. They form a cluster with a new id, and its fencing tokens
+/// begin far above all tokens that the old cluster can have granted.
+///
+/// When a majority of the nodes is lost for good, one that is left has newer locks than any backup. Stop it, move its
+/// data directory away, and name the new place with --from-node. "Lost majority" in docs/backup.md has all steps.
+///
+/// Example: oarlock restore --from-node /var/lib/oarlock.old --config node3.toml --first-restore
+///
+/// Example: oarlock restore locks.backup --config node1.toml --token-above 48210
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// File that `oarlock backup` wrote
+    #[arg(value_name = "FILE", required_unless_present = "from_node")]
+    file: Option<PathBuf>,
+    /// Data directory of a stopped node of the old cluster, or a copy of it, instead of a backup. It is only
+    /// read
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "beside"])]
+    from_node: Option<PathBuf>,
+    /// A backup from another member whose state differs, as `oarlock doctor` found. What only that
+    /// member knows as held stays closed until its TTL is over. Can be given several times
+    #[arg(long, value_name = "FILE", conflicts_with = "inspect")]
+    beside: Vec<PathBuf>,
+    /// Configuration of the node, as for `oarlock serve`
+    #[arg(long, value_name = "FILE", required_unless_present = "inspect")]
+    config: Option<PathBuf>,
+    /// Restore into this directory, whatever `data_dir` of the configuration says
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Highest fencing token that any resource has seen, from the old cluster or an earlier restore. It or
+    /// --first-restore is needed
+    #[arg(long, value_name = "TOKEN")]
+    token_above: Option<u64>,
+    /// Confirm that this backup or directory was never restored before, and that its cluster is gone for good
+    #[arg(long = "first-restore", conflicts_with = "token_above")]
+    first: bool,
+    /// Verify the backup or directory and show what it holds, without restoring it
+    #[arg(long, conflicts_with_all = ["config", "data_dir", "token_above", "first"])]
+    inspect: bool,
+}
+
+impl Restore {
+    fn source(&self) -> Source<'_> {
+        match (&self.from_node, &self.file) {
+            (Some(dir), _) => Source::Node(dir),
+            // The arguments have one of both.
+            (None, file) => {
+                let file = file.as_deref().unwrap_or(Path::new(""));
+                Source::Backup { file, others: &self.beside }
+            }
+        }
+    }
+
+    /// Which tokens may have been granted after the state that is restored.
+    fn given(&self) -> Result<Given, Failure> {
+        match self.token_above {
+            Some(token) => Ok(Given::UpTo(token)),
+            None if self.first => Ok(Given::FirstRestore),
+            None if self.from_node.is_some() => Err(Failure::usage(
+                "did a cluster begin with this directory before? If not, add --first-restore; else name the highest \
+                 fencing token that any resource has seen: --token-above TOKEN",
+            )),
+            None => Err(Failure::usage(
+                "name the highest fencing token that any resource has seen: --token-above TOKEN; or \
+                 --first-restore, if this backup was never restored and its cluster stopped before it was taken",
+            )),
+        }
+    }
+
+    /// The configuration of the node. Refuses a data directory that the user did not name: the service may use
+    /// another one, and would start there without the restored state and grant old tokens again.
+    fn node(&self) -> Result<Config, Failure> {
+        let mut config = Config::load(self.config.as_deref())?;
+        if let Some(dir) = &self.data_dir {
+            config.data_dir.clone_from(dir);
+        } else if config.data_dir == Config::default().data_dir {
+            return Err(Failure::usage(
+                "the configuration does not say where the node keeps its data: name the directory that its service \
+                 uses with --data-dir",
+            ));
+        }
+        Ok(config)
+    }
+}
+
+/// The contents of a backup or of a stopped node.
+#[derive(Debug, Serialize)]
+pub(crate) struct Shown {
+    cluster_id: String,
+    /// Present if the state is that of a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_id: Option<u64>,
+    term: u64,
+    applied_index: u64,
+    /// When the leader wrote the newest entry of a node, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    written: Option<String>,
+    locks: u64,
+    rows: u64,
+    /// Present if the state is that of a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<u64>,
+    token_ceiling: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tokens_go_on_above: Option<u64>,
+    /// Present if other members had a say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    closed_locks: Option<u64>,
+    #[serde(skip)]
+    text: String,
+}
+
+impl Shown {
+    pub(crate) fn new(held: &Summary) -> Self {
+        let (node_id, written_at, bytes) = match held.origin {
+            Origin::Backup { bytes } => (None, None, Some(bytes)),
+            Origin::Node { id, written_wall_ms } => {
+                (Some(id), written_wall_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms)), None)
+            }
+        };
+        Self {
+            cluster_id: format!("{:032x}", held.cluster_id),
+            node_id,
+            term: held.term,
+            applied_index: held.applied_index,
+            written: written_at.map(|at| humantime::format_rfc3339_millis(at).to_string()),
+            locks: held.locks,
+            rows: held.rows,
+            bytes,
+            token_ceiling: held.token_ceiling,
+            tokens_go_on_above: None,
+            closed_locks: None,
+            text: text(held, written_at),
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        self.text.clone()
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "an age for display")]
+fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
+    let Summary { cluster_id, term, applied_index, locks, token_ceiling, .. } = held;
+    match held.origin {
+        Origin::Backup { bytes } => format!(
+            "state of cluster {cluster_id:032x} at entry {applied_index}: {locks} locks, {bytes} bytes, tokens up to \
+             {token_ceiling}\n"
+        ),
+        Origin::Node { id, .. } => {
+            let age = written_at.and_then(|at| SystemTime::now().duration_since(at).ok());
+            let age = age.map_or_else(String::new, |age| {
+                format!(", written {} ago", time::for_people(time::ms(age)))
+            });
+            format!(
+                "state of cluster {cluster_id:032x} as node {id} has it: {locks} locks, tokens up to {token_ceiling}\n\
+                 newest entry: term {term}, entry {applied_index}{age}\n\
+                 if other nodes of this cluster are left, compare them: the one with the highest term, and of these the \
+                 highest entry, has the newest locks\n"
+            )
+        }
+    }
+}
+
+/// Shows the progress to a user at a terminal.
+fn progress() -> impl Fn(RestoreStep) {
+    let begun = Instant::now();
+    let told = Cell::new(begun);
+    move |step| {
+        let mut terminal = std::io::stderr();
+        let is_due = matches!(step, RestoreStep::Reading) || told.get().elapsed() >= PROGRESS_EVERY;
+        if !is_due || !terminal.is_terminal() {
+            return;
+        }
+        told.set(Instant::now());
+        let seconds = begun.elapsed().as_secs();
+        let _closed = match step {
+            RestoreStep::Reading => writeln!(terminal, "reading the state"),
+            RestoreStep::Applied { index, last } => {
+                writeln!(terminal, "entry {index} of {last} after {seconds} s")
+            }
+            RestoreStep::Written { rows, of } => {
+                writeln!(terminal, "{rows} of {of} rows written after {seconds} s")
+            }
+        };
+    }
+}
+
+pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
+    if of.inspect {
+        let held = oarlock_node::inspect(&of.source(), &progress())?;
+        target.show(&Shown::new(&held), Shown::text);
+        return Ok(());
+    }
+    let (given, config) = (of.given()?, of.node()?);
+    let prepared = oarlock_node::restore(&config, &of.source(), given, &progress())?;
+    let ceiling = prepared.token_ceiling;
+    let closed_locks = (!of.beside.is_empty()).then_some(prepared.closed_locks);
+    let held = Shown::new(&prepared.source);
+    let shown = Shown { closed_locks, tokens_go_on_above: Some(ceiling), ..held };
+    target.show(&shown, |shown| {
+        let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+        let dir = dir.display();
+        let closed = shown.closed_locks.map(|count| {
+            format!("{count} locks stay closed, because only other members know who holds them\n")
+        });
+        format!(
+            "{}restored into {dir}; tokens go on above {ceiling}\n{}\
+             now start node {} and the other members, whose directories must be empty\n",
+            shown.text(),
+            closed.unwrap_or_default(),
+            config.node_id
+        )
+    });
+    Ok(())
+}

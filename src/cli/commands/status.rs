@@ -1,0 +1,182 @@
+//! `oarlock status`: who leads, who is a member, and which nodes do not answer.
+
+use std::fmt::Write as _;
+
+use oarlock_client::wire::Cluster;
+use serde::Serialize;
+
+use crate::cli::Failure;
+use crate::cli::cluster::diagnosis::{Unheard, ask_all};
+use crate::cli::cluster::target::Target;
+
+/// The view of one node, and the endpoints that gave none.
+#[derive(Debug, Serialize)]
+struct Status {
+    #[serde(flatten)]
+    cluster: Cluster,
+    unreachable: Vec<Unreachable>,
+}
+
+#[derive(Debug, Serialize)]
+struct Unreachable {
+    address: String,
+    why: String,
+    /// What the text says of the node: it may be down, or it runs and something else is wrong.
+    #[serde(skip)]
+    state: String,
+}
+
+impl Unreachable {
+    fn new(address: String, reason: &Unheard) -> Self {
+        let why = reason.to_string();
+        let state = if reason.is_silence() { "does not answer".to_owned() } else { why.clone() };
+        Self { address, why, state }
+    }
+}
+
+/// Asks every endpoint; fails without a leader that has a majority.
+pub(crate) async fn status(target: &Target) -> Result<(), Failure> {
+    let (views, missed) = views(target).await;
+    let Some(cluster) = best(views, &missed) else { return Err(unanswered(&missed)) };
+    let serves = cluster.leader_id.is_some();
+    let unreachable =
+        missed.into_iter().map(|(address, reason)| Unreachable::new(address, &reason)).collect();
+    target.show(&Status { cluster, unreachable }, text);
+    if serves {
+        return Ok(());
+    }
+    let text = "the cluster has no leader with a majority: look again after an election, which takes some \
+                seconds, then start the nodes that are down; if a majority is lost for good, see `oarlock restore \
+                --help`";
+    Err(Failure::unreachable(text).with_result())
+}
+
+/// Whether a leader with a majority is in touch with a node that answers.
+pub(crate) async fn has_leader(target: &Target) -> bool {
+    let (views, missed) = views(target).await;
+    best(views, &missed).is_some_and(|cluster| cluster.leader_id.is_some())
+}
+
+/// The views of the nodes that answer, and why the others give none.
+async fn views(target: &Target) -> (Vec<Cluster>, Vec<(String, Unheard)>) {
+    let (mut views, mut missed) = (Vec::new(), Vec::new());
+    for (address, answer) in ask_all(target, target.addresses()).await {
+        match answer {
+            Ok(cluster) => views.push(cluster),
+            Err(reason) => missed.push((address, reason)),
+        }
+    }
+    (views, missed)
+}
+
+/// The leader's view, which knows how far the others are behind, else that of a node in touch with it.
+///
+/// A node names the last leader it knew for some seconds after it was lost, so a leader counts only if nodes that
+/// are down, itself included, leave it a majority.
+fn best(views: Vec<Cluster>, missed: &[(String, Unheard)]) -> Option<Cluster> {
+    let rank = |it: &Cluster| (it.ready, it.ready && it.leader_id == Some(it.node_id));
+    let mut best = views.into_iter().max_by_key(rank)?;
+    let is_down = |address: &str| {
+        missed.iter().any(|(at, reason)| at == address && matches!(reason, Unheard::Gone(_)))
+    };
+    let voters = best.members.iter().filter(|member| member.voter);
+    let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(&voter.api_address));
+    let leads = !down.iter().any(|voter| Some(voter.id) == best.leader_id);
+    if !best.ready || !leads || up.len() <= down.len() {
+        best.leader_id = None;
+    }
+    Some(best)
+}
+
+/// No node gave its view. What the caller has to change comes first.
+fn unanswered(missed: &[(String, Unheard)]) -> Failure {
+    match missed.iter().find(|(_, reason)| !reason.is_silence()) {
+        Some((_, reason @ (Unheard::NeedsToken(_) | Unheard::Refused(_)))) => {
+            Failure::usage(reason.to_string())
+        }
+        Some((address, reason)) => Failure::usage(format!("{address}: {reason}")),
+        None => {
+            let tried: Vec<String> = missed.iter().map(|(address, _)| address.clone()).collect();
+            Failure::unreachable(format!(
+                "no node answers at {}; check --endpoint, and whether the nodes run",
+                tried.join(", ")
+            ))
+        }
+    }
+}
+
+fn text(status: &Status) -> String {
+    let Status { cluster, unreachable } = status;
+    let leader = cluster
+        .leader_id
+        .map_or_else(|| "no leader with a majority".to_owned(), |id| format!("leader node {id}"));
+    let mut text = format!("{leader}, term {}, applied {}\n", cluster.term, cluster.applied_index);
+    for member in &cluster.members {
+        let missed = unreachable.iter().find(|it| it.address == member.api_address);
+        let state = match (missed, member.lag_entries) {
+            (Some(missed), _) => format!("  {}", missed.state),
+            (None, None | Some(0)) => String::new(),
+            (None, Some(lag)) => format!("  {lag} entries behind"),
+        };
+        let _infallible = writeln!(text, "  node {}  {}{state}", member.id, member.api_address);
+    }
+    let is_member = |address: &str| cluster.members.iter().any(|it| it.api_address == address);
+    for missed in unreachable.iter().filter(|it| !is_member(&it.address)) {
+        let _infallible = writeln!(text, "  {}  {}", missed.address, missed.state);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn view(node_id: u64, ready: bool) -> Cluster {
+        let member = |id: u64| {
+            json!({
+                "id": id, "api_address": format!("n{id}:1"), "peer_address": "p", "voter": true,
+                "lag_entries": (node_id == 1).then_some(0),
+            })
+        };
+        let cluster = json!({
+            "cluster_id": "c", "node_id": node_id, "leader_id": 1, "term": 4, "last_log_index": 9,
+            "members": [member(1), member(2), member(3)], "applied_index": 9, "snapshot_index": 0,
+            "quorum_age_ms": 1, "ready": ready,
+        });
+        serde_json::from_value(cluster).expect("a cluster")
+    }
+
+    #[test]
+    fn the_view_of_the_leader_is_shown_and_silent_nodes_are_marked() {
+        let cluster = best(vec![view(2, true), view(1, true)], &[]).expect("two views");
+        assert_eq!(cluster.node_id, 1);
+        let bad = Unheard::BadCertificate("its certificate has expired".to_owned());
+        let unreachable = vec![
+            Unreachable::new("n3:1".to_owned(), &Unheard::Silent("no answer".to_owned())),
+            Unreachable::new("n2:1".to_owned(), &bad),
+            Unreachable::new("elsewhere:1".to_owned(), &Unheard::Gone("refused".to_owned())),
+        ];
+        let shown = text(&Status { cluster, unreachable });
+        let expected = "leader node 1, term 4, applied 9\n  node 1  n1:1\n  node 2  n2:1  its \
+                        certificate has expired\n  node 3  n3:1  does not answer\n  elsewhere:1  does \
+                        not answer\n";
+        assert_eq!(shown, expected);
+    }
+
+    #[test]
+    fn a_node_without_a_majority_names_no_leader() {
+        let gone = |id: u64| (format!("n{id}:1"), Unheard::Gone("refused".to_owned()));
+        let silent = ("n1:1".to_owned(), Unheard::Silent("no answer from here".to_owned()));
+        let leader = |views: Vec<Cluster>, missed: &[_]| best(views, missed)?.leader_id;
+        assert_eq!(leader(vec![view(1, false), view(2, false)], &[]), None);
+        assert_eq!(leader(vec![view(2, true), view(3, true)], &[gone(1)]), None, "it just died");
+        assert_eq!(leader(vec![view(1, true)], &[gone(2), gone(3)]), None, "the others just died");
+        assert_eq!(leader(vec![view(1, true), view(2, true)], &[gone(3)]), Some(1));
+        assert_eq!(leader(vec![view(2, true), view(3, true)], &[silent]), Some(1));
+        let cluster = best(vec![view(2, false)], &[]).expect("a view");
+        let shown = text(&Status { cluster, unreachable: Vec::new() });
+        assert!(shown.starts_with("no leader with a majority, term 4"), "{shown}");
+    }
+}

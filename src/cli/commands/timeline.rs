@@ -1,0 +1,448 @@
+//! `oarlock history NAME --timeline`: who held which lock, who waited and what was frozen, as lines of characters.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ::time::{OffsetDateTime, UtcOffset};
+use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+use crate::cli::flags::time::{for_people, ms, wall_ms};
+use crate::cli::output::visible::{in_one_line, of_part};
+
+/// Locks of one picture, and locks in use that are asked for waiters.
+const ROWS_MAX: usize = 20;
+const LOCKS_MAX: u32 = 1_000;
+/// Held grants that a node names. There may be more.
+const HELD_MAX: usize = 1_000;
+/// Width without a terminal, and bounds for odd ones.
+const WIDTH: usize = 80;
+const WIDTHS: Range<usize> = 40..200;
+/// Before each line of characters.
+const MARGIN: usize = 10;
+/// Characters from one time of the last line to the next.
+const TICK: usize = 14;
+/// Holders with letters of their own: those that hold now, then those that held for longest.
+const LETTERS: &str = "abcdefgh";
+/// Shorter waits explain no slow deployment.
+const WAIT_MS: u64 = 1_000;
+
+/// Shows the last hours of a lock, or with a slash at the end of all locks below.
+pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Result<(), Failure> {
+    let client = target.client();
+    let prefix = if name == "/" { "" } else { name };
+    let locks = if name.ends_with('/') {
+        client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
+    } else {
+        vec![client.inspect(name, false).await?]
+    };
+    let freezes = client.freezes("").await?.freezes;
+    let recent = client.recent_grants(name).await?;
+    let now = OffsetDateTime::now_local().unwrap_or_else(|_| OffsetDateTime::now_utc());
+    let size = rustix::termios::tcgetwinsize(std::io::stdout());
+    let width = size.ok().map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
+    let width = width.unwrap_or(WIDTH).clamp(WIDTHS.start, WIDTHS.end);
+    target.show(&recent, |recent| {
+        let now_ms = u64::try_from(now.unix_timestamp()).unwrap_or(0) * 1_000;
+        let picture =
+            Picture { recent, locks: &locks, freezes: &freezes, now_ms, offset: now.offset() };
+        picture.draw(name, ms(at_most), width) + &of_part(&recent.only)
+    });
+    Ok(())
+}
+
+/// What is known, and from where one looks at it.
+struct Picture<'a> {
+    recent: &'a RecentGrants,
+    locks: &'a [Lock],
+    freezes: &'a [Freeze],
+    now_ms: u64,
+    offset: UtcOffset,
+}
+
+/// Who held or waited, and when, in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Span<'a> {
+    from: u64,
+    until: u64,
+    owner: &'a str,
+    /// `None` for a hold that has not ended, whose length says nothing yet.
+    whole_ms: Option<u64>,
+}
+
+/// The history of one lock.
+#[derive(Default)]
+struct Row<'a> {
+    holds: Vec<Span<'a>>,
+    waits: Vec<Span<'a>>,
+    present: Option<&'a Lock>,
+}
+
+impl<'a> Picture<'a> {
+    fn draw(&self, name: &str, at_most_ms: u64, width: usize) -> String {
+        let mut rows = self.rows();
+        let spans = rows.values().flat_map(|row| row.holds.iter().chain(&row.waits));
+        let earliest = spans.map(|span| span.from).min().unwrap_or(self.now_ms);
+        let range_ms = (self.now_ms - earliest.min(self.now_ms)).min(at_most_ms);
+        let scale = Scale::new(range_ms, self.now_ms, width - MARGIN);
+        for row in rows.values_mut() {
+            row.holds.retain(|span| span.until > scale.from);
+            row.waits.retain(|span| span.until > scale.from);
+        }
+        rows.retain(|_, row| !row.holds.is_empty() || !row.waits.is_empty());
+        if rows.is_empty() {
+            return format!("nothing is remembered of {name}\n");
+        }
+        let mut rows: Vec<_> = rows.into_iter().collect();
+        // Who waits now, then who waited for longest.
+        rows.sort_by_key(|(_, row)| Reverse((row.waiting_ms(), row.longest().map(|it| it.0))));
+        let left = rows.len().saturating_sub(ROWS_MAX);
+        rows.truncate(ROWS_MAX);
+        let letters = letters(&rows);
+        let each = for_people(scale.cell_ms);
+        let zone = if self.offset.is_utc() { "UTC" } else { "local time" };
+        let mut text = format!("{name}: each character is {each}, up to now, in {zone}\n");
+        for (lock, row) in &rows {
+            let _infallible =
+                writeln!(text, "\n{}", in_one_line(&format!("{lock}  {}", row.facts())));
+            line(&mut text, "held", &scale.held(row, &letters, self.complete_from()));
+            line(&mut text, "waiting", &scale.waiting(row));
+            line(&mut text, "frozen", &scale.frozen(&self.freezes_over(lock)));
+        }
+        line(&mut text, "", &scale.axis(self.offset));
+        if left > 0 {
+            let held = self.recent.grants.iter().filter(|grant| grant.until.is_none()).count();
+            let least = if held < HELD_MAX { "" } else { "at least " };
+            let _infallible = writeln!(text, "{least}{left} more locks: name a longer prefix");
+        }
+        text.push('\n');
+        let mut letters: Vec<_> = letters.into_iter().collect();
+        letters.sort_by_key(|(_, letter)| *letter);
+        for (owner, letter) in letters {
+            let _infallible = writeln!(text, "{letter} {}", in_one_line(owner));
+        }
+        text.push_str("# others, * several, . free, ? not known; digits count who waited\n");
+        text
+    }
+
+    /// Before this time, grants may be forgotten.
+    fn complete_from(&self) -> u64 {
+        self.recent.complete_from.as_deref().and_then(wall_ms).unwrap_or(0)
+    }
+
+    fn rows(&self) -> BTreeMap<&'a str, Row<'a>> {
+        let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
+        let mut known = BTreeSet::new();
+        // A grant that ended while the node looked is there twice, and its end counts.
+        let (held, ended): (Vec<_>, Vec<_>) =
+            self.recent.grants.iter().partition(|grant| grant.until.is_none());
+        for grant in ended.into_iter().chain(held) {
+            if !known.insert(grant.token) {
+                continue;
+            }
+            let span = self.span(grant);
+            let row = rows.entry(&grant.lock).or_default();
+            if grant.waited_ms >= WAIT_MS {
+                let from = span.from.saturating_sub(grant.waited_ms);
+                let whole_ms = Some(grant.waited_ms);
+                row.waits.push(Span { from, until: span.from, owner: &grant.owner, whole_ms });
+            }
+            row.holds.push(span);
+        }
+        for lock in self.locks {
+            let row = rows.entry(&lock.lock).or_default();
+            row.present = Some(lock);
+            row.waits.extend(lock.waiters.iter().map(|waiter| Span {
+                from: self.now_ms.saturating_sub(waiter.waiting_ms),
+                until: self.now_ms,
+                owner: &waiter.owner,
+                whole_ms: Some(waiter.waiting_ms),
+            }));
+        }
+        rows
+    }
+
+    fn span(&self, grant: &'a PastGrant) -> Span<'a> {
+        let ended = grant.until.as_deref().and_then(wall_ms);
+        let until = ended.unwrap_or(self.now_ms);
+        Span {
+            from: until.saturating_sub(grant.held_ms),
+            until,
+            owner: &grant.owner,
+            whole_ms: ended.map(|_| grant.held_ms),
+        }
+    }
+
+    fn freezes_over(&self, lock: &str) -> Vec<Span<'a>> {
+        let covers = |name: &str| {
+            name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
+        };
+        let is_frozen =
+            |name: &str, except: &[String]| covers(name) && !except.iter().any(|open| covers(open));
+        let ended = self.recent.freezes.iter().filter(|freeze| {
+            let except = self.recent.except.get(&freeze.token.to_string());
+            is_frozen(&freeze.lock, except.map_or(&[], Vec::as_slice))
+        });
+        let in_force = self.freezes.iter().filter(|it| is_frozen(&it.name, &it.except));
+        let now = in_force.map(|freeze| Span {
+            from: wall_ms(&freeze.since).unwrap_or(self.now_ms),
+            until: self.now_ms,
+            owner: &freeze.owner,
+            whole_ms: None,
+        });
+        ended.map(|it| self.span(it)).chain(now).collect()
+    }
+}
+
+impl Row<'_> {
+    fn waiting_ms(&self) -> u64 {
+        self.present.and_then(|lock| lock.waiters.first()).map_or(0, |first| first.waiting_ms)
+    }
+
+    fn longest(&self) -> Option<(u64, &str)> {
+        self.waits.iter().filter_map(|wait| Some((wait.whole_ms?, wait.owner))).max()
+    }
+
+    /// Whom to ask, and whether this is usual.
+    fn facts(&self) -> String {
+        let mut facts = Vec::new();
+        if let Some(holder) = self.present.and_then(|lock| lock.holders.first()) {
+            facts.push(format!("held by {} for {}", holder.owner, for_people(holder.held_ms)));
+        }
+        if let Some(lock) = self.present
+            && let Some(first) = lock.waiters.first()
+        {
+            let (count, time) = (lock.queue_length, for_people(first.waiting_ms));
+            facts.push(format!("{count} waiting, {} for {time}", first.owner));
+        }
+        let holds = self.holds.iter().filter_map(|hold| hold.whole_ms);
+        facts.extend(median(holds.collect()).map(|ms| format!("usual hold {}", for_people(ms))));
+        let longest = self.longest();
+        facts
+            .extend(longest.map(|(ms, owner)| format!("longest wait {}, {owner}", for_people(ms))));
+        facts.join("; ")
+    }
+}
+
+/// Which time each character stands for.
+struct Scale {
+    from: u64,
+    cell_ms: u64,
+    columns: usize,
+}
+
+impl Scale {
+    /// Each character is a whole number of seconds, minutes or hours.
+    fn new(range_ms: u64, until: u64, columns: usize) -> Self {
+        let exact_ms = range_ms.div_ceil(columns as u64).max(1);
+        let unit_ms = match exact_ms {
+            ..=30_000 => 1_000,
+            30_001..=1_800_000 => 60_000,
+            _ => 3_600_000,
+        };
+        let cell_ms = exact_ms.next_multiple_of(unit_ms);
+        Self { from: until.saturating_sub(cell_ms * columns as u64), cell_ms, columns }
+    }
+
+    /// The characters of a span; even the shortest has one.
+    fn cells(&self, span: &Span<'_>) -> Range<usize> {
+        let cell = |at: u64| {
+            let at = usize::try_from(at.saturating_sub(self.from) / self.cell_ms);
+            at.unwrap_or(usize::MAX).min(self.columns - 1)
+        };
+        let first = cell(span.from);
+        first..cell(span.until.saturating_sub(1)).max(first) + 1
+    }
+
+    /// Each character names who held the lock for most of its time.
+    fn held(&self, row: &Row<'_>, letters: &BTreeMap<&str, char>, complete_from: u64) -> String {
+        let mut cells = vec![(0, '.'); self.columns];
+        let mut whole = vec![0_usize; self.columns];
+        let known = Span { from: self.from, until: complete_from, owner: "", whole_ms: None };
+        if complete_from > self.from {
+            cells[self.cells(&known)].fill((0, '?'));
+        }
+        for hold in &row.holds {
+            let letter = letters.get(hold.owner).copied().unwrap_or('#');
+            let range = self.cells(hold);
+            if range.len() == 1 {
+                whole[range.start] += 1;
+            }
+            for at in range {
+                let begin = self.from + at as u64 * self.cell_ms;
+                let end = hold.until.min(begin + self.cell_ms);
+                let share = end.saturating_sub(hold.from.max(begin)) + 1;
+                cells[at] = cells[at].max((share, letter));
+            }
+        }
+        let character = |((_, letter), whole)| if whole > 1 { '*' } else { letter };
+        cells.into_iter().zip(whole).map(character).collect()
+    }
+
+    fn waiting(&self, row: &Row<'_>) -> String {
+        let mut counts = vec![0_u32; self.columns];
+        for wait in &row.waits {
+            counts[self.cells(wait)].iter_mut().for_each(|count| *count += 1);
+        }
+        let digit =
+            |count| if count == 0 { ' ' } else { char::from_digit(count, 10).unwrap_or('+') };
+        counts.into_iter().map(digit).collect()
+    }
+
+    fn frozen(&self, freezes: &[Span<'_>]) -> String {
+        let mut cells = vec![' '; self.columns];
+        for freeze in freezes.iter().filter(|it| it.until > self.from) {
+            cells[self.cells(freeze)].fill('=');
+        }
+        cells.into_iter().collect()
+    }
+
+    /// Times below their characters.
+    fn axis(&self, offset: UtcOffset) -> String {
+        let mut text = String::new();
+        while text.len() + TICK / 2 <= self.columns {
+            let at = self.from + text.len() as u64 * self.cell_ms;
+            let at = OffsetDateTime::from(UNIX_EPOCH + Duration::from_millis(at)).to_offset(offset);
+            let _infallible = write!(text, "|{:02}:{:02}", at.hour(), at.minute());
+            text.push_str(&" ".repeat(text.len().next_multiple_of(TICK) - text.len()));
+        }
+        text
+    }
+}
+
+/// See [`LETTERS`].
+fn letters<'a>(rows: &[(&str, Row<'a>)]) -> BTreeMap<&'a str, char> {
+    let mut held: BTreeMap<&str, (bool, u64)> = BTreeMap::new();
+    for hold in rows.iter().flat_map(|(_, row)| &row.holds) {
+        let (holds_now, held_ms) = held.entry(hold.owner).or_default();
+        *holds_now |= hold.whole_ms.is_none();
+        *held_ms += hold.until - hold.from;
+    }
+    let mut owners: Vec<(&str, (bool, u64))> = held.into_iter().collect();
+    owners.sort_by_key(|(_, held)| Reverse(*held));
+    owners.into_iter().zip(LETTERS.chars()).map(|((owner, _), letter)| (owner, letter)).collect()
+}
+
+/// The middle one; of two, the smaller.
+fn median(mut numbers: Vec<u64>) -> Option<u64> {
+    numbers.sort_unstable();
+    numbers.get(numbers.len().checked_sub(1)? / 2).copied()
+}
+
+/// Adds a line unless it is empty.
+fn line(text: &mut String, what: &str, cells: &str) {
+    if !cells.trim().is_empty() {
+        let _infallible = writeln!(text, "  {what:<8}{}", cells.trim_end());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: &str = "2026-12-21T20:00:00Z";
+
+    /// A grant that waited and was held for so many minutes.
+    fn grant(owner: &str, until: Option<&str>, waited: u64, held: u64) -> PastGrant {
+        serde_json::from_value(serde_json::json!({
+            "lock": "deploy/a", "token": until.and_then(wall_ms).unwrap_or(0), "owner": owner,
+            "mode": "exclusive", "since": NOW, "until": until, "how": until.map(|_| "released"),
+            "waited_ms": waited * 60_000, "held_ms": held * 60_000,
+        }))
+        .expect("a grant")
+    }
+
+    fn drawn(grants: Vec<PastGrant>, freezes: Vec<PastGrant>, complete_from: &str) -> String {
+        let mut recent = RecentGrants::default();
+        (recent.grants, recent.freezes) = (grants, freezes);
+        recent.complete_from = Some(complete_from.to_owned());
+        let now_ms = wall_ms(NOW).expect("a time");
+        let offset = UtcOffset::UTC;
+        let picture = Picture { recent: &recent, locks: &[], freezes: &[], now_ms, offset };
+        picture.draw("deploy/", 3_600_000, MARGIN + 60)
+    }
+
+    #[test]
+    fn each_character_says_who_held_who_waited_and_what_was_frozen() {
+        let mut freeze = grant("eve", Some("2026-12-21T19:25:00Z"), 0, 5);
+        freeze.lock = "deploy/".to_owned();
+        let grants = vec![
+            grant("ann", None, 5, 10),
+            grant("bob", Some("2026-12-21T19:50:00Z"), 0, 20),
+            grant("cleo\u{1b}[2J", Some("2026-12-21T19:02:00Z"), 0, 2),
+        ];
+        let text = drawn(grants, vec![freeze], "2026-12-21T19:10:00Z");
+        let line = |what: &str| {
+            let found = text.lines().find_map(|line| line.strip_prefix("  ")?.strip_prefix(what));
+            found.unwrap_or_else(|| panic!("{text}")).trim_start().to_owned()
+        };
+        let cells = [("c", 2), ("?", 8), (".", 20), ("b", 20), ("a", 10)];
+        let held: String = cells.iter().map(|(cell, count)| cell.repeat(*count)).collect();
+        assert_eq!(line("held"), held, "{text}");
+        assert_eq!(line("waiting"), "11111", "{text}");
+        assert_eq!(line("frozen"), "=====", "{text}");
+        assert!(text.contains("usual hold 2m; longest wait 5m, ann"), "{text}");
+        assert!(text.starts_with("deploy/: each character is 1m, up to now, in UTC\n"), "{text}");
+        assert!(text.contains("c cleo\\u{1b}[2J\n"), "{text}");
+    }
+
+    #[test]
+    fn a_freeze_is_not_drawn_over_the_locks_that_it_leaves_open() {
+        let mut ended = grant("eve", Some("2026-12-21T19:25:00Z"), 0, 5);
+        ended.lock = "deploy/".to_owned();
+        let mut recent = RecentGrants::default();
+        recent.except.insert(ended.token.to_string(), vec!["deploy/eu/".to_owned()]);
+        recent.freezes.push(ended);
+        let in_force = serde_json::json!({
+            "name": "deploy/", "owner": "eve", "token": 1, "since": NOW, "except": ["deploy/status"],
+        });
+        let freezes = [serde_json::from_value(in_force).expect("a freeze")];
+        let now_ms = wall_ms(NOW).expect("a time");
+        let offset = UtcOffset::UTC;
+        let picture = Picture { recent: &recent, locks: &[], freezes: &freezes, now_ms, offset };
+        let have_ended = |lock| -> Vec<bool> {
+            picture.freezes_over(lock).iter().map(|span| span.whole_ms.is_some()).collect()
+        };
+        assert_eq!(have_ended("deploy/web"), [true, false]);
+        assert_eq!(have_ended("deploy/eu/web"), [false]);
+        assert_eq!(have_ended("deploy/status"), [true]);
+    }
+
+    #[test]
+    fn short_grants_share_a_character_and_long_histories_are_cut() {
+        let ended = |at: u64| format!("2026-12-21T19:{:02}:{:02}Z", at / 60, at % 60);
+        let many = (60..1_200).step_by(10).map(|at| {
+            let mut grant = grant("ann", Some(&ended(at)), 0, 0);
+            grant.held_ms = 3_000;
+            grant
+        });
+        let text = drawn(many.collect(), vec![], "2026-12-21T19:00:00Z");
+        assert!(text.contains(&"*".repeat(18)), "{text}");
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert_eq!(drawn(vec![], vec![], NOW), "nothing is remembered of deploy/\n");
+    }
+
+    #[test]
+    fn the_count_of_further_locks_is_a_lower_bound_if_the_node_named_only_some() {
+        let held = |count: u64| {
+            let grants = (1..=count).map(|token| {
+                let lock = format!("deploy/{token}");
+                PastGrant { lock, token, ..grant("ann", None, 0, 10) }
+            });
+            drawn(grants.collect(), vec![], NOW)
+        };
+        assert!(held(999).contains("\n979 more locks: name a longer prefix\n"));
+        assert!(held(1_000).contains("\nat least 980 more locks: name a longer prefix\n"));
+    }
+
+    #[test]
+    fn the_median_is_the_middle_number() {
+        assert_eq!(median(vec![]), None);
+        assert_eq!(median(vec![9, 1, 5]), Some(5));
+        assert_eq!(median(vec![4, 2, 1, 3]), Some(2));
+    }
+}

@@ -1,0 +1,27 @@
+//! The flags that say how a lock is to be held: alone, shared, or with permits.
+
+use clap::Args;
+use oarlock_client::wire::Mode;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct OfMode {
+    /// Share the lock with other shared holders
+    #[arg(long, conflicts_with = "permits")]
+    shared: bool,
+    /// Take so many of the permits of the lock; every caller names the same --limit
+    #[arg(long, value_name = "N", requires = "limit")]
+    pub(crate) permits: Option<u64>,
+    /// Number of permits of the lock
+    #[arg(long, value_name = "N", requires = "permits")]
+    pub(crate) limit: Option<u64>,
+}
+
+impl OfMode {
+    pub(crate) fn mode(&self) -> Mode {
+        match (self.shared, self.permits) {
+            (true, _) => Mode::Shared,
+            (false, Some(_)) => Mode::Permits,
+            (false, None) => Mode::Exclusive,
+        }
+    }
+}

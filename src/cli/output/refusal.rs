@@ -1,0 +1,343 @@
+//! What a refusal of the cluster means on the command line: its exit code, and a sentence that names flags
+//! where the API names fields.
+
+use oarlock_client::stream::Cause;
+use oarlock_client::wire::{Fate, Holder, Problem};
+
+use crate::cli::flags::time::for_people;
+use crate::cli::output::visible::in_one_line;
+
+/// The cluster refused the command in its present state. It may succeed later.
+pub(crate) const NOT_NOW: u8 = 1;
+/// The command can never succeed as it is. The user has to change it.
+pub(crate) const NEVER: u8 = 2;
+/// Not done, and nothing is wrong with the command: try again.
+pub(crate) const NOT_DONE: u8 = 3;
+/// It may or may not have happened.
+pub(crate) const UNKNOWN: u8 = 4;
+
+/// The type of the problem with which a node refuses clear text at a port for TLS.
+pub(crate) const TLS_REQUIRED: &str = "tls-required";
+pub(crate) const TLS_ADVICE: &str =
+    "this node speaks TLS: name the authority of its certificate with --ca";
+
+/// The exit code of a refusal. It follows from the HTTP status, except for the types that are named here.
+pub(crate) fn exit_code(problem: &Problem) -> u8 {
+    let code = match problem.kind.as_str() {
+        "lease-unknown" | "no-value" | "token-unknown" => NOT_NOW,
+        "last-admin"
+        | "lease-of-another-lock"
+        | "member-id-used"
+        | "revision-gone"
+        | "token-exists"
+        | "tokens-exhausted" => NEVER,
+        "unknown-outcome" => UNKNOWN,
+        _ => of_status(problem.status),
+    };
+    // A revoked token stays revoked, whatever became of the request that waited with it.
+    let is_final = problem.kind == "unauthenticated";
+    if problem.outcome == Fate::Unknown && !is_final { UNKNOWN } else { code }
+}
+
+fn of_status(status: u16) -> u8 {
+    match status {
+        // Conflict, gone, locked, too many requests.
+        409 | 410 | 423 | 429 => NOT_NOW,
+        // Request timeout, too early.
+        408 | 425 | 500.. => NOT_DONE,
+        _ => NEVER,
+    }
+}
+
+/// The refusal as a sentence for the user. Keeps sentences of the API that name no field.
+pub(crate) fn sentence(problem: &Problem) -> String {
+    let fixed = fixed(&problem.kind).map(str::to_owned);
+    fixed.or_else(|| of_fields(problem)).unwrap_or_else(|| problem.detail.clone())
+}
+
+fn fixed(kind: &str) -> Option<&'static str> {
+    Some(match kind {
+        "request-id-reused" => {
+            "another request was sent with this --request-id: use a new one for each request, and \
+             the same one only to repeat it"
+        }
+        "quorum-at-risk" => {
+            "too few voters would be left, or too few of them answer: bring members back, or add \
+             and promote another one first"
+        }
+        "member-unknown" => "the cluster has no such member; `oarlock members list` shows them all",
+        "member-id-used" => {
+            "a member had this id before, and ids are never used again: leave --id out to get the \
+             next one"
+        }
+        "access-token-unknown" => {
+            "no access token has this id; `oarlock tokens list` shows them all"
+        }
+        "plan-unknown" => "no planned freeze has this id; `oarlock freezes` shows them all",
+        "other-listener" => {
+            "this address serves clients alone: name the admin_address of the node with --endpoint"
+        }
+        TLS_REQUIRED => TLS_ADVICE,
+        "not-found" | "method-not-allowed" => {
+            "the node does not know this call: is it older than this program?"
+        }
+        _ => return None,
+    })
+}
+
+fn of_fields(problem: &Problem) -> Option<String> {
+    let lock = problem.lock.as_deref();
+    Some(match problem.kind.as_str() {
+        "lock-held" => {
+            let why = in_the_way(problem)?;
+            format!("{}: {why}; add --wait 5m to stand in the queue", lock?)
+        }
+        "frozen" => {
+            let why =
+                problem.detail.split_once(" is frozen: ")?.1.split("; pass wait_ms").next()?;
+            format!(
+                "{} is frozen: {why}; add --wait 5m to wait, or --override REASON if you may",
+                lock?
+            )
+        }
+        "superseded" if lock.is_none() => {
+            let build = problem.detail.split(' ').nth(1)?;
+            format!(
+                "build {build} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
+                 --build out"
+            )
+        }
+        "wait-timeout" => match in_the_way(problem) {
+            Some(why) => format!("{} was not free within --wait: {why}", lock?),
+            None => format!("{} was not free within --wait", lock?),
+        },
+        "permit-limit-differs" => format!(
+            "permits of this lock are held or waited for under another limit: name --limit {}, or wait \
+             until all of them are released",
+            problem.limit?
+        ),
+        "deadlock" => {
+            let steps = problem.cycle.as_ref()?.iter();
+            let steps = steps
+                .map(|it| format!("{} waits for {} of {}", it.owner, it.waits_for, it.held_by));
+            format!(
+                "this wait would close a circle: {}; release what you hold and try again, or take all \
+                 locks with one `oarlock acquire`",
+                steps.collect::<Vec<_>>().join(", ")
+            )
+        }
+        "lease-gone" if problem.how.as_deref() == Some("abandoned") => format!(
+            "the request left the queue of {}: its connection was lost for longer than --grace",
+            lock?
+        ),
+        "revision-gone" => format!(
+            "the node keeps events from revision {0} on: look with `oarlock list`, then watch with \
+             --from-revision {0}, or without it from now on",
+            problem.oldest_revision?
+        ),
+        _ => return None,
+    })
+}
+
+/// What prevents the grant of a lock: its holders, or its lock-delay.
+fn in_the_way(problem: &Problem) -> Option<String> {
+    let why = problem.why.as_deref();
+    let names_freeze = |text: &str| text.starts_with("frozen: ");
+    if let Some(why) = why.filter(|it| it.cause == Cause::LockDelay || names_freeze(&it.text)) {
+        return Some(why.text.clone());
+    }
+    let waiting = match problem.queue_length {
+        None | Some(0) => String::new(),
+        Some(1) => ", 1 waits".to_owned(),
+        Some(more) => format!(", {more} wait"),
+    };
+    let Some(first) = problem.holders.as_ref().and_then(|holders| holders.first()) else {
+        return why.map(|why| why.text.clone());
+    };
+    let others = match problem.holder_count.unwrap_or(1).saturating_sub(1) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let reason = first.metadata.get("reason").map(|text| format!(": \"{}\"", in_one_line(text)));
+    let job = first.metadata.get("job").or_else(|| first.metadata.get("url"));
+    let said = [reason, job.map(|job| format!(" {}", in_one_line(job)))]
+        .into_iter()
+        .flatten()
+        .collect::<String>();
+    Some(format!("held by {}{others}{said}{waiting}", holder(first)))
+}
+
+fn holder(holder: &Holder) -> String {
+    let renewed = if holder.renewed_ms_ago < holder.held_ms {
+        format!(", renewed {} ago", for_people(holder.renewed_ms_ago))
+    } else {
+        String::new()
+    };
+    let left = holder.remaining_ms.map_or_else(
+        || "without expiry".to_owned(),
+        |ms| format!("{} left unless renewed", for_people(ms)),
+    );
+    format!("{} (token {}{renewed}, {left})", holder.owner, holder.token)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Every type that the server can send, as `NAME: "type", status, "title";`.
+    const PUBLISHED: &str = include_str!("../../surfaces/http/wire/problems.rs");
+
+    /// Types after which the same command may succeed later.
+    const NOT_NOW_TYPES: &[&str] = &[
+        "access-tokens-full",
+        "answers-full",
+        "deadlock",
+        "freezes-full",
+        "frozen",
+        "grant-shared",
+        "holders-full",
+        "lease-gone",
+        "lease-unknown",
+        "lease-waiting",
+        "leases-full",
+        "lock-held",
+        "member-behind",
+        "members-busy",
+        "no-value",
+        "not-transferred",
+        "permit-limit-differs",
+        "queue-full",
+        "quorum-at-risk",
+        "quota-exceeded",
+        "session-gone",
+        "session-leases-full",
+        "sessions-full",
+        "token-stale",
+        "token-unknown",
+        "values-full",
+        "wait-timeout",
+    ];
+    /// Types after which the command has to be changed.
+    const NEVER_TYPES: &[&str] = &[
+        "access-token-unknown",
+        "bad-name",
+        "bad-request",
+        "body-too-large",
+        "forbidden",
+        "head-too-large",
+        "last-admin",
+        "lease-of-another-lock",
+        "member-id-used",
+        "member-unknown",
+        "method-not-allowed",
+        "not-found",
+        "other-listener",
+        "plan-unknown",
+        "request-id-reused",
+        "revision-gone",
+        "session-unknown",
+        "superseded",
+        "tls-required",
+        "token-exists",
+        "tokens-exhausted",
+        "unauthenticated",
+    ];
+    /// Types after which the command may be repeated at once.
+    const NOT_DONE_TYPES: &[&str] = &[
+        "body-timeout",
+        "head-timeout",
+        "no-leader",
+        "not-ready",
+        "not-upgraded",
+        "overloaded",
+        "shutting-down",
+    ];
+
+    fn problem(kind: &str, status: u16, fields: Value) -> Problem {
+        let mut all = json!({
+            "type": kind, "title": "t", "status": status, "detail": "as the API says",
+            "outcome": "not_done",
+        });
+        let Value::Object(fields) = fields else { panic!("fields are an object") };
+        all.as_object_mut().expect("an object").extend(fields);
+        serde_json::from_value(all).expect("a problem")
+    }
+
+    #[test]
+    fn every_published_type_has_an_exit_code_of_its_own() {
+        let row = |line: &'static str| {
+            let [_name, kind, status, ..] = line.split('"').collect::<Vec<_>>()[..] else {
+                return None;
+            };
+            let status = status.strip_prefix(", ")?.strip_suffix(", ")?;
+            Some((kind, status.parse().ok()?))
+        };
+        let types: Vec<(&str, u16)> = PUBLISHED.lines().filter_map(row).collect();
+        assert!(types.len() > 40, "{types:?}");
+        for (kind, status) in types {
+            let codes =
+                [(NOT_NOW_TYPES, NOT_NOW), (NEVER_TYPES, NEVER), (NOT_DONE_TYPES, NOT_DONE)];
+            let code = match codes.into_iter().find(|(types, _)| types.contains(&kind)) {
+                Some((_, code)) => code,
+                None if kind == "unknown-outcome" => UNKNOWN,
+                None => panic!("{kind} is in none of the lists"),
+            };
+            assert_eq!(exit_code(&problem(kind, status, json!({}))), code, "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_whether_the_same_command_can_succeed_later() {
+        for (kind, status, code) in [
+            ("lock-held", 409, 1),
+            ("wait-timeout", 409, 1),
+            ("lease-gone", 410, 1),
+            ("queue-full", 429, 1),
+            ("bad-request", 400, 2),
+            ("bad-name", 400, 2),
+            ("forbidden", 403, 2),
+            ("unauthenticated", 401, 2),
+            ("session-unknown", 404, 2),
+            ("request-id-reused", 422, 2),
+            ("no-leader", 503, 3),
+            // Types of a newer server.
+            ("lock-frozen", 409, 1),
+            ("too-long", 400, 2),
+            ("busy", 503, 3),
+        ] {
+            assert_eq!(exit_code(&problem(kind, status, json!({}))), code, "{kind}");
+        }
+        let unknown = json!({ "outcome": "unknown" });
+        assert_eq!(exit_code(&problem("shutting-down", 503, unknown.clone())), 4);
+        assert_eq!(exit_code(&problem("too-long", 400, unknown.clone())), 4);
+        assert_eq!(exit_code(&problem("unauthenticated", 401, unknown)), 2);
+    }
+
+    #[test]
+    fn sentences_name_flags_and_show_durations_in_two_units() {
+        let holder = json!({
+            "owner": "ci", "mode": "exclusive", "token": 7, "since": "s", "held_ms": 5_000,
+            "renewed_ms_ago": 5_000, "remaining_ms": 86_390_000, "in_session": false,
+        });
+        let fields = json!({
+            "lock": "a", "holders": [holder], "holder_count": 2, "queue_length": 3,
+        });
+        let held = sentence(&problem("lock-held", 409, fields.clone()));
+        let expected = "a: held by ci (token 7, 23h 59m left unless renewed) and 1 more, 3 wait; add \
+                        --wait 5m to stand in the queue";
+        assert_eq!(held, expected);
+        assert!(sentence(&problem("wait-timeout", 409, fields)).contains("within --wait: held by"));
+        let limit = sentence(&problem("permit-limit-differs", 409, json!({ "limit": 5 })));
+        assert!(limit.contains("--limit 5"), "{limit}");
+        let text = "closed for 59m more (forced: runner died)";
+        let why = json!({ "cause": "lock-delay", "text": text, "holders": [], "ahead": 0 });
+        let closed = problem("lock-held", 409, json!({ "lock": "a", "why": why }));
+        assert!(sentence(&closed).starts_with(&format!("a: {text}; add --wait")), "{closed:?}");
+        // Without the fields, and for types that this program does not know.
+        for kind in ["lock-held", "deadlock", "lock-frozen"] {
+            assert_eq!(sentence(&problem(kind, 409, json!({}))), "as the API says");
+        }
+    }
+}
