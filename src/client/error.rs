@@ -4,7 +4,7 @@ use std::fmt;
 
 use hyper::StatusCode;
 
-use crate::wire::{Fate, Problem};
+use crate::wire::{Fate, Problem, ProblemExtensions};
 
 /// The type of the problem that a client makes itself when no node accepts its certificate.
 const CERTIFICATE_REFUSED: &str = "certificate-refused";
@@ -64,6 +64,43 @@ pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
         }
     }
 }
+
+/// Why [`Client::acquire_locks`](crate::Client::acquire_locks) brought no locks. `?` makes a [`ClientError`] of it.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct AcquireError {
+    /// What the caller may conclude.
+    pub error: ClientError,
+    /// Further fields of a refusal, such as the freezes that cover the lock. Empty for other errors.
+    pub extensions: ProblemExtensions,
+}
+
+impl AcquireError {
+    /// Adds the further fields in the body of the answer that caused the error.
+    pub(crate) fn new(error: ClientError, body: &[u8]) -> Self {
+        Self { error, extensions: serde_json::from_slice(body).unwrap_or_default() }
+    }
+}
+
+impl From<ClientError> for AcquireError {
+    fn from(error: ClientError) -> Self {
+        Self { error, extensions: ProblemExtensions::default() }
+    }
+}
+
+impl From<AcquireError> for ClientError {
+    fn from(failed: AcquireError) -> Self {
+        failed.error
+    }
+}
+
+impl fmt::Display for AcquireError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.error.fmt(f)
+    }
+}
+
+impl std::error::Error for AcquireError {}
 
 /// Why something cannot prove an identity.
 #[derive(Debug, Clone, PartialEq, Eq)]

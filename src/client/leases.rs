@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::call::{Call, Repeat, encode, read};
 use crate::client::{Client, IdFrom, PATH, QUERY, parameter, request_id};
-use crate::error::{ClientError, refusal};
+use crate::error::{AcquireError, ClientError, refusal};
 use crate::returns::Pending;
 use crate::take::{Way, of_several};
 use crate::time::{Trust, since_boot};
@@ -55,16 +55,15 @@ impl Client {
     ) -> Result<(Lease, Trust), ClientError> {
         let id_from = IdFrom::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending =
-            Pending::new(self, (id_from, Way::Shortest), || of_several(name, &request));
+        let mut pending = Pending::new(self, id_from, Way::Shortest, || of_several(name, &request));
         let on_queued = |queued: Queued| {
             pending.note(&queued);
             on_queued(queued);
         };
         let answer = self.acquire_one(name, &request, id_from, on_queued).await;
-        let answer = answer.map_err(|error| pending.failed(error))?;
+        let granted = answer.inspect_err(|failed| pending.failed(failed))?;
         pending.end();
-        Ok(answer)
+        Ok(granted)
     }
 
     /// Sends a request that has a request id.
@@ -74,12 +73,12 @@ impl Client {
         request: &AcquireRequest,
         id_from: IdFrom,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Lease, Trust), ClientError> {
+    ) -> Result<(Lease, Trust), AcquireError> {
         let sent_at = since_boot();
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let (path, body) = (lock_path(name), encode(request)?);
         let (status, body) = self.acquired(&path, body, wait, &mut on_queued, id_from).await?;
-        let lease: Lease = read(status, &body)?;
+        let lease: Lease = read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         self.heed_ttl(lease.ttl_ms);
         let trust = id_from.trust(sent_at, &lease);
         Ok((lease, trust))

@@ -42,7 +42,7 @@ pub mod wire;
 
 pub use client::{Client, Options, request_id};
 pub use election::{Leadership, Observer};
-pub use error::{BadIdentity, ClientError};
+pub use error::{AcquireError, BadIdentity, ClientError};
 pub use events::StreamEvent;
 pub use guard::{LockGuard, Renewals, Requests, UntilLost};
 pub use identity::Identity;

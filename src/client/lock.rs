@@ -223,22 +223,19 @@ impl LockBuilder {
         }
         let request = WithTerms { request, terms: self.terms.clone() };
         let mut pending =
-            Pending::new(&self.client, (IdFrom::Guard, Way::Shortest), || request.clone());
+            Pending::new(&self.client, IdFrom::Guard, Way::Shortest, || request.clone());
         let on_queued = |queued: Queued| {
             pending.note(&queued);
             (self.on_queued)(queued);
         };
-        let answer = take(&self.client, &request, (IdFrom::Guard, Way::Shortest), on_queued);
+        let taking = take(&self.client, &request, IdFrom::Guard, Way::Shortest, on_queued);
         let answer = tokio::select! {
             biased;
-            answer = answer => answer,
+            answer = taking => answer,
             never = keep_session(&self.client, &self.request, wait) => match never {},
         };
         // Until a guard has the locks, they go back with this future.
-        let (granted, trust) = match answer {
-            Ok(granted) => granted,
-            Err(error) => return Err(pending.failed(error)),
-        };
+        let (granted, trust) = answer.inspect_err(|failed| pending.failed(failed))?;
         let kept = self.client.keep(granted.leases, trust, self.stop_before).await;
         pending.end();
         kept

@@ -7,9 +7,9 @@ use percent_encoding::utf8_percent_encode;
 
 use crate::call::{Repeat, encode, read};
 use crate::client::{Client, IdFrom, QUERY, request_id};
-use crate::error::ClientError;
+use crate::error::{AcquireError, ClientError};
 use crate::returns::Pending;
-use crate::take::Way;
+use crate::take::{Way, take};
 use crate::time::{Trust, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{AcquireManyRequest, HandOverRequest, Lease, Leases, Terms, WithTerms};
@@ -40,20 +40,42 @@ impl Client {
     /// any of its locks, the answer has one lease.
     pub async fn acquire_with_terms(
         &self,
+        request: WithTerms<AcquireManyRequest>,
+        on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), ClientError> {
+        Ok(self.acquire_by(Way::OfSeveral, request, on_queued).await?)
+    }
+
+    /// Takes one lock or several, with any terms, and calls `on_queued` with each new place while the request waits. Its
+    /// error has all fields of a refusal, such as the freezes that cover the lock.
+    ///
+    /// A request for one lock without terms is sent as [`Client::acquire`] sends it, and any other as
+    /// [`Client::acquire_with_terms`] does. That matters to a repeat with the same request id.
+    pub async fn acquire_locks(
+        &self,
+        request: WithTerms<AcquireManyRequest>,
+        on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), AcquireError> {
+        self.acquire_by(Way::Shortest, request, on_queued).await
+    }
+
+    async fn acquire_by(
+        &self,
+        way: Way,
         mut request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), ClientError> {
+    ) -> Result<(Leases, Trust), AcquireError> {
         let id_from = IdFrom::of(&mut request.request.request_id);
         request.request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending = Pending::new(self, (id_from, Way::OfSeveral), || request.clone());
+        let mut pending = Pending::new(self, id_from, way, || request.clone());
         let on_queued = |queued: Queued| {
             pending.note(&queued);
             on_queued(queued);
         };
-        let answer = self.acquire_all(&request, id_from, on_queued).await;
-        let answer = answer.map_err(|error| pending.failed(error))?;
+        let answer = take(self, &request, id_from, way, on_queued).await;
+        let granted = answer.inspect_err(|failed| pending.failed(failed))?;
         pending.end();
-        Ok(answer)
+        Ok(granted)
     }
 
     /// Sends a request that has a request id.
@@ -62,13 +84,14 @@ impl Client {
         request: &WithTerms<AcquireManyRequest>,
         id_from: IdFrom,
         mut on_queued: impl FnMut(Queued) + Send,
-    ) -> Result<(Leases, Trust), ClientError> {
+    ) -> Result<(Leases, Trust), AcquireError> {
         let sent_at = since_boot();
         let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
         let body = encode(request)?;
         let (status, body) =
             self.acquired("/v1/locks", body, wait, &mut on_queued, id_from).await?;
-        let granted: Leases = read(status, &body)?;
+        let granted: Leases =
+            read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         granted.leases.iter().for_each(|lease| self.heed_ttl(lease.ttl_ms));
         let each = granted.leases.iter().map(|lease| id_from.trust(sent_at, lease));
         let all = each.reduce(Trust::or_sooner);

@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::client::{Client, IdFrom};
-use crate::error::ClientError;
+use crate::error::{AcquireError, ClientError};
 use crate::take::{Way, take};
 use crate::wait::{Queued, SHORTEST_WAIT_MS};
 use crate::wire::{AcquireManyRequest, WithTerms};
@@ -78,7 +78,7 @@ pub(crate) struct Pending<'a, F: Fn() -> WithTerms<AcquireManyRequest>> {
 }
 
 impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> Pending<'a, F> {
-    pub(crate) fn new(client: &'a Client, (id_from, way): (IdFrom, Way), request: F) -> Self {
+    pub(crate) fn new(client: &'a Client, id_from: IdFrom, way: Way, request: F) -> Self {
         // A program that chose the id may ask for the locks again.
         let is_over = id_from == IdFrom::Program;
         Self { client, request, way, places: Mutex::default(), is_over }
@@ -94,9 +94,8 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> Pending<'a, F> {
     }
 
     /// The request ended with this error. If it does not say whether the locks are held, they go back.
-    pub(crate) fn failed(&mut self, error: ClientError) -> ClientError {
-        self.is_over |= !matches!(error, ClientError::Unknown(_) | ClientError::Protocol(_));
-        error
+    pub(crate) fn failed(&mut self, failed: &AcquireError) {
+        self.is_over |= !matches!(failed.error, ClientError::Unknown(_) | ClientError::Protocol(_));
     }
 }
 
@@ -127,7 +126,7 @@ async fn take_back(
         let mut known = places.subscribe();
         // A repeat under the same request id finds the leases of the first request.
         let on_queued = |queued| places.send_modify(|places| note(places, &queued));
-        let again = take(&client, &request, (IdFrom::Program, way), on_queued);
+        let again = take(&client, &request, IdFrom::Program, way, on_queued);
         lease_ids = tokio::select! {
             answer = again => match answer {
                 Ok((granted, _)) => granted.leases.into_iter().map(|it| it.lease_id).collect(),

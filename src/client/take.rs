@@ -1,7 +1,7 @@
 //! One form for requests for locks, however many they name. A single lock goes through the call for one, which is quicker.
 
 use crate::client::{Client, IdFrom};
-use crate::error::ClientError;
+use crate::error::AcquireError;
 use crate::time::Trust;
 use crate::wait::Queued;
 use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Terms, WithTerms};
@@ -18,9 +18,10 @@ pub(crate) enum Way {
 pub(crate) async fn take(
     client: &Client,
     request: &WithTerms<AcquireManyRequest>,
-    (id_from, way): (IdFrom, Way),
+    id_from: IdFrom,
+    way: Way,
     on_queued: impl FnMut(Queued) + Send,
-) -> Result<(Leases, Trust), ClientError> {
+) -> Result<(Leases, Trust), AcquireError> {
     let WithTerms { request: many, terms } = request;
     let claim = match many.locks.as_slice() {
         [claim] if way == Way::Shortest && *terms == Terms::default() => claim,

@@ -25,7 +25,7 @@ use crate::events::{Broken, Events};
 use crate::race::{Pauses, Report, Turn, after, race};
 use crate::stream::Place;
 use crate::time::ms;
-use crate::wire::Problem;
+use crate::wire::{Freeze, Problem};
 
 /// A node writes at least a comment every 10 s. One that is silent for longer is lost.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
@@ -44,8 +44,10 @@ pub struct Queued {
     /// Where the request stands, and what it waits for.
     pub place: Place,
     /// The id under which [`Client::release`] leaves the queue, or gives the lock back if it was granted
-    /// meanwhile. Nodes of the first release do not tell it.
+    /// meanwhile. Nodes of the first release do not send it.
     pub lease_id: Option<String>,
+    /// The freezes that cover the lock, the widest first. `None` from nodes up to release 0.2.0, which do not send them.
+    pub freezes: Option<Vec<Freeze>>,
 }
 
 impl fmt::Debug for Queued {
@@ -268,8 +270,9 @@ async fn last_event(events: &mut Events, on_queued: OnQueued<'_>) -> Result<Answ
             }
             "queued" => {
                 let lease_id = event.data["lease_id"].as_str().map(str::to_owned);
+                let freezes = serde_json::from_value(event.data["freezes"].clone()).ok();
                 if let Ok(place) = serde_json::from_value(event.data) {
-                    on_queued(Queued { place, lease_id });
+                    on_queued(Queued { place, lease_id, freezes });
                 }
                 continue;
             }

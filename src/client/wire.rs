@@ -28,7 +28,7 @@ pub use many::{AcquireManyRequest, ClaimRequest, HandOverRequest, Leases};
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 pub use mode::Mode;
 pub use plans::{Plan, PlanRemoved, PlanState, PlannedWindow};
-pub use problem::{CycleStep, Fate, Problem};
+pub use problem::{CycleStep, Fate, Problem, ProblemExtensions};
 pub use records::{History, PastGrant, RecentGrants, Value, ValueDeleted, ValueRequest};
 pub use sessions::{Session, SessionClosed, SessionRequest};
 pub use terms::{

@@ -50,6 +50,7 @@ mod rolling;
 mod run;
 mod run_family;
 mod secure;
+mod sentences;
 mod services;
 mod shared;
 mod small_disks;

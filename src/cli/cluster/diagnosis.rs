@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use oarlock_client::ClientError;
-use oarlock_client::wire::{Cluster, Problem};
+use oarlock_client::wire::{Cluster, Problem, ProblemExtensions};
 use oarlock_tls::explain::explain;
 use oarlock_tls::material::authority;
 use rustls::Error;
@@ -54,7 +54,9 @@ pub(crate) const CLEAR_ADVICE: &str =
 impl fmt::Display for Unheard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(problem) => f.write_str(&sentence(problem)),
+            Self::Refused(problem) => {
+                f.write_str(&sentence(problem, &ProblemExtensions::default()))
+            }
             Self::SpeaksTls => f.write_str(TLS_ADVICE),
             Self::SpeaksClear => f.write_str(CLEAR_ADVICE),
             Self::NeedsToken(why)

@@ -7,14 +7,15 @@ use std::future::Future;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-use oarlock_client::stream::{Cause, Place, Why};
-use oarlock_client::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Lease, WithTerms};
-use oarlock_client::{Client, ClientError, Queued, Trust};
+use oarlock_client::stream::{Cause, Place};
+use oarlock_client::wire::{AcquireManyRequest, Freeze, Lease, WithTerms};
+use oarlock_client::{AcquireError, Client, ClientError, Queued, Trust};
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cli::flags::time::{for_people, ms};
+use crate::cli::output::refusal::frozen;
 use crate::cli::output::visible::visible;
 use crate::cli::{Failure, note};
 
@@ -37,14 +38,26 @@ const CLEAR: &str = "\r\x1b[2K";
 #[derive(Clone)]
 pub(crate) struct Wanted {
     pub(crate) with: WithTerms<AcquireManyRequest>,
-    /// Asks for the one lock under its own path.
-    pub(crate) is_single: bool,
+}
+
+/// How a request for locks ended.
+pub(crate) enum WaitEnd {
+    Granted(Vec<Lease>, Trust),
+    Failed(AcquireError),
+    /// A signal ended the wait. The failure says whether the request was taken back.
+    Interrupted(Failure),
 }
 
 /// One place in one queue.
 struct Told {
     queued: Queued,
     at: Instant,
+}
+
+impl Told {
+    fn line(&self, wanted: &Wanted) -> String {
+        line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), wanted.choice())
+    }
 }
 
 /// The newest place in each queue, by the name of the lock.
@@ -63,8 +76,8 @@ impl Wanted {
     }
 
     /// Explains why the locks were not granted. The refusal of a request for one of several names only one.
-    pub(crate) fn failure(&self, error: ClientError) -> Failure {
-        let failure = Failure::from(error);
+    pub(crate) fn failure(&self, failed: AcquireError) -> Failure {
+        let failure = Failure::from(failed);
         match self.choice() {
             Some(count)
                 if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
@@ -98,53 +111,24 @@ impl Wanted {
         &self,
         client: &Client,
         places: &Places,
-    ) -> Result<(Vec<Lease>, Trust), ClientError> {
+    ) -> Result<(Vec<Lease>, Trust), AcquireError> {
         let on_queued = |queued: Queued| {
             let (name, at) = (queued.place.lock.clone(), Instant::now());
             places.send_modify(|places| drop(places.insert(name, Told { queued, at })));
         };
-        let request = &self.with.request;
-        match request.locks.as_slice() {
-            [claim] if self.is_single => {
-                let request = single(claim, request);
-                let granted = client.acquire_observed(&claim.name, request, on_queued).await;
-                granted.map(|(lease, trust)| (vec![lease], trust))
-            }
-            _ => {
-                let granted = client.acquire_with_terms(self.with.clone(), on_queued).await;
-                granted.map(|(granted, trust)| (granted.leases, trust))
-            }
-        }
-    }
-}
-
-/// The request for one of the locks alone.
-fn single(claim: &ClaimRequest, request: &AcquireManyRequest) -> AcquireRequest {
-    let all = request.clone();
-    AcquireRequest {
-        owner: all.owner,
-        ttl_ms: all.ttl_ms,
-        wait_ms: all.wait_ms,
-        mode: claim.mode,
-        permits: claim.permits,
-        limit: claim.limit,
-        lock_delay_ms: claim.lock_delay_ms,
-        session_id: all.session_id,
-        request_id: all.request_id,
-        grace_ms: all.grace_ms,
-        metadata: all.metadata,
+        let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
+        Ok((granted.leases, trust))
     }
 }
 
 /// Asks for locks and waits for the answer. A signal that interrupts it takes the request back, so that the next in line
-/// need not wait for its grace; that is the outer error. The request has a request id; with `is_new`, no other command
-/// uses it.
+/// need not wait for its grace. The request has a request id; with `is_new`, no other command uses it.
 pub(crate) async fn acquire(
     client: &Client,
     wanted: &Wanted,
     is_new: bool,
     interrupted: impl Future<Output = Signal>,
-) -> Result<Result<(Vec<Lease>, Trust), ClientError>, Failure> {
+) -> WaitEnd {
     let (places, began) = (Places::default(), Instant::now());
     let remembered = is_new.then(|| wanted.remembered());
     let last = remembered.as_ref().unwrap_or(wanted);
@@ -154,21 +138,13 @@ pub(crate) async fn acquire(
         signal = interrupted => signal,
         answer = wanted.ask(client, &places) => {
             clear(&places);
-            // After a slow answer several nodes were asked. One may refuse, and another one grant the same
-            // request a moment later, when the lock is free again.
-            let is_refused = matches!(&answer, Err(ClientError::Refused(it))
-                if ["lock-held", "frozen"].contains(&it.kind.as_str()));
-            if !is_refused || began.elapsed() <= SLOW_ANSWER {
-                return Ok(answer);
-            }
-            return Ok(match timeout(LEAVE_DEADLINE, last.ask(client, &places)).await {
-                Ok(Err(ClientError::Refused(it))) if it.status != 429 => answer,
-                Ok(Ok(granted)) => Ok(granted),
-                Ok(Err(_)) | Err(_) => {
-                    let why = "the lock was held, and a node that is silent may still take it";
-                    Err(ClientError::Unknown(why.to_owned()))
+            return match answer {
+                Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
+                Err(failed) if is_held(&failed) && began.elapsed() > SLOW_ANSWER => {
+                    settle(client, last, &places, failed).await
                 }
-            });
+                Err(failed) => WaitEnd::Failed(failed),
+            };
         }
         never = show(places.subscribe(), wanted), if is_terminal() => match never {},
         never = log(places.subscribe(), wanted), if !is_terminal() && may_wait => match never {},
@@ -183,7 +159,31 @@ pub(crate) async fn acquire(
             wanted.names()
         ),
     };
-    Err(Failure::exit(0, text).by_signal(signal))
+    WaitEnd::Interrupted(Failure::exit(0, text).by_signal(signal))
+}
+
+fn is_held(failed: &AcquireError) -> bool {
+    matches!(&failed.error, ClientError::Refused(it) if ["lock-held", "frozen"].contains(&it.kind.as_str()))
+}
+
+/// Makes a slow refusal final by asking once more. Several nodes were asked: one may refuse, and another one grant the
+/// same request a moment later, when the lock is free again.
+async fn settle(
+    client: &Client,
+    wanted: &Wanted,
+    places: &Places,
+    refused: AcquireError,
+) -> WaitEnd {
+    match timeout(LEAVE_DEADLINE, wanted.ask(client, places)).await {
+        Ok(Ok((leases, trust))) => WaitEnd::Granted(leases, trust),
+        Ok(Err(AcquireError { error: ClientError::Refused(it), .. })) if it.status != 429 => {
+            WaitEnd::Failed(refused)
+        }
+        Ok(Err(_)) | Err(_) => {
+            let why = "the lock was held, and a node that is silent may still take it";
+            WaitEnd::Failed(ClientError::Unknown(why.to_owned()).into())
+        }
+    }
 }
 
 /// Leaves the queues, and releases locks that were granted in the meantime. Returns whether nodes confirmed all of it.
@@ -196,7 +196,7 @@ async fn leave(client: &Client, wanted: &Wanted, places: &Places) -> bool {
                 Ok((leases, _)) => {
                     release(client, leases.into_iter().map(|lease| lease.lease_id)).await
                 }
-                Err(error) => matches!(error, ClientError::Refused(_)),
+                Err(failed) => matches!(failed.error, ClientError::Refused(_)),
             },
             _ = known.wait_for(|places| places.len() >= count) => {}
         }
@@ -238,9 +238,7 @@ fn clear(places: &Places) {
 async fn show(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wanted) -> Infallible {
     let mut shown = String::new();
     loop {
-        let place = wanted
-            .place(&places.borrow_and_update())
-            .map(|told| line(&told.queued.place, told.at.elapsed(), wanted.choice()));
+        let place = wanted.place(&places.borrow_and_update()).map(|told| told.line(wanted));
         if let Some(line) = place.filter(|line| *line != shown) {
             // Without wrapping, so that a long line is cut and can be cleared.
             write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
@@ -264,17 +262,11 @@ async fn log(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wante
     sleep(LONG).await;
     loop {
         let holders = |places: &BTreeMap<String, Told>| {
-            let why = wanted.place(places).map(|told| &told.queued.place.why);
-            why.map(|why| {
-                let tokens = why.holders.iter().map(|holder| holder.token).collect::<Vec<_>>();
-                (tokens, is_frozen(why))
-            })
+            wanted.place(places).map(|it| tokens_in_the_way(&it.queued))
         };
         let (text, told) = {
             let places = places.borrow_and_update();
-            let line = wanted
-                .place(&places)
-                .map(|it| line(&it.queued.place, it.at.elapsed(), wanted.choice()));
+            let line = wanted.place(&places).map(|it| it.line(wanted));
             let unheard = || format!("waiting for {}: no node has answered yet", wanted.names());
             (line.unwrap_or_else(unheard), holders(&places))
         };
@@ -288,13 +280,19 @@ async fn log(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wante
     }
 }
 
-/// Whether a freeze keeps the lock from all who wait.
-fn is_frozen(why: &Why) -> bool {
-    why.text.starts_with("frozen: ")
+/// The tokens of the holders and the freezes of a lock.
+fn tokens_in_the_way(queued: &Queued) -> Vec<u64> {
+    let holders = queued.place.why.holders.iter().map(|holder| holder.token);
+    holders.chain(queued.freezes.iter().flatten().map(|freeze| freeze.token)).collect()
 }
 
 /// The place in the queue, the estimated wait, and the holder of the lock. `choice` is how many locks would do.
-fn line(place: &Place, since: Duration, choice: Option<usize>) -> String {
+fn line(
+    place: &Place,
+    freezes: Option<&[Freeze]>,
+    since: Duration,
+    choice: Option<usize>,
+) -> String {
     let left = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
     let left = match left.map(|left| left.as_secs()) {
         None => String::new(),
@@ -302,24 +300,30 @@ fn line(place: &Place, since: Duration, choice: Option<usize>) -> String {
         Some(seconds) => format!(", about {} left", for_people(ms(Duration::from_secs(seconds)))),
     };
     let held = match place.why.holders.as_slice() {
-        _ if is_frozen(&place.why) => place.why.text.clone(),
-        [] => place.why.text.clone(),
-        [one] => format!("held by {}", one.owner),
-        [first, others @ ..] => format!("held by {} and {} more", first.owner, others.len()),
+        [] => None,
+        [one] => Some(format!("held by {}", one.owner)),
+        [first, others @ ..] => Some(format!("held by {} and {} more", first.owner, others.len())),
+    };
+    let why = match (freezes, held) {
+        // Only the sentence of an earlier release names its freezes.
+        (None, _) | (Some([]), None) => place.why.text.clone(),
+        (Some([]), Some(held)) => held,
+        (Some(freezes), None) => format!("frozen: {}", frozen(freezes)),
+        (Some(freezes), Some(held)) => format!("frozen: {}; {held}", frozen(freezes)),
     };
     let (lock, position) = (&place.lock, place.position);
     let text = match choice {
         Some(count) => {
-            format!("waiting for one of {count} locks: place {position} at {lock}{left}; {held}")
+            format!("waiting for one of {count} locks: place {position} at {lock}{left}; {why}")
         }
-        None => format!("waiting for {lock}: place {position}{left}; {held}"),
+        None => format!("waiting for {lock}: place {position}{left}; {why}"),
     };
     visible(&text)
 }
 
 #[cfg(test)]
 mod tests {
-    use oarlock_client::wire::Terms;
+    use oarlock_client::wire::{ClaimRequest, Terms};
 
     use super::*;
 
@@ -338,6 +342,7 @@ mod tests {
     #[test]
     fn the_line_of_a_wait_names_place_estimate_and_holders() {
         let since = Duration::from_secs(5);
+        let line = |place: &Place, since, choice| line(place, Some(&[]), since, choice);
         let expected = "waiting for a: place 2, about 1m left; held by ann";
         assert_eq!(line(&place(Some(65_400), &["ann"]), since, None), expected);
         let expected = "waiting for a: place 2, any moment now; held by ann and 2 more";
@@ -354,13 +359,12 @@ mod tests {
         let refused = || {
             let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
                 "outcome": "not_done", "lock": "a" });
-            ClientError::Refused(serde_json::from_value(problem).expect("a problem"))
+            ClientError::Refused(serde_json::from_value(problem).expect("a problem")).into()
         };
         let locks = ["a", "b"]
             .map(|name| ClaimRequest { name: name.to_owned(), ..ClaimRequest::default() });
         let request = AcquireManyRequest { locks: locks.into(), ..AcquireManyRequest::default() };
-        let mut wanted =
-            Wanted { with: WithTerms { request, terms: Terms::default() }, is_single: false };
+        let mut wanted = Wanted { with: WithTerms { request, terms: Terms::default() } };
         let text = "a was not free within --wait";
         assert_eq!(wanted.failure(refused()).text, text);
         wanted.with.terms.any = Some(true);

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, Terms, TtlMs,
-    WithTerms,
+    AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, TtlMs, WithTerms,
 };
 use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
@@ -16,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
-use crate::cli::cluster::waiting::{self, Wanted};
+use crate::cli::cluster::waiting::{self, WaitEnd, Wanted};
 use crate::cli::flags::checks;
 use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::owner::default_owner;
@@ -110,7 +109,7 @@ impl Acquire {
         let claim = |name| ClaimRequest { name, mode, permits, limit, lock_delay_ms };
         let mut metadata = self.term.metadata();
         let terms = self.terms.into_terms(&mut metadata);
-        let is_single = self.names.len() == 1 && terms == Terms::default();
+
         let request = AcquireManyRequest {
             locks: self.names.into_iter().map(claim).collect(),
             owner,
@@ -121,7 +120,7 @@ impl Acquire {
             grace_ms: self.grace.map(ms),
             metadata: Some(metadata),
         };
-        Wanted { with: WithTerms { request, terms }, is_single }
+        Wanted { with: WithTerms { request, terms } }
     }
 }
 
@@ -142,17 +141,14 @@ pub(crate) async fn acquire(target: &Target, acquire: Acquire) -> Result<(), Fai
         answer = waiting::acquire(&client, &wanted, is_new, signals.next()) => answer,
         never = keep_alive(&client, session) => match never {},
     };
-    // This process ends with the exit code alone, although a signal ended the wait.
-    let answer = answer.map_err(|failure| Failure { signal: None, ..failure })?;
-    let (leases, _) = match answer {
-        Ok(granted) => granted,
-        Err(error) => {
-            let failure = match error {
-                ClientError::Unknown(_) => repeatable(error, &again),
-                _ => wanted.failure(error),
-            };
-            return Err(with_freezes(target, failure).await);
+    let leases = match answer {
+        WaitEnd::Granted(leases, _) => leases,
+        WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
+            return Err(repeatable(failed.error, &again));
         }
+        WaitEnd::Failed(failed) => return Err(wanted.failure(failed)),
+        // This process ends with the exit code alone, although a signal ended the wait.
+        WaitEnd::Interrupted(failure) => return Err(Failure { signal: None, ..failure }),
     };
     match leases.as_slice() {
         [lease] => target.show(lease, granted),
@@ -169,18 +165,6 @@ async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
         let ttl_ms = client.renew_session(&session_id).await.map_or(0, |session| session.ttl_ms);
         sleep(Duration::from_millis(ttl_ms / 3).max(RENEW_PAUSE_MIN)).await;
     }
-}
-
-/// Adds the freezes to a problem in JSON.
-async fn with_freezes(target: &Target, mut failure: Failure) -> Failure {
-    let frozen = failure.problem.as_ref().filter(|it| it.kind == "frozen");
-    let lock = frozen.and_then(|it| it.lock.clone()).filter(|_| target.is_json());
-    if let Some(lock) = lock
-        && let Ok(freezes) = target.client().freezes_over(&lock).await
-    {
-        failure.freezes = freezes.freezes;
-    }
-    failure
 }
 
 /// Adds the arguments with which a command of unknown outcome can be repeated without a second effect.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use oarlock_client::stream::{Cause, Why};
+use oarlock_client::stream::Cause;
 use oarlock_client::wire::{Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Waiter};
 
 use crate::cli::Failure;
@@ -34,8 +34,11 @@ pub(crate) async fn inspect(target: &Target, inspect: Inspect) -> Result<(), Fai
 fn describe(inspected: &InspectedLock) -> String {
     let lock = &inspected.lock;
     let mut text = format!("{}  {}\n", lock.lock, state(lock));
-    let is_told = |why: &&Why| why.cause == Cause::LockDelay || !why.text.starts_with("frozen: ");
-    if let Some(why) = lock.why.as_ref().filter(|why| !is_told(why)) {
+    // The first line has the reason of a lock that is closed.
+    if let Some(why) = &lock.why
+        && why.cause != Cause::LockDelay
+        && !inspected.freezes.is_empty()
+    {
         let _infallible = writeln!(text, "  {}", in_one_line(&why.text));
     }
     if let Some(build) = inspected.newest_build {

@@ -3,11 +3,12 @@
 
 use std::process::ExitCode;
 
-use oarlock_client::ClientError;
-use oarlock_client::wire::{Freeze, Problem};
+use oarlock_client::wire::{Problem, ProblemExtensions};
+use oarlock_client::{AcquireError, ClientError};
 use oarlock_node::NodeError;
 use oarlock_node::config::ConfigErrors;
 use rustix::process::Signal;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::output::refusal::{self, NEVER, NOT_DONE, NOT_NOW, UNKNOWN};
@@ -27,8 +28,8 @@ pub(crate) struct Failure {
     pub(crate) text: String,
     /// What the cluster answered.
     pub(crate) problem: Option<Box<Problem>>,
-    /// Of a lock that is frozen: the freezes that cover it, as the API names them with the problem.
-    pub(crate) freezes: Vec<Freeze>,
+    /// The further fields of that answer.
+    pub(crate) extensions: ProblemExtensions,
     /// Whether standard output has a result already, which a problem must not follow.
     pub(crate) has_result: bool,
     /// The signal that ended the command, by which this process ends as well.
@@ -39,7 +40,8 @@ impl Failure {
     /// A failure with this exit code.
     pub(crate) fn exit(code: u8, text: impl Into<String>) -> Self {
         let text = text.into();
-        Self { code, text, problem: None, freezes: Vec::new(), has_result: false, signal: None }
+        let extensions = ProblemExtensions::default();
+        Self { code, text, problem: None, extensions, has_result: false, signal: None }
     }
 
     /// The command has to be changed.
@@ -127,38 +129,49 @@ impl Failure {
 
     /// The answer of the cluster, or a problem of the same shape with the closest HTTP status.
     pub(crate) fn as_json(&self) -> Value {
-        let answered = self.problem.as_ref().and_then(|it| serde_json::to_value(it).ok());
-        let answered = answered.map(|mut problem| {
-            if !self.freezes.is_empty() {
-                problem["freezes"] = json!(self.freezes);
-            }
-            problem
-        });
-        answered.unwrap_or_else(|| {
-            let (kind, title, status) = match self.code {
-                NOT_NOW => ("refused", "The command was refused", 409),
-                NEVER => ("usage", "The command or its configuration is wrong", 400),
-                NOT_DONE => ("unreachable", "No node or no leader was reached", 503),
-                UNKNOWN => ("unknown-outcome", "The outcome is unknown", 504),
-                NODE => ("node-failed", "The node could not start or go on", 500),
-                _ => ("interrupted", "The command was interrupted", 500),
-            };
-            let is_unknown = matches!(self.code, UNKNOWN | INTERRUPTED);
-            let outcome = if is_unknown { "unknown" } else { "not_done" };
-            json!({
-                "type": kind, "title": title, "status": status, "detail": self.text,
-                "outcome": outcome,
-            })
+        if let Some(problem) = &self.problem {
+            return json!(ProblemBody { problem, extensions: &self.extensions });
+        }
+        let (kind, title, status) = match self.code {
+            NOT_NOW => ("refused", "The command was refused", 409),
+            NEVER => ("usage", "The command or its configuration is wrong", 400),
+            NOT_DONE => ("unreachable", "No node or no leader was reached", 503),
+            UNKNOWN => ("unknown-outcome", "The outcome is unknown", 504),
+            NODE => ("node-failed", "The node could not start or go on", 500),
+            _ => ("interrupted", "The command was interrupted", 500),
+        };
+        let is_unknown = matches!(self.code, UNKNOWN | INTERRUPTED);
+        let outcome = if is_unknown { "unknown" } else { "not_done" };
+        json!({
+            "type": kind, "title": title, "status": status, "detail": self.text,
+            "outcome": outcome,
         })
     }
 }
 
+/// A refusal as the node sent it.
+#[derive(Serialize)]
+struct ProblemBody<'a> {
+    #[serde(flatten)]
+    problem: &'a Problem,
+    #[serde(flatten)]
+    extensions: &'a ProblemExtensions,
+}
+
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
+        AcquireError::from(error).into()
+    }
+}
+
+impl From<AcquireError> for Failure {
+    fn from(failed: AcquireError) -> Self {
+        let AcquireError { error, extensions, .. } = failed;
         match error {
             ClientError::Refused(problem) => {
-                let failure = Self::exit(refusal::exit_code(&problem), refusal::sentence(&problem));
-                Self { problem: Some(problem), ..failure }
+                let text = refusal::sentence(&problem, &extensions);
+                let failure = Self::exit(refusal::exit_code(&problem), text);
+                Self { problem: Some(problem), extensions, ..failure }
             }
             ClientError::Unreachable(_) => {
                 Self::unreachable(format!("{error}; check --endpoint, and `oarlock status`"))

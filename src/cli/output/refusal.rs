@@ -1,8 +1,9 @@
 //! What a refusal of the cluster means on the command line: its exit code, and a sentence that names flags
 //! where the API names fields.
+//!
+//! Facts come from fields. The sentences of a node (`detail`, `why.text`) may change, so they are shown whole or not at all.
 
-use oarlock_client::stream::Cause;
-use oarlock_client::wire::{Fate, Holder, Problem};
+use oarlock_client::wire::{Fate, Freeze, Problem, ProblemExtensions};
 
 use crate::cli::flags::time::for_people;
 use crate::cli::output::visible::in_one_line;
@@ -50,9 +51,9 @@ fn of_status(status: u16) -> u8 {
 }
 
 /// The refusal as a sentence for the user. Keeps sentences of the API that name no field.
-pub(crate) fn sentence(problem: &Problem) -> String {
+pub(crate) fn sentence(problem: &Problem, extensions: &ProblemExtensions) -> String {
     let fixed = fixed(&problem.kind).map(str::to_owned);
-    fixed.or_else(|| of_fields(problem)).unwrap_or_else(|| problem.detail.clone())
+    fixed.or_else(|| of_fields(problem, extensions)).unwrap_or_else(|| problem.detail.clone())
 }
 
 fn fixed(kind: &str) -> Option<&'static str> {
@@ -85,28 +86,27 @@ fn fixed(kind: &str) -> Option<&'static str> {
     })
 }
 
-fn of_fields(problem: &Problem) -> Option<String> {
+fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
     let lock = problem.lock.as_deref();
     Some(match problem.kind.as_str() {
         "lock-held" => {
             let why = in_the_way(problem)?;
             format!("{}: {why}; add --wait 5m to stand in the queue", lock?)
         }
-        "frozen" => {
-            let why =
-                problem.detail.split_once(" is frozen: ")?.1.split("; pass wait_ms").next()?;
+        "frozen" if !extensions.freezes.is_empty() => {
+            let first = problem.holders.iter().flatten().next();
+            let held = first.map(|it| format!("; {} still holds it", it.owner)).unwrap_or_default();
             format!(
-                "{} is frozen: {why}; add --wait 5m to wait, or --override REASON if you may",
-                lock?
+                "{} is frozen: {}{held}; add --wait 5m to wait, or --override REASON if you may",
+                lock?,
+                frozen(&extensions.freezes)
             )
         }
-        "superseded" if lock.is_none() => {
-            let build = problem.detail.split(' ').nth(1)?;
-            format!(
-                "build {build} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
-                 --build out"
-            )
-        }
+        "superseded" => format!(
+            "build {} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
+             --build out",
+            extensions.newer_build?
+        ),
         "wait-timeout" => match in_the_way(problem) {
             Some(why) => format!("{} was not free within --wait: {why}", lock?),
             None => format!("{} was not free within --wait", lock?),
@@ -139,45 +139,23 @@ fn of_fields(problem: &Problem) -> Option<String> {
     })
 }
 
-/// What prevents the grant of a lock: its holders, or its lock-delay.
+/// What prevents the grant of a lock, in the words of the node: its holders, its freezes, or its lock-delay.
 fn in_the_way(problem: &Problem) -> Option<String> {
-    let why = problem.why.as_deref();
-    let names_freeze = |text: &str| text.starts_with("frozen: ");
-    if let Some(why) = why.filter(|it| it.cause == Cause::LockDelay || names_freeze(&it.text)) {
-        return Some(why.text.clone());
-    }
-    let waiting = match problem.queue_length {
-        None | Some(0) => String::new(),
-        Some(1) => ", 1 waits".to_owned(),
-        Some(more) => format!(", {more} wait"),
-    };
-    let Some(first) = problem.holders.as_ref().and_then(|holders| holders.first()) else {
-        return why.map(|why| why.text.clone());
-    };
-    let others = match problem.holder_count.unwrap_or(1).saturating_sub(1) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    let reason = first.metadata.get("reason").map(|text| format!(": \"{}\"", in_one_line(text)));
-    let job = first.metadata.get("job").or_else(|| first.metadata.get("url"));
-    let said = [reason, job.map(|job| format!(" {}", in_one_line(job)))]
-        .into_iter()
-        .flatten()
-        .collect::<String>();
-    Some(format!("held by {}{others}{said}{waiting}", holder(first)))
+    problem.why.as_ref().map(|why| in_one_line(&why.text))
 }
 
-fn holder(holder: &Holder) -> String {
-    let renewed = if holder.renewed_ms_ago < holder.held_ms {
-        format!(", renewed {} ago", for_people(holder.renewed_ms_ago))
-    } else {
-        String::new()
+/// Who froze a lock, until when and why, as part of a sentence.
+pub(crate) fn frozen(freezes: &[Freeze]) -> String {
+    let one = |freeze: &Freeze| {
+        let end = freeze.ends_in_ms.map_or_else(
+            || "until it is lifted".to_owned(),
+            |ms| format!("for {} more", for_people(ms)),
+        );
+        let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
+        let reason = freeze.reason.as_ref().map(|it| format!(": \"{it}\"")).unwrap_or_default();
+        format!("`{}` by {} since {since} UTC, {end}{reason}", freeze.name, freeze.owner)
     };
-    let left = holder.remaining_ms.map_or_else(
-        || "without expiry".to_owned(),
-        |ms| format!("{} left unless renewed", for_people(ms)),
-    );
-    format!("{} (token {}{renewed}, {left})", holder.owner, holder.token)
+    in_one_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
 }
 
 #[cfg(test)]
@@ -316,18 +294,12 @@ mod tests {
     }
 
     #[test]
-    fn sentences_name_flags_and_show_durations_in_two_units() {
-        let holder = json!({
-            "owner": "ci", "mode": "exclusive", "token": 7, "since": "s", "held_ms": 5_000,
-            "renewed_ms_ago": 5_000, "remaining_ms": 86_390_000, "in_session": false,
-        });
-        let fields = json!({
-            "lock": "a", "holders": [holder], "holder_count": 2, "queue_length": 3,
-        });
+    fn sentences_name_flags() {
+        let sentence = |problem: &Problem| sentence(problem, &ProblemExtensions::default());
+        let why = json!({ "cause": "held", "text": "held by\nci", "holders": [], "ahead": 0 });
+        let fields = json!({ "lock": "a", "why": why });
         let held = sentence(&problem("lock-held", 409, fields.clone()));
-        let expected = "a: held by ci (token 7, 23h 59m left unless renewed) and 1 more, 3 wait; add \
-                        --wait 5m to stand in the queue";
-        assert_eq!(held, expected);
+        assert_eq!(held, "a: held by\\nci; add --wait 5m to stand in the queue");
         assert!(sentence(&problem("wait-timeout", 409, fields)).contains("within --wait: held by"));
         let limit = sentence(&problem("permit-limit-differs", 409, json!({ "limit": 5 })));
         assert!(limit.contains("--limit 5"), "{limit}");
@@ -336,7 +308,7 @@ mod tests {
         let closed = problem("lock-held", 409, json!({ "lock": "a", "why": why }));
         assert!(sentence(&closed).starts_with(&format!("a: {text}; add --wait")), "{closed:?}");
         // Without the fields, and for types that this program does not know.
-        for kind in ["lock-held", "deadlock", "lock-frozen"] {
+        for kind in ["lock-held", "deadlock", "frozen", "superseded", "lock-frozen"] {
             assert_eq!(sentence(&problem(kind, 409, json!({}))), "as the API says");
         }
     }

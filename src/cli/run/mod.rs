@@ -37,7 +37,7 @@ use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX, WAIT_MS_MAX};
 
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::target::Target;
-use crate::cli::cluster::waiting::{self, Wanted};
+use crate::cli::cluster::waiting::{self, WaitEnd, Wanted};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::plans;
 use crate::cli::flags::checks;
@@ -237,22 +237,26 @@ impl Run {
         loop {
             let left = until.saturating_sub(since_boot());
             let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let wanted = Wanted { with: self.request(wait), is_single: false };
+            let wanted = Wanted { with: self.request(wait) };
             let asked = waiting::acquire(client, &wanted, true, interruption(signals, terminal));
-            match asked.await? {
-                Ok((leases, trust)) => {
+            let failed = match asked.await {
+                WaitEnd::Granted(leases, trust) => {
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
                 }
-                Err(ClientError::Refused(problem))
+                WaitEnd::Failed(failed) => failed,
+                WaitEnd::Interrupted(failure) => return Err(failure),
+            };
+            match &failed.error {
+                ClientError::Refused(problem)
                     if problem.kind == "wait-timeout" && wait < left
                     // No node could be reached for longer than the place in the queue lasted.
                     || problem.kind == "lease-gone" && since_boot() < until => {}
-                Err(ClientError::Unknown(why)) => {
+                ClientError::Unknown(why) => {
                     let ttl = for_people(ms(self.ttl));
                     let text = format!("{why}; if the lock was granted, it is free after {ttl}");
                     return Err(Failure::unknown(text));
                 }
-                Err(error) => return Err(wanted.failure(error)),
+                _ => return Err(wanted.failure(failed)),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Holder, Why};
+use super::{Freeze, Holder, Why};
 
 /// Whether a refused call happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +84,20 @@ impl Problem {
             cycle: None,
         }
     }
+}
+
+/// Further fields of an error, in the same JSON object as its [`Problem`]. New fields go here, because programs
+/// construct and match a `Problem` with all its fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProblemExtensions {
+    /// Of `frozen` and `wait-timeout`: the freezes that cover the lock, the widest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub freezes: Vec<Freeze>,
+    /// Of `superseded`, for a request that did not wait: the build that was granted the lock or waits for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_build: Option<u64>,
 }
 
 /// One session of a circle of waits.

@@ -1,9 +1,10 @@
 //! What a request for locks may ask for besides them, and freezes.
 
+use std::borrow::Cow;
 use std::marker::PhantomData;
 
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
+use serde::de::value::{self, MapAccessDeserializer, StrDeserializer};
+use serde::de::{self, DeserializeSeed, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Holder, Lock, Locks, Metadata, Plan, Staleness, TtlMs, metadata};
@@ -38,6 +39,10 @@ pub struct Terms {
 }
 
 impl Terms {
+    /// The fields that [`Self::read`] knows, for the error about an unknown field.
+    const NAMES: &str =
+        "`any`, `build`, `max_hold_ms`, `min_hold_ms`, `override`, `priority`, `under`";
+
     /// Reads the field with this name. Returns whether there is one.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, from: &mut A) -> Result<bool, A::Error> {
         match name {
@@ -106,6 +111,11 @@ struct Others<'t, A> {
     terms: &'t mut Terms,
 }
 
+/// The name of a field, which borrows from the input where it can.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
     type Error = A::Error;
 
@@ -113,9 +123,12 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
-        while let Some(name) = self.fields.next_key::<String>()? {
+        while let Some(FieldName(name)) = self.fields.next_key()? {
             if !self.terms.read(&name, &mut self.fields)? {
-                return seed.deserialize(name.into_deserializer()).map(Some);
+                let field = seed.deserialize(StrDeserializer::<value::Error>::new(&name));
+                return field.map(Some).map_err(|unknown| {
+                    de::Error::custom(format!("{unknown}, or one of the terms {}", Terms::NAMES))
+                });
             }
         }
         Ok(None)

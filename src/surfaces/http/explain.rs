@@ -2,6 +2,7 @@
 
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::Freeze;
+use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Contention, Ended, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
@@ -30,10 +31,15 @@ impl<R: Replicator> App<R> {
         self.estimated(why, contention, now)
     }
 
+    /// The freezes that cover a lock, as this node knows them.
+    pub(crate) fn freezes_over(&self, lock: &LockName, now: LeaseTime) -> Vec<Freeze> {
+        let (freezes, _) = self.service.coordination_of(self.caller(), lock);
+        freezes.iter().map(|it| translate::freeze(it, now)).collect()
+    }
+
     fn estimated(&self, why: Why, contention: &Contention, now: LeaseTime) -> Why {
-        let (freezes, _) = self.service.coordination_of(self.caller(), &contention.name);
+        let freezes = self.freezes_over(&contention.name, now);
         if !freezes.is_empty() {
-            let freezes: Vec<_> = freezes.iter().map(|it| translate::freeze(it, now)).collect();
             return frozen(why, &freezes);
         }
         let position = why.ahead.saturating_add(1);

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::command;
 use crate::http::app::App;
 use crate::http::wire::error::Refusal;
-use crate::http::wire::{body, contention, translate};
+use crate::http::wire::{body, contention};
 use crate::net::http::encode;
 
 /// How often the leader is asked until this node knows the same, and the pause in between.
@@ -32,7 +32,7 @@ pub(crate) async fn acquire<R: Replicator>(
     lock: LockName,
     body: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
-    let WithTerms { request, terms } = body::parse_with_terms(body)?;
+    let WithTerms { request, terms } = body::parse(body)?;
     let acquire = command::acquire(app, lock.clone(), request, None).await?;
     let asked = command::with_terms(command::alone(acquire), &terms)?;
     let mut obstacles = rights(app, &lock, &asked.terms);
@@ -61,9 +61,7 @@ pub(crate) async fn acquire<R: Replicator>(
         }
         let (is_frozen, newer_build) = app.service.kept_out(&lock, &asked.terms);
         if is_frozen {
-            let (freezes, _) = app.service.coordination_of(app.caller(), &lock);
-            let freezes: Vec<_> =
-                freezes.iter().map(|it| translate::freeze(it, view.now)).collect();
+            let freezes = app.freezes_over(&lock, view.now);
             obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
         }
         if let Some(newer) = newer_build {

@@ -91,7 +91,8 @@ async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> Refusal {
         Ok(Reply { now, body: view }) => {
             let contention = contention::of_view(&view);
             let why = app.why(&contention, now).await;
-            Refusal::wait_timeout(ended, Some(&contention), now).because(why)
+            let freezes = app.freezes_over(&ended.name, now);
+            Refusal::wait_timeout(ended, Some(&contention), now).because(why).under(freezes)
         }
         Err(_) => Refusal::wait_timeout(ended, None, LeaseTime::default()),
     }

@@ -49,7 +49,7 @@ pub(crate) async fn acquire<R: Replicator>(
     idempotency_key: Option<&str>,
     body: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
-    let WithTerms { mut request, terms } = body::parse_with_terms::<wire::AcquireRequest>(body)?;
+    let WithTerms { mut request, terms } = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
     if !may_wait {
         request.wait_ms = None;
     }
@@ -74,7 +74,7 @@ pub(crate) async fn acquire_with_events<R: Replicator>(
     idempotency_key: Option<&str>,
     body: &[u8],
 ) -> Result<Response, Refusal> {
-    let WithTerms { request, terms } = body::parse_with_terms(body)?;
+    let WithTerms { request, terms } = body::parse(body)?;
     let acquire = command::acquire(app, lock, request, idempotency_key).await?;
     wait::respond(Wait::one(app, command::one(acquire, &terms)?), |grant, now| {
         translate::lease(grant, now)

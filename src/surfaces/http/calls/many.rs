@@ -21,7 +21,7 @@ pub(crate) async fn acquire<R: Replicator>(
 ) -> Result<Response, Refusal> {
     request.query(&[])?;
     let body = request.bytes().await?;
-    let WithTerms { request: wanted, terms } = body::parse_with_terms(&body)?;
+    let WithTerms { request: wanted, terms } = body::parse(&body)?;
     let key = request.idempotency_key()?;
     let acquire = command::acquire_many(&request.app, wanted, key).await?;
     let many = command::many(acquire, &terms)?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::response::Response;
 use bytes::Bytes;
 use oarlock_client::stream::Place;
+use oarlock_client::wire::Freeze;
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName, RequestId, Token};
 use oarlock_core::outcome::Grant;
@@ -60,6 +61,8 @@ struct QueuedEvent {
     #[serde(flatten)]
     place: Place,
     lease_id: String,
+    /// Sent also when it is empty, so that a client can distinguish a node that does not send it.
+    freezes: Vec<Freeze>,
 }
 
 /// What a wait brings next.
@@ -178,7 +181,8 @@ impl Queued {
         let estimate_ms = why.estimate_ms;
         let place = Place { lock: self.name.to_string(), position, estimate_ms, why };
         let lease_id = self.lease_id.to_string();
-        Some(sse::event("queued", None, &QueuedEvent { place, lease_id }))
+        let freezes = app.freezes_over(&self.name, ranked.view.now);
+        Some(sse::event("queued", None, &QueuedEvent { place, lease_id, freezes }))
     }
 }
 

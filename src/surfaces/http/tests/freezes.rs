@@ -47,8 +47,11 @@ async fn a_waiter_gets_the_lock_when_the_freeze_ends() {
     let freeze = r#"{"name":"/","owner":"anna","for_ms":5000,"except":["status"]}"#;
     node.post("/v1/freezes", freeze).await.ok();
     node.post("/v1/locks/status", CI).await.ok();
+    let brief = r#"{"owner":"ci","ttl_ms":60000,"wait_ms":1000}"#;
+    let timed_out = node.post("/v1/locks/prod/web", brief).await.refused(409, "wait-timeout");
+    assert_eq!(timed_out["freezes"][0]["owner"], "anna");
     let waits = r#"{"owner":"ci","ttl_ms":60000,"wait_ms":60000}"#;
-    assert_eq!(node.post("/v1/locks/prod/web", waits).await.ok()["waited_ms"], 5_000);
+    assert_eq!(node.post("/v1/locks/prod/web", waits).await.ok()["waited_ms"], 4_000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,7 +75,8 @@ async fn an_older_build_learns_that_it_is_superseded() {
     let (older, newer) = tokio::join!(older, newer);
     assert_eq!(older.refused(412, "superseded")["how"], "superseded");
     assert_eq!(newer["owner"], "ci");
-    node.post("/v1/locks/web", &build(11, 0)).await.refused(412, "superseded");
+    let late = node.post("/v1/locks/web", &build(11, 0)).await.refused(412, "superseded");
+    assert_eq!(late["newer_build"], 12);
     assert_eq!(node.get("/v1/locks/web").await.ok()["newest_build"], 12);
 }
 

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use bytes::Bytes;
-use oarlock_client::wire::{Nothing, Terms, WithTerms};
+use oarlock_client::wire::Nothing;
 use oarlock_text::text;
 use serde::de::DeserializeOwned;
 
@@ -46,23 +46,6 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
         None => return Err(Refusal::bad_request("the body is empty; send a JSON object")),
     }
     serde_json::from_str(json).or_else(|error| parse_again(json, &error))
-}
-
-/// What the message about an unknown field lacks.
-const TERMS: &str = ", or one of the terms `any`, `build`, `max_hold_ms`, `min_hold_ms`, `override`, `priority`, `under`";
-
-/// Reads a request that may have terms. Most have none, and are read as before.
-pub(crate) fn parse_with_terms<T: DeserializeOwned>(bytes: &[u8]) -> Result<WithTerms<T>, Refusal> {
-    match parse(bytes) {
-        Ok(request) => Ok(WithTerms { request, terms: Terms::default() }),
-        Err(_) => parse(bytes).map_err(|refusal| {
-            refusal.with(|problem| {
-                if problem.detail.contains("unknown field") {
-                    problem.detail.push_str(TERMS);
-                }
-            })
-        }),
-    }
 }
 
 /// Reads a refused text again with its whole numbers in digits alone, as serde wants them.

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
-use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem};
+use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
 use oarlock_core::ids::{Invalid, Reason};
 use oarlock_service::error::ServiceError;
 use serde::Serialize;
@@ -33,16 +33,15 @@ struct Parts {
 pub(crate) struct Body {
     #[serde(flatten)]
     problem: Problem,
-    /// Of `frozen`: the freezes that cover the lock, the widest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    freezes: Vec<Freeze>,
+    #[serde(flatten)]
+    extensions: ProblemExtensions,
 }
 
 impl ProblemKind {
     /// Refuses a request. `detail` is a sentence that a person can act on.
     pub(crate) fn refuse(self, detail: impl Into<String>) -> Refusal {
         let problem = Problem::new(self.name, self.title, self.status, detail.into());
-        let body = Body { problem, freezes: Vec::new() };
+        let body = Body { problem, extensions: ProblemExtensions::default() };
         Refusal(Box::new(Parts { problem: body, retry_after: self.is_temporary(), closes: false }))
     }
 }
@@ -90,6 +89,12 @@ impl Refusal {
             }
             problem.why = Some(Box::new(why));
         })
+    }
+
+    /// Adds the freezes that cover the lock.
+    pub(crate) fn under(mut self, freezes: Vec<Freeze>) -> Self {
+        self.0.problem.extensions.freezes = freezes;
+        self
     }
 
     /// Adds the reason that an operator gave.

@@ -69,10 +69,7 @@ impl Refusal {
                 "the cluster has used all tokens below 2^53 and cannot grant locks any more",
             ),
             Rejection::Frozen(frozen) => Self::frozen(frozen, now),
-            Rejection::Superseded { build } => SUPERSEDED.refuse(format!(
-                "build {build} was granted this lock or waits for it, and no older build may follow; for a \
-                 rollback, leave `build` out",
-            )),
+            Rejection::Superseded { build } => Self::superseded(*build),
             Rejection::FreezesFull { limit } => full(FREEZES_FULL, "freezes", limit),
             // No call of this surface writes records or payloads, and the service reports a quota as
             // an error.
@@ -152,8 +149,15 @@ impl Refusal {
             frozen.lock.name,
             contention::frozen(&freezes),
         );
-        let mut refusal = FROZEN.refuse(detail).about(&frozen.lock, now);
-        refusal.0.problem.freezes = freezes;
+        FROZEN.refuse(detail).about(&frozen.lock, now).under(freezes)
+    }
+
+    fn superseded(build: u64) -> Self {
+        let mut refusal = SUPERSEDED.refuse(format!(
+            "build {build} was granted this lock or waits for it, and no older build may follow; for a \
+             rollback, leave `build` out",
+        ));
+        refusal.0.problem.extensions.newer_build = Some(build);
         refusal
     }
 

@@ -1,0 +1,139 @@
+//! The commands take facts from fields, never from the sentences of a node, which may change with each release.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// What the mock node says to people. No release has these words.
+const SENTENCE: &str = "the gate is shut for now";
+const FREEZE: &str = "`prod/` by anna since 2026-01-02 03:04 UTC, for 2h more: \"migration\"";
+const DEADLINE: Duration = Duration::from_mins(1);
+
+fn freezes() -> Value {
+    json!([{
+        "name": "prod/", "owner": "anna", "reason": "migration", "token": 3,
+        "since": "2026-01-02T03:04:05Z", "ends_in_ms": 7_200_000, "except": [], "metadata": {},
+    }])
+}
+
+fn holder() -> Value {
+    json!({
+        "owner": "ben", "mode": "exclusive", "token": 2, "since": "2026-01-02T03:00:00Z",
+        "held_ms": 1, "remaining_ms": null, "in_session": false,
+    })
+}
+
+fn why() -> Value {
+    json!({ "cause": "held", "text": SENTENCE, "holders": [holder()], "ahead": 0 })
+}
+
+fn problem(kind: &str, status: u16) -> Value {
+    json!({ "type": kind, "title": "No", "status": status, "detail": SENTENCE, "outcome": "not_done" })
+}
+
+/// A command whose only endpoint is a mock node that gives this answer to every request.
+async fn command(status: u16, content_type: &'static str, body: String) -> Command {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+    let address = listener.local_addr().expect("read the address");
+    let status = StatusCode::from_u16(status).expect("a valid status");
+    let answer = (status, [(CONTENT_TYPE, content_type)], body);
+    let node = Router::new().fallback(move |_request: String| async move { answer });
+    tokio::spawn(async move { axum::serve(listener, node).await });
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.env("OARLOCK_ENDPOINTS", address.to_string()).kill_on_drop(true);
+    command
+}
+
+/// Standard output and standard error of a command that gets this answer.
+async fn printed(answer: &Value, arguments: &[&str]) -> (String, String) {
+    let status = answer["status"].as_u64().map_or(200, |status| status as u16);
+    let mut command = command(status, "application/json", answer.to_string()).await;
+    let output = command.args(arguments).output().await.expect("run oarlock");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    (text(&output.stdout), text(&output.stderr))
+}
+
+/// The first line that `oarlock acquire` logs about a wait with this place.
+async fn line_of_wait(place: &Value) -> String {
+    let event = format!("event: queued\ndata: {place}\n\n");
+    let mut command = command(200, "text/event-stream", event).await;
+    command.args(["acquire", "prod/web", "--wait", "5m"]).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("start oarlock");
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let with_place = async {
+        loop {
+            let line = lines.next_line().await.expect("read the log").expect("the wait goes on");
+            if line.contains("place 1") {
+                return line;
+            }
+        }
+    };
+    timeout(DEADLINE, with_place).await.expect("the command logs its place")
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_freeze_from_its_field() {
+    let mut frozen = problem("frozen", 409);
+    frozen["lock"] = "prod/web".into();
+    frozen["holders"] = json!([holder()]);
+    frozen["freezes"] = freezes();
+    for arguments in [&["acquire", "prod/web"][..], &["run", "prod/web", "--", "true"]] {
+        let (json, text) = printed(&frozen, &[&["--output", "json"], arguments].concat()).await;
+        let expected = format!("prod/web is frozen: {FREEZE}; ben still holds it; add --wait");
+        assert!(text.contains(&expected), "{text}");
+        let shown: Value = serde_json::from_str(&json).expect("a problem in JSON");
+        assert_eq!(shown["freezes"], freezes());
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_newer_build_from_its_field_or_shows_the_whole_sentence() {
+    let arguments = ["acquire", "prod/web", "--build", "41"];
+    let mut superseded = problem("superseded", 412);
+    let (_, without_field) = printed(&superseded, &arguments).await;
+    assert_eq!(without_field, format!("oarlock: {SENTENCE}\n"));
+    superseded["newer_build"] = 42.into();
+    let (_, text) = printed(&superseded, &arguments).await;
+    assert!(text.contains("build 42 was granted") && text.contains("--build"), "{text}");
+}
+
+#[tokio::test]
+async fn a_wait_that_timed_out_shows_the_whole_reason() {
+    let mut timed_out = problem("wait-timeout", 409);
+    timed_out["lock"] = "prod/web".into();
+    timed_out["holders"] = json!([holder()]);
+    timed_out["why"] = why();
+    let (_, text) = printed(&timed_out, &["acquire", "prod/web", "--wait", "1s"]).await;
+    assert!(text.contains(&format!("prod/web was not free within --wait: {SENTENCE}")), "{text}");
+}
+
+#[tokio::test]
+async fn inspect_shows_the_reason_of_a_held_lock_if_it_is_frozen() {
+    let mut lock = json!({
+        "lock": "prod/web", "held": true, "holders": [holder()], "holder_count": 1, "waiters": [],
+        "queue_length": 0, "last_token": 2, "token_ceiling": 9, "revision": 3, "why": why(),
+    });
+    let (held, _) = printed(&lock, &["inspect", "prod/web"]).await;
+    assert!(held.contains("holder  ben") && !held.contains(SENTENCE), "{held}");
+    lock["freezes"] = freezes();
+    let (frozen, _) = printed(&lock, &["inspect", "prod/web"]).await;
+    assert!(frozen.contains(SENTENCE), "{frozen}");
+}
+
+#[tokio::test]
+async fn a_wait_names_the_freeze_from_its_field_or_shows_the_whole_sentence() {
+    let without_field = json!({ "lock": "prod/web", "position": 1, "why": why() });
+    let mut with_field = without_field.clone();
+    with_field["freezes"] = freezes();
+    let (earlier, present) = tokio::join!(line_of_wait(&without_field), line_of_wait(&with_field));
+    assert!(earlier.ends_with(&format!("place 1; {SENTENCE}")), "{earlier}");
+    assert!(present.ends_with(&format!("place 1; frozen: {FREEZE}; held by ben")), "{present}");
+}
