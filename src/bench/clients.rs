@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::bench::plan::{KEPT_TTL, Plan, Workload};
+use crate::bench::plan::{BenchPlan, KEPT_TTL, Workload};
 use crate::bench::schedule::{Pacer, Schedule};
 use crate::bench::tally::{Tally, Timed, micros};
-use crate::bench::wire::{Connection, Id, Keeper, Trouble};
+use crate::bench::wire::{BenchConnection, Id, Keeper, Trouble};
 
 /// Pause of a client after an error. A dead node refuses connections at once, so the client would spin.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -38,7 +38,7 @@ pub(super) struct Run {
 
 impl Run {
     /// Starts the run now, with the warm-up.
-    pub(super) fn new(plan: &Plan, stop: &Arc<AtomicBool>) -> Self {
+    pub(super) fn new(plan: &BenchPlan, stop: &Arc<AtomicBool>) -> Self {
         let origin = Instant::now();
         let start = origin + plan.warmup;
         let operations = plan.operations;
@@ -81,7 +81,7 @@ impl Run {
 /// One client with its connection.
 pub(super) struct Client {
     number: usize,
-    connection: Connection,
+    connection: BenchConnection,
     /// Prefix of all lock names of this run.
     prefix: Arc<str>,
     /// Part of the lock names. It changes after an error, because the client may still hold the old names.
@@ -95,10 +95,10 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(number: usize, plan: &Plan, prefix: &Arc<str>) -> Self {
+    pub(super) fn new(number: usize, plan: &BenchPlan, prefix: &Arc<str>) -> Self {
         Self {
             number,
-            connection: Connection::of(plan, number),
+            connection: BenchConnection::of(plan, number),
             prefix: Arc::clone(prefix),
             generation: 0,
             round: 0,
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Acquires the leases and sessions that the client renews later.
-    pub(super) async fn prepare(&mut self, plan: &Plan) -> Result<(), Trouble> {
+    pub(super) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), Trouble> {
         let clients = usize::from(plan.clients);
         let (sessions, leases) = match plan.workload {
             Workload::RenewSessions => {

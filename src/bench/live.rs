@@ -9,8 +9,8 @@ use oarlock_client::{Client, ClientError};
 use tokio::task::JoinSet;
 
 use crate::bench::clients::LOCKS_PER_REQUEST;
-use crate::bench::plan::Plan;
-use crate::bench::wire::{Connection, Id, Keeper, Trouble};
+use crate::bench::plan::BenchPlan;
+use crate::bench::wire::{BenchConnection, Id, Keeper, Trouble};
 
 /// Number of requests in flight while live locks are created or removed.
 const WORKERS: usize = 16;
@@ -26,7 +26,7 @@ const SWEEP_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Creates a part of the live locks.
 struct Worker {
-    connection: Connection,
+    connection: BenchConnection,
     /// What holds the locks that it created.
     live: Vec<Id>,
     prefix: Arc<str>,
@@ -40,14 +40,14 @@ struct Worker {
 /// Creates the live locks of the plan, or fewer after a stop. Returns their leases, or the sessions that hold them,
 /// and the error that ended the creation.
 pub(super) async fn create(
-    plan: &Plan,
+    plan: &BenchPlan,
     prefix: &Arc<str>,
     done: &Arc<AtomicU64>,
     stop: &Arc<AtomicBool>,
 ) -> (Vec<Id>, Result<(), String>) {
     let next = Arc::<AtomicU64>::default();
     let worker = |number| Worker {
-        connection: Connection::of(plan, number),
+        connection: BenchConnection::of(plan, number),
         live: Vec::new(),
         prefix: Arc::clone(prefix),
         count: plan.live_locks,
@@ -124,11 +124,11 @@ impl Worker {
 }
 
 /// Ends the leases or sessions that [`create`] returned. The last cleanup removes what fails here.
-pub(super) async fn remove(plan: &Plan, live: Vec<Id>, done: &Arc<AtomicU64>) {
+pub(super) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
     let (live, in_sessions) = (Arc::new(live), plan.live_in_sessions);
     let mut workers = JoinSet::new();
     for number in 0..WORKERS {
-        let mut connection = Connection::of(plan, number);
+        let mut connection = BenchConnection::of(plan, number);
         let (live, done) = (Arc::clone(&live), Arc::clone(done));
         workers.spawn(async move {
             for id in live.iter().skip(number).step_by(WORKERS) {

@@ -20,5 +20,5 @@ mod wire;
 
 pub use picture::{draw, short};
 pub use processes::of_nodes;
-pub use report::{Latency, Nodes, Report};
+pub use report::{BenchReport, Latency, Nodes};
 pub use run::{Outside, run};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::bench::report::{Latency, Report};
+use crate::bench::report::{BenchReport, Latency};
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 460.0;
@@ -22,7 +22,7 @@ fn columns(latency: &Latency) -> [u64; 6] {
 }
 
 /// Draws a report.
-pub fn draw(report: &Report) -> String {
+pub fn draw(report: &BenchReport) -> String {
     let values = || report.latency.values().flat_map(columns);
     // Powers of ten of microseconds at the lower and the upper edge.
     let low = values().min().unwrap_or(1).max(1).ilog10();
@@ -55,12 +55,12 @@ pub fn draw(report: &Report) -> String {
     svg
 }
 
-fn titles(report: &Report) -> [String; 2] {
+fn titles(report: &BenchReport) -> [String; 2] {
     let when = report.rate_per_s.map_or_else(
         || "each client asks again once it is answered (closed loop)".to_owned(),
         |rate| format!("{rate} operations/s were meant to begin; latency counts from then"),
     );
-    let Report { workload, operations_per_s, clients, .. } = report;
+    let BenchReport { workload, operations_per_s, clients, .. } = report;
     [
         format!("{workload}: {operations_per_s:.0} operations/s with {clients} clients"),
         format!("{:.0} s, {} errors; {when}", report.seconds, report.errors),

@@ -53,7 +53,7 @@ impl Workload {
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct BenchPlan {
     /// Endpoints, to which the clients connect in turn, identity, and deadline of one request without the wait
     /// that it asks for. With `leader_only` the first endpoint is the leader's.
     pub options: Options,
@@ -82,7 +82,7 @@ pub struct Plan {
     pub pids: Vec<u32>,
 }
 
-impl Plan {
+impl BenchPlan {
     /// Rejects a plan that cannot run, and names the option to change.
     pub fn check(&self) -> Result<(), String> {
         let durations = Duration::from_millis(100)..=DURATION_MAX;
@@ -133,8 +133,8 @@ impl Plan {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::bench) fn plan() -> Plan {
-        Plan {
+    pub(in crate::bench) fn plan() -> BenchPlan {
+        BenchPlan {
             options: Options {
                 endpoints: vec!["127.0.0.1:1".to_owned()],
                 deadline: Duration::from_secs(1),
@@ -158,24 +158,27 @@ pub(super) mod tests {
 
     #[test]
     fn what_cannot_be_run_is_refused_with_the_option_to_change() {
-        let refused = |plan: Plan, word: &str| {
+        let refused = |plan: BenchPlan, word: &str| {
             let why = plan.check().expect_err("it cannot be run");
             assert!(why.contains(word), "{word} is not in: {why}");
         };
         assert_eq!(plan().check(), Ok(()));
-        refused(Plan { duration: Duration::from_hours(1), ..plan() }, "--duration");
-        refused(Plan { duration: Duration::ZERO, ..plan() }, "--duration");
-        refused(Plan { warmup: Duration::from_hours(1), ..plan() }, "--warmup");
-        refused(Plan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
+        refused(BenchPlan { duration: Duration::from_hours(1), ..plan() }, "--duration");
+        refused(BenchPlan { duration: Duration::ZERO, ..plan() }, "--duration");
+        refused(BenchPlan { warmup: Duration::from_hours(1), ..plan() }, "--warmup");
+        refused(BenchPlan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
         let workload = Workload::RenewSessions;
-        refused(Plan { workload, leases_per_session: 1_000, sessions: 6_000, ..plan() }, "leases");
-        let idle = Plan { workload: Workload::Idle, ..plan() };
-        assert_eq!(idle.check(), Ok(()));
-        refused(Plan { operations: Some(1), ..idle }, "idle");
         refused(
-            Plan { workload: Workload::Renew, rate_per_s: Some(1), clients: 1_000, ..plan() },
+            BenchPlan { workload, leases_per_session: 1_000, sessions: 6_000, ..plan() },
+            "leases",
+        );
+        let idle = BenchPlan { workload: Workload::Idle, ..plan() };
+        assert_eq!(idle.check(), Ok(()));
+        refused(BenchPlan { operations: Some(1), ..idle }, "idle");
+        refused(
+            BenchPlan { workload: Workload::Renew, rate_per_s: Some(1), clients: 1_000, ..plan() },
             "--rate",
         );
-        assert_eq!(Plan { workload, rate_per_s: Some(1), ..plan() }.check(), Ok(()));
+        assert_eq!(BenchPlan { workload, rate_per_s: Some(1), ..plan() }.check(), Ok(()));
     }
 }

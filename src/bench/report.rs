@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::bench::histogram::Histogram;
-use crate::bench::plan::{Plan, Workload};
+use crate::bench::plan::{BenchPlan, Workload};
 use crate::bench::processes::ProcessSample;
 use crate::bench::tally::{Tally, Timed};
 
@@ -64,7 +64,7 @@ pub struct Nodes {
 
 /// The report of a run.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct BenchReport {
     pub workload: String,
     /// The nodes to which the clients connect: `leader` or `all`.
     pub clients_at: &'static str,
@@ -119,7 +119,7 @@ pub(super) struct Sample {
 
 /// The data of a report.
 pub(super) struct Measured<'a> {
-    pub(super) plan: &'a Plan,
+    pub(super) plan: &'a BenchPlan,
     pub(super) tally: &'a Tally,
     /// Length of the measurement.
     pub(super) took: Duration,
@@ -135,7 +135,7 @@ pub(super) struct Measured<'a> {
 
 #[expect(clippy::cast_precision_loss, reason = "counts and sizes are far below 2^52")]
 impl Measured<'_> {
-    pub(super) fn report(self) -> Report {
+    pub(super) fn report(self) -> BenchReport {
         let operations: u64 = self.by_client.iter().sum();
         let most = self.by_client.iter().max().copied().unwrap_or(0).max(1);
         let fewest = self.by_client.iter().min().copied().unwrap_or(0);
@@ -150,7 +150,7 @@ impl Measured<'_> {
         let is_sessions = self.plan.workload == Workload::RenewSessions;
         let syncs = self.before.syncs.zip(self.after.syncs);
         let own = self.before.own.zip(self.after.own);
-        Report {
+        BenchReport {
             workload: self.plan.workload.name(),
             clients_at: if self.plan.leader_only { "leader" } else { "all" },
             clients: self.plan.clients,
@@ -206,7 +206,7 @@ pub(super) mod tests {
     use super::*;
     use crate::bench::plan::tests::plan;
 
-    pub(in crate::bench) fn report(plan: &Plan) -> Report {
+    pub(in crate::bench) fn report(plan: &BenchPlan) -> BenchReport {
         let tally = Tally::new(Instant::now());
         for ms in 1..=1_000 {
             tally.time(Timed::Acquire, Duration::from_millis(ms));
@@ -235,7 +235,7 @@ pub(super) mod tests {
 
     #[test]
     fn costs_stand_beside_the_throughput() {
-        let plan = Plan { pids: vec![1, 2, 3], live_locks: 204_800, ..plan() };
+        let plan = BenchPlan { pids: vec![1, 2, 3], live_locks: 204_800, ..plan() };
         let report = report(&plan);
         let near = |found: f64, expected: f64| (found - expected).abs() < 0.01;
         assert_eq!((report.operations, report.errors), (1_000, 1));
@@ -252,9 +252,13 @@ pub(super) mod tests {
 
     #[test]
     fn a_renewed_session_counts_with_all_its_leases() {
-        let plan = Plan { workload: Workload::RenewSessions, leases_per_session: 300, ..plan() };
+        let plan =
+            BenchPlan { workload: Workload::RenewSessions, leases_per_session: 300, ..plan() };
         assert_eq!(report(&plan).leases_renewed_per_s, Some(150.0));
-        assert_eq!(report(&Plan { workload: Workload::Pairs, ..plan }).leases_renewed_per_s, None);
+        assert_eq!(
+            report(&BenchPlan { workload: Workload::Pairs, ..plan }).leases_renewed_per_s,
+            None
+        );
     }
 
     #[test]

@@ -14,11 +14,11 @@ use tokio::time::{interval, sleep_until};
 
 use crate::bench::clients::{Client, Run};
 use crate::bench::live;
-use crate::bench::plan::{Plan, Workload};
+use crate::bench::plan::{BenchPlan, Workload};
 use crate::bench::processes::{self, ProcessSample};
-use crate::bench::report::{Measured, Report, Sample};
+use crate::bench::report::{BenchReport, Measured, Sample};
 use crate::bench::tally::Timed;
-use crate::bench::wire::{Connection, Id};
+use crate::bench::wire::{BenchConnection, Id};
 
 /// Deadline for the metrics of a node. The report leaves out what a slow node does not tell.
 const METRICS_DEADLINE: Duration = Duration::from_secs(1);
@@ -29,11 +29,11 @@ const SYNCS: &str = "oarlock_fsync_seconds_count ";
 /// Stops a run from outside, and receives its progress.
 pub struct Outside<'a> {
     pub stop: Arc<AtomicBool>,
-    pub tell: &'a dyn Fn(&str),
+    pub on_progress: &'a dyn Fn(&str),
 }
 
 /// Runs the plan. Cleans up also after a stop or an error.
-pub async fn run(plan: &Plan, outside: &Outside<'_>) -> Result<Report, String> {
+pub async fn run(plan: &BenchPlan, outside: &Outside<'_>) -> Result<BenchReport, String> {
     let number =
         getrandom::u32().map_err(|error| format!("the system gave no random number: {error}"))?;
     let prefix: Arc<str> = format!("bench/{number:08x}/").into();
@@ -46,28 +46,28 @@ pub async fn run(plan: &Plan, outside: &Outside<'_>) -> Result<Report, String> {
     };
     let left = clean_up(plan, held, &prefix, outside).await;
     match (result, left) {
-        (Ok(report), left) => Ok(Report { left_behind: left.err(), ..report }),
+        (Ok(report), left) => Ok(BenchReport { left_behind: left.err(), ..report }),
         (Err(why), Ok(())) => Err(why),
         (Err(why), Err(left)) => Err(format!("{why}; and {left}")),
     }
 }
 
 async fn create(
-    plan: &Plan,
+    plan: &BenchPlan,
     prefix: &Arc<str>,
     outside: &Outside<'_>,
 ) -> (Vec<Id>, Result<u64, String>) {
     let done = Arc::new(AtomicU64::default());
-    let told = || format!("live locks: {} of {}", done.load(Relaxed), plan.live_locks);
+    let line = || format!("live locks: {} of {}", done.load(Relaxed), plan.live_locks);
     let creating = live::create(plan, prefix, &done, &outside.stop);
-    let (held, created) = telling(outside, told, creating).await;
+    let (held, created) = with_progress(outside, line, creating).await;
     (held, created.map(|()| done.load(Relaxed)))
 }
 
 /// Reports the progress of some work every second.
-async fn telling<T>(
+async fn with_progress<T>(
     outside: &Outside<'_>,
-    told: impl Fn() -> String,
+    line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> T {
     let mut work = std::pin::pin!(work);
@@ -76,34 +76,34 @@ async fn telling<T>(
     loop {
         tokio::select! {
             result = &mut work => return result,
-            _ = every_second.tick() => (outside.tell)(&told()),
+            _ = every_second.tick() => (outside.on_progress)(&line()),
         }
     }
 }
 
 async fn clean_up(
-    plan: &Plan,
+    plan: &BenchPlan,
     held: Vec<Id>,
     prefix: &str,
     outside: &Outside<'_>,
 ) -> Result<(), String> {
     let (done, count) = (Arc::new(AtomicU64::default()), held.len());
-    let told = || format!("cleaning up: {} of {count}", done.load(Relaxed));
+    let line = || format!("cleaning up: {} of {count}", done.load(Relaxed));
     let client = oarlock_client::Client::new(plan.options.clone());
     let cleaning = async {
         live::remove(plan, held, &done).await;
         live::sweep(&client, prefix).await
     };
-    telling(outside, told, cleaning).await
+    with_progress(outside, line, cleaning).await
 }
 
 async fn measure(
-    plan: &Plan,
+    plan: &BenchPlan,
     prefix: &Arc<str>,
     outside: &Outside<'_>,
     live_locks: u64,
     growth: Option<(ProcessSample, ProcessSample)>,
-) -> Result<Report, String> {
+) -> Result<BenchReport, String> {
     let (clients, prepared) = prepare(plan, prefix, outside).await;
     if let Err(why) = prepared {
         finish(clients).await;
@@ -116,7 +116,7 @@ async fn measure(
     while Instant::now() < run.tally.start && !outside.stop.load(Relaxed) {
         sleep_until(run.tally.start.min(Instant::now() + LOOK_EVERY).into()).await;
     }
-    (outside.tell)(begun(plan));
+    (outside.on_progress)(begun(plan));
     let before = sample(plan, true).await;
     let (ended, after, clients) = watch(plan, &run, working, outside).await;
     let by_client = clients.iter().map(|client| client.operations).collect();
@@ -136,7 +136,7 @@ async fn measure(
     Ok(measured.report())
 }
 
-fn begun(plan: &Plan) -> &'static str {
+fn begun(plan: &BenchPlan) -> &'static str {
     if plan.workload == Workload::Failover {
         "measuring: kill the leader now (`oarlock status` tells which node it is)"
     } else {
@@ -146,7 +146,7 @@ fn begun(plan: &Plan) -> &'static str {
 
 /// Connects all clients, and lets each acquire the leases that it renews later.
 async fn prepare(
-    plan: &Plan,
+    plan: &BenchPlan,
     prefix: &Arc<str>,
     outside: &Outside<'_>,
 ) -> (Vec<Client>, Result<(), String>) {
@@ -162,7 +162,7 @@ async fn prepare(
         });
     }
     let done = AtomicU64::default();
-    let told = || format!("clients: {} of {count} are ready", done.load(Relaxed));
+    let line = || format!("clients: {} of {count} are ready", done.load(Relaxed));
     let all = async {
         let (mut clients, mut result) = (Vec::new(), Ok(()));
         while let Some(prepared) = preparing.join_next().await {
@@ -178,7 +178,7 @@ async fn prepare(
         }
         (clients, result)
     };
-    telling(outside, told, all).await
+    with_progress(outside, line, all).await
 }
 
 async fn finish(clients: Vec<Client>) {
@@ -189,7 +189,7 @@ async fn finish(clients: Vec<Client>) {
 /// Waits for the end of the run and for the last answers. Returns when the run ended, a sample of
 /// that moment, and the clients.
 async fn watch(
-    plan: &Plan,
+    plan: &BenchPlan,
     run: &Arc<Run>,
     mut working: JoinSet<Client>,
     outside: &Outside<'_>,
@@ -204,7 +204,7 @@ async fn watch(
     let mut all = std::pin::pin!(all);
     // An idle run has no clients whose end would end it.
     let has_clients = plan.workload != Workload::Idle;
-    let mut told_s = 0;
+    let mut reported_s = 0;
     loop {
         let next = Instant::now() + LOOK_EVERY;
         let next = run.end.map_or(next, |end| end.min(next));
@@ -224,14 +224,14 @@ async fn watch(
             return (ended, after, clients);
         }
         let since_s = now.saturating_duration_since(run.tally.start).as_secs();
-        if since_s > told_s {
-            told_s = since_s;
-            (outside.tell)(&progress(plan, run, since_s));
+        if since_s > reported_s {
+            reported_s = since_s;
+            (outside.on_progress)(&progress(plan, run, since_s));
         }
     }
 }
 
-fn progress(plan: &Plan, run: &Run, since_s: u64) -> String {
+fn progress(plan: &BenchPlan, run: &Run, since_s: u64) -> String {
     let (done, errors) = (run.tally.done.load(Relaxed), run.tally.errors.load(Relaxed));
     let of = match plan.operations {
         None => format!("{since_s} of {} s, {done} operations", plan.duration.as_secs()),
@@ -260,7 +260,7 @@ fn count_missed(run: &Run, ended: Instant) -> Option<u64> {
 
 /// Samples the processes last at the beginning and first at the end, so that requests for metrics
 /// do not count.
-async fn sample(plan: &Plan, is_begin: bool) -> Sample {
+async fn sample(plan: &BenchPlan, is_begin: bool) -> Sample {
     let mut sample = Sample::default();
     if is_begin {
         sample.syncs = syncs(plan).await;
@@ -274,12 +274,12 @@ async fn sample(plan: &Plan, is_begin: bool) -> Sample {
 }
 
 /// Syncs of all nodes together; `None` unless all nodes report them.
-async fn syncs(plan: &Plan) -> Option<u64> {
+async fn syncs(plan: &BenchPlan) -> Option<u64> {
     let mut sum = None;
     for member in &plan.members {
         let endpoints = vec![member.clone()];
         let options = Options { endpoints, deadline: METRICS_DEADLINE, ..plan.options.clone() };
-        let page = Connection::new(options, 0).metrics().await.ok()?;
+        let page = BenchConnection::new(options, 0).metrics().await.ok()?;
         sum = Some(sum.unwrap_or(0) + syncs_on(&page)?);
     }
     sum
@@ -304,14 +304,17 @@ mod tests {
 
     #[tokio::test]
     async fn what_never_began_counts_with_the_time_that_it_waited() {
-        let plan = Plan { rate_per_s: Some(10), ..plan() };
+        let plan = BenchPlan { rate_per_s: Some(10), ..plan() };
         let run = Run::new(&plan, &Arc::default());
         let ended = run.tally.start + Duration::from_millis(250);
         assert_eq!(count_missed(&run, ended), Some(3));
         let waited = run.tally.latency(Timed::Acquire);
         assert_eq!((waited.count(), waited.max_us()), (3, 250_000));
         assert_eq!(
-            count_missed(&Run::new(&Plan { rate_per_s: None, ..plan }, &Arc::default()), ended),
+            count_missed(
+                &Run::new(&BenchPlan { rate_per_s: None, ..plan }, &Arc::default()),
+                ended
+            ),
             None
         );
     }
@@ -320,7 +323,7 @@ mod tests {
     async fn a_cluster_that_is_not_there_is_an_error_and_no_report() {
         let mut plan = plan();
         plan.options.deadline = Duration::from_millis(200);
-        let outside = Outside { stop: Arc::default(), tell: &|_| {} };
+        let outside = Outside { stop: Arc::default(), on_progress: &|_| {} };
         let why = run(&plan, &outside).await.expect_err("nobody listens");
         assert!(why.contains("127.0.0.1:1"), "{why}");
     }

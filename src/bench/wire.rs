@@ -7,7 +7,7 @@ use oarlock_client::{ClientError, Options, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::bench::plan::Plan;
+use crate::bench::plan::BenchPlan;
 
 /// Longest response that is read. The longest ones are grants of 64 locks and pages of metrics.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
@@ -32,7 +32,7 @@ impl Trouble {
     }
 }
 
-pub(super) struct Connection {
+pub(super) struct BenchConnection {
     /// The deadline covers each response, without the wait that the request asks for.
     options: Options,
     /// The `authorization` header with its line break. Empty for an anonymous caller.
@@ -42,9 +42,9 @@ pub(super) struct Connection {
     buffer: Vec<u8>,
 }
 
-impl Connection {
+impl BenchConnection {
     /// The connection of the client with this number. Clients spread over the endpoints.
-    pub(super) fn of(plan: &Plan, client: usize) -> Self {
+    pub(super) fn of(plan: &BenchPlan, client: usize) -> Self {
         Self::new(plan.options.clone(), if plan.leader_only { 0 } else { client })
     }
 

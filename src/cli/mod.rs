@@ -64,18 +64,18 @@ struct Arguments {
     #[command(flatten)]
     target: Target,
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CliCommand {
     Dev(dev::Dev),
     Serve(serve::Serve),
     Acquire(acquire::Acquire),
     HandOver(acquire::HandOver),
     Freeze(freezes::Freeze),
     Thaw(freezes::Thaw),
-    Freezes(freezes::List),
+    Freezes(freezes::ListFreezes),
     Run(run::Run),
     /// End the command of `run` when `run` itself cannot
     #[command(hide = true)]
@@ -86,11 +86,11 @@ enum Command {
     Release(locks::OfLease),
     Inspect(inspect::Inspect),
     Why(why::OfWhy),
-    List(locks::List),
+    List(locks::ListLocks),
     Fence(fence::Fence),
     Watch(watch::Watch),
     Notify(notify::Notify),
-    History(records::History),
+    History(records::OfHistory),
     /// Read or write the text that a lock carries
     #[command(subcommand)]
     Value(records::OfValue),
@@ -166,7 +166,7 @@ fn misused(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-impl Command {
+impl CliCommand {
     /// Whether the command needs to know where the cluster is and who asks. Others run whatever the variables of
     /// clients say.
     fn asks_a_cluster(&self) -> bool {
@@ -187,9 +187,9 @@ impl Command {
     }
 }
 
-fn run(target: Target, command: Command) -> Result<(), Failure> {
+fn run(target: Target, command: CliCommand) -> Result<(), Failure> {
     let target = match &command {
-        Command::Tokens(tokens::OfTokens::Init { config: Some(config), .. }) => {
+        CliCommand::Tokens(tokens::OfTokens::Init { config: Some(config), .. }) => {
             target.of_node(config)?
         }
         command if command.asks_a_cluster() => target.identified()?,
@@ -197,52 +197,52 @@ fn run(target: Target, command: Command) -> Result<(), Failure> {
     };
     let target = &target;
     match command {
-        Command::Serve(serve) => {
+        CliCommand::Serve(serve) => {
             let config = serve.config()?;
             serve::avoid_huge_pages();
             on_runtime(config.worker_threads, serve::run(serve, config))
         }
-        Command::Dev(dev) => on_runtime(1, dev::run(dev)),
-        Command::Pki(of) => pki::run(&of),
-        Command::Audit(of) => audit::run(target, &of),
-        Command::Restore(of) => restore::restore(target, &of),
-        Command::Completions(of) => {
+        CliCommand::Dev(dev) => on_runtime(1, dev::run(dev)),
+        CliCommand::Pki(of) => pki::run(&of),
+        CliCommand::Audit(of) => audit::run(target, &of),
+        CliCommand::Restore(of) => restore::restore(target, &of),
+        CliCommand::Completions(of) => {
             completions::completions(&of, Arguments::command());
             Ok(())
         }
-        Command::Man => completions::man(Arguments::command()),
-        Command::Tokens(tokens::OfTokens::BreakGlass) => tokens::break_glass(),
-        Command::Ready(of) => on_runtime(1, ready::run(of)),
-        Command::Doctor(of) => on_runtime(1, doctor::run(target, of)),
-        Command::Status => on_runtime(1, status::status(target)),
-        Command::Run(run) => on_runtime(1, run::run(target, run)),
-        Command::RunGuard => on_runtime(1, run::guard()),
+        CliCommand::Man => completions::man(Arguments::command()),
+        CliCommand::Tokens(tokens::OfTokens::BreakGlass) => tokens::break_glass(),
+        CliCommand::Ready(of) => on_runtime(1, ready::run(of)),
+        CliCommand::Doctor(of) => on_runtime(1, doctor::run(target, of)),
+        CliCommand::Status => on_runtime(1, status::status(target)),
+        CliCommand::Run(run) => on_runtime(1, run::run(target, run)),
+        CliCommand::RunGuard => on_runtime(1, run::guard()),
         // The load generators use all cores; every other command has work for one.
-        Command::Bench(bench) => ask(0, target, bench::run(target, bench)),
-        Command::Prove(prove) => ask(0, target, prove::run(target, prove)),
-        Command::Acquire(acquire) => ask(1, target, acquire::acquire(target, acquire))
+        CliCommand::Bench(bench) => ask(0, target, bench::run(target, bench)),
+        CliCommand::Prove(prove) => ask(0, target, prove::run(target, prove)),
+        CliCommand::Acquire(acquire) => ask(1, target, acquire::acquire(target, acquire))
             // Without its session the same request never succeeds.
             .map_err(|it| if it.kind() == Some("session-gone") { it.for_good() } else { it }),
-        Command::HandOver(of) => ask(1, target, acquire::hand_over(target, of)),
-        Command::Freeze(of) => ask(1, target, freezes::freeze(target, of)),
-        Command::Thaw(of) => ask(1, target, freezes::thaw(target, of)),
-        Command::Freezes(of) => ask(1, target, freezes::list(target, of)),
-        Command::Renew(of) => ask(1, target, locks::renew(target, of)),
-        Command::Release(of) => ask(1, target, locks::release(target, of)),
-        Command::Inspect(of) => ask(1, target, inspect::inspect(target, of)),
-        Command::Why(of) => ask(1, target, why::why(target, of)),
-        Command::List(list) => ask(1, target, locks::list(target, list)),
-        Command::Fence(of) => ask(1, target, fence::run(target, of)),
-        Command::Watch(watch) => ask(1, target, watch::run(target, watch)),
-        Command::Notify(of) => ask(1, target, notify::run(target, of)),
-        Command::History(of) => ask(1, target, records::history(target, of)),
-        Command::Value(of) => ask(1, target, records::value(target, of)),
-        Command::Session(of) => ask(1, target, records::session(target, of)),
-        Command::ForceRelease(force) => ask(1, target, locks::force_release(target, force)),
-        Command::Transfer(transfer) => ask(1, target, locks::transfer(target, transfer)),
-        Command::Members(of) => ask(1, target, members::run(target, of)),
-        Command::Tokens(of) => ask(1, target, tokens::run(target, of)),
-        Command::Backup(of) => ask(1, target, backup::backup(target, of)),
+        CliCommand::HandOver(of) => ask(1, target, acquire::hand_over(target, of)),
+        CliCommand::Freeze(of) => ask(1, target, freezes::freeze(target, of)),
+        CliCommand::Thaw(of) => ask(1, target, freezes::thaw(target, of)),
+        CliCommand::Freezes(of) => ask(1, target, freezes::list(target, of)),
+        CliCommand::Renew(of) => ask(1, target, locks::renew(target, of)),
+        CliCommand::Release(of) => ask(1, target, locks::release(target, of)),
+        CliCommand::Inspect(of) => ask(1, target, inspect::inspect(target, of)),
+        CliCommand::Why(of) => ask(1, target, why::why(target, of)),
+        CliCommand::List(list) => ask(1, target, locks::list(target, list)),
+        CliCommand::Fence(of) => ask(1, target, fence::run(target, of)),
+        CliCommand::Watch(watch) => ask(1, target, watch::run(target, watch)),
+        CliCommand::Notify(of) => ask(1, target, notify::run(target, of)),
+        CliCommand::History(of) => ask(1, target, records::history(target, of)),
+        CliCommand::Value(of) => ask(1, target, records::value(target, of)),
+        CliCommand::Session(of) => ask(1, target, records::session(target, of)),
+        CliCommand::ForceRelease(force) => ask(1, target, locks::force_release(target, force)),
+        CliCommand::Transfer(transfer) => ask(1, target, locks::transfer(target, transfer)),
+        CliCommand::Members(of) => ask(1, target, members::run(target, of)),
+        CliCommand::Tokens(of) => ask(1, target, tokens::run(target, of)),
+        CliCommand::Backup(of) => ask(1, target, backup::backup(target, of)),
     }
 }
 

@@ -9,11 +9,11 @@ use hyper::body::{Body, Incoming};
 use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::call::{Call, Repeat, read};
+use crate::call::{HttpCall, Repeat, read};
 use crate::client::Client;
-use crate::connection::{Connection, Sent, request, whole};
+use crate::connection::{HttpConnection, Sent, request, whole};
 use crate::error::{ClientError, refusal};
-use crate::race::{Report, Turn, after};
+use crate::race::{TryReport, Turn, after};
 use crate::wire::BackupProgress;
 
 /// How long a node may make no progress with its copy. It gives up itself after two minutes.
@@ -32,7 +32,7 @@ pub struct Backup {
     /// The node that sends it.
     pub address: String,
     body: Incoming,
-    _connection: Connection,
+    _connection: HttpConnection,
 }
 
 impl Client {
@@ -49,7 +49,7 @@ impl Client {
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
-        let mut report = Report::default();
+        let mut report = TryReport::default();
         let mut identity = self.nodes.credentials.number();
         self.nodes.has_new_identity(identity).await;
         for _ in 0..=self.nodes.count() {
@@ -110,7 +110,7 @@ impl Client {
     }
 
     async fn left(&self, node: usize) -> Result<BackupProgress, ClientError> {
-        let call = Call::new(Method::GET, "/v1/backup", Bytes::new(), Repeat::Freely);
+        let call = HttpCall::new(Method::GET, "/v1/backup", Bytes::new(), Repeat::Freely);
         let turn = Turn { node, nth: 0, sent: Arc::default() };
         let answer = self.ask(&call, turn).await;
         let (status, body) = answer.map_err(|lost| ClientError::Unreachable(lost.to_string()))?;

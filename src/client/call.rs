@@ -13,11 +13,11 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, STAGGER};
-use crate::connection::{Answer, Connection, Lost, Purpose, Sent, request, whole};
+use crate::connection::{Answer, HttpConnection, Lost, Purpose, Sent, request, whole};
 use crate::error::{ClientError, refusal};
 use crate::nodes::Nodes;
-use crate::race::{Pace, Pauses, Report, Turn, after, race, silent_since};
-use crate::shared::{Shared, takes};
+use crate::race::{Pace, Pauses, TryReport, Turn, after, race, silent_since};
+use crate::shared::{SharedConnection, takes};
 use crate::time::ms;
 use crate::wire::{Fate, Problem};
 
@@ -45,7 +45,7 @@ pub(crate) enum Repeat {
 struct Hope<'a> {
     nodes: &'a Nodes,
     node: usize,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnection>,
     until: Instant,
     is_answered: bool,
 }
@@ -58,7 +58,7 @@ impl Drop for Hope<'_> {
     }
 }
 
-pub(crate) struct Call<'a> {
+pub(crate) struct HttpCall<'a> {
     pub(crate) method: Method,
     pub(crate) path: &'a str,
     pub(crate) body: Bytes,
@@ -69,7 +69,7 @@ pub(crate) struct Call<'a> {
     pub(crate) may_share: AtomicBool,
 }
 
-impl<'a> Call<'a> {
+impl<'a> HttpCall<'a> {
     pub(crate) fn new(method: Method, path: &'a str, body: Bytes, repeat: Repeat) -> Self {
         Self { method, path, body, repeat, stagger: STAGGER, may_share: true.into() }
     }
@@ -95,7 +95,7 @@ impl Client {
         body: Bytes,
         repeat: Repeat,
     ) -> Result<T, ClientError> {
-        let (status, body) = self.answered(&Call::new(method, path, body, repeat)).await?;
+        let (status, body) = self.answered(&HttpCall::new(method, path, body, repeat)).await?;
         read(status, &body)
     }
 
@@ -105,8 +105,8 @@ impl Client {
         path: &str,
     ) -> Result<T, ClientError> {
         let stagger = Duration::from_millis(self.renewal_stagger_ms.load(Relaxed));
-        let call = Call::new(Method::POST, path, Bytes::new(), Repeat::Freely);
-        let (status, body) = self.answered(&Call { stagger, ..call }).await?;
+        let call = HttpCall::new(Method::POST, path, Bytes::new(), Repeat::Freely);
+        let (status, body) = self.answered(&HttpCall { stagger, ..call }).await?;
         read(status, &body)
     }
 
@@ -132,7 +132,7 @@ impl Client {
         Pace { until, stagger, silence_max, changes }
     }
 
-    pub(crate) async fn answered(&self, call: &Call<'_>) -> Result<Answer, ClientError> {
+    pub(crate) async fn answered(&self, call: &HttpCall<'_>) -> Result<Answer, ClientError> {
         self.nodes.look_who_asks();
         let identity = self.nodes.credentials.number();
         let answer = self.answered_once(call).await;
@@ -142,7 +142,7 @@ impl Client {
         answer
     }
 
-    async fn answered_once(&self, call: &Call<'_>) -> Result<Answer, ClientError> {
+    async fn answered_once(&self, call: &HttpCall<'_>) -> Result<Answer, ClientError> {
         if call.repeat != Repeat::Freely {
             return Box::pin(self.one_after_the_other(call)).await;
         }
@@ -151,16 +151,16 @@ impl Client {
 
     /// Sends a request to several nodes side by side if need be. Also returns whether another copy of it may still have
     /// an effect.
-    pub(crate) async fn raced(&self, call: &Call<'_>) -> Result<(Answer, bool), ClientError> {
+    pub(crate) async fn raced(&self, call: &HttpCall<'_>) -> Result<(Answer, bool), ClientError> {
         let until = after(self.options.deadline);
         let pace = self.pace(until, call.stagger, SILENCE_MAX, call.changes());
-        let mut report = Report::default();
+        let mut report = TryReport::default();
         let attempt = |turn| self.ask(call, turn);
         let (_, answer) = race(&self.nodes, pace, &mut report, attempt).await?;
         Ok((answer, report.in_doubt))
     }
 
-    pub(crate) async fn ask(&self, call: &Call<'_>, turn: Turn) -> Result<Answer, Lost> {
+    pub(crate) async fn ask(&self, call: &HttpCall<'_>, turn: Turn) -> Result<Answer, Lost> {
         // A second try at a node shall not share the fate of the first one.
         if turn.nth == 0
             && call.may_share.load(Relaxed)
@@ -180,7 +180,7 @@ impl Client {
     /// take the request.
     pub(crate) async fn ask_shared(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         node: usize,
         sent: &Sent,
     ) -> Option<Result<Answer, Lost>> {
@@ -200,10 +200,10 @@ impl Client {
     /// Sends a request that may be repeated, over an idle connection if there is one.
     pub(crate) async fn begin(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         purpose: Purpose,
         turn: &Turn,
-    ) -> Result<(Connection, Response<Incoming>), Lost> {
+    ) -> Result<(HttpConnection, Response<Incoming>), Lost> {
         // A second try at a node shall not share the fate of the first one's connection.
         let idle = if turn.nth == 0 { self.nodes.take(turn.node, purpose) } else { None };
         if let Some(mut idle) = idle {
@@ -222,23 +222,23 @@ impl Client {
     pub(crate) async fn living(
         &self,
         until: Instant,
-        report: &mut Report,
-    ) -> Result<(usize, Connection), ClientError> {
+        report: &mut TryReport,
+    ) -> Result<(usize, HttpConnection), ClientError> {
         let pace = self.pace(until, STAGGER, SILENCE_MAX, false);
-        let call = Call::new(Method::GET, "/livez", Bytes::new(), Repeat::Freely);
+        let call = HttpCall::new(Method::GET, "/livez", Bytes::new(), Repeat::Freely);
         let attempt = |turn| self.sign_of_life(&call, turn);
         race(&self.nodes, pace, report, attempt).await
     }
 
-    async fn sign_of_life(&self, call: &Call<'_>, turn: Turn) -> Result<Connection, Lost> {
+    async fn sign_of_life(&self, call: &HttpCall<'_>, turn: Turn) -> Result<HttpConnection, Lost> {
         let (connection, response) = self.begin(call, Purpose::Answers, &turn).await?;
         useful(whole(response).await?)?;
         Ok(connection)
     }
 
-    async fn one_after_the_other(&self, call: &Call<'_>) -> Result<Answer, ClientError> {
+    async fn one_after_the_other(&self, call: &HttpCall<'_>) -> Result<Answer, ClientError> {
         let until = after(self.options.deadline);
-        let (mut report, mut pauses) = (Report::default(), Pauses::new());
+        let (mut report, mut pauses) = (TryReport::default(), Pauses::new());
         loop {
             let (node, mut connection) = self.living(until, &mut report).await?;
             let (began, sent) = (Instant::now(), Sent::default());

@@ -89,7 +89,7 @@ impl Sent {
 }
 
 /// A connection to one node.
-pub(crate) struct Connection {
+pub(crate) struct HttpConnection {
     pub(crate) purpose: Purpose,
     sender: SendRequest<Full<Bytes>>,
     host: HeaderValue,
@@ -110,7 +110,7 @@ fn in_doubt(error: impl std::fmt::Display) -> Lost {
     Lost::InDoubt(error.to_string())
 }
 
-impl Connection {
+impl HttpConnection {
     pub(crate) async fn open(
         address: &str,
         turn: usize,

@@ -57,7 +57,7 @@ pub struct Observer<'a> {
     /// Whether something may have changed since the lock was last read.
     is_stale: bool,
     /// The term that was returned last; 0 stands for no leader.
-    told: Option<u64>,
+    returned_term: Option<u64>,
 }
 
 impl fmt::Debug for Observer<'_> {
@@ -71,7 +71,7 @@ impl Client {
     pub fn observe(&self, name: impl Into<String>) -> Observer<'_> {
         let name = name.into();
         let watch = self.watch(&name, None);
-        Observer { client: self, name, watch, is_stale: true, told: None }
+        Observer { client: self, name, watch, is_stale: true, returned_term: None }
     }
 }
 
@@ -87,7 +87,7 @@ impl Observer<'_> {
                 self.is_stale = false;
                 let leader = lock.holders.into_iter().next();
                 let term = leader.as_ref().map_or(0, |leader| leader.token);
-                if self.told.replace(term) != Some(term) {
+                if self.returned_term.replace(term) != Some(term) {
                     return Ok(leader);
                 }
             }

@@ -35,12 +35,12 @@ pub(crate) struct Events {
     pub(crate) body: Incoming,
     reader: Reader,
     /// When the last bytes came.
-    heard_at: Instant,
+    received_at: Instant,
 }
 
 impl Events {
     pub(crate) fn new(body: Incoming) -> Self {
-        Self { body, reader: Reader::default(), heard_at: Instant::now() }
+        Self { body, reader: Reader::default(), received_at: Instant::now() }
     }
 
     /// Up to which revision the events that were returned are complete, if the stream says so.
@@ -55,11 +55,11 @@ impl Events {
             if let Some(event) = self.reader.ready.pop_front() {
                 return Ok(event);
             }
-            let frame = timeout_at(self.heard_at + silence_max, self.body.frame()).await;
+            let frame = timeout_at(self.received_at + silence_max, self.body.frame()).await;
             let frame = frame.map_err(|_| {
                 Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs()))
             })?;
-            self.heard_at = Instant::now();
+            self.received_at = Instant::now();
             let Some(Ok(frame)) = frame else {
                 return Err(Broken::Lost("the stream broke off".to_owned()));
             };

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::alarm;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::keeper::{Keeper, Loss, Reply, State, release_all, renew_all};
+use crate::keeper::{GuardState, Keeper, Loss, Reply, release_all, renew_all};
 use crate::time::{Trust, since_boot};
 use crate::wire::{Lease, Wanted};
 
@@ -38,7 +38,7 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 pub struct LockGuard {
     client: Client,
     leases: Vec<Lease>,
-    state: watch::Receiver<State>,
+    state: watch::Receiver<GuardState>,
     /// Tells the keeper to release.
     keeper: Option<oneshot::Sender<Reply>>,
 }
@@ -104,7 +104,7 @@ impl LockGuard {
 
     /// The requests of others for these locks, so that the program can give way. It learns them with its renewals.
     pub fn requests(&self) -> Requests {
-        Requests { state: self.state.clone(), told: None }
+        Requests { state: self.state.clone(), returned: None }
     }
 
     /// Completes when the lock is lost, early enough to stop work before another client can hold it; see
@@ -140,7 +140,7 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if let Some(keeper) = self.keeper.take() {
-            let (reply, _unheard) = oneshot::channel();
+            let (reply, _) = oneshot::channel();
             let _runtime_has_ended = keeper.send((reply, self.client.begin_return()));
         }
     }
@@ -148,7 +148,7 @@ impl Drop for LockGuard {
 
 /// Completes with the reason when a lock is lost. Clones can be waited for side by side.
 pub struct UntilLost {
-    state: watch::Receiver<State>,
+    state: watch::Receiver<GuardState>,
     /// In a mutex that is never locked, so that tasks may share references.
     wait: Mutex<Option<Pin<Box<dyn Future<Output = Loss> + Send>>>>,
 }
@@ -174,7 +174,7 @@ impl Future for UntilLost {
         let wait = slot.get_or_insert_with(|| {
             Box::pin(async move {
                 loop {
-                    let State { over_at, loss, .. } = state.borrow_and_update().clone();
+                    let GuardState { over_at, loss, .. } = state.borrow_and_update().clone();
                     if let Some(loss) = loss {
                         return loss;
                     }
@@ -201,23 +201,23 @@ impl Future for UntilLost {
 /// The requests of others for a lock, as its renewals tell them.
 #[derive(Debug, Clone)]
 pub struct Requests {
-    state: watch::Receiver<State>,
-    told: Option<Wanted>,
+    state: watch::Receiver<GuardState>,
+    returned: Option<Wanted>,
 }
 
 impl Requests {
     /// Completes when another request waits first, or a newer build; `None` once the lock is lost or released.
     pub async fn next(&mut self) -> Option<Wanted> {
         loop {
-            let State { loss, wanted, .. } = self.state.borrow_and_update().clone();
+            let GuardState { loss, wanted, .. } = self.state.borrow_and_update().clone();
             if loss.is_some() {
                 return None;
             }
-            let is_news = match (&wanted, &self.told) {
-                (Some(wanted), Some(told)) => !wanted.is_same(told),
+            let is_news = match (&wanted, &self.returned) {
+                (Some(wanted), Some(returned)) => !wanted.is_same(returned),
                 (wanted, _) => wanted.is_some(),
             };
-            self.told.clone_from(&wanted);
+            self.returned.clone_from(&wanted);
             if is_news {
                 return wanted;
             }
@@ -228,7 +228,7 @@ impl Requests {
 
 /// The renewals of a lock, as they happen.
 #[derive(Debug, Clone)]
-pub struct Renewals(watch::Receiver<State>);
+pub struct Renewals(watch::Receiver<GuardState>);
 
 impl Renewals {
     /// The trust after the next renewal; `None` once the lock is lost or released.

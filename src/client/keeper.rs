@@ -54,11 +54,11 @@ impl std::error::Error for Loss {}
 pub(crate) type Reply = (oneshot::Sender<Result<(), ClientError>>, Return);
 
 /// Longest time that the keeper has to tell a loss itself. It knows the reason.
-const WORD_MAX: Duration = Duration::from_millis(100);
+const REPORT_MAX: Duration = Duration::from_millis(100);
 
 /// What is known of the locks.
 #[derive(Debug, Clone)]
-pub(crate) struct State {
+pub(crate) struct GuardState {
     pub(crate) trust: Trust,
     /// When the locks are lost without a word of the keeper, whose runtime may be busy.
     pub(crate) over_at: Option<Duration>,
@@ -70,12 +70,12 @@ pub(crate) struct State {
 /// How long locks may be trusted after a renewal, and who waits for one of them.
 pub(crate) type AfterRenewal = (Trust, Option<Wanted>);
 
-impl State {
-    fn new((trust, wanted): AfterRenewal, plan: Plan) -> Self {
-        let word = |(lost_at, until): (Duration, Duration)| {
-            lost_at + (until.saturating_sub(lost_at) / 8).min(WORD_MAX)
+impl GuardState {
+    fn new((trust, wanted): AfterRenewal, plan: RenewalPlan) -> Self {
+        let over_at = |(lost_at, until): (Duration, Duration)| {
+            lost_at + (until.saturating_sub(lost_at) / 8).min(REPORT_MAX)
         };
-        Self { trust, over_at: plan.lost_at.zip(trust.until()).map(word), loss: None, wanted }
+        Self { trust, over_at: plan.lost_at.zip(trust.until()).map(over_at), loss: None, wanted }
     }
 }
 
@@ -83,13 +83,13 @@ pub(crate) struct Keeper {
     client: Client,
     lease_ids: Arc<[String]>,
     stop_before: Option<Duration>,
-    plan: Plan,
-    state: watch::Sender<State>,
+    plan: RenewalPlan,
+    state: watch::Sender<GuardState>,
 }
 
 /// Moments of one renewal, on the clock since boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Plan {
+struct RenewalPlan {
     begin_at: Duration,
     /// When the lock counts as lost without a renewal.
     lost_at: Option<Duration>,
@@ -97,7 +97,7 @@ struct Plan {
     notice: Duration,
 }
 
-impl Plan {
+impl RenewalPlan {
     /// With the defaults the renewal begins after a third of the TTL, and has another third to succeed.
     ///
     /// The notice is at least that of the plan before. No renewal moves the end of a longest hold, and a part of what is
@@ -142,10 +142,10 @@ impl Keeper {
         lease_ids: Arc<[String]>,
         trust: Trust,
         stop_before: Option<Duration>,
-    ) -> (Self, watch::Receiver<State>) {
-        let plan = Plan::new(since_boot(), trust, stop_before, Duration::ZERO);
-        let (state, told) = watch::channel(State::new((trust, None), plan));
-        (Self { client, lease_ids, stop_before, plan, state }, told)
+    ) -> (Self, watch::Receiver<GuardState>) {
+        let plan = RenewalPlan::new(since_boot(), trust, stop_before, Duration::ZERO);
+        let (state, receiver) = watch::channel(GuardState::new((trust, None), plan));
+        (Self { client, lease_ids, stop_before, plan, state }, receiver)
     }
 
     /// Renews until the guard ends, and then releases.
@@ -189,16 +189,16 @@ impl Keeper {
             let slow = 2 * now.saturating_sub(began);
             let since = began.saturating_sub(moved_at).saturating_sub(slow);
             is_last = is_capped(trust, renewed.0, since);
-            plan = Plan::new(now, renewed.0, self.stop_before, plan.notice);
+            plan = RenewalPlan::new(now, renewed.0, self.stop_before, plan.notice);
             if !is_last {
                 (trust, moved_at) = (renewed.0, now);
             }
-            self.state.send_replace(State::new(renewed, plan));
+            self.state.send_replace(GuardState::new(renewed, plan));
         }
     }
 
     /// Renews once. A try that stays without an answer does not hold up the next one.
-    async fn renewed(&self, plan: Plan, is_last: bool) -> Result<AfterRenewal, Loss> {
+    async fn renewed(&self, plan: RenewalPlan, is_last: bool) -> Result<AfterRenewal, Loss> {
         let time = plan.lost_at.map(|lost_at| lost_at.saturating_sub(plan.begin_at));
         let stagger = (time.unwrap_or(LOOK_EVERY) / 4).max(PAUSE_MIN);
         let mut tries = JoinSet::new();
@@ -299,21 +299,21 @@ mod tests {
         Trust::of_grant(ms(0), &lease)
     }
 
-    fn plan(ttl_ms: Option<u64>, stop_before: Option<Duration>) -> Plan {
-        Plan::new(ms(0), trust(ttl_ms), stop_before, ms(0))
+    fn plan(ttl_ms: Option<u64>, stop_before: Option<Duration>) -> RenewalPlan {
+        RenewalPlan::new(ms(0), trust(ttl_ms), stop_before, ms(0))
     }
 
     #[test]
     fn a_renewal_begins_at_a_third_and_gives_up_at_two_thirds_of_the_ttl() {
         // The trust in 30 s is 29.65 s.
-        let Plan { begin_at, lost_at, .. } = plan(Some(30_000), None);
+        let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), None);
         assert!((ms(9_800)..ms(10_000)).contains(&begin_at), "{begin_at:?}");
         assert!(lost_at.is_some_and(|it| (ms(19_700)..ms(20_000)).contains(&it)), "{lost_at:?}");
     }
 
     #[test]
     fn more_time_to_stop_makes_renewals_more_frequent_and_is_at_most_half() {
-        let Plan { begin_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
+        let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
         assert_eq!((begin_at, lost_at), (ms(7_825), Some(ms(15_650))));
         assert_eq!(plan(Some(30_000), Some(ms(60_000))).lost_at, Some(ms(14_825)));
     }
@@ -346,15 +346,15 @@ mod tests {
 
     #[test]
     fn a_lock_without_expiry_is_looked_at_and_never_lost_by_time() {
-        let wanted = Plan { begin_at: LOOK_EVERY, lost_at: None, notice: ms(0) };
+        let wanted = RenewalPlan { begin_at: LOOK_EVERY, lost_at: None, notice: ms(0) };
         assert_eq!(plan(None, None), wanted);
     }
 
     #[test]
     fn the_notice_does_not_shrink_before_the_end_of_a_longest_hold() {
         let trust = trust(Some(35_000));
-        let first = Plan::new(ms(5_000), trust, None, ms(0));
-        let last = Plan::new(ms(20_000), trust, None, first.notice);
+        let first = RenewalPlan::new(ms(5_000), trust, None, ms(0));
+        let last = RenewalPlan::new(ms(20_000), trust, None, first.notice);
         assert_eq!(last.lost_at, first.lost_at);
     }
 }

@@ -7,7 +7,7 @@ use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 use serde::Deserialize;
 
-use crate::call::{Call, Repeat, encode, read};
+use crate::call::{HttpCall, Repeat, encode, read};
 use crate::client::{Client, IdFrom, PATH, QUERY, parameter, request_id};
 use crate::error::{AcquireError, ClientError, refusal};
 use crate::returns::Pending;
@@ -216,7 +216,7 @@ impl Client {
 
     /// The metrics of the node that answers, in the form of Prometheus.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let call = Call::new(Method::GET, "/metrics", Bytes::new(), Repeat::Freely);
+        let call = HttpCall::new(Method::GET, "/metrics", Bytes::new(), Repeat::Freely);
         let (status, page) = self.answered(&call).await?;
         if !status.is_success() {
             return Err(refusal(status, &page));

@@ -13,10 +13,10 @@ use std::time::Duration;
 use oarlock_text::text;
 use tokio::time::Instant;
 
-use crate::connection::{Connection, Lost, Purpose};
+use crate::connection::{HttpConnection, Lost, Purpose};
 use crate::credentials::Credentials;
 use crate::identity::Identity;
-use crate::shared::Shared;
+use crate::shared::SharedConnection;
 use crate::time::since_boot;
 
 /// Idle connections that a client keeps. Calls beyond it open new ones.
@@ -58,12 +58,12 @@ enum Common {
     None,
     /// The node was asked for one at that time since boot, and has offered none.
     Asked(Duration),
-    Open(Arc<Shared>),
+    Open(Arc<SharedConnection>),
 }
 
 /// What the client has learnt of one endpoint.
 #[derive(Default)]
-struct Known {
+struct EndpointState {
     /// How often it failed. Another try begins at another address of its name.
     failures: usize,
     /// When it failed last, as time since boot.
@@ -73,13 +73,13 @@ struct Known {
     common: Common,
 }
 
-struct State {
+struct NodesState {
     /// Indexes of endpoints, the first to try first.
     order: Vec<usize>,
     /// Of each endpoint.
-    known: Vec<Known>,
+    known: Vec<EndpointState>,
     /// The newest last.
-    idle: Vec<(usize, Connection)>,
+    idle: Vec<(usize, HttpConnection)>,
     /// The endpoint of the leader, if it is known. Answers of others do not make them the first to try.
     leader: Option<usize>,
 }
@@ -95,15 +95,15 @@ pub(crate) struct Nodes {
     /// Whether the last lock that was asked for had to be waited for.
     pub(crate) is_contended: AtomicBool,
     // The standard mutex: it is never held across an await.
-    state: Mutex<State>,
+    state: Mutex<NodesState>,
 }
 
 impl Nodes {
     pub(crate) fn new(endpoints: &[String], identity: Identity) -> Self {
         let endpoints: Vec<_> = endpoints.iter().filter_map(|text| Endpoint::new(text)).collect();
         let order = (0..endpoints.len()).collect();
-        let known = endpoints.iter().map(|_| Known::default()).collect();
-        let state = Mutex::new(State { order, known, idle: Vec::new(), leader: None });
+        let known = endpoints.iter().map(|_| EndpointState::default()).collect();
+        let state = Mutex::new(NodesState { order, known, idle: Vec::new(), leader: None });
         let mut phase = [0; 4];
         let _in_step_without_chance = getrandom::fill(&mut phase);
         let phase = Duration::from_millis(u32::from_le_bytes(phase).into());
@@ -117,7 +117,7 @@ impl Nodes {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NodesState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -185,7 +185,7 @@ impl Nodes {
     }
 
     /// The connection that calls to the node share, if there is one.
-    pub(crate) fn shared(&self, node: usize) -> Option<Arc<Shared>> {
+    pub(crate) fn shared(&self, node: usize) -> Option<Arc<SharedConnection>> {
         let mut state = self.state();
         let common = &mut state.known[node].common;
         match common {
@@ -219,14 +219,14 @@ impl Nodes {
     async fn open_shared(self: Arc<Self>, node: usize) {
         let turn = self.state().known[node].failures;
         let identity = self.credentials.get();
-        let opened = Shared::open(self.address(node), turn, &identity).await;
+        let opened = SharedConnection::open(self.address(node), turn, &identity).await;
         if let Some(shared) = opened.filter(|_| identity.number == self.credentials.number()) {
             self.state().known[node].common = Common::Open(Arc::new(shared));
         }
     }
 
     /// Has later calls take another connection than this one.
-    pub(crate) fn forget_shared(&self, node: usize, shared: &Arc<Shared>) {
+    pub(crate) fn forget_shared(&self, node: usize, shared: &Arc<SharedConnection>) {
         let mut state = self.state();
         let common = &mut state.known[node].common;
         if matches!(common, Common::Open(it) if Arc::ptr_eq(it, shared)) {
@@ -235,11 +235,11 @@ impl Nodes {
     }
 
     /// An idle connection to the node.
-    pub(crate) fn take(&self, node: usize, purpose: Purpose) -> Option<Connection> {
+    pub(crate) fn take(&self, node: usize, purpose: Purpose) -> Option<HttpConnection> {
         let number = self.credentials.number();
         let mut state = self.state();
         loop {
-            let suits = |(it, idle): &(usize, Connection)| {
+            let suits = |(it, idle): &(usize, HttpConnection)| {
                 *it == node && idle.purpose == purpose && idle.identity == number
             };
             let at = state.idle.iter().rposition(suits)?;
@@ -251,7 +251,7 @@ impl Nodes {
     }
 
     /// Keeps a connection for a later call.
-    pub(crate) fn keep(&self, node: usize, connection: Connection) {
+    pub(crate) fn keep(&self, node: usize, connection: HttpConnection) {
         if !connection.is_open() {
             return;
         }
@@ -268,7 +268,7 @@ impl Nodes {
         node: usize,
         nth: usize,
         purpose: Purpose,
-    ) -> Result<Connection, Lost> {
+    ) -> Result<HttpConnection, Lost> {
         let endpoint = &self.endpoints[node];
         let identity = self.credentials.get();
         if endpoint.is_https && identity.tls.is_none() {
@@ -280,7 +280,7 @@ impl Nodes {
         let turn = failures.wrapping_add(nth);
         let count = Arc::clone(&endpoint.count);
         self.share(node);
-        Connection::open(&endpoint.address, turn, &identity, purpose, count).await
+        HttpConnection::open(&endpoint.address, turn, &identity, purpose, count).await
     }
 
     /// Looks for a new identity if that is due.

@@ -56,14 +56,14 @@ pub(crate) struct Turn {
 
 /// What became of the tries of one call.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct TryReport {
     /// The last reason of each node, in the order in which they were tried.
     reasons: Vec<(usize, String)>,
     /// A copy of the request without an answer may have an effect.
     pub(crate) in_doubt: bool,
 }
 
-impl Report {
+impl TryReport {
     pub(crate) fn add(&mut self, node: usize, why: String) {
         match self.reasons.iter_mut().find(|(it, _)| *it == node) {
             Some((_, last)) => *last = why,
@@ -148,7 +148,7 @@ struct Try<F> {
 struct Race<'a, F> {
     nodes: &'a Nodes,
     pace: Pace,
-    report: &'a mut Report,
+    report: &'a mut TryReport,
     running: Vec<Try<F>>,
     /// Nodes that had their try in this round.
     tried: Vec<usize>,
@@ -170,7 +170,7 @@ struct Race<'a, F> {
 pub(crate) async fn race<T, F>(
     nodes: &Nodes,
     pace: Pace,
-    report: &mut Report,
+    report: &mut TryReport,
     attempt: impl Fn(Turn) -> F,
 ) -> Result<(usize, T), ClientError>
 where
@@ -421,7 +421,8 @@ mod tests {
         };
         // The second try begins within the first pause.
         let until = after(PAUSE_MIN + Duration::from_millis(5));
-        let failed = race(&nodes, Pace { until, ..pace() }, &mut Report::default(), attempt).await;
+        let failed =
+            race(&nodes, Pace { until, ..pace() }, &mut TryReport::default(), attempt).await;
         let Err(ClientError::Unreachable(why)) = failed else { panic!("no node answers") };
         assert!(tries.get() == 2 && why.ends_with("its certificate has expired"), "{why}");
     }
@@ -434,7 +435,7 @@ mod tests {
             Some("down") => Err(Lost::NotDone("refused".to_owned())),
             _ => std::future::pending().await,
         };
-        let won = race(nodes, pace(), &mut Report::default(), attempt).await;
+        let won = race(nodes, pace(), &mut TryReport::default(), attempt).await;
         (won.map(|(node, ())| node), began.elapsed())
     }
 
@@ -451,7 +452,7 @@ mod tests {
             _ => std::future::pending().await,
         };
         let nodes = nodes(kinds.split(',').count());
-        let failed = race(&nodes, pace(), &mut Report::default(), attempt).await;
+        let failed = race(&nodes, pace(), &mut TryReport::default(), attempt).await;
         (failed.map(drop).expect_err("no node answers"), began.elapsed())
     }
 
@@ -515,7 +516,7 @@ mod tests {
         };
         let nodes = nodes(3);
         let began = Instant::now();
-        let lost = race(&nodes, pace(), &mut Report::default(), attempt).await;
+        let lost = race(&nodes, pace(), &mut TryReport::default(), attempt).await;
         assert!(matches!(lost, Err(ClientError::Unreachable(_))), "{lost:?}");
         assert!((15..=16).contains(&began.elapsed().as_secs()));
         // Pauses of 50 ms that grow to 1 s, with a random part.

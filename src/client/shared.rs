@@ -56,7 +56,7 @@ pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
 }
 
 #[derive(Default)]
-struct State {
+struct LineState {
     /// Requests that were not written yet.
     unsent: Vec<u8>,
     /// Who waits for the answers, in the order of the requests. As many as the program has calls under way: the node
@@ -69,29 +69,29 @@ struct State {
 }
 
 #[derive(Default)]
-struct Line {
+struct SharedLine {
     // The standard mutex: it is never held across an await.
-    state: Mutex<State>,
+    state: Mutex<LineState>,
     news: Notify,
 }
 
-impl Line {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SharedLine {
+    fn state(&self) -> MutexGuard<'_, LineState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The connection, as tasks use it. It closes when the last of them drops it.
-pub(crate) struct Shared(Arc<Line>);
+pub(crate) struct SharedConnection(Arc<SharedLine>);
 
-impl Drop for Shared {
+impl Drop for SharedConnection {
     fn drop(&mut self) {
         self.0.state().is_over = true;
         self.0.news.notify_one();
     }
 }
 
-impl Shared {
+impl SharedConnection {
     /// Asks a node for such a connection. `None` if it offers none, or cannot be reached.
     pub(crate) async fn open(address: &str, turn: usize, identity: &Identity) -> Option<Self> {
         let mut socket = identity.open(address, turn).await.ok()?;
@@ -99,7 +99,7 @@ impl Shared {
         if !matches!(agreed, Ok(Ok(true))) {
             return None;
         }
-        let line = Arc::<Line>::default();
+        let line = Arc::<SharedLine>::default();
         line.state().used_at = since_boot();
         tokio::spawn(serve(Served(Arc::clone(&line)), socket));
         Some(Self(line))
@@ -154,7 +154,7 @@ async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::R
 }
 
 /// Ends the line also if its runtime ends, before or after the first poll.
-struct Served(Arc<Line>);
+struct Served(Arc<SharedLine>);
 
 impl Drop for Served {
     /// Tells all who wait that no answer comes.

@@ -17,12 +17,12 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::call::{Call, Repeat, encode, is_stranger, read, useful};
+use crate::call::{HttpCall, Repeat, encode, is_stranger, read, useful};
 use crate::client::{Client, IdFrom, STAGGER};
-use crate::connection::{Answer, Connection, Lost, Purpose, Sent, is_events, whole};
+use crate::connection::{Answer, HttpConnection, Lost, Purpose, Sent, is_events, whole};
 use crate::error::{ClientError, refusal};
 use crate::events::{Broken, Events};
-use crate::race::{Pauses, Report, Turn, after, race};
+use crate::race::{Pauses, TryReport, Turn, after, race};
 use crate::stream::Place;
 use crate::time::ms;
 use crate::wire::{Freeze, Problem};
@@ -63,7 +63,7 @@ pub(crate) type OnQueued<'a> = &'a mut (dyn FnMut(Queued) + Send);
 /// How a node takes a request that may wait.
 enum Begun {
     Over(Answer),
-    Waits(Box<(Connection, Events)>),
+    Waits(Box<(HttpConnection, Events)>),
 }
 
 impl Client {
@@ -116,7 +116,7 @@ impl Client {
         on_queued: OnQueued<'_>,
         id_from: IdFrom,
     ) -> Result<Answer, ClientError> {
-        let call = Call::new(Method::POST, path, body, Repeat::Freely);
+        let call = HttpCall::new(Method::POST, path, body, Repeat::Freely);
         if !wait.is_zero() {
             let mut in_doubt = false;
             if id_from == IdFrom::Guard
@@ -124,7 +124,7 @@ impl Client {
             {
                 return Ok(answer);
             }
-            let call = Call { may_share: false.into(), ..call };
+            let call = HttpCall { may_share: false.into(), ..call };
             let mut has_queued = false;
             let mut on_queued = |queued| {
                 has_queued = true;
@@ -144,11 +144,11 @@ impl Client {
     /// Makes the refusal of a request final whose copies may still be on their way: a slow node could send one
     /// to the leader when the lock is free again, for a client that has given up. The cluster remembers the id of
     /// a request that waited, however briefly, and answers all copies alike.
-    async fn settled(&self, call: &Call<'_>, refused: Answer) -> Result<Answer, ClientError> {
+    async fn settled(&self, call: &HttpCall<'_>, refused: Answer) -> Result<Answer, ClientError> {
         let mut body: Value = read(StatusCode::OK, &call.body)?;
         body["wait_ms"] = SHORTEST_WAIT_MS.into();
-        let again = Call::new(Method::POST, call.path, encode(&body)?, Repeat::Freely);
-        let again = Call { may_share: false.into(), ..again };
+        let again = HttpCall::new(Method::POST, call.path, encode(&body)?, Repeat::Freely);
+        let again = HttpCall { may_share: false.into(), ..again };
         match self.answered(&again).await {
             Ok(answer) if answer.0.is_success() => Ok(answer),
             Ok(_wait_timeout) => Ok(refused),
@@ -161,7 +161,7 @@ impl Client {
     /// Takes a free lock over the connection that calls share, where nothing waits. The request that waits has the same
     /// request id, so both have one effect. After a lock that was held the next requests wait at once, until one had
     /// not to. `in_doubt` is set if the lock may be taken although no answer came.
-    async fn answered_at_once(&self, call: &Call<'_>, in_doubt: &mut bool) -> Option<Answer> {
+    async fn answered_at_once(&self, call: &HttpCall<'_>, in_doubt: &mut bool) -> Option<Answer> {
         if self.nodes.is_contended.load(Relaxed) {
             return None;
         }
@@ -189,14 +189,14 @@ impl Client {
 
     async fn waited(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         wait: Duration,
         on_queued: OnQueued<'_>,
         in_doubt: bool,
     ) -> Result<Answer, ClientError> {
         let until = after(self.options.deadline.saturating_add(wait));
         let pace = self.pace(until, STAGGER, SILENCE_MAX, true);
-        let (mut report, mut pauses) = (Report::default(), Pauses::new());
+        let (mut report, mut pauses) = (TryReport::default(), Pauses::new());
         report.in_doubt |= in_doubt;
         loop {
             let attempt = |turn| self.enqueue(call, turn);
@@ -231,7 +231,7 @@ impl Client {
         }
     }
 
-    async fn enqueue(&self, call: &Call<'_>, turn: Turn) -> Result<Begun, Lost> {
+    async fn enqueue(&self, call: &HttpCall<'_>, turn: Turn) -> Result<Begun, Lost> {
         let (connection, response) = self.begin(call, Purpose::Events, &turn).await?;
         if is_events(&response) {
             let events = Events::new(response.into_body());

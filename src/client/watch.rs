@@ -13,10 +13,10 @@ use tokio::time::sleep;
 
 use crate::call::useful;
 use crate::client::{Client, QUERY, STAGGER, parameter};
-use crate::connection::{Connection, Lost, Purpose, request, whole};
+use crate::connection::{HttpConnection, Lost, Purpose, request, whole};
 use crate::error::{ClientError, refusal};
 use crate::events::{Broken, Events, StreamEvent};
-use crate::race::{Report, Turn, after, jitter, race};
+use crate::race::{TryReport, Turn, after, jitter, race};
 
 /// A node writes at least a comment every 10 s; one that was silent for this long is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ pub struct Watch<'a> {
 struct Open {
     node: usize,
     // Dropping it would close the stream.
-    _connection: Connection,
+    _connection: HttpConnection,
     events: Events,
 }
 
@@ -109,7 +109,8 @@ impl Watch<'_> {
         let until = after(self.client.options.deadline);
         let pace = self.client.pace(until, STAGGER, SILENCE_MAX, false);
         let attempt = |turn| self.attempt(turn);
-        let (_, opened) = race(&self.client.nodes, pace, &mut Report::default(), attempt).await?;
+        let (_, opened) =
+            race(&self.client.nodes, pace, &mut TryReport::default(), attempt).await?;
         opened
     }
 

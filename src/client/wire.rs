@@ -74,8 +74,8 @@ impl Serialize for TtlMs {
 
 impl<'de> Deserialize<'de> for TtlMs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Seen;
-        impl Visitor<'_> for Seen {
+        struct TtlVisitor;
+        impl Visitor<'_> for TtlVisitor {
             type Value = TtlMs;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -90,7 +90,7 @@ impl<'de> Deserialize<'de> for TtlMs {
                 Ok(TtlMs::Ms(ms))
             }
         }
-        deserializer.deserialize_any(Seen)
+        deserializer.deserialize_any(TtlVisitor)
     }
 }
 
@@ -400,14 +400,16 @@ impl<'de> Deserialize<'de> for Staleness {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Seen {
+        enum RawStaleness {
             Ms(u64),
             Text(String),
         }
-        match Seen::deserialize(deserializer)? {
-            Seen::Ms(ms) => Ok(Self::Ms(ms)),
-            Seen::Text(text) if text == "unknown" => Ok(Self::Unknown),
-            Seen::Text(_) => Err(de::Error::custom("staleness_ms is a number or \"unknown\"")),
+        match RawStaleness::deserialize(deserializer)? {
+            RawStaleness::Ms(ms) => Ok(Self::Ms(ms)),
+            RawStaleness::Text(text) if text == "unknown" => Ok(Self::Unknown),
+            RawStaleness::Text(_) => {
+                Err(de::Error::custom("staleness_ms is a number or \"unknown\""))
+            }
         }
     }
 }

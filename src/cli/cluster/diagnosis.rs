@@ -31,7 +31,7 @@ const EXAMINED_AFTER: Duration = Duration::from_millis(300);
 
 /// Why a node gave no usable answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Unheard {
+pub(crate) enum NoAnswer {
     /// It requires credentials, and the caller has none.
     NeedsToken(String),
     /// It refuses the caller.
@@ -51,7 +51,7 @@ pub(crate) enum Unheard {
 pub(crate) const CLEAR_ADVICE: &str =
     "this node does not speak TLS: leave out --ca, and https:// in endpoints";
 
-impl fmt::Display for Unheard {
+impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused(problem) => {
@@ -67,7 +67,7 @@ impl fmt::Display for Unheard {
     }
 }
 
-impl Unheard {
+impl NoAnswer {
     /// Whether the node may be down, for all that is known. Else the caller has to change something first.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(self, Self::Gone(_) | Self::Silent(_))
@@ -75,7 +75,7 @@ impl Unheard {
 }
 
 /// Asks one node for its view of the cluster.
-pub(crate) async fn ask(target: &Target, address: &str) -> Result<Cluster, Unheard> {
+pub(crate) async fn ask(target: &Target, address: &str) -> Result<Cluster, NoAnswer> {
     let client = target.client_at(address, NODE_DEADLINE);
     let examined = async {
         sleep(EXAMINED_AFTER).await;
@@ -87,14 +87,14 @@ pub(crate) async fn ask(target: &Target, address: &str) -> Result<Cluster, Unhea
     };
     answer.map_err(|error| match error {
         ClientError::Refused(problem) if problem.status == 401 && target.is_anonymous() => {
-            Unheard::NeedsToken(target.token_advice())
+            NoAnswer::NeedsToken(target.token_advice())
         }
-        ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => Unheard::SpeaksTls,
-        ClientError::Refused(problem) => Unheard::Refused(problem),
+        ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => NoAnswer::SpeaksTls,
+        ClientError::Refused(problem) => NoAnswer::Refused(problem),
         ClientError::Unreachable(why)
         | ClientError::Unknown(why)
         | ClientError::Insecure(why)
-        | ClientError::Protocol(why) => Unheard::Silent(why),
+        | ClientError::Protocol(why) => NoAnswer::Silent(why),
     })
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn ask(target: &Target, address: &str) -> Result<Cluster, Unhea
 pub(crate) async fn ask_all(
     target: &Target,
     addresses: Vec<String>,
-) -> Vec<(String, Result<Cluster, Unheard>)> {
+) -> Vec<(String, Result<Cluster, NoAnswer>)> {
     let asking = addresses.into_iter().map(|address| async {
         let answer = ask(target, &address).await;
         (address, answer)
@@ -112,19 +112,19 @@ pub(crate) async fn ask_all(
 
 /// Checks whether nothing listens at the address, whether only one end uses TLS, and whether the certificate is
 /// good. `None` if nothing is wrong with any of it.
-async fn examine(target: &Target, address: &str) -> Option<Unheard> {
+async fn examine(target: &Target, address: &str) -> Option<NoAnswer> {
     let stream = match timeout(NODE_DEADLINE, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Some(Unheard::Gone(format!("{address}: {error}"))),
+        Ok(Err(error)) => return Some(NoAnswer::Gone(format!("{address}: {error}"))),
         Err(_) => return None,
     };
     if !target.speaks_tls() {
-        return is_tls(stream, address).await.then_some(Unheard::SpeaksTls);
+        return is_tls(stream, address).await.then_some(NoAnswer::SpeaksTls);
     }
     if is_clear(stream, address).await {
-        return Some(Unheard::SpeaksClear);
+        return Some(NoAnswer::SpeaksClear);
     }
-    bad_certificate(&target.authority()?, address).await.map(Unheard::BadCertificate)
+    bad_certificate(&target.authority()?, address).await.map(NoAnswer::BadCertificate)
 }
 
 /// Whether a listener answers HTTP in clear text. Shows it nothing of the caller.
@@ -195,12 +195,12 @@ async fn mismatch(target: &Target) -> Option<Failure> {
     let (mut found, mut bad) = (None, None);
     for (address, answer) in answers {
         match answer {
-            Err(reason @ (Unheard::SpeaksTls | Unheard::SpeaksClear)) => {
+            Err(reason @ (NoAnswer::SpeaksTls | NoAnswer::SpeaksClear)) => {
                 found.get_or_insert_with(|| Failure::usage(format!("{address}: {reason}")));
             }
-            Err(Unheard::Gone(_)) => {}
-            Err(reason @ Unheard::BadCertificate(_)) => bad = bad.or(Some((address, reason))),
-            Ok(_) | Err(Unheard::NeedsToken(_) | Unheard::Refused(_) | Unheard::Silent(_)) => {
+            Err(NoAnswer::Gone(_)) => {}
+            Err(reason @ NoAnswer::BadCertificate(_)) => bad = bad.or(Some((address, reason))),
+            Ok(_) | Err(NoAnswer::NeedsToken(_) | NoAnswer::Refused(_) | NoAnswer::Silent(_)) => {
                 return None;
             }
         }

@@ -118,14 +118,14 @@ impl Target {
         let (identity, target) = (files.identity(&self)?, self.clone());
         self.identity = identity.renewed_by(move || {
             // A file may be empty for a moment while it is written.
-            let has_all = |now: &Files| now.token.is_some() || files.token.is_none();
+            let has_all = |now: &CredentialFiles| now.token.is_some() || files.token.is_none();
             target.files().ok().filter(has_all)?.identity(&target).ok()
         });
         Ok(self)
     }
 
     /// Reads what proves who the caller is.
-    fn files(&self) -> Result<Files, Failure> {
+    fn files(&self) -> Result<CredentialFiles, Failure> {
         let cert = file(self.cert.as_deref(), "OARLOCK_CERT");
         let key = file(self.key.as_deref(), "OARLOCK_KEY");
         if cert.is_some() != key.is_some() {
@@ -135,7 +135,7 @@ impl Target {
         let certified =
             cert.zip(key).map(|(cert, key)| Ok::<_, Failure>((pem(&cert)?, pem(&key)?)));
         let ca = self.ca().map(|ca| pem(&ca)).transpose()?;
-        Ok(Files { ca, certified: certified.transpose()?, token: self.token()? })
+        Ok(CredentialFiles { ca, certified: certified.transpose()?, token: self.token()? })
     }
 
     fn token(&self) -> Result<Option<String>, Failure> {
@@ -201,14 +201,14 @@ impl Target {
 }
 
 /// What proves who the caller is, as its files or variables have it.
-struct Files {
+struct CredentialFiles {
     ca: Option<Vec<u8>>,
     /// A certificate and its key.
     certified: Option<(Vec<u8>, Vec<u8>)>,
     token: Option<String>,
 }
 
-impl Files {
+impl CredentialFiles {
     fn identity(&self, target: &Target) -> Result<Identity, Failure> {
         let mut identity = Identity::default();
         if let Some(ca) = &self.ca {

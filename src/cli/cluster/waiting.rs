@@ -36,7 +36,7 @@ const CLEAR: &str = "\r\x1b[2K";
 
 /// A request for locks.
 #[derive(Clone)]
-pub(crate) struct Wanted {
+pub(crate) struct LockRequest {
     pub(crate) with: WithTerms<AcquireManyRequest>,
 }
 
@@ -49,21 +49,21 @@ pub(crate) enum WaitEnd {
 }
 
 /// One place in one queue.
-struct Told {
+struct QueuePlace {
     queued: Queued,
     at: Instant,
 }
 
-impl Told {
-    fn line(&self, wanted: &Wanted) -> String {
+impl QueuePlace {
+    fn line(&self, wanted: &LockRequest) -> String {
         line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), wanted.choice())
     }
 }
 
 /// The newest place in each queue, by the name of the lock.
-type Places = watch::Sender<BTreeMap<String, Told>>;
+type Places = watch::Sender<BTreeMap<String, QueuePlace>>;
 
-impl Wanted {
+impl LockRequest {
     fn names(&self) -> String {
         let names = self.with.request.locks.iter().map(|claim| claim.name.as_str());
         names.collect::<Vec<_>>().join(", ")
@@ -90,8 +90,8 @@ impl Wanted {
     }
 
     /// The place to tell: the one that is furthest from its lock, or of one of several locks the nearest one.
-    fn place<'a>(&self, places: &'a BTreeMap<String, Told>) -> Option<&'a Told> {
-        let distance = |told: &&Told| distance(&told.queued.place);
+    fn place<'a>(&self, places: &'a BTreeMap<String, QueuePlace>) -> Option<&'a QueuePlace> {
+        let distance = |place: &&QueuePlace| distance(&place.queued.place);
         match self.choice() {
             Some(_) => places.values().min_by_key(distance),
             None => places.values().max_by_key(distance),
@@ -114,7 +114,7 @@ impl Wanted {
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
         let on_queued = |queued: Queued| {
             let (name, at) = (queued.place.lock.clone(), Instant::now());
-            places.send_modify(|places| drop(places.insert(name, Told { queued, at })));
+            places.send_modify(|places| drop(places.insert(name, QueuePlace { queued, at })));
         };
         let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
         Ok((granted.leases, trust))
@@ -125,7 +125,7 @@ impl Wanted {
 /// need not wait for its grace. The request has a request id; with `is_new`, no other command uses it.
 pub(crate) async fn acquire(
     client: &Client,
-    wanted: &Wanted,
+    wanted: &LockRequest,
     is_new: bool,
     interrupted: impl Future<Output = Signal>,
 ) -> WaitEnd {
@@ -170,7 +170,7 @@ fn is_held(failed: &AcquireError) -> bool {
 /// same request a moment later, when the lock is free again.
 async fn settle(
     client: &Client,
-    wanted: &Wanted,
+    wanted: &LockRequest,
     places: &Places,
     refused: AcquireError,
 ) -> WaitEnd {
@@ -187,7 +187,7 @@ async fn settle(
 }
 
 /// Leaves the queues, and releases locks that were granted in the meantime. Returns whether nodes confirmed all of it.
-async fn leave(client: &Client, wanted: &Wanted, places: &Places) -> bool {
+async fn leave(client: &Client, wanted: &LockRequest, places: &Places) -> bool {
     let (mut known, count) = (places.subscribe(), wanted.with.request.locks.len());
     if known.borrow().len() < count {
         // A repeat under the same request id finds the leases of the first request.
@@ -202,7 +202,7 @@ async fn leave(client: &Client, wanted: &Wanted, places: &Places) -> bool {
         }
     }
     let lease_ids: Option<Vec<String>> =
-        known.borrow().values().map(|told| told.queued.lease_id.clone()).collect();
+        known.borrow().values().map(|place| place.queued.lease_id.clone()).collect();
     match lease_ids {
         Some(lease_ids) => release(client, lease_ids).await,
         // Nodes of the first release do not tell them.
@@ -235,10 +235,13 @@ fn clear(places: &Places) {
 }
 
 /// Keeps one line of the terminal up to date.
-async fn show(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wanted) -> Infallible {
+async fn show(
+    mut places: watch::Receiver<BTreeMap<String, QueuePlace>>,
+    wanted: &LockRequest,
+) -> Infallible {
     let mut shown = String::new();
     loop {
-        let place = wanted.place(&places.borrow_and_update()).map(|told| told.line(wanted));
+        let place = wanted.place(&places.borrow_and_update()).map(|place| place.line(wanted));
         if let Some(line) = place.filter(|line| *line != shown) {
             // Without wrapping, so that a long line is cut and can be cleared.
             write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
@@ -258,23 +261,26 @@ fn distance(place: &Place) -> (bool, u64) {
 
 /// Says in a log what a long wait waits for: when it begins to be long, when other clients hold the lock, and now and
 /// then.
-async fn log(mut places: watch::Receiver<BTreeMap<String, Told>>, wanted: &Wanted) -> Infallible {
+async fn log(
+    mut places: watch::Receiver<BTreeMap<String, QueuePlace>>,
+    wanted: &LockRequest,
+) -> Infallible {
     sleep(LONG).await;
     loop {
-        let holders = |places: &BTreeMap<String, Told>| {
+        let holders = |places: &BTreeMap<String, QueuePlace>| {
             wanted.place(places).map(|it| tokens_in_the_way(&it.queued))
         };
-        let (text, told) = {
+        let (text, logged) = {
             let places = places.borrow_and_update();
             let line = wanted.place(&places).map(|it| it.line(wanted));
-            let unheard = || format!("waiting for {}: no node has answered yet", wanted.names());
-            (line.unwrap_or_else(unheard), holders(&places))
+            let unanswered = || format!("waiting for {}: no node has answered yet", wanted.names());
+            (line.unwrap_or_else(unanswered), holders(&places))
         };
         let next = Instant::now() + LOG_EVERY;
         note(&format!("oarlock: {text}"));
         sleep(LOG_EVERY_MIN).await;
         tokio::select! {
-            _ = places.wait_for(|places| holders(places) != told) => {}
+            _ = places.wait_for(|places| holders(places) != logged) => {}
             () = sleep_until(next) => {}
         }
     }
@@ -364,7 +370,7 @@ mod tests {
         let locks = ["a", "b"]
             .map(|name| ClaimRequest { name: name.to_owned(), ..ClaimRequest::default() });
         let request = AcquireManyRequest { locks: locks.into(), ..AcquireManyRequest::default() };
-        let mut wanted = Wanted { with: WithTerms { request, terms: Terms::default() } };
+        let mut wanted = LockRequest { with: WithTerms { request, terms: Terms::default() } };
         let text = "a was not free within --wait";
         assert_eq!(wanted.failure(refused()).text, text);
         wanted.with.terms.any = Some(true);

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
-use crate::cli::cluster::waiting::{self, WaitEnd, Wanted};
+use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::flags::checks;
 use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::owner::default_owner;
@@ -102,7 +102,7 @@ impl Acquire {
         self.owner.clone().or_else(default)
     }
 
-    fn wanted(self, request_id: String) -> Wanted {
+    fn wanted(self, request_id: String) -> LockRequest {
         let (owner, ttl_ms) = (self.owner(), self.term.ttl_ms());
         let (mode, lock_delay_ms) = (Some(self.mode.mode()), self.lock_delay.map(ms));
         let OfMode { permits, limit, .. } = self.mode;
@@ -120,7 +120,7 @@ impl Acquire {
             grace_ms: self.grace.map(ms),
             metadata: Some(metadata),
         };
-        Wanted { with: WithTerms { request, terms } }
+        LockRequest { with: WithTerms { request, terms } }
     }
 }
 

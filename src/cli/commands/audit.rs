@@ -31,7 +31,7 @@ pub(crate) struct Verify {
 }
 
 #[derive(Default, Serialize)]
-struct Shown {
+struct AuditSummary {
     first_line: u64,
     last_line: u64,
     last_index: u64,
@@ -43,7 +43,7 @@ struct Shown {
 
 pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
     let OfAudit::Verify(Verify { files }) = of;
-    let (mut before, mut shown): (Option<Head>, _) = (None, Shown::default());
+    let (mut before, mut shown): (Option<Head>, _) = (None, AuditSummary::default());
     for path in files {
         let name = path.display();
         let unreadable = |error| Failure::usage(format!("read {name}: {error}"));

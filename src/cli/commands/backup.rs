@@ -11,7 +11,7 @@ use oarlock_client::backup::Backup as Copy;
 use oarlock_node::{Source, Summary};
 
 use crate::cli::cluster::target::Target;
-use crate::cli::commands::restore::Shown;
+use crate::cli::commands::restore::StateSummary;
 use crate::cli::{Failure, note};
 
 /// How often a long backup says on a terminal how far it is.
@@ -57,7 +57,7 @@ pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
         let _gone = fs::remove_file(&part);
     }
     let held = kept?;
-    target.show(&Shown::new(&held), |shown| {
+    target.show(&StateSummary::new(&held), |shown| {
         format!("{}{}", shown.text(), format_args!("written to {}\n", of.file.display()))
     });
     Ok(())
@@ -67,7 +67,7 @@ pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
 async fn ask(target: &Target) -> Result<Copy, Failure> {
     let mut progress = Progress::begin();
     let observe = |address: &str, rows: u64| {
-        progress.tell(|| format!("waiting for {address} to write its state: {rows} rows left"));
+        progress.report(|| format!("waiting for {address} to write its state: {rows} rows left"));
     };
     target.client().backup_observed(observe).await.map_err(|error| {
         let failure = Failure::from(error);
@@ -109,14 +109,14 @@ async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), Failure> {
     while let Some(piece) = copy.next().await? {
         out.write_all(&piece).map_err(|error| Failure::node(format!("write the copy: {error}")))?;
         let (done, all) = (copy.done / 1_000_000, copy.bytes / 1_000_000);
-        progress.tell(|| format!("{done} of {all} MB from {}", copy.address));
+        progress.report(|| format!("{done} of {all} MB from {}", copy.address));
     }
     out.flush().map_err(|error| Failure::node(format!("write the copy: {error}")))
 }
 
 /// Says now and then how far a backup is.
 struct Progress {
-    told: Instant,
+    reported_at: Instant,
     every: Duration,
 }
 
@@ -124,12 +124,12 @@ impl Progress {
     fn begin() -> Self {
         let is_terminal = std::io::stderr().is_terminal();
         let every = if is_terminal { ON_TERMINAL_EVERY } else { IN_LOG_EVERY };
-        Self { told: Instant::now(), every }
+        Self { reported_at: Instant::now(), every }
     }
 
-    fn tell(&mut self, text: impl FnOnce() -> String) {
-        if self.told.elapsed() >= self.every {
-            self.told = Instant::now();
+    fn report(&mut self, text: impl FnOnce() -> String) {
+        if self.reported_at.elapsed() >= self.every {
+            self.reported_at = Instant::now();
             note(&text());
         }
     }

@@ -9,8 +9,10 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::Cluster;
 
-use crate::bench::plan::{CLIENTS_MAX, OPERATIONS_MAX, Plan, RATE_MAX, SESSIONS_MAX, Workload};
-use crate::bench::{Latency, Outside, Report, draw, of_nodes, run as measure, short};
+use crate::bench::plan::{
+    BenchPlan, CLIENTS_MAX, OPERATIONS_MAX, RATE_MAX, SESSIONS_MAX, Workload,
+};
+use crate::bench::{BenchReport, Latency, Outside, draw, of_nodes, run as measure, short};
 use crate::cli::cluster::target::Target;
 use crate::cli::flags::time;
 use crate::cli::{Failure, note, stop_signal};
@@ -96,7 +98,7 @@ pub(crate) async fn run(target: &Target, bench: Bench) -> Result<(), Failure> {
     }
     let cluster = target.client().cluster().await?;
     let plan = bench.in_cluster(target, &cluster).await?;
-    let outside = Outside { stop: stopped_by_signal(), tell: &note };
+    let outside = Outside { stop: stopped_by_signal(), on_progress: &note };
     let report = tokio::select! {
         report = measure(&plan, &outside) => report.map_err(Failure::unreachable)?,
         () = second_signal() => {
@@ -115,8 +117,8 @@ pub(crate) async fn run(target: &Target, bench: Bench) -> Result<(), Failure> {
 }
 
 impl Bench {
-    fn plan(&self, target: &Target) -> Plan {
-        Plan {
+    fn plan(&self, target: &Target) -> BenchPlan {
+        BenchPlan {
             options: target.options(),
             leader_only: self.leader_only,
             workload: self.workload,
@@ -134,7 +136,7 @@ impl Bench {
         }
     }
 
-    async fn in_cluster(&self, target: &Target, cluster: &Cluster) -> Result<Plan, Failure> {
+    async fn in_cluster(&self, target: &Target, cluster: &Cluster) -> Result<BenchPlan, Failure> {
         let mut plan = self.plan(target);
         plan.members = cluster.members.iter().map(|member| member.api_address.clone()).collect();
         if self.leader_only {
@@ -173,8 +175,8 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
     std::fs::write(path, text).map_err(failed)
 }
 
-fn text(report: &Report) -> String {
-    let Report { operations, seconds, errors, .. } = report;
+fn text(report: &BenchReport) -> String {
+    let BenchReport { operations, seconds, errors, .. } = report;
     let rate = report.rate_per_s.map_or_else(String::new, |rate| format!(" at {rate}/s meant"));
     let live = if report.live_locks == 0 {
         String::new()
@@ -225,7 +227,7 @@ fn line(kind: &str, latency: &Latency) -> String {
     format!("  {kind:<14} p50 {p50:<9} p90 {p90:<9} p99 {p99:<9} p99.9 {p999:<9} max {max}\n")
 }
 
-fn costs(report: &Report) -> String {
+fn costs(report: &BenchReport) -> String {
     let mut text = String::new();
     if let Some(nodes) = &report.nodes {
         let each = nodes.cpu_s_per_10000;

@@ -129,13 +129,13 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
 
 /// Show what is frozen, by whom and why
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct ListFreezes {
     /// Show only what is frozen below this name
     #[arg(default_value = "")]
     prefix: String,
 }
 
-pub(crate) async fn list(target: &Target, list: List) -> Result<(), Failure> {
+pub(crate) async fn list(target: &Target, list: ListFreezes) -> Result<(), Failure> {
     let mut freezes = target.client().freezes("").await?;
     let prefix = list.prefix.as_str();
     let is_above = |name: &str| name == "/" || name.ends_with('/') && prefix.starts_with(name);

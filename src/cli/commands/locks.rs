@@ -40,7 +40,7 @@ pub(crate) async fn release(target: &Target, of: OfLease) -> Result<(), Failure>
 ///
 /// Example: oarlock list deploy/
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct ListLocks {
     /// Show only locks whose names start with this
     #[arg(default_value = "")]
     prefix: String,
@@ -55,7 +55,7 @@ pub(crate) struct List {
     graph: bool,
 }
 
-pub(crate) async fn list(target: &Target, list: List) -> Result<(), Failure> {
+pub(crate) async fn list(target: &Target, list: ListLocks) -> Result<(), Failure> {
     if list.graph {
         return graph::show(target, &list.prefix).await;
     }

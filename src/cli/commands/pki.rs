@@ -44,7 +44,7 @@ pub(crate) enum OfPki {
     /// Make the authority of a cluster: ca.crt for all nodes and clients, ca.key to be kept secret
     Init {
         #[command(flatten)]
-        place: Place,
+        place: AuthorityDir,
         /// Name of the cluster, as in the configuration of its nodes
         #[arg(long, default_value = "oarlock")]
         cluster_name: String,
@@ -60,7 +60,7 @@ pub(crate) enum OfPki {
     /// Example: oarlock pki node 1 --host 10.0.0.1
     Node {
         #[command(flatten)]
-        place: Place,
+        place: AuthorityDir,
         /// Id of the node
         id: u64,
         /// Name or IP address at which clients reach the node; may be given several times, and loopback is
@@ -79,7 +79,7 @@ pub(crate) enum OfPki {
     /// Example: oarlock pki revoke client-deploy
     Revoke {
         #[command(flatten)]
-        place: Place,
+        place: AuthorityDir,
         /// Files of certificates, or their names in the directory, such as client-deploy or node-3
         #[arg(value_name = "CERTIFICATE")]
         certificates: Vec<String>,
@@ -95,7 +95,7 @@ pub(crate) enum OfPki {
     /// Example: oarlock pki client deploy
     Client {
         #[command(flatten)]
-        place: Place,
+        place: AuthorityDir,
         /// Name to which `oarlock tokens create --certificate` gives rights
         name: String,
         /// Days until it expires
@@ -106,7 +106,7 @@ pub(crate) enum OfPki {
 
 /// Where the authority is kept.
 #[derive(Debug, Args)]
-pub(crate) struct Place {
+pub(crate) struct AuthorityDir {
     /// Directory of the authority and of the certificates that it signs
     #[arg(long, default_value = "pki", value_name = "DIR")]
     dir: PathBuf,

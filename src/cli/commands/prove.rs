@@ -106,7 +106,7 @@ pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
     tokio::select! {
         () = sleep(prove.time) => {}
         () = &mut end => note("ending early"),
-        () = tell_progress(&workload, &history, target) => {}
+        () = report_progress(&workload, &history, target) => {}
     }
     let client = target.client();
     let prefix = plan.locks.prefix();
@@ -294,7 +294,7 @@ fn text(summary: &Summary) -> String {
 }
 
 /// Prints one line a second, without end.
-async fn tell_progress(workload: &Workload, history: &History, target: &Target) {
+async fn report_progress(workload: &Workload, history: &History, target: &Target) {
     let probe = |endpoint: String| {
         let client = target.client_at(&endpoint, PROBE_DEADLINE);
         (endpoint, client)

@@ -21,7 +21,7 @@ use crate::cli::flags::time::{self, for_people, ms};
 ///
 /// Example: oarlock history deploy/ --timeline
 #[derive(Debug, Args)]
-pub(crate) struct History {
+pub(crate) struct OfHistory {
     /// Name of the lock; with --timeline also a prefix that ends in a slash, or / for all locks
     #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = covered)]
     name: Option<String>,
@@ -42,7 +42,7 @@ pub(crate) struct History {
     before: Option<u64>,
 }
 
-pub(crate) async fn history(target: &Target, of: History) -> Result<(), Failure> {
+pub(crate) async fn history(target: &Target, of: OfHistory) -> Result<(), Failure> {
     let client = target.client();
     match (of.name, of.token) {
         (_, Some(token)) => {

@@ -106,7 +106,7 @@ impl Restore {
 
 /// The contents of a backup or of a stopped node.
 #[derive(Debug, Serialize)]
-pub(crate) struct Shown {
+pub(crate) struct StateSummary {
     cluster_id: String,
     /// Present if the state is that of a node.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -131,7 +131,7 @@ pub(crate) struct Shown {
     text: String,
 }
 
-impl Shown {
+impl StateSummary {
     pub(crate) fn new(held: &Summary) -> Self {
         let (node_id, written_at, bytes) = match held.origin {
             Origin::Backup { bytes } => (None, None, Some(bytes)),
@@ -186,14 +186,14 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
 /// Shows the progress to a user at a terminal.
 fn progress() -> impl Fn(RestoreStep) {
     let begun = Instant::now();
-    let told = Cell::new(begun);
+    let reported_at = Cell::new(begun);
     move |step| {
         let mut terminal = std::io::stderr();
-        let is_due = matches!(step, RestoreStep::Reading) || told.get().elapsed() >= PROGRESS_EVERY;
+        let is_due = matches!(step, RestoreStep::Reading) || reported_at.get().elapsed() >= PROGRESS_EVERY;
         if !is_due || !terminal.is_terminal() {
             return;
         }
-        told.set(Instant::now());
+        reported_at.set(Instant::now());
         let seconds = begun.elapsed().as_secs();
         let _closed = match step {
             RestoreStep::Reading => writeln!(terminal, "reading the state"),
@@ -210,15 +210,15 @@ fn progress() -> impl Fn(RestoreStep) {
 pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
     if of.inspect {
         let held = oarlock_node::inspect(&of.source(), &progress())?;
-        target.show(&Shown::new(&held), Shown::text);
+        target.show(&StateSummary::new(&held), StateSummary::text);
         return Ok(());
     }
     let (given, config) = (of.given()?, of.node()?);
     let prepared = oarlock_node::restore(&config, &of.source(), given, &progress())?;
     let ceiling = prepared.token_ceiling;
     let closed_locks = (!of.beside.is_empty()).then_some(prepared.closed_locks);
-    let held = Shown::new(&prepared.source);
-    let shown = Shown { closed_locks, tokens_go_on_above: Some(ceiling), ..held };
+    let held = StateSummary::new(&prepared.source);
+    let shown = StateSummary { closed_locks, tokens_go_on_above: Some(ceiling), ..held };
     target.show(&shown, |shown| {
         let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
         let dir = dir.display();

@@ -6,7 +6,7 @@ use oarlock_client::wire::Cluster;
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::diagnosis::{Unheard, ask_all};
+use crate::cli::cluster::diagnosis::{NoAnswer, ask_all};
 use crate::cli::cluster::target::Target;
 
 /// The view of one node, and the endpoints that gave none.
@@ -27,7 +27,7 @@ struct Unreachable {
 }
 
 impl Unreachable {
-    fn new(address: String, reason: &Unheard) -> Self {
+    fn new(address: String, reason: &NoAnswer) -> Self {
         let why = reason.to_string();
         let state = if reason.is_silence() { "does not answer".to_owned() } else { why.clone() };
         Self { address, why, state }
@@ -58,7 +58,7 @@ pub(crate) async fn has_leader(target: &Target) -> bool {
 }
 
 /// The views of the nodes that answer, and why the others give none.
-async fn views(target: &Target) -> (Vec<Cluster>, Vec<(String, Unheard)>) {
+async fn views(target: &Target) -> (Vec<Cluster>, Vec<(String, NoAnswer)>) {
     let (mut views, mut missed) = (Vec::new(), Vec::new());
     for (address, answer) in ask_all(target, target.addresses()).await {
         match answer {
@@ -73,11 +73,11 @@ async fn views(target: &Target) -> (Vec<Cluster>, Vec<(String, Unheard)>) {
 ///
 /// A node names the last leader it knew for some seconds after it was lost, so a leader counts only if nodes that
 /// are down, itself included, leave it a majority.
-fn best(views: Vec<Cluster>, missed: &[(String, Unheard)]) -> Option<Cluster> {
+fn best(views: Vec<Cluster>, missed: &[(String, NoAnswer)]) -> Option<Cluster> {
     let rank = |it: &Cluster| (it.ready, it.ready && it.leader_id == Some(it.node_id));
     let mut best = views.into_iter().max_by_key(rank)?;
     let is_down = |address: &str| {
-        missed.iter().any(|(at, reason)| at == address && matches!(reason, Unheard::Gone(_)))
+        missed.iter().any(|(at, reason)| at == address && matches!(reason, NoAnswer::Gone(_)))
     };
     let voters = best.members.iter().filter(|member| member.voter);
     let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(&voter.api_address));
@@ -89,9 +89,9 @@ fn best(views: Vec<Cluster>, missed: &[(String, Unheard)]) -> Option<Cluster> {
 }
 
 /// No node gave its view. What the caller has to change comes first.
-fn unanswered(missed: &[(String, Unheard)]) -> Failure {
+fn unanswered(missed: &[(String, NoAnswer)]) -> Failure {
     match missed.iter().find(|(_, reason)| !reason.is_silence()) {
-        Some((_, reason @ (Unheard::NeedsToken(_) | Unheard::Refused(_)))) => {
+        Some((_, reason @ (NoAnswer::NeedsToken(_) | NoAnswer::Refused(_)))) => {
             Failure::usage(reason.to_string())
         }
         Some((address, reason)) => Failure::usage(format!("{address}: {reason}")),
@@ -152,11 +152,11 @@ mod tests {
     fn the_view_of_the_leader_is_shown_and_silent_nodes_are_marked() {
         let cluster = best(vec![view(2, true), view(1, true)], &[]).expect("two views");
         assert_eq!(cluster.node_id, 1);
-        let bad = Unheard::BadCertificate("its certificate has expired".to_owned());
+        let bad = NoAnswer::BadCertificate("its certificate has expired".to_owned());
         let unreachable = vec![
-            Unreachable::new("n3:1".to_owned(), &Unheard::Silent("no answer".to_owned())),
+            Unreachable::new("n3:1".to_owned(), &NoAnswer::Silent("no answer".to_owned())),
             Unreachable::new("n2:1".to_owned(), &bad),
-            Unreachable::new("elsewhere:1".to_owned(), &Unheard::Gone("refused".to_owned())),
+            Unreachable::new("elsewhere:1".to_owned(), &NoAnswer::Gone("refused".to_owned())),
         ];
         let shown = text(&Status { cluster, unreachable });
         let expected = "leader node 1, term 4, applied 9\n  node 1  n1:1\n  node 2  n2:1  its \
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn a_node_without_a_majority_names_no_leader() {
-        let gone = |id: u64| (format!("n{id}:1"), Unheard::Gone("refused".to_owned()));
-        let silent = ("n1:1".to_owned(), Unheard::Silent("no answer from here".to_owned()));
+        let gone = |id: u64| (format!("n{id}:1"), NoAnswer::Gone("refused".to_owned()));
+        let silent = ("n1:1".to_owned(), NoAnswer::Silent("no answer from here".to_owned()));
         let leader = |views: Vec<Cluster>, missed: &[_]| best(views, missed)?.leader_id;
         assert_eq!(leader(vec![view(1, false), view(2, false)], &[]), None);
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[gone(1)]), None, "it just died");

@@ -18,24 +18,24 @@ const PATIENCE: Duration = Duration::from_millis(50);
 /// How long the end of a command waits for a reader that stands still.
 const LAST_PATIENCE: Duration = Duration::from_secs(5);
 
-struct Line {
+struct LogLine {
     text: Vec<u8>,
     written: SyncSender<()>,
 }
 
-static LINES: OnceLock<SyncSender<Line>> = OnceLock::new();
+static LINES: OnceLock<SyncSender<LogLine>> = OnceLock::new();
 /// Whether the last line was not taken in time.
 static IS_STUCK: AtomicBool = AtomicBool::new(false);
 
-fn start() -> SyncSender<Line> {
+fn start() -> SyncSender<LogLine> {
     let (lines, waiting) = sync_channel(WAITING_MAX);
     // Without the thread no line is ever taken.
     let _started = thread::Builder::new().name("stderr".into()).spawn(move || write(&waiting));
     lines
 }
 
-fn write(waiting: &Receiver<Line>) {
-    for Line { text, written } in waiting {
+fn write(waiting: &Receiver<LogLine>) {
+    for LogLine { text, written } in waiting {
         let _nothing_takes_it = io::stderr().write_all(&text);
         IS_STUCK.store(false, Relaxed);
         let _gone = written.try_send(());
@@ -45,7 +45,7 @@ fn write(waiting: &Receiver<Line>) {
 /// Passes a line on, and returns once it is written or the time is over.
 fn pass(text: Vec<u8>, patience: Duration) {
     let (written, done) = sync_channel(1);
-    let is_taken = LINES.get_or_init(start).try_send(Line { text, written }).is_ok();
+    let is_taken = LINES.get_or_init(start).try_send(LogLine { text, written }).is_ok();
     if is_taken && !patience.is_zero() && done.recv_timeout(patience).is_err() {
         IS_STUCK.store(true, Relaxed);
     }

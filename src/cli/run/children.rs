@@ -10,12 +10,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub(super) struct Children {
     changes: Signal,
     /// Whether [`Children::next`] has said that there is none.
-    is_told: bool,
+    is_end_reported: bool,
 }
 
 impl Children {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { changes: signal(SignalKind::child())?, is_told: true })
+        Ok(Self { changes: signal(SignalKind::child())?, is_end_reported: true })
     }
 
     /// The next child that ended or stopped, or `None` when the last one has ended.
@@ -23,12 +23,12 @@ impl Children {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
                 Ok(Some(child)) => {
-                    self.is_told = false;
+                    self.is_end_reported = false;
                     return Some(child);
                 }
-                Ok(None) => self.is_told = false,
-                Err(_) if !self.is_told => {
-                    self.is_told = true;
+                Ok(None) => self.is_end_reported = false,
+                Err(_) if !self.is_end_reported => {
+                    self.is_end_reported = true;
                     return None;
                 }
                 Err(_) => {}

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::cli::Failure;
 use crate::cli::flags::time::for_people;
 use crate::cli::run::ready::interruption;
-use crate::cli::run::supervise::{Ended, Ending, names};
+use crate::cli::run::supervise::{CommandEnd, Ending, names};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, TOO_LONG, say};
 use crate::cli::signals::{Signals, asks_to_end, exit_code};
@@ -98,7 +98,7 @@ pub(super) fn as_end(error: ClientError) -> Gone {
 }
 
 /// Says how the command and its lock ended, where the status of the command does not tell.
-pub(super) fn result(ended: Ended, gone: Gone, names: &str, on_lost: OnLost) -> Failure {
+pub(super) fn result(ended: CommandEnd, gone: Gone, names: &str, on_lost: OnLost) -> Failure {
     if let (Some(gone), Ending::ByItself) = (gone, ended.ending) {
         let why = &gone.detail;
         let text = format!("{names}: the lock was lost before the command had ended: {why}");

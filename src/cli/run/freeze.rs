@@ -86,7 +86,7 @@ async fn drained(
     lock: &LockGuard,
     until: Duration,
 ) -> Result<(), Failure> {
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     loop {
         let held = in_use(client, covers, lock.leases()).await?;
         if held.is_empty() {
@@ -99,9 +99,9 @@ async fn drained(
             let text = format!("{covers} was not free within --wait: {named}{others}");
             return Err(Failure::exit(super::HELD, text));
         }
-        if told != held {
+        if reported != held {
             say(&format!("{covers} is frozen; waiting for {named}{others}"));
-            told = held;
+            reported = held;
         }
         sleep(LOOK_EVERY).await;
     }

@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cli::Failure;
 use crate::cli::run::children::Children;
 use crate::cli::run::family::{Family, GUARD_NAME, OutOfReach, adopt_orphans, group_of};
-use crate::cli::run::link::{Deadlines, Link, Order, Report, to_wrapper};
+use crate::cli::run::link::{Deadlines, GuardReport, Link, Order, to_wrapper};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{program, say};
 use crate::cli::signals::ignored;
@@ -39,16 +39,16 @@ struct Guard {
     is_alone: bool,
     /// Nothing that the command started is left.
     is_last: bool,
-    beyond_reach: Told,
+    beyond_reach: ReachWarning,
 }
 
 /// Whether the user was told of processes that belong to other users.
 #[derive(Default)]
-pub(super) struct Told(bool);
+pub(super) struct ReachWarning(bool);
 
-impl Told {
+impl ReachWarning {
     /// Says once that such processes cannot be signalled.
-    pub(super) fn tell(&mut self, processes: &OutOfReach) {
+    pub(super) fn warn_once(&mut self, processes: &OutOfReach) {
         if processes.is_empty() || std::mem::replace(&mut self.0, true) {
             return;
         }
@@ -78,9 +78,9 @@ pub(in crate::cli) async fn guard() -> Result<(), Failure> {
         is_stopping: false,
         is_alone: false,
         is_last: false,
-        beyond_reach: Told::default(),
+        beyond_reach: ReachWarning::default(),
     };
-    guard.wrapper.send(&Report::Ready).await;
+    guard.wrapper.send(&GuardReport::Ready).await;
     while guard.next(&mut children).await.is_continue() {}
     Ok(())
 }
@@ -112,7 +112,7 @@ impl Guard {
             Some(Order::End { kill_at }) => self.end(kill_at).await,
             Some(Order::ReturnTerminal) => {
                 self.return_terminal();
-                self.wrapper.send(&Report::TerminalReturned).await;
+                self.wrapper.send(&GuardReport::TerminalReturned).await;
             }
             Some(Order::Done) => return ControlFlow::Break(()),
             None => {
@@ -133,9 +133,9 @@ impl Guard {
         let report = match program::spawn(command, variables, input) {
             Ok(pid) => {
                 self.command = Some(pid);
-                Report::Started(pid.as_raw_pid())
+                GuardReport::Started(pid.as_raw_pid())
             }
-            Err(failure) => Report::NotStarted(failure.code, failure.text),
+            Err(failure) => GuardReport::NotStarted(failure.code, failure.text),
         };
         self.wrapper.send(&report).await;
     }
@@ -150,13 +150,13 @@ impl Guard {
 
     async fn stop(&mut self) {
         self.is_stopping = true;
-        self.wrapper.send(&Report::Stopping).await;
-        self.beyond_reach.tell(&self.family.signal(Signal::TERM));
+        self.wrapper.send(&GuardReport::Stopping).await;
+        self.beyond_reach.warn_once(&self.family.signal(Signal::TERM));
     }
 
     fn kill(&mut self) {
         self.return_terminal();
-        self.beyond_reach.tell(&self.family.kill());
+        self.beyond_reach.warn_once(&self.family.kill());
         let again = since_boot() + KILL_EVERY;
         self.deadlines = self.deadlines.map(|it| Deadlines { kill_at: again, ..it });
     }
@@ -166,14 +166,14 @@ impl Guard {
             None if self.is_alone => return ControlFlow::Break(()),
             None => {
                 self.is_last = true;
-                self.wrapper.send(&Report::NoneLeft).await;
+                self.wrapper.send(&GuardReport::NoneLeft).await;
             }
             Some((pid, status)) if Some(pid) == self.command => {
                 if let Some(signal) = status.stopping_signal() {
-                    self.wrapper.send(&Report::Paused(signal)).await;
+                    self.wrapper.send(&GuardReport::Paused(signal)).await;
                     return ControlFlow::Continue(());
                 }
-                self.wrapper.send(&Report::Ended(status.as_raw())).await;
+                self.wrapper.send(&GuardReport::Ended(status.as_raw())).await;
                 if self.is_stopping {
                     self.family.signal_rest(Signal::TERM);
                 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::cli::run::finish::{Gone, as_end, release};
 use crate::cli::run::say;
-use crate::cli::run::supervise::{Ended, Ending};
+use crate::cli::run::supervise::{CommandEnd, Ending};
 
 /// The key of metadata that tells a lock which was kept from one under which a command runs.
 pub(super) const KEPT: &str = "oarlock.kept";
@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const TRIES: u32 = 3;
 
 /// How the command failed, if it did while it had its locks, and no signal had asked it to end.
-pub(super) fn failure(ended: Ended) -> Option<String> {
+pub(super) fn failure(ended: CommandEnd) -> Option<String> {
     if ended.ending == Ending::TooLong {
         return Some("the command ran for longer than --at-most".to_owned());
     }

@@ -50,7 +50,7 @@ pub(super) enum Order {
 
 /// What the guard process says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum GuardReport {
     /// Signals to the group do not end the guard process any more.
     Ready,
     /// The command runs as this process.
@@ -101,7 +101,7 @@ pub(super) struct GuardProcess {
 }
 
 impl GuardProcess {
-    /// Starts it in a process group of its own. It is ready after [`Report::Ready`].
+    /// Starts it in a process group of its own. It is ready after [`GuardReport::Ready`].
     pub(super) fn start() -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         pass(&ours, io::stdin())?;
@@ -118,7 +118,7 @@ impl GuardProcess {
     }
 
     /// The next report, or `None` if the guard process has ended.
-    pub(super) async fn next(&mut self) -> Option<Report> {
+    pub(super) async fn next(&mut self) -> Option<GuardReport> {
         self.link.next().await
     }
 }

@@ -37,7 +37,7 @@ use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX, WAIT_MS_MAX};
 
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::target::Target;
-use crate::cli::cluster::waiting::{self, WaitEnd, Wanted};
+use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::plans;
 use crate::cli::flags::checks;
@@ -237,7 +237,7 @@ impl Run {
         loop {
             let left = until.saturating_sub(since_boot());
             let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let wanted = Wanted { with: self.request(wait) };
+            let wanted = LockRequest { with: self.request(wait) };
             let asked = waiting::acquire(client, &wanted, true, interruption(signals, terminal));
             let failed = match asked.await {
                 WaitEnd::Granted(leases, trust) => {
@@ -338,7 +338,7 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let ended = tokio::select! {
         biased;
         ended = job.supervise(&lock) => ended,
-        never = told_of_thaw(freeze.as_ref()) => match never {},
+        never = report_thaw(freeze.as_ref()) => match never {},
     };
     let Ready { mut signals, mut children, terminal, .. } = job.ready;
     // A signal that ended the command ends that, too, but not another client.
@@ -356,7 +356,7 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
 }
 
 /// Says when the freeze ends before the command does. The locks of the command stay its own.
-async fn told_of_thaw(freeze: Option<&LockGuard>) -> Infallible {
+async fn report_thaw(freeze: Option<&LockGuard>) -> Infallible {
     if let Some(freeze) = freeze {
         let why = freeze.lost().await;
         say(&format!(

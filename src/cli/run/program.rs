@@ -19,7 +19,7 @@ const DEFAULT_PATH: &str = "/bin:/usr/bin";
 
 /// What is known of a path that may be a program.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Found {
+enum PathKind {
     /// A file without the right to execute it, or a directory.
     Other,
     Program,
@@ -30,8 +30,8 @@ pub(super) fn check(command: &[OsString]) -> Result<(), Failure> {
     let name = command.first().map(OsString::as_os_str).unwrap_or_default();
     let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let (code, why) = match find(name, &path) {
-        Some(Found::Program) => return Ok(()),
-        Some(Found::Other) => (NOT_EXECUTABLE, "it is not executable; try chmod +x"),
+        Some(PathKind::Program) => return Ok(()),
+        Some(PathKind::Other) => (NOT_EXECUTABLE, "it is not executable; try chmod +x"),
         None => (NOT_FOUND, "no such command; check its name and PATH"),
     };
     Err(Failure::exit(code, format!("{}: {why}", name.display())))
@@ -64,7 +64,7 @@ pub(super) fn spawn(
 }
 
 /// Looks for a program as shells do: by its path if the name has a slash, else in each directory of `PATH`.
-fn find(name: &OsStr, path: &OsStr) -> Option<Found> {
+fn find(name: &OsStr, path: &OsStr) -> Option<PathKind> {
     if name.is_empty() {
         return None;
     }
@@ -74,10 +74,10 @@ fn find(name: &OsStr, path: &OsStr) -> Option<Found> {
     env::split_paths(path).filter_map(|directory| look(&directory.join(name))).max()
 }
 
-fn look(path: &Path) -> Option<Found> {
+fn look(path: &Path) -> Option<PathKind> {
     let metadata = std::fs::metadata(path).ok()?;
     let is_program = metadata.is_file() && access(path, Access::EXEC_OK).is_ok();
-    Some(if is_program { Found::Program } else { Found::Other })
+    Some(if is_program { PathKind::Program } else { PathKind::Other })
 }
 
 #[cfg(test)]
@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn a_program_is_found_by_its_path_or_in_path() {
         let find = |name: &str, path: &str| find(OsStr::new(name), OsStr::new(path));
-        assert_eq!(find("/bin/sh", ""), Some(Found::Program));
-        assert_eq!(find("sh", "/nowhere:/bin"), Some(Found::Program));
+        assert_eq!(find("/bin/sh", ""), Some(PathKind::Program));
+        assert_eq!(find("sh", "/nowhere:/bin"), Some(PathKind::Program));
         assert_eq!(find("sh", "/nowhere"), None);
-        assert_eq!(find("/etc/passwd", "/bin"), Some(Found::Other));
-        assert_eq!(find("passwd", "/etc"), Some(Found::Other));
-        assert_eq!(find("/etc", "/bin"), Some(Found::Other), "a directory");
+        assert_eq!(find("/etc/passwd", "/bin"), Some(PathKind::Other));
+        assert_eq!(find("passwd", "/etc"), Some(PathKind::Other));
+        assert_eq!(find("/etc", "/bin"), Some(PathKind::Other), "a directory");
         assert_eq!(find("", "/bin"), None);
     }
 }

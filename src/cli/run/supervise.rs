@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::Failure;
 use crate::cli::run::family::{Family, Handle};
-use crate::cli::run::guard::{KILL_EVERY, Told, moment};
-use crate::cli::run::link::{Deadlines, Order, Report};
+use crate::cli::run::guard::{KILL_EVERY, ReachWarning, moment};
+use crate::cli::run::link::{Deadlines, GuardReport, Order};
 use crate::cli::run::ready::{MOMENT, Ready};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, Run, say, variables};
@@ -37,7 +37,7 @@ pub(super) enum Ending {
 
 /// How the command ended.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ended {
+pub(super) struct CommandEnd {
     pub(super) status: ExitStatus,
     pub(super) ending: Ending,
     /// The keys of the terminal sent their signals to the command, and not to the group of this process.
@@ -60,12 +60,12 @@ pub(super) struct Job<'a> {
     /// What there is below the guard process, or below this one once that is gone.
     family: Family,
     is_guarded: bool,
-    beyond_reach: Told,
+    beyond_reach: ReachWarning,
     status: Option<ExitStatus>,
     /// Nothing that the command started is left.
     is_last: bool,
     ending: Ending,
-    is_reason_told: bool,
+    is_reason_reported: bool,
     /// What asked the whole family to end.
     asked_by: Option<Signal>,
     /// Whether that is for another client.
@@ -104,8 +104,8 @@ impl<'a> Job<'a> {
         ready.guard.order(Order::Start { command, variables }).await;
         let command = loop {
             match ready.guard.next().await {
-                Some(Report::Started(pid)) => break Pid::from_raw(pid),
-                Some(Report::NotStarted(code, text)) => return Err(Failure::exit(code, text)),
+                Some(GuardReport::Started(pid)) => break Pid::from_raw(pid),
+                Some(GuardReport::NotStarted(code, text)) => return Err(Failure::exit(code, text)),
                 Some(_) => {}
                 None => break None,
             }
@@ -125,11 +125,11 @@ impl<'a> Job<'a> {
             command,
             handle: Handle::open(command),
             is_guarded: true,
-            beyond_reach: Told::default(),
+            beyond_reach: ReachWarning::default(),
             status: None,
             is_last: false,
             ending: Ending::ByItself,
-            is_reason_told: false,
+            is_reason_reported: false,
             asked_by: None,
             gives_way: false,
             is_asked_by_guard: false,
@@ -140,7 +140,7 @@ impl<'a> Job<'a> {
     }
 
     /// Waits for the end of the command, and of what it leaves behind if it was asked to end.
-    pub(super) async fn supervise(&mut self, lock: &LockGuard) -> Ended {
+    pub(super) async fn supervise(&mut self, lock: &LockGuard) -> CommandEnd {
         let (mut renewals, mut lost) = (lock.renewals(), lock.lost());
         let mut requests = lock.requests();
         let mut is_lost = false;
@@ -150,7 +150,7 @@ impl<'a> Job<'a> {
                 // The reports of the guard process come first: one says whether the command was asked to end.
                 biased;
                 report = self.ready.guard.next(), if self.is_guarded => match report {
-                    Some(Report::Paused(signal)) => self.heed_pause(signal).await,
+                    Some(GuardReport::Paused(signal)) => self.heed_pause(signal).await,
                     Some(report) => self.heed_report(&report),
                     None => self.heed_missing_guard(lock).await,
                 },
@@ -178,7 +178,7 @@ impl<'a> Job<'a> {
                     self.end_within(self.stop_before).await;
                 }
                 () = moment(self.kill_at) => {
-                    self.beyond_reach.tell(&self.family.kill());
+                    self.beyond_reach.warn_once(&self.family.kill());
                     self.kill_at = Some(since_boot() + KILL_EVERY);
                 }
                 () = moment(self.warn_at) => self.warn_of_rest(),
@@ -191,12 +191,18 @@ impl<'a> Job<'a> {
                 () = sleep(LOOK_EVERY), if !self.is_guarded => self.look(),
             }
         }
-        self.tell_reason(lock).await;
+        self.report_reason(lock).await;
         let had_terminal = self.return_terminal().await;
         self.ready.guard.order(Order::Done).await;
         let status = self.status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS));
         let was_asked = self.asked_by.is_some() && self.ending == Ending::ByItself;
-        Ended { status, ending: self.ending, had_terminal, was_asked, gave_way: self.gives_way }
+        CommandEnd {
+            status,
+            ending: self.ending,
+            had_terminal,
+            was_asked,
+            gave_way: self.gives_way,
+        }
     }
 
     /// What a command leaves behind lives on, unless the command was asked to end or died of a signal.
@@ -205,22 +211,22 @@ impl<'a> Job<'a> {
         self.status.is_some_and(|status| self.is_last || !is_cut_off(status))
     }
 
-    fn heed_report(&mut self, report: &Report) {
+    fn heed_report(&mut self, report: &GuardReport) {
         match *report {
-            Report::Ready
-            | Report::Started(_)
-            | Report::NotStarted(..)
-            | Report::TerminalReturned
-            | Report::Paused(_) => {}
-            Report::Stopping => {
+            GuardReport::Ready
+            | GuardReport::Started(_)
+            | GuardReport::NotStarted(..)
+            | GuardReport::TerminalReturned
+            | GuardReport::Paused(_) => {}
+            GuardReport::Stopping => {
                 self.asked_by = Some(Signal::TERM);
                 self.is_asked_by_guard = true;
                 if self.ending == Ending::ByItself {
                     self.ending = Ending::Lost;
                 }
             }
-            Report::Ended(status) => self.heed_end(ExitStatus::from_raw(status)),
-            Report::NoneLeft => self.is_last = true,
+            GuardReport::Ended(status) => self.heed_end(ExitStatus::from_raw(status)),
+            GuardReport::NoneLeft => self.is_last = true,
         }
     }
 
@@ -242,7 +248,7 @@ impl<'a> Job<'a> {
         let named = status.signal().and_then(Signal::from_named_raw);
         let signal = named.filter(|it| asks_to_end(*it)).or(self.asked_by);
         if !self.is_asked_by_guard {
-            self.beyond_reach.tell(&self.family.signal_rest(signal.unwrap_or(Signal::TERM)));
+            self.beyond_reach.warn_once(&self.family.signal_rest(signal.unwrap_or(Signal::TERM)));
         }
         let now = since_boot();
         self.warn_at = Some(now + REST_WARNING_AFTER);
@@ -262,14 +268,14 @@ impl<'a> Job<'a> {
         }
         let sent = self.handle.as_ref().map(|command| command.send(signal));
         if sent == Some(Err(rustix::io::Errno::PERM)) {
-            self.beyond_reach.tell(&self.family.names());
+            self.beyond_reach.warn_once(&self.family.names());
         }
     }
 
     /// Asks the whole family to end.
     fn ask(&mut self, signal: Signal) {
         self.asked_by = Some(signal);
-        self.beyond_reach.tell(&self.family.signal(signal));
+        self.beyond_reach.warn_once(&self.family.signal(signal));
     }
 
     async fn end_within(&mut self, span: Duration) {
@@ -284,7 +290,7 @@ impl<'a> Job<'a> {
     }
 
     async fn heed_loss(&mut self, loss: &Loss, lock: &LockGuard) {
-        self.is_reason_told = true;
+        self.is_reason_reported = true;
         let names = names(lock);
         let why = why(loss);
         if self.run.on_lost == OnLost::Warn {
@@ -300,8 +306,8 @@ impl<'a> Job<'a> {
     }
 
     /// The guard process may end the command before this one knows why.
-    async fn tell_reason(&mut self, lock: &LockGuard) {
-        if self.ending != Ending::Lost || self.is_reason_told {
+    async fn report_reason(&mut self, lock: &LockGuard) {
+        if self.ending != Ending::Lost || self.is_reason_reported {
             return;
         }
         let why = match timeout(MOMENT, lock.lost()).await {
@@ -378,7 +384,7 @@ impl<'a> Job<'a> {
         let returned = async {
             loop {
                 match self.ready.guard.next().await {
-                    Some(Report::TerminalReturned) | None => return,
+                    Some(GuardReport::TerminalReturned) | None => return,
                     Some(report) => self.heed_report(&report),
                 }
             }
@@ -389,10 +395,10 @@ impl<'a> Job<'a> {
 
 /// Kills the processes that a dead guard process left behind, and waits until all have ended.
 async fn kill_orphans(ready: &mut Ready) {
-    let mut beyond_reach = Told::default();
+    let mut beyond_reach = ReachWarning::default();
     let ended = async {
         while !ready.family.names().is_empty() {
-            beyond_reach.tell(&ready.family.kill());
+            beyond_reach.warn_once(&ready.family.kill());
             sleep(LOOK_EVERY).await;
         }
     };

@@ -43,10 +43,10 @@ pub use self::layer::{FenceLayer, FenceService, TOKEN_HEADER};
 ///
 /// Every name that is checked stays in memory: take the names from the program, not from requests.
 #[derive(Debug, Clone)]
-pub struct Fences(Arc<Known>);
+pub struct Fences(Arc<KnownTokens>);
 
 #[derive(Debug)]
-struct Known {
+struct KnownTokens {
     /// Held for a look or a change, never while the file is written.
     newest: Mutex<BTreeMap<String, u64>>,
     /// Held while it is written, which puts the changes of the tokens in an order.
@@ -67,7 +67,7 @@ impl Fences {
     }
 
     fn new(newest: BTreeMap<String, u64>, file: Option<TokenFile>) -> Self {
-        Self(Arc::new(Known { newest: Mutex::new(newest), file: Mutex::new(file) }))
+        Self(Arc::new(KnownTokens { newest: Mutex::new(newest), file: Mutex::new(file) }))
     }
 
     /// The newest token of a lock, if one was ever shown.

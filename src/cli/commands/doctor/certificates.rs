@@ -29,7 +29,7 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
             named_as_node(config, node_id, leaf)?;
             let Some(path) = signed_by.as_deref() else { return Ok(()) };
             signed(path, chain)?;
-            is_told_apart(config, path)
+            is_distinct(config, path)
         });
         judged.named("peer cert")
     });
@@ -41,8 +41,8 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
 
 /// Whether a list of revoked certificates can be read, and is not due for renewal.
 fn list(path: &Path) -> Finding {
-    let told = path.display();
-    let text = std::fs::read(path).map_err(|error| format!("{told}: {error}"));
+    let shown = path.display();
+    let text = std::fs::read(path).map_err(|error| format!("{shown}: {error}"));
     let lists = text.and_then(|text| revoked::lists(path, &text).map_err(|error| error.0));
     let lists = match lists {
         Ok(lists) => lists,
@@ -52,7 +52,7 @@ fn list(path: &Path) -> Finding {
     };
     let known: Option<Vec<Validity>> = lists.iter().map(revoked::current).collect();
     let next = known.and_then(|all| all.into_iter().min_by_key(|it| it.to_s));
-    listed(&told.to_string(), next, now_s())
+    listed(&shown.to_string(), next, now_s())
 }
 
 /// Judges the list that expires first; `None` if one of them has no date.
@@ -169,7 +169,7 @@ fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
 }
 
 /// Whether nodes of other clusters have other names, if their authority may sign for them, too.
-fn is_told_apart(config: &Config, authority: &Path) -> Result<(), Finding> {
+fn is_distinct(config: &Config, authority: &Path) -> Result<(), Finding> {
     let text = std::fs::read(authority).unwrap_or_default();
     // `oarlock pki init` names the authority after the cluster.
     let own = format!("oarlock {}", config.cluster_name);
@@ -223,7 +223,7 @@ mod tests {
             let signed = params.self_signed(&key).expect("a certificate");
             std::fs::write(&path, signed.pem()).expect("written");
             let config = Config { cluster_name: cluster_name.to_owned(), ..Config::default() };
-            is_told_apart(&config, &path).is_ok()
+            is_distinct(&config, &path).is_ok()
         };
         assert!(told_apart("oarlock oarlock", "oarlock") && told_apart("Company CA", "locks"));
         assert!(!told_apart("Company CA", "oarlock"));

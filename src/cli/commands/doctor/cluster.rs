@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use oarlock_client::wire::Cluster;
 
 use super::{Check, Finding, fail, pass, warn};
-use crate::cli::cluster::diagnosis::{self, CLEAR_ADVICE, Unheard};
+use crate::cli::cluster::diagnosis::{self, CLEAR_ADVICE, NoAnswer};
 use crate::cli::cluster::target::{TOKEN_ADVICE, Target};
 use crate::cli::output::refusal::TLS_ADVICE;
 
@@ -35,9 +35,9 @@ const DIFFERENT: &str = "oarlock_members_different ";
 const HANGS: &str = "oarlock_view_hangs ";
 
 /// The answers of one address.
-struct Asked {
+struct NodeAnswer {
     address: String,
-    cluster: Result<Cluster, Unheard>,
+    cluster: Result<Cluster, NoAnswer>,
     /// The labels of its build: version, protocol, level.
     build: Option<String>,
     /// How many members have another state, if this node leads.
@@ -74,7 +74,7 @@ pub(super) async fn examine(target: &Target) -> Vec<Check> {
     ]
 }
 
-async fn ask(target: &Target, addresses: Vec<String>) -> Vec<Asked> {
+async fn ask(target: &Target, addresses: Vec<String>) -> Vec<NodeAnswer> {
     let asking = addresses.into_iter().map(|address| async {
         let cluster = diagnosis::ask(target, &address).await;
         let page = match &cluster {
@@ -83,12 +83,12 @@ async fn ask(target: &Target, addresses: Vec<String>) -> Vec<Asked> {
         };
         let number = |name| page.as_deref().and_then(|page| number(page, name)).unwrap_or(0);
         let (different, hangs) = (number(DIFFERENT), number(HANGS) > 0);
-        Asked { address, cluster, build: page.as_deref().and_then(build), different, hangs }
+        NodeAnswer { address, cluster, build: page.as_deref().and_then(build), different, hangs }
     });
     join_all(asking).await
 }
 
-fn answers(asked: &[Asked]) -> impl Iterator<Item = &Cluster> {
+fn answers(asked: &[NodeAnswer]) -> impl Iterator<Item = &Cluster> {
     asked.iter().filter_map(|it| it.cluster.as_ref().ok())
 }
 
@@ -103,7 +103,7 @@ fn number(page: &str, name: &str) -> Option<u64> {
 }
 
 /// Members that applied the same entries have the same state, unless a disk or a build was wrong.
-fn states(asked: &[Asked]) -> Finding {
+fn states(asked: &[NodeAnswer]) -> Finding {
     match asked.iter().map(|it| it.different).max() {
         None | Some(0) => pass("no member differs from the leader"),
         Some(count) => fail(
@@ -115,7 +115,7 @@ fn states(asked: &[Asked]) -> Finding {
 }
 
 /// Without snapshots the log of a node grows until its disk is full.
-fn snapshots(asked: &[Asked]) -> Finding {
+fn snapshots(asked: &[NodeAnswer]) -> Finding {
     let unsaved = |it: &Cluster| it.last_log_index.saturating_sub(it.snapshot_index);
     let without = answers(asked).find(|it| unsaved(it) > UNSAVED_WARN_ENTRIES);
     if let Some(node) = without {
@@ -124,7 +124,7 @@ fn snapshots(asked: &[Asked]) -> Finding {
             format!("node {id} has {entries} log entries since its newest snapshot"),
             "unless it is very busy, its log grows until the disk is full: look at its log and its disk, and restart it",
         )
-    } else if let Some(Asked { address, .. }) = asked.iter().find(|it| it.hangs) {
+    } else if let Some(NodeAnswer { address, .. }) = asked.iter().find(|it| it.hangs) {
         warn(
             format!("sled hangs on {address}, so it keeps the view of its state in memory"),
             "locks and snapshots go on: restart that node when it suits you",
@@ -134,9 +134,9 @@ fn snapshots(asked: &[Asked]) -> Finding {
     }
 }
 
-fn reachable(asked: &[Asked]) -> Finding {
+fn reachable(asked: &[NodeAnswer]) -> Finding {
     let missed = asked.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?)));
-    let missed: Vec<(&String, &Unheard)> = missed.collect();
+    let missed: Vec<(&String, &NoAnswer)> = missed.collect();
     let found = format!("{} of {} nodes answer", asked.len() - missed.len(), asked.len());
     let Some((address, reason)) = missed.iter().max_by_key(|(_, reason)| !reason.is_silence())
     else {
@@ -148,21 +148,21 @@ fn reachable(asked: &[Asked]) -> Finding {
         format!("silent: {}", silent.join(", "))
     };
     let (why, advice) = match reason {
-        Unheard::NeedsToken(_) => (format!("{address} asks for a token"), TOKEN_ADVICE),
-        Unheard::Refused(problem) => {
+        NoAnswer::NeedsToken(_) => (format!("{address} asks for a token"), TOKEN_ADVICE),
+        NoAnswer::Refused(problem) => {
             (format!("{address}: {}", problem.detail), "use a token with the right `inspect`")
         }
-        Unheard::SpeaksTls => (format!("{address} speaks TLS"), TLS_ADVICE),
-        Unheard::SpeaksClear => (format!("{address} does not speak TLS"), CLEAR_ADVICE),
-        Unheard::BadCertificate(why) => (
+        NoAnswer::SpeaksTls => (format!("{address} speaks TLS"), TLS_ADVICE),
+        NoAnswer::SpeaksClear => (format!("{address} does not speak TLS"), CLEAR_ADVICE),
+        NoAnswer::BadCertificate(why) => (
             format!("{address} runs, and {why}"),
             "give that node a certificate of this authority for the name in --endpoint (`oarlock pki node`); it \
              is used without a restart",
         ),
-        Unheard::Gone(_) | Unheard::Silent(_) if missed.len() == asked.len() => {
+        NoAnswer::Gone(_) | NoAnswer::Silent(_) if missed.len() == asked.len() => {
             (silent(), "check --endpoint, and whether the nodes run")
         }
-        Unheard::Gone(_) | Unheard::Silent(_) => (
+        NoAnswer::Gone(_) | NoAnswer::Silent(_) => (
             silent(),
             "start those nodes, or remove them with `oarlock members remove`; take removed ones out of \
                         --endpoint and OARLOCK_ENDPOINTS",
@@ -172,7 +172,7 @@ fn reachable(asked: &[Asked]) -> Finding {
     if missed.len() == asked.len() { fail(found, advice) } else { warn(found, advice) }
 }
 
-fn identity(asked: &[Asked]) -> Finding {
+fn identity(asked: &[NodeAnswer]) -> Finding {
     let ids: BTreeSet<&str> = answers(asked).filter_map(|it| it.cluster_id.as_deref()).collect();
     match ids.len() {
         0 => fail("no cluster was formed", "start all first members: see their logs"),
@@ -184,7 +184,7 @@ fn identity(asked: &[Asked]) -> Finding {
     }
 }
 
-fn leader(asked: &[Asked]) -> Finding {
+fn leader(asked: &[NodeAnswer]) -> Finding {
     let leaders: BTreeSet<u64> = answers(asked).filter_map(|it| it.leader_id).collect();
     let unready: Vec<String> =
         answers(asked).filter(|it| !it.ready).map(|it| it.node_id.to_string()).collect();
@@ -209,7 +209,7 @@ fn leader(asked: &[Asked]) -> Finding {
     }
 }
 
-fn quorum(asked: &[Asked]) -> Finding {
+fn quorum(asked: &[NodeAnswer]) -> Finding {
     let age = answers(asked).filter_map(|it| it.quorum_age_ms).min();
     match age {
         None => fail(
@@ -228,15 +228,15 @@ fn quorum(asked: &[Asked]) -> Finding {
     }
 }
 
-fn members(asked: &[Asked]) -> Finding {
+fn members(asked: &[NodeAnswer]) -> Finding {
     // The leader knows how far the others are behind. Every node knows the members.
     let leads = answers(asked).find(|it| it.leader_id == Some(it.node_id));
-    let Some(told) = leads.or_else(|| answers(asked).next()) else {
+    let Some(view) = leads.or_else(|| answers(asked).next()) else {
         return fail("unknown", "no node answers");
     };
-    let voters = told.members.iter().filter(|member| member.voter).count();
-    let learners = told.members.len() - voters;
-    let behind: Vec<String> = told
+    let voters = view.members.iter().filter(|member| member.voter).count();
+    let learners = view.members.len() - voters;
+    let behind: Vec<String> = view
         .members
         .iter()
         .filter(|member| member.lag_entries.is_some_and(|lag| lag > LAG_WARN_ENTRIES))
@@ -254,11 +254,11 @@ fn members(asked: &[Asked]) -> Finding {
     }
 }
 
-fn builds(asked: &[Asked]) -> Finding {
-    let told: BTreeSet<&str> = asked.iter().filter_map(|it| it.build.as_deref()).collect();
+fn builds(asked: &[NodeAnswer]) -> Finding {
+    let builds: BTreeSet<&str> = asked.iter().filter_map(|it| it.build.as_deref()).collect();
     let silent = asked.iter().any(|it| it.cluster.is_ok() && it.build.is_none());
-    let list = told.iter().copied().collect::<Vec<_>>().join("; ");
-    match told.len() {
+    let list = builds.iter().copied().collect::<Vec<_>>().join("; ");
+    match builds.len() {
         _ if silent => warn(
             list,
             "a node does not tell what it is: give the token the right inspect, ask where its metrics are \
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
     use crate::cli::commands::doctor::Verdict;
 
-    fn node(node_id: u64, change: impl FnOnce(&mut Cluster)) -> Asked {
+    fn node(node_id: u64, change: impl FnOnce(&mut Cluster)) -> NodeAnswer {
         let member = |id: u64| oarlock_client::wire::Member {
             id,
             api_address: format!("n{id}:7400"),
@@ -296,7 +296,7 @@ mod tests {
         };
         change(&mut cluster);
         let page = "# EOF\noarlock_build{version=\"1\",protocol=\"3\"} 1\n";
-        Asked {
+        NodeAnswer {
             address: format!("n{node_id}:7400"),
             cluster: Ok(cluster),
             build: build(page),
@@ -305,18 +305,18 @@ mod tests {
         }
     }
 
-    fn silent() -> Asked {
-        unheard(Unheard::Silent("no answer".to_owned()))
+    fn silent() -> NodeAnswer {
+        unheard(NoAnswer::Silent("no answer".to_owned()))
     }
 
-    fn unheard(reason: Unheard) -> Asked {
+    fn unheard(reason: NoAnswer) -> NodeAnswer {
         let (address, cluster) = ("gone:7400".to_owned(), Err(reason));
-        Asked { address, cluster, build: None, different: 0, hangs: false }
+        NodeAnswer { address, cluster, build: None, different: 0, hangs: false }
     }
 
     #[test]
     fn a_healthy_cluster_passes_everything() {
-        let asked: Vec<Asked> = (1..=3).map(|id| node(id, |_| ())).collect();
+        let asked: Vec<NodeAnswer> = (1..=3).map(|id| node(id, |_| ())).collect();
         let all = [reachable, identity, leader, quorum, members, snapshots, builds];
         for finding in all.map(|check| check(&asked)) {
             assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
@@ -326,13 +326,14 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_found() {
-        let judged = |check: fn(&[Asked]) -> Finding, asked: &[Asked]| check(asked).verdict;
+        let judged =
+            |check: fn(&[NodeAnswer]) -> Finding, asked: &[NodeAnswer]| check(asked).verdict;
         assert_eq!(judged(reachable, &[silent()]), Verdict::Fail);
         assert_eq!(judged(reachable, &[node(1, |_| ()), silent()]), Verdict::Warn);
         for (reason, advice) in [
-            (Unheard::NeedsToken(String::new()), "--token-file"),
-            (Unheard::SpeaksTls, "--ca"),
-            (Unheard::BadCertificate("its certificate has expired".to_owned()), "pki node"),
+            (NoAnswer::NeedsToken(String::new()), "--token-file"),
+            (NoAnswer::SpeaksTls, "--ca"),
+            (NoAnswer::BadCertificate("its certificate has expired".to_owned()), "pki node"),
         ] {
             let finding = reachable(&[silent(), unheard(reason)]);
             assert!(finding.advice.is_some_and(|it| it.contains(advice)), "{finding:?}");
@@ -353,14 +354,14 @@ mod tests {
         assert_eq!(judged(members, &[behind]), Verdict::Warn);
         let page = "# TYPE oarlock_members_different gauge\noarlock_members_different 2\n";
         let other =
-            Asked { different: number(page, DIFFERENT).expect("a number"), ..node(1, |_| ()) };
+            NodeAnswer { different: number(page, DIFFERENT).expect("a number"), ..node(1, |_| ()) };
         assert_eq!(judged(states, &[node(2, |_| ()), other]), Verdict::Fail);
         assert_eq!(judged(states, &[node(1, |_| ()), node(2, |_| ())]), Verdict::Pass);
         let grown = node(1, |it| it.last_log_index = 600_000);
         assert_eq!(judged(snapshots, &[grown]), Verdict::Warn);
-        let hung = Asked { hangs: true, ..node(1, |_| ()) };
+        let hung = NodeAnswer { hangs: true, ..node(1, |_| ()) };
         assert_eq!(judged(snapshots, &[node(2, |_| ()), hung]), Verdict::Warn);
-        let upgraded = Asked { build: Some("version=2".to_owned()), ..node(2, |_| ()) };
+        let upgraded = NodeAnswer { build: Some("version=2".to_owned()), ..node(2, |_| ()) };
         assert_eq!(judged(builds, &[node(1, |_| ()), upgraded]), Verdict::Warn);
     }
 }

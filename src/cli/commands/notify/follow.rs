@@ -54,7 +54,7 @@ impl<'a> Follower<'a> {
             } else {
                 match timeout_at(look_at, watch.next()).await {
                     Err(_) => Ok(()),
-                    Ok(Ok(event)) => self.tell(event, &mut position, &mut watch).await,
+                    Ok(Ok(event)) => self.announce(event, &mut position, &mut watch).await,
                     Ok(Err(error)) => self.resume(error, &mut position, &mut watch).await,
                 }
             };
@@ -87,7 +87,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Tells of an event, and of those that come with it.
-    async fn tell(
+    async fn announce(
         &self,
         first: StreamEvent,
         position: &mut Option<Position<'_>>,

@@ -50,7 +50,7 @@ pub(super) struct Hook {
 
 /// Why the webhook did not accept a message.
 #[derive(Debug, PartialEq, Eq)]
-struct Refusal {
+struct HookRefusal {
     why: String,
     /// The pause that the answer asks for or needs.
     pause: Option<Duration>,
@@ -76,7 +76,7 @@ impl Hook {
     /// Returns once the webhook has accepted the notices, however long that takes.
     pub(super) async fn send(&self, notices: &[Notice]) {
         let mut pause = PAUSE_MIN;
-        let mut told = String::new();
+        let mut logged = String::new();
         let mut is_substitute = false;
         loop {
             let substitute = [notice::of_refused(notices.len())];
@@ -86,10 +86,10 @@ impl Hook {
             // A message that the webhook cannot read holds up no others, if it reads others.
             is_substitute = refusal.is_of_message && !is_substitute;
             let next = if is_substitute { PAUSE_MIN } else { refusal.pause.unwrap_or(pause) };
-            if refusal.why != told {
+            if refusal.why != logged {
                 let next = for_people(ms(next));
                 note(&format!("oarlock: the webhook {}; trying again in {next}", refusal.why));
-                told = refusal.why;
+                logged = refusal.why;
             }
             sleep(next).await;
             pause = PAUSE_MAX.min(2 * pause);
@@ -97,32 +97,32 @@ impl Hook {
         if is_substitute {
             let text = Form::text(notices, now_ms());
             note(&format!("oarlock: the webhook accepts other messages; left out:\n{text}"));
-        } else if !told.is_empty() {
+        } else if !logged.is_empty() {
             note("oarlock: the webhook accepts notices again");
         }
     }
 
-    async fn post(&self, body: String) -> Result<(), Refusal> {
+    async fn post(&self, body: String) -> Result<(), HookRefusal> {
         let request = Request::builder()
             .method(Method::POST)
             .uri(&self.url)
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("oarlock/", env!("CARGO_PKG_VERSION")))
             .body(Full::from(body))
-            .map_err(|_| Refusal::passing("cannot be asked".to_owned()))?;
+            .map_err(|_| HookRefusal::passing("cannot be asked".to_owned()))?;
         // Redirects are not followed: they could lead a secret URL or a notice to another place.
         match timeout(ATTEMPT_MAX, (self.sender)(request)).await {
-            Err(_) => Err(Refusal::passing(format!(
+            Err(_) => Err(HookRefusal::passing(format!(
                 "does not answer within {}",
                 for_people(ms(ATTEMPT_MAX))
             ))),
-            Ok(Err(error)) => Err(Refusal::passing(cause(&error).to_owned())),
+            Ok(Err(error)) => Err(HookRefusal::passing(cause(&error).to_owned())),
             Ok(Ok(response)) => judged(response.status(), response.headers()),
         }
     }
 }
 
-impl Refusal {
+impl HookRefusal {
     /// A failure that may pass by itself.
     fn passing(why: String) -> Self {
         Self { why, pause: None, is_of_message: false }
@@ -130,7 +130,7 @@ impl Refusal {
 }
 
 /// Whether an answer means that the message was accepted.
-fn judged(status: StatusCode, headers: &HeaderMap) -> Result<(), Refusal> {
+fn judged(status: StatusCode, headers: &HeaderMap) -> Result<(), HookRefusal> {
     if status.is_success() {
         return Ok(());
     }
@@ -147,7 +147,7 @@ fn judged(status: StatusCode, headers: &HeaderMap) -> Result<(), Refusal> {
     let pause =
         if is_passing { headers.get(RETRY_AFTER).and_then(asked) } else { Some(PAUSE_OF_REFUSED) };
     let is_of_message = matches!(status.as_u16(), 400 | 413 | 422);
-    Err(Refusal { why: format!("answers {}{advice}", status.as_u16()), pause, is_of_message })
+    Err(HookRefusal { why: format!("answers {}{advice}", status.as_u16()), pause, is_of_message })
 }
 
 /// The pause that `Retry-After` asks for, in seconds or until a date.

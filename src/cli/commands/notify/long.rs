@@ -18,7 +18,7 @@ const DAY_MS: u64 = 86_400_000;
 const CLOCKS_APART_MS: u64 = 5_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
+enum LongSubject {
     /// A grant, by its token.
     Hold(u64),
     /// The queue of a lock.
@@ -27,7 +27,7 @@ enum Key {
 
 /// What was long at the last look, with the number of notices about it.
 pub(super) struct Long {
-    told: BTreeMap<Key, u64>,
+    notified: BTreeMap<LongSubject, u64>,
     /// Before the first look: when the former instance looked.
     looked_ms: Option<u64>,
 }
@@ -40,7 +40,7 @@ fn due(lasts_ms: u64, limit: Option<Duration>) -> u64 {
 
 impl Long {
     pub(super) fn new(looked_ms: Option<u64>) -> Self {
-        Self { told: BTreeMap::new(), looked_ms }
+        Self { notified: BTreeMap::new(), looked_ms }
     }
 
     /// The notices that are due now.
@@ -53,7 +53,8 @@ impl Long {
         if notify.waiting.is_none() && notify.held.is_none() {
             return Ok(Vec::new());
         }
-        let mut look = Look { former: self, told: BTreeMap::new(), notices: Vec::new(), others: 0 };
+        let mut look =
+            Look { former: self, notified: BTreeMap::new(), notices: Vec::new(), others: 0 };
         let mut cursor = None;
         loop {
             let page = client.list(&notify.prefix, PAGE, cursor.as_deref()).await?;
@@ -65,18 +66,18 @@ impl Long {
                 break;
             }
         }
-        let Look { told, mut notices, others, .. } = look;
+        let Look { notified, mut notices, others, .. } = look;
         if others > 0 {
             notices.push(notice::of_others(others, &notify.prefix));
         }
-        *self = Self { told, looked_ms: None };
+        *self = Self { notified, looked_ms: None };
         Ok(notices)
     }
 }
 
 struct Look<'a> {
     former: &'a Long,
-    told: BTreeMap<Key, u64>,
+    notified: BTreeMap<LongSubject, u64>,
     notices: Vec<Notice>,
     /// Notices that do not fit into the message.
     others: usize,
@@ -86,11 +87,11 @@ impl Look<'_> {
     fn at(&mut self, lock: &Lock, notify: &Notify, now_ms: u64) {
         for holder in &lock.holders {
             let notice = || notice::of_hold(&lock.lock, holder);
-            self.note(Key::Hold(holder.token), holder.held_ms, notify.held, now_ms, notice);
+            self.note(LongSubject::Hold(holder.token), holder.held_ms, notify.held, now_ms, notice);
         }
         if let Some(waiter) = lock.waiters.iter().max_by_key(|waiter| waiter.waiting_ms) {
             let notice = || notice::of_wait(&lock.lock, waiter, lock.holders.first());
-            let key = Key::Queue(lock.lock.clone());
+            let key = LongSubject::Queue(lock.lock.clone());
             self.note(key, waiter.waiting_ms, notify.waiting, now_ms, notice);
         }
     }
@@ -98,7 +99,7 @@ impl Look<'_> {
     /// Makes a notice if one more is due than the former look knew of.
     fn note(
         &mut self,
-        key: Key,
+        key: LongSubject,
         lasts_ms: u64,
         limit: Option<Duration>,
         now_ms: u64,
@@ -108,15 +109,15 @@ impl Look<'_> {
         if due_now == 0 {
             return;
         }
-        let told = match self.former.looked_ms {
+        let notified = match self.former.looked_ms {
             Some(looked_ms) => {
                 let since_ms = now_ms.saturating_sub(looked_ms).saturating_add(CLOCKS_APART_MS);
                 lasts_ms.checked_sub(since_ms).map_or(0, |lasted_ms| due(lasted_ms, limit))
             }
-            None => self.former.told.get(&key).copied().unwrap_or_default(),
+            None => self.former.notified.get(&key).copied().unwrap_or_default(),
         };
-        self.told.insert(key, due_now);
-        if due_now > told {
+        self.notified.insert(key, due_now);
+        if due_now > notified {
             if self.notices.len() + 1 < TOGETHER_MAX {
                 self.notices.push(notice());
             } else {
@@ -135,22 +136,22 @@ mod tests {
 
     /// The number of notices about one hold at a look.
     fn notices(former: &Long, held_ms: u64, now_ms: u64) -> (Long, usize) {
-        let mut look = Look { former, told: BTreeMap::new(), notices: Vec::new(), others: 0 };
-        look.note(Key::Hold(7), held_ms, LIMIT, now_ms, Notice::default);
-        (Long { told: look.told, looked_ms: None }, look.notices.len())
+        let mut look = Look { former, notified: BTreeMap::new(), notices: Vec::new(), others: 0 };
+        look.note(LongSubject::Hold(7), held_ms, LIMIT, now_ms, Notice::default);
+        (Long { notified: look.notified, looked_ms: None }, look.notices.len())
     }
 
     #[test]
     fn a_long_hold_is_told_once_and_then_once_a_day() {
-        let (mut long, mut told) = (Long::new(None), Vec::new());
+        let (mut long, mut notified) = (Long::new(None), Vec::new());
         for hours in 20..80 {
             let (next, count) = notices(&long, hours * 60 * MINUTE_MS, 0);
             long = next;
             if count > 0 {
-                told.push(hours);
+                notified.push(hours);
             }
         }
-        assert_eq!(told, [24, 48, 72]);
+        assert_eq!(notified, [24, 48, 72]);
     }
 
     #[test]

@@ -151,10 +151,10 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
 /// Waits without an end for the lock of the instance that posts.
 async fn turn(client: &Client, own: &str) -> Result<LockGuard, Failure> {
     loop {
-        let (name, mut is_told) = (own.to_owned(), false);
+        let (name, mut is_logged) = (own.to_owned(), false);
         let asked = client.lock(own).owner(default_owner()).ttl(TTL).wait(Duration::MAX);
         let asked = asked.on_queued(move |queued| {
-            if !std::mem::replace(&mut is_told, true) {
+            if !std::mem::replace(&mut is_logged, true) {
                 let why = &queued.place.why;
                 let holder =
                     why.holders.first().map(|it| format!("{} posts the notices", it.owner));

@@ -47,7 +47,7 @@ pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(
         write(&dir.join(LIST), &list(dir, &revoked_before(dir)?, LIST_DAYS)?, 0o644)?;
     }
     configure(dir, &cluster_name)?;
-    print(&told(dir, id, &hosts, present.as_deref()));
+    print(&next_steps(dir, id, &hosts, present.as_deref()));
     Ok(())
 }
 
@@ -60,7 +60,7 @@ fn alternative(host: &str) -> Result<SanType, Failure> {
 }
 
 /// What the user does with the files.
-fn told(dir: &Path, id: u64, hosts: &[String], present: Option<&[String]>) -> String {
+fn next_steps(dir: &Path, id: u64, hosts: &[String], present: Option<&[String]>) -> String {
     let dir = dir.display();
     let mut text = if hosts.is_empty() {
         format!(
@@ -143,8 +143,8 @@ mod tests {
         assert_eq!(present(), both);
         node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("renewed");
         assert_eq!(present(), ["10.0.0.9"]);
-        let told = told(dir, 1, &present(), Some(&both));
-        assert!(told.contains("no longer for 10.0.0.1, locks-1.example.com"), "{told}");
+        let next_steps = next_steps(dir, 1, &present(), Some(&both));
+        assert!(next_steps.contains("no longer for 10.0.0.1, locks-1.example.com"), "{next_steps}");
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
         assert!(dir.join(LIST).exists(), "the configurations name it");
         // Without the address of node 1, the others would form another cluster.
         fs::write(dir.join("node-1.crt"), "damaged").expect("written");
-        let told = node(dir, 2, &[], 9).expect_err("node 1 is missing").text;
-        assert!(told.contains("node-1.crt"), "{told}");
+        let next_steps = node(dir, 2, &[], 9).expect_err("node 1 is missing").text;
+        assert!(next_steps.contains("node-1.crt"), "{next_steps}");
     }
 }
