@@ -49,7 +49,7 @@ impl Run {
             workload: plan.workload,
             tally: Tally::new(start),
             end,
-            left: operations.filter(|_| pacer.is_none()).map(AtomicU64::new),
+            left: if pacer.is_none() { operations.map(AtomicU64::new) } else { None },
             released_us: AtomicU64::new(0),
             pacer,
             stop: Arc::clone(stop),
@@ -124,7 +124,8 @@ impl Client {
             self.kept_sessions.push(id);
             for first in (0..leases).step_by(usize::try_from(LOCKS_PER_REQUEST).unwrap_or(1)) {
                 let numbers = first..leases.min(first + LOCKS_PER_REQUEST);
-                let (prefix, client) = (&self.prefix, self.number);
+                let prefix = &self.prefix;
+                let client = self.number;
                 let names = numbers.map(|n| format!("{prefix}session/{client}/{session}/{n}"));
                 self.connection.acquire_many(names, Keeper::Session(id)).await?;
             }
@@ -139,10 +140,12 @@ impl Client {
     /// Releases what the client renewed.
     pub(super) async fn finish(mut self) {
         if let Some(lease) = self.kept_lease {
-            let _ends_by_its_ttl_else = self.connection.release(lease).await;
+            // If this fails, its TTL ends it.
+            let _ = self.connection.release(lease).await;
         }
         for session in self.kept_sessions {
-            let _ends_by_its_ttl_else = self.connection.close_session(session).await;
+            // If this fails, its TTL ends it.
+            let _ = self.connection.close_session(session).await;
         }
     }
 
@@ -205,7 +208,8 @@ impl Client {
     }
 
     async fn pair_of_its_own(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
-        let (generation, number) = (self.generation, self.round % NAMES_PER_CLIENT);
+        let generation = self.generation;
+        let number = self.round % NAMES_PER_CLIENT;
         let name = format!("{}own/{}/{generation}-{number}", self.prefix, self.number);
         self.pair(run, meant, &name, Duration::ZERO).await
     }

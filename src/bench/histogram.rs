@@ -60,9 +60,11 @@ impl Histogram {
 
     /// Percentiles, given as ascending parts per million. The values are at most one per cent too high.
     pub(super) fn percentiles_us<const N: usize>(&self, per_million: [u64; N]) -> [u64; N] {
-        let (count, max_us) = (self.count(), self.max_us());
+        let count = self.count();
+        let max_us = self.max_us();
         let mut filled = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();
-        let (mut seen, mut value_us) = (0, 0);
+        let mut seen = 0;
+        let mut value_us = 0;
         per_million.map(|fraction| {
             let wide = u128::from(count) * u128::from(fraction);
             let rank = u64::try_from(wide.div_ceil(1_000_000)).unwrap_or(count).min(count);

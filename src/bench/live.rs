@@ -57,7 +57,8 @@ pub(super) async fn create(
         stop: Arc::clone(stop),
     };
     let mut workers: JoinSet<_> = (0..WORKERS).map(worker).map(Worker::work).collect();
-    let (mut all, mut result) = (Vec::new(), Ok(()));
+    let mut all = Vec::new();
+    let mut result = Ok(());
     while let Some(worker) = workers.join_next().await {
         let (live, ended) = match worker {
             Ok(ended) => ended,
@@ -125,14 +126,17 @@ impl Worker {
 
 /// Ends the leases or sessions that [`create`] returned. The last cleanup removes what fails here.
 pub(super) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
-    let (live, in_sessions) = (Arc::new(live), plan.live_in_sessions);
+    let live = Arc::new(live);
+    let in_sessions = plan.live_in_sessions;
     let mut workers = JoinSet::new();
     for number in 0..WORKERS {
         let mut connection = BenchConnection::of(plan, number);
-        let (live, done) = (Arc::clone(&live), Arc::clone(done));
+        let live = Arc::clone(&live);
+        let done = Arc::clone(done);
         workers.spawn(async move {
             for id in live.iter().skip(number).step_by(WORKERS) {
-                let _left_to_the_last_look = if in_sessions {
+                // The last cleanup removes what fails here.
+                let _ = if in_sessions {
                     connection.close_session(*id).await
                 } else {
                     connection.release(*id).await

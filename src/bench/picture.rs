@@ -73,16 +73,14 @@ fn log10(us: u64) -> f64 {
 }
 
 fn line(svg: &mut String, colour: &str, points: impl IntoIterator<Item = (f64, f64)>) {
-    let points: Vec<String> = points.into_iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
-    let points = points.join(" ");
-    let _infallible =
-        writeln!(svg, r#"<polyline points="{points}" fill="none" stroke="{colour}"/>"#);
+    let pairs: Vec<String> = points.into_iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+    let points = pairs.join(" ");
+    let _ = writeln!(svg, r#"<polyline points="{points}" fill="none" stroke="{colour}"/>"#);
 }
 
 fn text(svg: &mut String, x: f64, y: f64, colour: &str, words: &str) {
     let words = words.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let _infallible =
-        writeln!(svg, r#"<text x="{x:.1}" y="{y:.1}" fill="{colour}">{words}</text>"#);
+    let _ = writeln!(svg, r#"<text x="{x:.1}" y="{y:.1}" fill="{colour}">{words}</text>"#);
 }
 
 /// A latency in the unit that fits.

@@ -60,7 +60,8 @@ pub async fn of_nodes(addresses: &[String]) -> Option<Vec<u32>> {
     let mut pids = Vec::new();
     for address in addresses {
         let stream = TcpStream::connect(address).await.ok()?;
-        let (here, there) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
+        let here = stream.local_addr().ok()?;
+        let there = stream.peer_addr().ok()?;
         if here.ip() != there.ip() {
             return None;
         }
@@ -71,8 +72,8 @@ pub async fn of_nodes(addresses: &[String]) -> Option<Vec<u32>> {
 
 /// The id of the node process that listens at an address.
 fn listener(address: SocketAddr) -> Option<u32> {
-    let table = if address.is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
-    let table = std::fs::read_to_string(table).ok()?;
+    let path = if address.is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
+    let table = std::fs::read_to_string(path).ok()?;
     let link = |inode| PathBuf::from(format!("socket:[{inode}]"));
     let sockets: Vec<PathBuf> = listening_on(&table, address.port()).map(link).collect();
     let processes = std::fs::read_dir("/proc").ok()?.filter_map(Result::ok);

@@ -179,8 +179,8 @@ impl Measured<'_> {
         let (before, after) = self.before.nodes.zip(self.after.nodes)?;
         let cpu_s = after.cpu_s - before.cpu_s;
         let processes = self.plan.pids.len();
-        let enough = self.live_locks >= LOCKS_FOR_MEMORY;
-        let bytes_per_live_lock = self.growth.filter(|_| enough).map(|(from, to)| {
+        let growth = if self.live_locks >= LOCKS_FOR_MEMORY { self.growth } else { None };
+        let bytes_per_live_lock = growth.map(|(from, to)| {
             let grown = to.memory_bytes.saturating_sub(from.memory_bytes) as f64;
             grown / processes.max(1) as f64 / self.live_locks as f64
         });

@@ -87,7 +87,8 @@ async fn clean_up(
     prefix: &str,
     outside: &Outside<'_>,
 ) -> Result<(), String> {
-    let (done, count) = (Arc::new(AtomicU64::default()), held.len());
+    let done = Arc::new(AtomicU64::default());
+    let count = held.len();
     let line = || format!("cleaning up: {} of {count}", done.load(Relaxed));
     let client = oarlock_client::Client::new(plan.options.clone());
     let cleaning = async {
@@ -164,7 +165,8 @@ async fn prepare(
     let done = AtomicU64::default();
     let line = || format!("clients: {} of {count} are ready", done.load(Relaxed));
     let all = async {
-        let (mut clients, mut result) = (Vec::new(), Ok(()));
+        let mut clients = Vec::new();
+        let mut result = Ok(());
         while let Some(prepared) = preparing.join_next().await {
             match prepared {
                 Ok((client, Ok(()))) => clients.push(client),
@@ -194,20 +196,20 @@ async fn watch(
     mut working: JoinSet<Client>,
     outside: &Outside<'_>,
 ) -> (Instant, Sample, Vec<Client>) {
-    let all = async {
+    let joining = async {
         let mut ended = Vec::new();
         while let Some(joined) = working.join_next().await {
             ended.extend(joined);
         }
         ended
     };
-    let mut all = std::pin::pin!(all);
+    let mut all = std::pin::pin!(joining);
     // An idle run has no clients whose end would end it.
     let has_clients = plan.workload != Workload::Idle;
     let mut reported_s = 0;
     loop {
-        let next = Instant::now() + LOOK_EVERY;
-        let next = run.end.map_or(next, |end| end.min(next));
+        let look_at = Instant::now() + LOOK_EVERY;
+        let next = run.end.map_or(look_at, |end| end.min(look_at));
         let joined = tokio::select! {
             joined = &mut all, if has_clients => Some(joined),
             () = sleep_until(next.into()) => None,
@@ -232,7 +234,8 @@ async fn watch(
 }
 
 fn progress(plan: &BenchPlan, run: &Run, since_s: u64) -> String {
-    let (done, errors) = (run.tally.done.load(Relaxed), run.tally.errors.load(Relaxed));
+    let done = run.tally.done.load(Relaxed);
+    let errors = run.tally.errors.load(Relaxed);
     let of = match plan.operations {
         None => format!("{since_s} of {} s, {done} operations", plan.duration.as_secs()),
         Some(all) => format!("{since_s} s, {done} of {all} operations"),

@@ -75,8 +75,8 @@ impl Pacer {
 
     /// Admits operations that are due, until the end of the run. Blocks its thread.
     pub(super) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
-        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
-        let mut timer = File::from(timer);
+        let mut timer =
+            File::from(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?);
         let mut admitted = 0;
         while !stop.load(Relaxed) {
             let now = Instant::now();

@@ -62,7 +62,8 @@ impl BenchConnection {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Id, Trouble> {
-        let (ttl_ms, wait_ms) = (ttl.as_millis(), wait.as_millis());
+        let ttl_ms = ttl.as_millis();
+        let wait_ms = wait.as_millis();
         let body =
             format!("{{\"owner\":\"bench-{owner}\",\"ttl_ms\":{ttl_ms},\"wait_ms\":{wait_ms}}}");
         let path = format!("/v1/locks/{name}");
@@ -155,7 +156,8 @@ impl BenchConnection {
                 other => lost(&other),
             })?);
         }
-        let (host, authorization) = (self.endpoint(), &self.authorization);
+        let host = self.endpoint();
+        let authorization = &self.authorization;
         let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{authorization}content-length: {length}\r\n\r\n{body}"
@@ -202,8 +204,8 @@ fn answer(bytes: &[u8]) -> Result<Option<(u16, String)>, Trouble> {
         .lines()
         .filter_map(|line| line.split_once(':'))
         .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
-        .and_then(|(_, value)| value.trim().parse::<usize>().ok());
-    let length = length.ok_or_else(no_http)?;
+        .and_then(|(_, value)| value.trim().parse::<usize>().ok())
+        .ok_or_else(no_http)?;
     let Some(body) = bytes[end + 4..].get(..length) else { return Ok(None) };
     let status = head.get(9..12).and_then(|status| status.parse().ok()).ok_or_else(no_http)?;
     Ok(Some((status, String::from_utf8_lossy(body).into_owned())))

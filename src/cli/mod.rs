@@ -157,7 +157,8 @@ fn misused(error: &clap::Error) -> ExitCode {
         let why = first.trim_start_matches("error: ");
         print(&format!("{}\n", Failure::usage(why).as_json()));
     }
-    let _closed_pipe = if error.kind() == ErrorKind::ValueValidation {
+    // The reader may have closed its pipe.
+    let _ = if error.kind() == ErrorKind::ValueValidation {
         // Our own checks say what a value looks like; the usage would add nothing.
         writeln!(io::stderr(), "{first}")
     } else {
@@ -188,14 +189,14 @@ impl CliCommand {
 }
 
 fn run(target: Target, command: CliCommand) -> Result<(), Failure> {
-    let target = match &command {
+    let target = &match &command {
         CliCommand::Tokens(tokens::OfTokens::Init { config: Some(config), .. }) => {
             target.of_node(config)?
         }
         command if command.asks_a_cluster() => target.identified()?,
         _ => target,
     };
-    let target = &target;
+
     match command {
         CliCommand::Serve(serve) => {
             let config = serve.config()?;
@@ -292,7 +293,8 @@ static UNWRITTEN: OnceLock<io::Error> = OnceLock::new();
 pub(crate) fn print(text: &str) {
     let mut out = io::stdout();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        let _first_one_counts = UNWRITTEN.set(error);
+        // The first error is kept.
+        let _ = UNWRITTEN.set(error);
     }
 }
 
@@ -314,12 +316,13 @@ fn written() -> Result<(), Failure> {
 
 /// Tells people something beside the result, in one piece, so that lines of other processes do not mix with it.
 pub(crate) fn note(text: &str) {
-    let _infallible = stderr::Log.write_all(format!("{}\n", visible(text)).as_bytes());
+    let _ = stderr::Log.write_all(format!("{}\n", visible(text)).as_bytes());
 }
 
 /// Returns at SIGINT or SIGTERM.
 pub(crate) async fn stop_signal() {
-    let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    let interrupt = signal(SignalKind::interrupt());
+    let terminate = signal(SignalKind::terminate());
     match (interrupt, terminate) {
         (Ok(mut interrupt), Ok(mut terminate)) => {
             tokio::select! {

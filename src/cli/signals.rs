@@ -54,9 +54,8 @@ pub(super) fn die_of(signal: Signal) {
     }
     // SIGQUIT writes a file with the memory, of which that of the command is enough.
     #[cfg(target_os = "linux")]
-    let _written =
-        rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
-    let _unknown = signal_hook::low_level::emulate_default_handler(signal.as_raw());
+    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
 }
 
 /// The signals that this process ignores: bit 0 stands for signal 1.

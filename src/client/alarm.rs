@@ -24,7 +24,7 @@ pub(crate) async fn reached(since_boot: Option<Duration>) {
         // Dropping the set ends the timer.
         let mut timer = JoinSet::new();
         timer.spawn_on(sleep_until(since_boot), timers.handle());
-        let _reached = timer.join_next().await;
+        let _ = timer.join_next().await;
     } else {
         std::future::pending::<()>().await;
     }

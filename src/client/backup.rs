@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::call::{HttpCall, Repeat, read};
 use crate::client::Client;
-use crate::connection::{HttpConnection, Sent, request, whole};
+use crate::connection::{Answer, HttpConnection, Lost, Sent, request, whole};
 use crate::error::{ClientError, refusal};
 use crate::race::{TryReport, Turn, after};
 use crate::wire::BackupProgress;
@@ -35,6 +35,12 @@ pub struct Backup {
     _connection: HttpConnection,
 }
 
+/// How a node answers the request for a copy.
+enum BackupStart {
+    Copy(Incoming),
+    Refused(Answer),
+}
+
 impl Client {
     /// Asks a node that answers for a copy of the state, which has all that was acknowledged before the
     /// call, and then the others. The deadline of the options is for finding each node; the copy itself may
@@ -55,25 +61,28 @@ impl Client {
         for _ in 0..=self.nodes.count() {
             let until = after(self.options.deadline);
             let (node, mut connection) = self.living(until, &mut report).await?;
-            let (head, sent) = (request(&Method::POST, "/v1/backup"), Sent::default());
+            let head = request(&Method::POST, "/v1/backup");
+            let sent = Sent::default();
             let asking = async {
                 let response = connection.send(head, &Bytes::new(), &sent).await?;
                 if response.status().is_success() {
-                    return Ok(Ok(response.into_body()));
+                    return Ok(BackupStart::Copy(response.into_body()));
                 }
-                whole(response).await.map(Err)
+                whole(response).await.map(BackupStart::Refused)
             };
+            let stalled =
+                || Lost::NotDone(format!("no progress within {} s", STANDSTILL_MAX.as_secs()));
             let asked = tokio::select! {
-                asked = asking => Ok(asked),
-                () = self.stands_still(node, &mut observe) => Err(()),
+                asked = asking => asked,
+                () = self.stands_still(node, &mut observe) => Err(stalled()),
             };
             let why = match asked {
-                Ok(Ok(Ok(body))) => {
+                Ok(BackupStart::Copy(body)) => {
                     let bytes = body.size_hint().exact().unwrap_or_default();
                     let address = self.nodes.address(node).to_owned();
                     return Ok(Backup { bytes, done: 0, address, body, _connection: connection });
                 }
-                Ok(Ok(Err((status, body)))) => match refusal(status, &body) {
+                Ok(BackupStart::Refused((status, body))) => match refusal(status, &body) {
                     _ if status == StatusCode::UNAUTHORIZED
                         && self.nodes.has_new_identity(identity).await =>
                     {
@@ -83,8 +92,7 @@ impl Client {
                     error if status.is_client_error() => return Err(error),
                     error => error.to_string(),
                 },
-                Ok(Err(lost)) => lost.to_string(),
-                Err(()) => format!("no progress within {} s", STANDSTILL_MAX.as_secs()),
+                Err(lost) => lost.to_string(),
             };
             report.add(node, why);
             self.nodes.put_last(node);
@@ -94,7 +102,8 @@ impl Client {
 
     /// Returns once a node has made no progress with its copy for too long.
     async fn stands_still(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
-        let (mut least, mut since) = ((u64::MAX, u64::MAX), Instant::now());
+        let mut least = (u64::MAX, u64::MAX);
+        let mut since = Instant::now();
         while since.elapsed() < STANDSTILL_MAX {
             sleep(PROGRESS_EVERY).await;
             // An earlier build does not tell.
@@ -104,7 +113,8 @@ impl Client {
             observe(self.nodes.address(node), left.rows_left);
             let left = (left.entries_left, left.rows_left);
             if left.0 < least.0 || left.1 < least.1 {
-                (least, since) = (left, Instant::now());
+                least = left;
+                since = Instant::now();
             }
         }
     }

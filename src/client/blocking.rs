@@ -35,8 +35,8 @@ const DROP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// One for the process, because a lock may outlive the client that took it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    let mut runtime = Builder::new_multi_thread();
-    let runtime = runtime.worker_threads(1).thread_name("oarlock").enable_all().build();
+    let runtime =
+        Builder::new_multi_thread().worker_threads(1).thread_name("oarlock").enable_all().build();
     runtime.expect("the system starts a thread")
 });
 
@@ -89,7 +89,8 @@ impl Drop for LockGuard {
         let Some(lock) = self.lock.take() else { return };
         // An async task must not block; there the lock is released in the background.
         if Handle::try_current().is_err() {
-            let _free_after_its_ttl = wait(async { timeout(DROP_DEADLINE, lock.release()).await });
+            // If this fails, the lock is free after its TTL.
+            let _ = wait(async { timeout(DROP_DEADLINE, lock.release()).await });
         }
     }
 }

@@ -188,7 +188,7 @@ impl Client {
             return None;
         }
         let shared = self.nodes.shared(node)?;
-        let answered = shared.send((&call.method, call.path), &call.body, sent)?;
+        let answered = shared.send(&call.method, call.path, &call.body, sent)?;
         self.follow_leader();
         let until = after(call.stagger);
         let mut hope = Hope { nodes: &self.nodes, node, shared, until, is_answered: false };
@@ -238,10 +238,12 @@ impl Client {
 
     async fn one_after_the_other(&self, call: &HttpCall<'_>) -> Result<Answer, ClientError> {
         let until = after(self.options.deadline);
-        let (mut report, mut pauses) = (TryReport::default(), Pauses::new());
+        let mut report = TryReport::default();
+        let mut pauses = Pauses::new();
         loop {
             let (node, mut connection) = self.living(until, &mut report).await?;
-            let (began, sent) = (Instant::now(), Sent::default());
+            let began = Instant::now();
+            let sent = Sent::default();
             let asked =
                 async { whole(connection.send(call.head(), &call.body, &sent).await?).await };
             let answer = match timeout_at(until, asked).await {
@@ -281,7 +283,8 @@ pub(crate) fn is_stranger(answer: &Result<Answer, ClientError>) -> bool {
 
 /// Sorts out answers after which another node may do better: the node has no leader, is stopping or lost
 /// track of the request, or a proxy lost its node.
-pub(crate) fn useful((status, body): Answer) -> Result<Answer, Lost> {
+pub(crate) fn useful(answer: Answer) -> Result<Answer, Lost> {
+    let (status, body) = answer;
     if status == StatusCode::TOO_MANY_REQUESTS {
         return Err(Lost::Busy((status, body)));
     }

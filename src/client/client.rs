@@ -72,7 +72,8 @@ impl Client {
     pub fn new(options: Options) -> Self {
         let nodes = Nodes::new(&options.endpoints, options.identity.clone());
         let renewal_stagger_ms = Arc::new(AtomicU64::new(ms(STAGGER)));
-        let (options, nodes) = (Arc::new(options), Arc::new(nodes));
+        let options = Arc::new(options);
+        let nodes = Arc::new(nodes);
         Self { options, nodes, renewal_stagger_ms, returns: Arc::default() }
     }
 }

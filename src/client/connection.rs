@@ -123,7 +123,8 @@ impl HttpConnection {
         let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(not_done)?;
         // The task ends with the sender, or when the node closes the connection.
         tokio::spawn(connection);
-        let (authorization, identity) = (identity.authorization.clone(), identity.number);
+        let authorization = identity.authorization.clone();
+        let identity = identity.number;
         Ok(Self { purpose, sender, host, authorization, identity, rest: None, _count: count })
     }
 
@@ -150,11 +151,13 @@ impl HttpConnection {
         if self.purpose == Purpose::Events {
             request = request.header(ACCEPT, EVENT_STREAM);
         }
-        let request = request.header(CONTENT_TYPE, "application/json");
-        let request = request.body(Full::new(body.clone())).map_err(not_done)?;
+        let request = request
+            .header(CONTENT_TYPE, "application/json")
+            .body(Full::new(body.clone()))
+            .map_err(not_done)?;
         if let Some(rest) = self.rest.take() {
             // Without its end, the connection closes, and `ready` says so.
-            let _end = timeout(REST_DEADLINE, rest.collect()).await;
+            let _ = timeout(REST_DEADLINE, rest.collect()).await;
         }
         self.sender.ready().await.map_err(not_done)?;
         sent.note();

@@ -49,9 +49,11 @@ impl Present {
 impl Credentials {
     pub(crate) fn new(mut identity: Identity) -> Self {
         let source = identity.source.take();
-        let (identity, is_asked) = (Mutex::new(identity), AtomicBool::new(false));
+        let identity = Mutex::new(identity);
+        let is_asked = AtomicBool::new(false);
         let present = Arc::new(Present { identity, is_asked });
-        let (asked_at_ms, turn) = (ms(since_boot()).into(), tokio::sync::Mutex::default());
+        let asked_at_ms = ms(since_boot()).into();
+        let turn = tokio::sync::Mutex::default();
         Self { present, source, asked_at_ms, turn }
     }
 
@@ -81,17 +83,19 @@ impl Credentials {
         let _turn = self.turn.lock().await;
         if self.number() == known && !self.present.is_asked.swap(true, Relaxed) {
             self.asked_at_ms.store(ms(since_boot()), Relaxed);
-            let (source, asking) = (Arc::clone(source), Asking(Arc::clone(&self.present)));
+            let source = Arc::clone(source);
+            let asking = Asking(Arc::clone(&self.present));
             // A late answer counts for the next call.
             let asked = spawn_blocking(move || {
                 let Some(mut new) = source() else { return };
                 let mut identity = asking.0.identity();
                 if new.mark != identity.mark {
-                    (new.number, new.source) = (identity.number + 1, None);
+                    new.number = identity.number + 1;
+                    new.source = None;
                     *identity = new;
                 }
             });
-            let _late_or_panicked = timeout(READ_MAX, asked).await;
+            let _ = timeout(READ_MAX, asked).await;
         }
         self.number() != known
     }

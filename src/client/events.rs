@@ -45,7 +45,7 @@ impl Events {
 
     /// Up to which revision the events that were returned are complete, if the stream says so.
     pub(crate) fn complete_to(&self) -> Option<u64> {
-        self.reader.complete_to.filter(|_| self.reader.ready.is_empty())
+        if self.reader.ready.is_empty() { self.reader.complete_to } else { None }
     }
 
     /// The next event. Comments are none, but show that the node lives. Dropping the future loses no event, and does not
@@ -55,10 +55,10 @@ impl Events {
             if let Some(event) = self.reader.ready.pop_front() {
                 return Ok(event);
             }
-            let frame = timeout_at(self.received_at + silence_max, self.body.frame()).await;
-            let frame = frame.map_err(|_| {
-                Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs()))
-            })?;
+            let frame =
+                timeout_at(self.received_at + silence_max, self.body.frame()).await.map_err(
+                    |_| Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs())),
+                )?;
             self.received_at = Instant::now();
             let Some(Ok(frame)) = frame else {
                 return Err(Broken::Lost("the stream broke off".to_owned()));
@@ -85,8 +85,8 @@ impl Reader {
     fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.bytes.extend_from_slice(bytes);
         while let Some(end) = self.bytes.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.bytes.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&line);
+            let bytes: Vec<u8> = self.bytes.drain(..=end).collect();
+            let line = String::from_utf8_lossy(&bytes);
             self.line(line.trim_end_matches(['\n', '\r']))?;
         }
         if self.bytes.len() + self.data.len() > EVENT_BYTES_MAX {
@@ -112,7 +112,8 @@ impl Reader {
     }
 
     fn end(&mut self) -> Result<(), String> {
-        let (kind, data) = (std::mem::take(&mut self.kind), std::mem::take(&mut self.data));
+        let kind = std::mem::take(&mut self.kind);
+        let data = std::mem::take(&mut self.data);
         let revision = self.revision.take();
         self.complete_to = revision.or(self.complete_to);
         if data.is_empty() {

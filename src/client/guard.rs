@@ -68,7 +68,8 @@ impl Client {
         if trust.left() < fresh {
             let renewed = Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await;
             if renewed.is_err() {
-                let _ends_with_its_ttl = timeout(RELEASE_MAX, release_all(self, &lease_ids)).await;
+                // If this fails, the locks are free after their TTL.
+                let _ = timeout(RELEASE_MAX, release_all(self, &lease_ids)).await;
             }
             trust = renewed?.0;
         }
@@ -141,7 +142,8 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         if let Some(keeper) = self.keeper.take() {
             let (reply, _) = oneshot::channel();
-            let _runtime_has_ended = keeper.send((reply, self.client.begin_return()));
+            // This fails if the runtime of the keeper has ended.
+            let _ = keeper.send((reply, self.client.begin_return()));
         }
     }
 }

@@ -64,8 +64,7 @@ impl Identity {
             self.authorization = None;
             return Ok(self);
         }
-        let header = HeaderValue::from_str(&format!("Bearer {token}"));
-        let mut header = header.map_err(|_| bad())?;
+        let mut header = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| bad())?;
         header.set_sensitive(true);
         self.authorization = Some(header);
         self.mark ^= mark_of(&[b"token", token.as_bytes()]);

@@ -71,7 +71,7 @@ pub(crate) struct GuardState {
 pub(crate) type AfterRenewal = (Trust, Option<Wanted>);
 
 impl GuardState {
-    fn new((trust, wanted): AfterRenewal, plan: RenewalPlan) -> Self {
+    fn new(trust: Trust, wanted: Option<Wanted>, plan: RenewalPlan) -> Self {
         let over_at = |(lost_at, until): (Duration, Duration)| {
             lost_at + (until.saturating_sub(lost_at) / 8).min(REPORT_MAX)
         };
@@ -144,7 +144,7 @@ impl Keeper {
         stop_before: Option<Duration>,
     ) -> (Self, watch::Receiver<GuardState>) {
         let plan = RenewalPlan::new(since_boot(), trust, stop_before, Duration::ZERO);
-        let (state, receiver) = watch::channel(GuardState::new((trust, None), plan));
+        let (state, receiver) = watch::channel(GuardState::new(trust, None, plan));
         (Self { client, lease_ids, stop_before, plan, state }, receiver)
     }
 
@@ -164,7 +164,7 @@ impl Keeper {
         };
         let released = release_all(&self.client, &self.lease_ids).await;
         if let Ok((reply, _returned)) = reply {
-            let _given_up = reply.send(released);
+            let _ = reply.send(released);
         }
     }
 
@@ -174,13 +174,14 @@ impl Keeper {
 
     async fn renew_until_lost(&self) -> Loss {
         let mut plan = self.plan;
-        let (mut trust, mut moved_at) = (self.state.borrow().trust, since_boot());
+        let mut trust = self.state.borrow().trust;
+        let mut moved_at = since_boot();
         // Renewals succeed and move the end of the trust no more.
         let mut is_last = false;
         loop {
             sleep_until(in_step(since_boot(), plan.begin_at, self.client.nodes.phase)).await;
             let began = since_boot();
-            let renewed = match self.renewed(plan, is_last).await {
+            let (renewed, wanted) = match self.renewed(plan, is_last).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
             };
@@ -188,12 +189,13 @@ impl Keeper {
             // A slow answer says nothing about the end.
             let slow = 2 * now.saturating_sub(began);
             let since = began.saturating_sub(moved_at).saturating_sub(slow);
-            is_last = is_capped(trust, renewed.0, since);
-            plan = RenewalPlan::new(now, renewed.0, self.stop_before, plan.notice);
+            is_last = is_capped(trust, renewed, since);
+            plan = RenewalPlan::new(now, renewed, self.stop_before, plan.notice);
             if !is_last {
-                (trust, moved_at) = (renewed.0, now);
+                trust = renewed;
+                moved_at = now;
             }
-            self.state.send_replace(GuardState::new(renewed, plan));
+            self.state.send_replace(GuardState::new(renewed, wanted, plan));
         }
     }
 
@@ -251,7 +253,8 @@ pub(crate) async fn renew_all(
     }
     let mut renewals = JoinSet::new();
     for lease_id in lease_ids.iter() {
-        let (client, lease_id) = (client.clone(), lease_id.clone());
+        let client = client.clone();
+        let lease_id = lease_id.clone();
         renewals.spawn(async move { client.renew_wanted(&lease_id).await });
     }
     let mut all: Option<Trust> = None;
@@ -272,7 +275,8 @@ pub(crate) async fn renew_all(
 pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result<(), ClientError> {
     let mut tasks = JoinSet::new();
     for lease_id in lease_ids {
-        let (client, lease_id) = (client.clone(), lease_id.clone());
+        let client = client.clone();
+        let lease_id = lease_id.clone();
         tasks.spawn(async move { client.release(&lease_id).await });
     }
     let mut all = Ok(());

@@ -76,7 +76,8 @@ impl Client {
     ) -> Result<(Lease, Trust), AcquireError> {
         let sent_at = since_boot();
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
-        let (path, body) = (lock_path(name), encode(request)?);
+        let path = lock_path(name);
+        let body = encode(request)?;
         let (status, body) = self.acquired(&path, body, wait, &mut on_queued, id_from).await?;
         let lease: Lease = read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         self.heed_ttl(lease.ttl_ms);

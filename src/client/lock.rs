@@ -96,7 +96,8 @@ impl LockBuilder {
     pub fn permits(mut self, permits: u64, limit: u64) -> Self {
         for claim in &mut self.request.locks {
             claim.mode = Some(Mode::Permits);
-            (claim.permits, claim.limit) = (Some(permits), Some(limit));
+            claim.permits = Some(permits);
+            claim.limit = Some(limit);
         }
         self
     }
@@ -244,8 +245,9 @@ impl LockBuilder {
 
 /// Renews a session while its lock is waited for. Afterwards the guard does it.
 async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Duration) -> Infallible {
-    let Some(session_id) = request.session_id.as_deref().filter(|_| !wait.is_zero()) else {
-        return std::future::pending().await;
+    let session_id = match &request.session_id {
+        Some(session_id) if !wait.is_zero() => session_id,
+        _ => return std::future::pending().await,
     };
     loop {
         let renewed = client.renew_session(session_id).await;
@@ -257,8 +259,8 @@ async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Durat
 
 /// `program@host:pid`, as far as it is known.
 fn default_owner() -> String {
-    let program = std::env::args_os().next().map(std::path::PathBuf::from);
-    let program = program.as_deref().and_then(|path| path.file_name()?.to_str());
+    let path = std::env::args_os().next().map(std::path::PathBuf::from);
+    let program = path.as_deref().and_then(|path| path.file_name()?.to_str());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let owner = format!("{}@{host}:{}", program.unwrap_or("program"), std::process::id());
     match oarlock_core::ids::Owner::new(&owner) {

@@ -94,8 +94,9 @@ impl Client {
             read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         granted.leases.iter().for_each(|lease| self.heed_ttl(lease.ttl_ms));
         let each = granted.leases.iter().map(|lease| id_from.trust(sent_at, lease));
-        let all = each.reduce(Trust::or_sooner);
-        let all = all.ok_or_else(|| ClientError::Protocol("no lease in it".to_owned()))?;
+        let all = each
+            .reduce(Trust::or_sooner)
+            .ok_or_else(|| ClientError::Protocol("no lease in it".to_owned()))?;
         Ok((granted, all))
     }
 

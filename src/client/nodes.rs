@@ -105,7 +105,8 @@ impl Nodes {
         let known = endpoints.iter().map(|_| EndpointState::default()).collect();
         let state = Mutex::new(NodesState { order, known, idle: Vec::new(), leader: None });
         let mut phase = [0; 4];
-        let _in_step_without_chance = getrandom::fill(&mut phase);
+        // Without random numbers, this client renews in step with others.
+        let _ = getrandom::fill(&mut phase);
         let phase = Duration::from_millis(u32::from_le_bytes(phase).into());
         Self {
             endpoints,
@@ -178,8 +179,9 @@ impl Nodes {
     /// Notes that a call was given up before the node answered. Returns since when it is silent.
     pub(crate) fn silent_since(&self, node: usize, began: Instant) -> Instant {
         let silence = &mut self.state().known[node].silence;
-        let since = silence.filter(|(_, last)| last.elapsed() < SILENCE_GAP);
-        let since = since.map_or(began, |(since, _)| since);
+        let since = silence
+            .filter(|(_, last)| last.elapsed() < SILENCE_GAP)
+            .map_or(began, |(since, _)| since);
         *silence = Some((since, Instant::now()));
         since
     }
@@ -220,7 +222,9 @@ impl Nodes {
         let turn = self.state().known[node].failures;
         let identity = self.credentials.get();
         let opened = SharedConnection::open(self.address(node), turn, &identity).await;
-        if let Some(shared) = opened.filter(|_| identity.number == self.credentials.number()) {
+        if let Some(shared) = opened
+            && identity.number == self.credentials.number()
+        {
             self.state().known[node].common = Common::Open(Arc::new(shared));
         }
     }

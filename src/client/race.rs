@@ -105,7 +105,8 @@ pub(crate) fn silent_since(began: Instant) -> String {
 /// Between half of the pause and all of it, so that clients do not come back in step.
 pub(crate) fn jitter(pause: Duration) -> Duration {
     let mut byte = [255; 1];
-    let _full_pause_without_chance = getrandom::fill(&mut byte);
+    // Without random numbers, the pause has its full length.
+    let _ = getrandom::fill(&mut byte);
     pause / 2 + pause * u32::from(byte[0]) / 510
 }
 

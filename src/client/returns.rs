@@ -53,7 +53,7 @@ impl Client {
     pub async fn given_back(&self) {
         // The client has the sender, so the channel stays open.
         let mut returns = self.returns.subscribe();
-        let _count = returns.wait_for(|count| *count == 0).await;
+        let _ = returns.wait_for(|count| *count == 0).await;
     }
 }
 
@@ -103,7 +103,8 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for Pending<'_, F> {
     fn drop(&mut self) {
         if !self.is_over {
             let places = self.places.get_mut().unwrap_or_else(PoisonError::into_inner);
-            let (client, places) = (self.client.clone(), std::mem::take(places));
+            let client = self.client.clone();
+            let places = std::mem::take(places);
             self.client.give_back(take_back(client, (self.request)(), self.way, places));
         }
     }
@@ -138,6 +139,7 @@ async fn take_back(
         };
     }
     for lease_id in lease_ids {
-        let _ends_by_itself = client.release(&lease_id).await;
+        // If this fails, the lease ends with its grace or TTL.
+        let _ = client.release(&lease_id).await;
     }
 }

@@ -114,7 +114,8 @@ impl SharedConnection {
     /// Takes a request, and returns what becomes of it. `None` if the connection takes no more requests now.
     pub(crate) fn send(
         &self,
-        (method, path): (&Method, &str),
+        method: &Method,
+        path: &str,
         body: &Bytes,
         sent: &Sent,
     ) -> Option<impl Future<Output = Result<Answer, Lost>> + use<>> {
@@ -125,7 +126,7 @@ impl SharedConnection {
         }
         let length = body.len();
         let head = format_args!("{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n\r\n");
-        let _infallible = state.unsent.write_fmt(head);
+        let _ = state.unsent.write_fmt(head);
         state.unsent.extend_from_slice(body);
         state.waiting.push_back(answer);
         state.used_at = since_boot();
@@ -191,10 +192,10 @@ async fn serve(served: Served, socket: Socket) {
                 return Err::<Infallible, io::Error>(io::ErrorKind::UnexpectedEof.into());
             }
             while let Some(answer) = next_answer(&mut input)? {
-                let waiting = served.0.state().waiting.pop_front();
-                let waiting = waiting.ok_or(io::ErrorKind::InvalidData)?;
+                let waiting =
+                    served.0.state().waiting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
                 // A task may have given up.
-                let _unheard = waiting.send(answer);
+                let _ = waiting.send(answer);
             }
         }
     };
@@ -211,8 +212,8 @@ fn next_answer(input: &mut BytesMut) -> io::Result<Option<Answer>> {
     let mut response = httparse::Response::new(&mut headers);
     let Ok(parsed) = response.parse(input) else { return Err(nonsense()) };
     let httparse::Status::Complete(head) = parsed else { return Ok(None) };
-    let length = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|it| std::str::from_utf8(it.value).ok()?.parse::<usize>().ok());
+    let header = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
+    let length = header.and_then(|it| std::str::from_utf8(it.value).ok()?.parse::<usize>().ok());
     let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
     let length = length.filter(|length| *length <= ANSWER_BYTES_MAX);
     let (length, status) = length.zip(status).ok_or_else(nonsense)?;

@@ -48,16 +48,16 @@ pub(crate) async fn take(
 pub(crate) fn of_several(name: &str, request: &AcquireRequest) -> WithTerms<AcquireManyRequest> {
     let AcquireRequest { mode, permits, limit, lock_delay_ms, .. } = *request;
     let claim = ClaimRequest { name: name.to_owned(), mode, permits, limit, lock_delay_ms };
-    let request = request.clone();
-    let request = AcquireManyRequest {
+    let one = request.clone();
+    let many = AcquireManyRequest {
         locks: vec![claim],
-        owner: request.owner,
-        ttl_ms: request.ttl_ms,
-        wait_ms: request.wait_ms,
-        session_id: request.session_id,
-        request_id: request.request_id,
-        grace_ms: request.grace_ms,
-        metadata: request.metadata,
+        owner: one.owner,
+        ttl_ms: one.ttl_ms,
+        wait_ms: one.wait_ms,
+        session_id: one.session_id,
+        request_id: one.request_id,
+        grace_ms: one.grace_ms,
+        metadata: one.metadata,
     };
-    WithTerms { request, terms: Terms::default() }
+    WithTerms { request: many, terms: Terms::default() }
 }

@@ -78,22 +78,26 @@ impl Client {
     ) -> Result<Answer, ClientError> {
         self.nodes.look_who_asks();
         let credentials = &self.nodes.credentials;
-        let (mut has_place, mut refused_at) = (false, None);
+        let mut has_place = false;
+        let mut refused_at = None;
         loop {
-            let (identity, mut is_placed) = (credentials.number(), false);
+            let identity = credentials.number();
+            let mut is_placed = false;
             let mut on_queued = |queued| {
                 is_placed = true;
                 on_queued(queued);
             };
-            let answer = self.acquired_once(path, body.clone(), wait, &mut on_queued, id_from);
-            let answer = answer.await;
+            let answer =
+                self.acquired_once(path, body.clone(), wait, &mut on_queued, id_from).await;
             if !is_stranger(&answer) {
                 return answer;
             }
             if is_placed {
-                (has_place, refused_at) = (true, None);
+                has_place = true;
+                refused_at = None;
             }
-            let (is_first, now) = (refused_at.is_none(), Instant::now());
+            let is_first = refused_at.is_none();
+            let now = Instant::now();
             let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
             let is_new = self.nodes.has_new_identity(identity).await;
             if is_new && is_first {
@@ -147,8 +151,8 @@ impl Client {
     async fn settled(&self, call: &HttpCall<'_>, refused: Answer) -> Result<Answer, ClientError> {
         let mut body: Value = read(StatusCode::OK, &call.body)?;
         body["wait_ms"] = SHORTEST_WAIT_MS.into();
-        let again = HttpCall::new(Method::POST, call.path, encode(&body)?, Repeat::Freely);
-        let again = HttpCall { may_share: false.into(), ..again };
+        let mut again = HttpCall::new(Method::POST, call.path, encode(&body)?, Repeat::Freely);
+        again.may_share = false.into();
         match self.answered(&again).await {
             Ok(answer) if answer.0.is_success() => Ok(answer),
             Ok(_wait_timeout) => Ok(refused),
@@ -196,7 +200,8 @@ impl Client {
     ) -> Result<Answer, ClientError> {
         let until = after(self.options.deadline.saturating_add(wait));
         let pace = self.pace(until, STAGGER, SILENCE_MAX, true);
-        let (mut report, mut pauses) = (TryReport::default(), Pauses::new());
+        let mut report = TryReport::default();
+        let mut pauses = Pauses::new();
         report.in_doubt |= in_doubt;
         loop {
             let attempt = |turn| self.enqueue(call, turn);
@@ -249,7 +254,8 @@ impl Client {
     }
 }
 
-fn is_held((status, body): &Answer) -> bool {
+fn is_held(answer: &Answer) -> bool {
+    let (status, body) = answer;
     let problem = || serde_json::from_slice::<Problem>(body);
     *status == StatusCode::CONFLICT
         && problem().is_ok_and(|it| ["lock-held", "frozen"].contains(&it.kind.as_str()))

@@ -39,6 +39,13 @@ struct Open {
     events: Events,
 }
 
+/// How a node answers the request for a stream.
+enum Opening {
+    Open(Box<Open>),
+    /// No other node would answer differently.
+    Refused(ClientError),
+}
+
 impl Client {
     /// Watches the locks whose names start with a prefix, from a revision on or from now on.
     pub fn watch(&self, prefix: &str, from_revision: Option<u64>) -> Watch<'_> {
@@ -109,13 +116,16 @@ impl Watch<'_> {
         let until = after(self.client.options.deadline);
         let pace = self.client.pace(until, STAGGER, SILENCE_MAX, false);
         let attempt = |turn| self.attempt(turn);
-        let (_, opened) =
+        let (_, opening) =
             race(&self.client.nodes, pace, &mut TryReport::default(), attempt).await?;
-        opened
+        match opening {
+            Opening::Open(open) => Ok(*open),
+            Opening::Refused(error) => Err(error),
+        }
     }
 
-    /// Opens a stream; a refusal that no other node would take back is a result as well.
-    async fn attempt(&self, turn: Turn) -> Result<Result<Open, ClientError>, Lost> {
+    /// Asks one node for a stream.
+    async fn attempt(&self, turn: Turn) -> Result<Opening, Lost> {
         let node = turn.node;
         let mut connection = self.client.nodes.open(node, turn.nth, Purpose::Events).await?;
         let mut head = request(&Method::GET, &self.path);
@@ -125,12 +135,12 @@ impl Watch<'_> {
         let response = connection.send(head, &Bytes::new(), &turn.sent).await?;
         if response.status().is_success() {
             let events = Events::new(response.into_body());
-            return Ok(Ok(Open { node, _connection: connection, events }));
+            return Ok(Opening::Open(Box::new(Open { node, _connection: connection, events })));
         }
         let (status, body) = useful(whole(response).await?)?;
         let error = refusal(status, &body);
         if status.is_client_error() {
-            Ok(Err(error))
+            Ok(Opening::Refused(error))
         } else {
             Err(Lost::NotDone(error.to_string()))
         }

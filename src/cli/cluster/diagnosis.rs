@@ -192,7 +192,8 @@ async fn mismatch(target: &Target) -> Option<Failure> {
         return None;
     }
     answers.extend(ask_all(target, others).await);
-    let (mut found, mut bad) = (None, None);
+    let mut found = None;
+    let mut bad = None;
     for (address, answer) in answers {
         match answer {
             Err(reason @ (NoAnswer::SpeaksTls | NoAnswer::SpeaksClear)) => {

@@ -88,8 +88,9 @@ impl Target {
         let config = Config::load(Some(config))?;
         let own = [&config.admin_address, &config.api_address];
         let address = ready::from_here(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
-        let found = address.to_socket_addrs();
-        let found = found.map_err(|error| Failure::usage(format!("find {address}: {error}")))?;
+        let found = address
+            .to_socket_addrs()
+            .map_err(|error| Failure::usage(format!("find {address}: {error}")))?;
         self.endpoints = found.map(|address| address.to_string()).collect();
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
@@ -115,7 +116,8 @@ impl Target {
             let text = "TLS needs the authority that signed the nodes' certificates: --ca FILE";
             return Err(Failure::usage(text));
         }
-        let (identity, target) = (files.identity(&self)?, self.clone());
+        let identity = files.identity(&self)?;
+        let target = self.clone();
         self.identity = identity.renewed_by(move || {
             // A file may be empty for a moment while it is written.
             let has_all = |now: &CredentialFiles| now.token.is_some() || files.token.is_none();
@@ -212,8 +214,8 @@ impl CredentialFiles {
     fn identity(&self, target: &Target) -> Result<Identity, Failure> {
         let mut identity = Identity::default();
         if let Some(ca) = &self.ca {
-            let certified = self.certified.as_ref();
-            let certified = certified.map(|(certificate, key)| Certified { certificate, key });
+            let certified =
+                self.certified.as_ref().map(|(certificate, key)| Certified { certificate, key });
             identity = identity.with_tls(ca, certified).map_err(|error| {
                 Failure::usage(format!("{}; look at --ca, --cert and --key", error.0))
             })?;
@@ -258,12 +260,14 @@ fn insecure_by_variable() -> Result<bool, Failure> {
 /// Reads `a:1, http://b:2/` as `a:1` and `b:2`.
 fn endpoints(source: &str, given: &str) -> Result<Vec<String>, Failure> {
     let address = |entry: &str| {
-        let bare = entry.trim_start_matches("https://").trim_start_matches("http://");
-        let bare = bare.trim_end_matches('/');
-        let host = bare.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-        let host = host.map(|(host, _)| host).filter(|host| !host.is_empty());
-        let host = host.filter(|host| !host.contains(['/', '@']));
-        host.map(|_| bare.to_owned()).ok_or_else(|| {
+        let bare = entry
+            .trim_start_matches("https://")
+            .trim_start_matches("http://")
+            .trim_end_matches('/');
+        let is_valid = bare.rsplit_once(':').is_some_and(|(host, port)| {
+            port.parse::<u16>().is_ok() && !host.is_empty() && !host.contains(['/', '@'])
+        });
+        is_valid.then(|| bare.to_owned()).ok_or_else(|| {
             let shown = text::quotable(entry);
             Failure::usage(format!("{source} is HOST:PORT, such as node-1:7400, not {shown:?}"))
         })

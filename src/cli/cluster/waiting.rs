@@ -113,7 +113,8 @@ impl LockRequest {
         places: &Places,
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
         let on_queued = |queued: Queued| {
-            let (name, at) = (queued.place.lock.clone(), Instant::now());
+            let name = queued.place.lock.clone();
+            let at = Instant::now();
             places.send_modify(|places| drop(places.insert(name, QueuePlace { queued, at })));
         };
         let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
@@ -129,7 +130,8 @@ pub(crate) async fn acquire(
     is_new: bool,
     interrupted: impl Future<Output = Signal>,
 ) -> WaitEnd {
-    let (places, began) = (Places::default(), Instant::now());
+    let places = Places::default();
+    let began = Instant::now();
     let remembered = is_new.then(|| wanted.remembered());
     let last = remembered.as_ref().unwrap_or(wanted);
     let may_wait = wanted.with.request.wait_ms > Some(0);
@@ -188,7 +190,8 @@ async fn settle(
 
 /// Leaves the queues, and releases locks that were granted in the meantime. Returns whether nodes confirmed all of it.
 async fn leave(client: &Client, wanted: &LockRequest, places: &Places) -> bool {
-    let (mut known, count) = (places.subscribe(), wanted.with.request.locks.len());
+    let mut known = places.subscribe();
+    let count = wanted.with.request.locks.len();
     if known.borrow().len() < count {
         // A repeat under the same request id finds the leases of the first request.
         tokio::select! {
@@ -225,7 +228,7 @@ fn is_terminal() -> bool {
 }
 
 fn write(text: &str) {
-    let _closed = std::io::stderr().write_all(text.as_bytes());
+    let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
 fn clear(places: &Places) {
@@ -299,8 +302,8 @@ fn line(
     since: Duration,
     choice: Option<usize>,
 ) -> String {
-    let left = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
-    let left = match left.map(|left| left.as_secs()) {
+    let estimate = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
+    let left = match estimate.map(|left| left.as_secs()) {
         None => String::new(),
         Some(0) => ", any moment now".to_owned(),
         Some(seconds) => format!(", about {} left", for_people(ms(Duration::from_secs(seconds)))),
@@ -317,7 +320,8 @@ fn line(
         (Some(freezes), None) => format!("frozen: {}", frozen(freezes)),
         (Some(freezes), Some(held)) => format!("frozen: {}; {held}", frozen(freezes)),
     };
-    let (lock, position) = (&place.lock, place.position);
+    let lock = &place.lock;
+    let position = place.position;
     let text = match choice {
         Some(count) => {
             format!("waiting for one of {count} locks: place {position} at {lock}{left}; {why}")

@@ -103,8 +103,10 @@ impl Acquire {
     }
 
     fn wanted(self, request_id: String) -> LockRequest {
-        let (owner, ttl_ms) = (self.owner(), self.term.ttl_ms());
-        let (mode, lock_delay_ms) = (Some(self.mode.mode()), self.lock_delay.map(ms));
+        let owner = self.owner();
+        let ttl_ms = self.term.ttl_ms();
+        let mode = Some(self.mode.mode());
+        let lock_delay_ms = self.lock_delay.map(ms);
         let OfMode { permits, limit, .. } = self.mode;
         let claim = |name| ClaimRequest { name, mode, permits, limit, lock_delay_ms };
         let mut metadata = self.term.metadata();
@@ -131,9 +133,9 @@ pub(crate) async fn acquire(target: &Target, acquire: Acquire) -> Result<(), Fai
     let mut again = format!("--request-id {request_id}");
     if let (None, Some(owner)) = (&acquire.owner, acquire.owner()) {
         // The default may name this process, and a repeat has to be the same request.
-        let _infallible = write!(again, " --owner '{}'", owner.replace('\'', r"'\''"));
+        let _ = write!(again, " --owner '{}'", owner.replace('\'', r"'\''"));
     }
-    let session = acquire.term.session.clone().filter(|_| !acquire.wait.is_zero());
+    let session = if acquire.wait.is_zero() { None } else { acquire.term.session.clone() };
     let wanted = acquire.wanted(request_id);
     let mut signals = Signals::of(&TO_END);
     let client = target.client();

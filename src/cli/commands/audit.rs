@@ -43,7 +43,8 @@ struct AuditSummary {
 
 pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
     let OfAudit::Verify(Verify { files }) = of;
-    let (mut before, mut shown): (Option<Head>, _) = (None, AuditSummary::default());
+    let mut before: Option<Head> = None;
+    let mut shown = AuditSummary::default();
     for path in files {
         let name = path.display();
         let unreadable = |error| Failure::usage(format!("read {name}: {error}"));
@@ -63,8 +64,10 @@ pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
         before = Some(verified.head);
     }
     let head = before.unwrap_or_default();
-    (shown.last_line, shown.last_index) = (head.line, head.index);
-    (shown.last_hash, shown.cluster) = (head.hash, head.cluster);
+    shown.last_line = head.line;
+    shown.last_index = head.index;
+    shown.last_hash = head.hash;
+    shown.cluster = head.cluster;
     target.show(&shown, |it| {
         let gaps = match it.gaps {
             0 => "none says that lines are missing".to_owned(),

@@ -54,7 +54,7 @@ pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
     let kept = keep(&mut copy, &part, &of.file).await;
     if kept.is_err() {
         // The next backup tries again to remove it.
-        let _gone = fs::remove_file(&part);
+        let _ = fs::remove_file(&part);
     }
     let held = kept?;
     target.show(&StateSummary::new(&held), |shown| {
@@ -87,9 +87,10 @@ async fn ask(target: &Target) -> Result<Copy, Failure> {
 async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, Failure> {
     let cannot = |error| writing(part, &error);
     // A file that exists would keep its mode.
-    let _left_by_a_crash = fs::remove_file(part);
-    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
-    let mut out = out.map_err(cannot)?;
+    // A crash may have left this file.
+    let _ = fs::remove_file(part);
+    let mut out =
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(part).map_err(cannot)?;
     receive(copy, &mut out).await?;
     out.sync_all().map_err(cannot)?;
     let held = oarlock_node::inspect(&Source::Backup { file: part, others: &[] }, &|_| {})?;
@@ -108,7 +109,8 @@ async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), Failure> {
     let mut progress = Progress::begin();
     while let Some(piece) = copy.next().await? {
         out.write_all(&piece).map_err(|error| Failure::node(format!("write the copy: {error}")))?;
-        let (done, all) = (copy.done / 1_000_000, copy.bytes / 1_000_000);
+        let done = copy.done / 1_000_000;
+        let all = copy.bytes / 1_000_000;
         progress.report(|| format!("{done} of {all} MB from {}", copy.address));
     }
     out.flush().map_err(|error| Failure::node(format!("write the copy: {error}")))

@@ -140,8 +140,11 @@ impl Bench {
         let mut plan = self.plan(target);
         plan.members = cluster.members.iter().map(|member| member.api_address.clone()).collect();
         if self.leader_only {
-            let leader = cluster.members.iter().find(|it| Some(it.id) == cluster.leader_id);
-            let leader = leader.ok_or_else(|| Failure::unreachable("no node leads"))?;
+            let leader = cluster
+                .members
+                .iter()
+                .find(|it| Some(it.id) == cluster.leader_id)
+                .ok_or_else(|| Failure::unreachable("no node leads"))?;
             // The others only serve once it is gone.
             plan.options.endpoints.retain(|endpoint| *endpoint != leader.api_address);
             plan.options.endpoints.insert(0, leader.api_address.clone());
@@ -194,10 +197,10 @@ fn text(report: &BenchReport) -> String {
         text.push_str(&line(kind, latency));
     }
     if let Some(leases) = report.leases_renewed_per_s {
-        let _infallible = writeln!(text, "leases renewed by their sessions: {leases:.0} a second");
+        let _ = writeln!(text, "leases renewed by their sessions: {leases:.0} a second");
     }
     if !report.latency.is_empty() {
-        let _infallible = writeln!(
+        let _ = writeln!(
             text,
             "longest gap without a success: {:.0} ms, {:.1} s after the start; fairness {:.2}",
             report.longest_gap_ms, report.longest_gap_began_s, report.fairness
@@ -205,17 +208,17 @@ fn text(report: &BenchReport) -> String {
     }
     // A few are on their way at any end.
     if let Some(missed) = report.missed.filter(|missed| missed * 100 > *operations) {
-        let _infallible = writeln!(
+        let _ = writeln!(
             text,
             "the rate was not reached: {missed} operations had not begun by the end"
         );
     }
     text.push_str(&costs(report));
     if let Some(why) = &report.first_error {
-        let _infallible = writeln!(text, "first error: {why}");
+        let _ = writeln!(text, "first error: {why}");
     }
     if let Some(what) = &report.left_behind {
-        let _infallible = writeln!(text, "left behind: {what}");
+        let _ = writeln!(text, "left behind: {what}");
     }
     text
 }
@@ -230,23 +233,23 @@ fn line(kind: &str, latency: &Latency) -> String {
 fn costs(report: &BenchReport) -> String {
     let mut text = String::new();
     if let Some(nodes) = &report.nodes {
-        let each = nodes.cpu_s_per_10000;
-        let each =
-            each.map_or_else(String::new, |s| format!("{s:.2} CPU s for 10,000 operations, "));
-        let _infallible = writeln!(
+        let each = nodes
+            .cpu_s_per_10000
+            .map_or_else(String::new, |s| format!("{s:.2} CPU s for 10,000 operations, "));
+        let _ = writeln!(
             text,
             "{} nodes: {each}{:.2} cores busy, {:.0} MiB in all",
             nodes.processes, nodes.cpu_cores, nodes.memory_mib
         );
         if let Some(bytes) = nodes.bytes_per_live_lock {
-            let _infallible = writeln!(text, "each node grew by {bytes:.0} bytes per live lock");
+            let _ = writeln!(text, "each node grew by {bytes:.0} bytes per live lock");
         }
     }
     if let Some(syncs) = report.syncs_per_s {
-        let _infallible = writeln!(text, "logs synced to disk {syncs:.0} times a second in all");
+        let _ = writeln!(text, "logs synced to disk {syncs:.0} times a second in all");
     }
     if let Some(cpu_s) = report.generator_cpu_s_per_10000 {
-        let _infallible = writeln!(text, "this generator: {cpu_s:.2} CPU s for 10,000 operations");
+        let _ = writeln!(text, "this generator: {cpu_s:.2} CPU s for 10,000 operations");
     }
     text
 }

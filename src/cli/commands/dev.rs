@@ -59,7 +59,8 @@ impl Node {
     }
 
     fn failed(&self, why: &str) -> Failure {
-        let (id, log) = (self.id, self.log.display());
+        let id = self.id;
+        let log = self.log.display();
         Failure::unreachable(format!(
             "node {id} {why}; the end of its log ({log}):\n{}",
             tail(&self.log)
@@ -71,7 +72,7 @@ impl Node {
 pub(crate) async fn run(dev: Dev) -> Result<(), Failure> {
     let own = || std::env::temp_dir().join(format!("oarlock-dev-{}", std::process::id()));
     let dir = dev.data_dir.clone().unwrap_or_else(own);
-    let _temporary = dev.data_dir.is_none().then(|| Temporary::new(&dir)).transpose()?;
+    let _directory_guard = dev.data_dir.is_none().then(|| Temporary::new(&dir)).transpose()?;
     let configs = configs(&dev, &dir);
     refuse_busy_ports(&configs)?;
     std::fs::create_dir_all(&dir).map_err(|e| Failure::usage(format!("{}: {e}", dir.display())))?;
@@ -107,7 +108,7 @@ impl Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        let _may_be_gone = std::fs::remove_dir_all(&self.0);
+        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -225,8 +226,10 @@ fn own_command() -> String {
     const NAME: &str = "oarlock";
     let Ok(program) = std::env::current_exe() else { return NAME.to_owned() };
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut found = std::env::split_paths(&path).map(|dir| dir.join(NAME));
-    let found = found.find(|file| file.is_file()).and_then(|file| file.canonicalize().ok());
+    let found = std::env::split_paths(&path)
+        .map(|dir| dir.join(NAME))
+        .find(|file| file.is_file())
+        .and_then(|file| file.canonicalize().ok());
     if found == program.canonicalize().ok() {
         return NAME.to_owned();
     }
@@ -242,7 +245,7 @@ fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     let mut text =
         format!("A cluster of {} is ready. Data and logs: {}\n\n", nodes.len(), dir.display());
     for node in nodes {
-        let _infallible =
+        let _ =
             writeln!(text, "  node {}   http://{}   pid {}", node.id, node.api_address, node.pid());
     }
     let endpoints: Vec<&str> = nodes.iter().map(|node| node.api_address.as_str()).collect();
@@ -252,7 +255,7 @@ fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
         format!("  export OARLOCK_ENDPOINTS={}\n", endpoints.join(","))
     };
     let oarlock = own_command();
-    let _infallible = write!(
+    let _ = write!(
         text,
         "\nA browser shows the locks at each of these addresses. Try, in another terminal:\n\n\
          {export}\
@@ -293,10 +296,12 @@ async fn watch(nodes: &mut [Node], stopped: impl Future<Output = ()>) {
 async fn stop(nodes: Vec<Node>) {
     let ends = nodes.into_iter().map(async |Node { mut process, .. }| {
         if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            let _may_have_ended = kill_process(pid, Signal::TERM);
+            // The process may have ended already.
+            let _ = kill_process(pid, Signal::TERM);
         }
         if timeout(STOP_DEADLINE, process.wait()).await.is_err() {
-            let _may_have_ended = process.kill().await;
+            // The process may have ended already.
+            let _ = process.kill().await;
         }
     });
     join_all(ends).await;

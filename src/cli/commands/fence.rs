@@ -37,8 +37,8 @@ fn token_of(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Str
 pub(crate) async fn run(target: &Target, of: Fence) -> Result<(), Failure> {
     let variable = |key: &str| std::env::var(key).ok();
     let known = || token_of(&of.name, variable).or_else(|| variable("OARLOCK_TOKEN"));
-    let text = of.token.clone().or_else(known).unwrap_or_default();
-    let text = text.trim();
+    let given = of.token.clone().or_else(known).unwrap_or_default();
+    let text = given.trim();
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
     let token = text.parse().ok().filter(|token| is_plain && (1..=TOKEN_MAX).contains(token));
     let client = target.client();
@@ -46,8 +46,9 @@ pub(crate) async fn run(target: &Target, of: Fence) -> Result<(), Failure> {
         let flaw = if text.is_empty() { "is missing" } else { "is not a whole number from 1" };
         // Without an answer the user still learns what is wrong with the command.
         let lock = client.inspect(&of.name, false).await.ok();
-        let newest = lock.and_then(|lock| lock.last_token);
-        let newest = newest.map_or_else(String::new, |it| format!("; the newest is {it}"));
+        let newest = lock
+            .and_then(|lock| lock.last_token)
+            .map_or_else(String::new, |it| format!("; the newest is {it}"));
         let why = format!("the token of {} {flaw}: pass --token{newest}", of.name);
         return Err(Failure::usage(why));
     };

@@ -74,14 +74,18 @@ fn frozen_for_people(frozen: &Frozen) -> String {
         .ends_in_ms
         .map_or_else(|| "until it is lifted".to_owned(), |ms| format!("for {}", for_people(ms)));
     let mut text = format!("{} is frozen {end}\n", frozen.name);
-    let running = frozen.running.iter().map(|it| format!("{} ({})", it.lock, it.holder.owner));
-    let running = running.collect::<Vec<_>>().join(", ");
+    let running = frozen
+        .running
+        .iter()
+        .map(|it| format!("{} ({})", it.lock, it.holder.owner))
+        .collect::<Vec<_>>()
+        .join(", ");
     if !running.is_empty() {
-        let _infallible = writeln!(text, "  still held: {}", in_one_line(&running));
+        let _ = writeln!(text, "  still held: {}", in_one_line(&running));
     }
     let lease = &frozen.lease_id;
-    let _infallible = writeln!(text, "  lift it: oarlock thaw --lease {lease}");
-    let _infallible =
+    let _ = writeln!(text, "  lift it: oarlock thaw --lease {lease}");
+    let _ =
         writeln!(text, "  take a lock all the same: oarlock run LOCK --under {lease} -- COMMAND");
     text
 }
@@ -160,8 +164,8 @@ fn line(freeze: &Shown) -> String {
         |ms| format!("for {} more", for_people(ms)),
     );
     let reason = freeze.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let except = freeze.except.join(", ");
-    let except = if except.is_empty() { except } else { format!(", except {except}") };
+    let open = freeze.except.join(", ");
+    let except = if open.is_empty() { open } else { format!(", except {open}") };
     let text = format!("{}{except}  by {}, {end}{reason}", freeze.name, freeze.owner);
     format!("{}\n", in_one_line(&text))
 }

@@ -36,12 +36,15 @@ struct Graph {
 
 pub(crate) async fn show(target: &Target, prefix: &str) -> Result<(), Failure> {
     let client = target.client();
-    let (mut names, mut cursor, mut pages) = (Vec::new(), None, 0);
+    let mut names = Vec::new();
+    let mut cursor = None;
+    let mut pages = 0;
     let mut more = loop {
         let page = client.list(prefix, 1000, cursor.as_deref()).await?;
         let waited_for = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
         names.extend(waited_for.map(|lock| lock.lock));
-        (cursor, pages) = (page.cursor, pages + 1);
+        cursor = page.cursor;
+        pages = pages + 1;
         if cursor.is_none() || names.len() > LOCKS_MAX || pages == PAGES_MAX {
             break cursor.is_some() || names.len() > LOCKS_MAX;
         }
@@ -72,7 +75,8 @@ fn text(graph: &Graph) -> String {
     if graph.edges.is_empty() {
         return "no client waits\n".to_owned();
     }
-    let (mut text, mut last) = (String::new(), "");
+    let mut text = String::new();
+    let mut last = "";
     for edge in &graph.edges {
         if edge.waits_for != last {
             last = &edge.waits_for;
@@ -80,10 +84,10 @@ fn text(graph: &Graph) -> String {
                 [] => "no client: it is closed, or about to be granted".to_owned(),
                 owners => owners.join(", "),
             };
-            let _infallible = writeln!(text, "{last}  held by {holders}");
+            let _ = writeln!(text, "{last}  held by {holders}");
         }
         let waited = for_people(edge.waiting_ms);
-        let _infallible = writeln!(text, "  <- {}. {}  for {waited}", edge.position, edge.owner);
+        let _ = writeln!(text, "  <- {}. {}  for {waited}", edge.position, edge.owner);
     }
     if graph.more {
         text.push_str("there are more; narrow it down with a prefix\n");

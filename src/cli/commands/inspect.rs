@@ -39,17 +39,17 @@ fn describe(inspected: &InspectedLock) -> String {
         && why.cause != Cause::LockDelay
         && !inspected.freezes.is_empty()
     {
-        let _infallible = writeln!(text, "  {}", in_one_line(&why.text));
+        let _ = writeln!(text, "  {}", in_one_line(&why.text));
     }
     if let Some(build) = inspected.newest_build {
-        let _infallible = writeln!(text, "  newest build {build}; older ones are refused");
+        let _ = writeln!(text, "  newest build {build}; older ones are refused");
     }
     for holder in &lock.holders {
         add_holder(&mut text, holder);
     }
     add_more(&mut text, "holders", lock.holder_count, lock.holders.len());
     if let (true, Some(token)) = (lock.holders.is_empty(), lock.last_token) {
-        let _infallible = writeln!(text, "  last    token {token}");
+        let _ = writeln!(text, "  last    token {token}");
     }
     for waiter in &lock.waiters {
         add_waiter(&mut text, waiter);
@@ -58,13 +58,13 @@ fn describe(inspected: &InspectedLock) -> String {
     if let Some(value) = &lock.value {
         let writer = if value.current { "the present holder" } else { "a former holder" };
         let shown = in_one_line(&value.value);
-        let _infallible =
+        let _ =
             writeln!(text, "  value   {shown}  (by {writer}, {}, {})", value.owner, value.written);
     }
     match lock.staleness_ms {
         None => {}
         Some(Staleness::Ms(age)) => {
-            let _infallible = writeln!(text, "  this answer is up to {} old", for_people(age));
+            let _ = writeln!(text, "  this answer is up to {} old", for_people(age));
         }
         Some(Staleness::Unknown) => {
             text.push_str("  this answer may be of any age: the node has no leader\n");
@@ -97,7 +97,7 @@ fn add_holder(text: &mut String, holder: &Holder) {
     let left = holder
         .remaining_ms
         .map_or_else(|| "no expiry".to_owned(), |ms| format!("{} left", for_people(ms)));
-    let _infallible = writeln!(
+    let _ = writeln!(
         text,
         "  holder  {}  token {}  since {}  {left}{}",
         holder.owner,
@@ -114,8 +114,9 @@ fn add_waiter(text: &mut String, waiter: &Waiter) {
         Mode::Shared => "  shared".to_owned(),
         Mode::Permits => permits(waiter.permits),
     };
-    let (position, time) = (waiter.position, for_people(waiter.waiting_ms));
-    let _infallible = writeln!(text, "  waiter {position}  {}  for {time}{mode}", waiter.owner);
+    let position = waiter.position;
+    let time = for_people(waiter.waiting_ms);
+    let _ = writeln!(text, "  waiter {position}  {}  for {time}{mode}", waiter.owner);
     add_metadata(text, &waiter.metadata);
 }
 
@@ -129,7 +130,7 @@ fn permits(count: Option<u32>) -> String {
 
 fn add_metadata(text: &mut String, metadata: &Metadata) {
     for (key, value) in metadata {
-        let _infallible = writeln!(text, "          {}: {}", in_one_line(key), in_one_line(value));
+        let _ = writeln!(text, "          {}: {}", in_one_line(key), in_one_line(value));
     }
 }
 
@@ -137,7 +138,7 @@ fn add_metadata(text: &mut String, metadata: &Metadata) {
 fn add_more(text: &mut String, what: &str, all: u64, shown: usize) {
     let more = all.saturating_sub(shown as u64);
     if more > 0 {
-        let _infallible = writeln!(text, "  and {more} more {what}");
+        let _ = writeln!(text, "  and {more} more {what}");
     }
 }
 

@@ -65,11 +65,10 @@ pub(crate) async fn list(target: &Target, list: ListLocks) -> Result<(), Failure
         let mut text = String::new();
         for lock in &page.locks {
             let owner = lock.holders.first().map_or("-", |holder| holder.owner.as_str());
-            let _infallible =
-                writeln!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
+            let _ = writeln!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
         }
         if let Some(cursor) = &page.cursor {
-            let _infallible = writeln!(text, "more: --cursor '{cursor}'");
+            let _ = writeln!(text, "more: --cursor '{cursor}'");
         }
         let text = if text.is_empty() { "no locks\n".to_owned() } else { text };
         text + &of_part(only)
@@ -112,9 +111,8 @@ pub(crate) async fn force_release(target: &Target, force: ForceRelease) -> Resul
     let forced =
         client.force_release(&force.name, force.token, &force.reason, lock_delay_ms).await?;
     // The lock may be closed for longer than the operator expects.
-    let now = client.inspect(&force.name, false).await.ok();
-    let now = now.and_then(|lock| lock.why).map(|why| format!("; now: {}", why.text));
-    let now = now.unwrap_or_default();
+    let why = client.inspect(&force.name, false).await.ok().and_then(|lock| lock.why);
+    let now = why.map(|why| format!("; now: {}", why.text)).unwrap_or_default();
     target.show(&forced, |forced| match forced.released.len() {
         0 => format!("{}: nothing was taken, it had no such holder{now}\n", forced.lock),
         1 => format!("{}: taken from 1 holder{now}\n", forced.lock),

@@ -206,7 +206,7 @@ fn table(members: &Members) -> String {
             (false, false) => "learner",
         };
         let behind = member.lag_entries.map_or("-".to_owned(), |lag| lag.to_string());
-        let _infallible = writeln!(
+        let _ = writeln!(
             text,
             "{:>6}  {role:<8} {:<24} {:<24} {behind}",
             member.id, member.api_address, member.peer_address

@@ -197,7 +197,7 @@ fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), Fai
         let serial = serial(dir, &path)?;
         let known = |line: &str| line.split(' ').next() == Some(serial.as_str());
         if !lines.lines().any(known) {
-            let _infallible = writeln!(lines, "{serial} {} {name}", now.unix_timestamp());
+            let _ = writeln!(lines, "{serial} {} {name}", now.unix_timestamp());
         }
         keys.push(path.with_extension("key"));
     }
@@ -240,11 +240,10 @@ fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
             invalidity_date: None,
         })
     };
-    let revoked_certs: Option<Vec<_>> = lines.lines().map(listed).collect();
-    let revoked_certs = revoked_certs.ok_or_else(|| {
+    let revoked_certs = lines.lines().map(listed).collect::<Option<Vec<_>>>().ok_or_else(|| {
         Failure::usage(format!("{} is not as it was written", dir.join(REVOKED).display()))
     })?;
-    let list = CertificateRevocationListParams {
+    let params = CertificateRevocationListParams {
         this_update: now - BACKDATED,
         next_update: now + DAY * days,
         crl_number: SerialNumber::from(now.unix_timestamp().cast_unsigned()),
@@ -252,7 +251,7 @@ fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
         revoked_certs,
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(&issuer(dir)?);
+    let list = params.signed_by(&issuer(dir)?);
     list.and_then(|list| list.pem()).map_err(|error| failed("sign", error))
 }
 
@@ -277,8 +276,10 @@ fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
             dir.display()
         )),
     })?;
-    let serial = chain.first().and_then(revoked::serial);
-    let serial = serial.ok_or_else(|| failed(&path.display().to_string(), "it has no number"))?;
+    let serial = chain
+        .first()
+        .and_then(revoked::serial)
+        .ok_or_else(|| failed(&path.display().to_string(), "it has no number"))?;
     Ok(hex(&serial))
 }
 
@@ -293,8 +294,8 @@ fn sign(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
     good_for(&mut params, days);
-    let (certificate_path, key_path) =
-        (dir.join(format!("{file}.crt")), dir.join(format!("{file}.key")));
+    let certificate_path = dir.join(format!("{file}.crt"));
+    let key_path = dir.join(format!("{file}.key"));
     let key = match fs::read(&key_path) {
         Ok(text) => key_pair(&key_path, &text)?,
         Err(_) => KeyPair::generate().map_err(|error| failed("make a key", error))?,
@@ -308,9 +309,14 @@ fn sign(
 /// Writes the file atomically, because a node may read it at any moment.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let beside = path.with_extension("new");
-    let _left_by_a_crash = fs::remove_file(&beside);
-    let file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside);
-    let mut file = file.map_err(at(&beside))?;
+    // A crash may have left this file.
+    let _ = fs::remove_file(&beside);
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&beside)
+        .map_err(at(&beside))?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     written.and_then(|()| fs::rename(&beside, path)).map_err(at(path))
 }

@@ -106,16 +106,19 @@ pub(crate) async fn warn_of_next(client: Client, lock: String) {
 
 /// A new plan.
 pub(crate) fn planned_for_people(plan: &Plan) -> String {
-    let (name, id) = (&plan.name, &plan.plan);
+    let name = &plan.name;
+    let id = &plan.plan;
     format!("a plan freezes {name} {}\n  remove the plan: oarlock thaw --plan {id}\n", times(plan))
 }
 
 /// A plan in a list.
 pub(crate) fn line(plan: &Plan) -> String {
     let reason = plan.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let except = plan.except.join(", ");
-    let except = if except.is_empty() { except } else { format!(", except {except}") };
-    let (name, owner, id) = (&plan.name, &plan.owner, &plan.plan);
+    let open = plan.except.join(", ");
+    let except = if open.is_empty() { open } else { format!(", except {open}") };
+    let name = &plan.name;
+    let owner = &plan.owner;
+    let id = &plan.plan;
     let text = format!("{name}{except}  planned by {owner}, {}{reason}  (plan {id})", times(plan));
     format!("{}\n", in_one_line(&text))
 }

@@ -110,8 +110,7 @@ pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
     }
     let client = target.client();
     let prefix = plan.locks.prefix();
-    let finished = unless(stop_signal(), finish(workload, &plan, &client)).await;
-    let finished = finished.ok_or_else(|| {
+    let finished = unless(stop_signal(), finish(workload, &plan, &client)).await.ok_or_else(|| {
         Failure::interrupted(format!(
             "interrupted: nothing is judged, and not all is cleaned up. Below {prefix} leases run out \
              by themselves and values stay: look with `oarlock list {prefix}`"
@@ -126,8 +125,7 @@ pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
     // Runs in a thread of its own that ends with the process, because the check cannot be
     // interrupted.
     let judging = tokio::task::spawn_blocking(move || judge(&records, problem, &out, &commands));
-    let judged = unless(stop_signal(), judging).await;
-    let judged = judged.ok_or_else(|| {
+    let judged = unless(stop_signal(), judging).await.ok_or_else(|| {
         Failure::interrupted(format!("interrupted while judging: nothing is judged, {left}"))
     })?;
     let summary = judged.map_err(|error| Failure::usage(format!("judge: {error}")))??;
@@ -185,7 +183,8 @@ impl Prove {
 /// Rejects a prefix that is in use: the run must not touch locks of other clients, and the rules do
 /// not apply to those.
 async fn is_unused(target: &Target, plan: &Plan) -> Result<(), Failure> {
-    let (client, prefix) = (target.client(), plan.locks.prefix());
+    let client = target.client();
+    let prefix = plan.locks.prefix();
     for name in plan.locks.names().iter().take(1) {
         if let Err(ClientError::Refused(problem)) = client.inspect(name, false).await {
             return Err(Failure::usage(format!("--prefix: {}", problem.detail)));
@@ -224,8 +223,10 @@ async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), 
         let why = format!("the locks could not all be taken within {FREE_DEADLINE:?}");
         Err(Stuck::Unreachable(why))
     })?;
-    let page = client.list(plan.locks.prefix(), 1, None).await;
-    let page = page.map_err(|error| Stuck::Unreachable(error.to_string()))?;
+    let page = client
+        .list(plan.locks.prefix(), 1, None)
+        .await
+        .map_err(|error| Stuck::Unreachable(error.to_string()))?;
     page.locks.first().map_or(Ok(()), |lock| {
         let why = format!("{} is still there, though everything was released", lock.lock);
         Err(Stuck::Held(why))

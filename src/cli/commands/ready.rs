@@ -90,12 +90,12 @@ pub(crate) async fn shake(
     address: &str,
     authority: Option<Arc<RootCertStore>>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?;
     let config = match authority {
-        Some(roots) => config.with_root_certificates(roots).with_no_client_auth(),
-        None => config
+        Some(roots) => builder.with_root_certificates(roots).with_no_client_auth(),
+        None => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyNode(ring::default_provider())))
             .with_no_client_auth(),

@@ -63,7 +63,7 @@ pub(crate) async fn history(target: &Target, of: OfHistory) -> Result<(), Failur
                 }
                 let mut text = grants(&page.grants.iter().collect::<Vec<_>>());
                 if let Some(next) = page.next {
-                    let _infallible = writeln!(text, "more: --before {next}");
+                    let _ = writeln!(text, "more: --before {next}");
                 }
                 text
             });
@@ -80,7 +80,7 @@ fn grants(grants: &[&PastGrant]) -> String {
         let held = for_people(grant.held_ms);
         let how = grant.how.as_deref().unwrap_or("still held");
         let reason = grant.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
-        let _infallible = writeln!(
+        let _ = writeln!(
             text,
             "{:>10}  {:<24} {:<26} {held:<14} {how}{reason}",
             grant.token, grant.owner, grant.since

@@ -169,10 +169,11 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
              {token_ceiling}\n"
         ),
         Origin::Node { id, .. } => {
-            let age = written_at.and_then(|at| SystemTime::now().duration_since(at).ok());
-            let age = age.map_or_else(String::new, |age| {
-                format!(", written {} ago", time::for_people(time::ms(age)))
-            });
+            let age = written_at
+                .and_then(|at| SystemTime::now().duration_since(at).ok())
+                .map_or_else(String::new, |age| {
+                    format!(", written {} ago", time::for_people(time::ms(age)))
+                });
             format!(
                 "state of cluster {cluster_id:032x} as node {id} has it: {locks} locks, tokens up to {token_ceiling}\n\
                  newest entry: term {term}, entry {applied_index}{age}\n\
@@ -195,7 +196,7 @@ fn progress() -> impl Fn(RestoreStep) {
         }
         reported_at.set(Instant::now());
         let seconds = begun.elapsed().as_secs();
-        let _closed = match step {
+        let _ = match step {
             RestoreStep::Reading => writeln!(terminal, "reading the state"),
             RestoreStep::Applied { index, last } => {
                 writeln!(terminal, "entry {index} of {last} after {seconds} s")
@@ -213,15 +214,17 @@ pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
         target.show(&StateSummary::new(&held), StateSummary::text);
         return Ok(());
     }
-    let (given, config) = (of.given()?, of.node()?);
+    let given = of.given()?;
+    let config = of.node()?;
     let prepared = oarlock_node::restore(&config, &of.source(), given, &progress())?;
     let ceiling = prepared.token_ceiling;
     let closed_locks = (!of.beside.is_empty()).then_some(prepared.closed_locks);
     let held = StateSummary::new(&prepared.source);
     let shown = StateSummary { closed_locks, tokens_go_on_above: Some(ceiling), ..held };
     target.show(&shown, |shown| {
-        let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-        let dir = dir.display();
+        let path =
+            std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+        let dir = path.display();
         let closed = shown.closed_locks.map(|count| {
             format!("{count} locks stay closed, because only other members know who holds them\n")
         });

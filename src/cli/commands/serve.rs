@@ -81,7 +81,8 @@ fn heed_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), Failure
 /// program. Only for `serve`: a command that `oarlock run` starts would inherit it. Call it before any other thread
 /// runs.
 pub(crate) fn avoid_huge_pages() {
-    let _older_kernels_lack_it = rustix::thread::disable_transparent_huge_pages(true);
+    // Older kernels lack this call.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Files that a node needs besides the connections of its clients.
@@ -91,12 +92,12 @@ const FILES_OF_NODE: usize = 512;
 /// needs a file when clients have taken all.
 fn raise_file_limit(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
-    let _the_present_one_stays =
-        setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    // If this fails, the present limit stays.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let Some(most) = getrlimit(Resource::Nofile).current else { return };
-    let room = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
+    let spare = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
     // Clients of Redis have a listener of their own, with as many connections.
-    let room = (if config.redis_address.is_empty() { room } else { room / 2 }).max(1);
+    let room = (if config.redis_address.is_empty() { spare } else { spare / 2 }).max(1);
     if config.connections_max > room {
         tracing::warn!(
             connections_max = room,
@@ -125,7 +126,8 @@ async fn cut_off(stop: CancellationToken) {
 /// Runs a node until SIGTERM or SIGINT; a second signal ends it at once.
 pub(crate) async fn run(serve: Serve, mut config: Config) -> Result<(), Failure> {
     // From here on the signal only asks for another look at the certificates.
-    let _registered_for_good = signal(SignalKind::hangup());
+    // The handler stays when its stream is dropped.
+    let _ = signal(SignalKind::hangup());
     log_to_stderr(&config)?;
     raise_file_limit(&mut config);
     #[cfg(feature = "proof")]
@@ -160,8 +162,8 @@ pub(crate) async fn run(serve: Serve, mut config: Config) -> Result<(), Failure>
         sample_ratio: config.traces_sample_ratio,
         service_name: &config.traces_service_name,
         node_id: oarlock_node::node_id(&config, &first_start)?,
-    });
-    let traces = traces.map_err(Failure::usage)?;
+    })
+    .map_err(Failure::usage)?;
     let ended = oarlock_node::run(config, first_start, &traces, stop).await;
     traces.finish().await;
     Ok(ended?)
@@ -193,8 +195,8 @@ fn log_to_stderr(config: &Config) -> Result<(), Failure> {
         "debug" | "trace" => "warn",
         _ => "off",
     };
-    let filter = format!("openraft={level},sled={level},{}", with_packages(&config.log_level));
-    let filter = EnvFilter::try_new(filter)
+    let directives = format!("openraft={level},sled={level},{}", with_packages(&config.log_level));
+    let filter = EnvFilter::try_new(directives)
         .map_err(|error| Failure::usage(format!("log_level: {error}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
     let set = match config.log_format {

@@ -59,7 +59,8 @@ pub(crate) async fn has_leader(target: &Target) -> bool {
 
 /// The views of the nodes that answer, and why the others give none.
 async fn views(target: &Target) -> (Vec<Cluster>, Vec<(String, NoAnswer)>) {
-    let (mut views, mut missed) = (Vec::new(), Vec::new());
+    let mut views = Vec::new();
+    let mut missed = Vec::new();
     for (address, answer) in ask_all(target, target.addresses()).await {
         match answer {
             Ok(cluster) => views.push(cluster),
@@ -118,11 +119,11 @@ fn text(status: &Status) -> String {
             (None, None | Some(0)) => String::new(),
             (None, Some(lag)) => format!("  {lag} entries behind"),
         };
-        let _infallible = writeln!(text, "  node {}  {}{state}", member.id, member.api_address);
+        let _ = writeln!(text, "  node {}  {}{state}", member.id, member.api_address);
     }
     let is_member = |address: &str| cluster.members.iter().any(|it| it.api_address == address);
     for missed in unreachable.iter().filter(|it| !is_member(&it.address)) {
-        let _infallible = writeln!(text, "  {}  {}", missed.address, missed.state);
+        let _ = writeln!(text, "  {}  {}", missed.address, missed.state);
     }
     text
 }

@@ -173,8 +173,7 @@ fn table(tokens: &AccessTokens) -> String {
             Some(left) => for_people(*left),
         };
         let rights = rights.join(" ");
-        let _infallible =
-            writeln!(text, "{token_id:<22} {name:<16} {kind:<12} {expires:<14} {rights}");
+        let _ = writeln!(text, "{token_id:<22} {name:<16} {kind:<12} {expires:<14} {rights}");
     }
     text
 }

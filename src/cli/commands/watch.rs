@@ -69,16 +69,16 @@ fn line(event: &StreamEvent) -> String {
     let mut line = format!("{:<16} {:<32}", event.kind, text("lock"));
     for (field, word) in [("token", "token"), ("queue_length", "waiting")] {
         if let Some(number) = event.data[field].as_u64() {
-            let _infallible = write!(line, "  {word} {number}");
+            let _ = write!(line, "  {word} {number}");
         }
     }
     if let Some(held_ms) = event.data["held_ms"].as_u64() {
-        let _infallible = write!(line, "  held {}", for_people(held_ms));
+        let _ = write!(line, "  held {}", for_people(held_ms));
     }
     for field in ["owner", "how", "reason"] {
         let text = text(field);
         if !text.is_empty() {
-            let _infallible = write!(line, "  {field} {text}");
+            let _ = write!(line, "  {field} {text}");
         }
     }
     format!("{}\n", line.trim_end())

@@ -58,7 +58,7 @@ fn for_people(found: &DryRun) -> String {
     }
     let mut text = format!("{} is not free for this request\n", found.lock);
     for obstacle in &found.obstacles {
-        let _infallible = writeln!(text, "  {}: {}", obstacle.kind, in_one_line(&obstacle.text));
+        let _ = writeln!(text, "  {}: {}", obstacle.kind, in_one_line(&obstacle.text));
     }
     text
 }

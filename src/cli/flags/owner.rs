@@ -26,13 +26,15 @@ pub(crate) fn default_owner() -> String {
 fn job_link(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let set = |name: &str| meant(&variable(name)?);
     let github = || {
-        let (server, run) = (set("GITHUB_SERVER_URL")?, set("GITHUB_RUN_ID")?);
+        let server = set("GITHUB_SERVER_URL")?;
+        let run = set("GITHUB_RUN_ID")?;
         Some(format!("{server}/{}/actions/runs/{run}", set("GITHUB_REPOSITORY")?))
     };
     let azure = || {
-        let (server, build) = (set("SYSTEM_TEAMFOUNDATIONCOLLECTIONURI")?, set("BUILD_BUILDID")?);
-        let (server, project) = (server.trim_end_matches('/'), set("SYSTEM_TEAMPROJECT")?);
-        let project = project.replace(' ', "%20");
+        let server = set("SYSTEM_TEAMFOUNDATIONCOLLECTIONURI")?;
+        let build = set("BUILD_BUILDID")?;
+        let server = server.trim_end_matches('/');
+        let project = set("SYSTEM_TEAMPROJECT")?.replace(' ', "%20");
         Some(format!("{server}/{project}/_build/results?buildId={build}"))
     };
     let links = [github(), azure()].into_iter().chain(LINKS.iter().map(|name| set(name)));

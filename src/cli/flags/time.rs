@@ -36,7 +36,8 @@ pub(crate) fn between(
         if bounds.contains(&duration) {
             return Ok(duration);
         }
-        let (max, read) = (for_people(max_ms), for_people(ms(duration)));
+        let max = for_people(max_ms);
+        let read = for_people(ms(duration));
         Err(match min_ms {
             0 => format!("it is at most {max}, not {read}"),
             _ => format!("it is {} to {max}, not {read}", for_people(min_ms)),
@@ -63,7 +64,7 @@ pub(crate) fn for_people(ms: u64) -> String {
     if let Some((next_size, next)) = units.next()
         && ms % size >= *next_size
     {
-        let _infallible = write!(text, " {}{next}", ms % size / next_size);
+        let _ = write!(text, " {}{next}", ms % size / next_size);
     }
     text
 }
@@ -76,7 +77,9 @@ pub(crate) fn wall_ms(text: &str) -> Option<u64> {
 /// Date and time of now in the time zone of the user, or in UTC where the system knows no other.
 pub(crate) fn local_now() -> String {
     let now = OffsetDateTime::now_local().unwrap_or_else(|_| OffsetDateTime::now_utc());
-    let (year, month, day) = (now.year(), u8::from(now.month()), now.day());
+    let year = now.year();
+    let month = u8::from(now.month());
+    let day = now.day();
     let (hour, minute, second) = now.to_hms();
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }

@@ -117,8 +117,10 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
             problem.limit?
         ),
         "deadlock" => {
-            let steps = problem.cycle.as_ref()?.iter();
-            let steps = steps
+            let steps = problem
+                .cycle
+                .as_ref()?
+                .iter()
                 .map(|it| format!("{} waits for {} of {}", it.owner, it.waits_for, it.held_by));
             format!(
                 "this wait would close a circle: {}; release what you hold and try again, or take all \

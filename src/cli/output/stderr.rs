@@ -30,15 +30,15 @@ static IS_STUCK: AtomicBool = AtomicBool::new(false);
 fn start() -> SyncSender<LogLine> {
     let (lines, waiting) = sync_channel(WAITING_MAX);
     // Without the thread no line is ever taken.
-    let _started = thread::Builder::new().name("stderr".into()).spawn(move || write(&waiting));
+    let _ = thread::Builder::new().name("stderr".into()).spawn(move || write(&waiting));
     lines
 }
 
 fn write(waiting: &Receiver<LogLine>) {
     for LogLine { text, written } in waiting {
-        let _nothing_takes_it = io::stderr().write_all(&text);
+        let _ = io::stderr().write_all(&text);
         IS_STUCK.store(false, Relaxed);
-        let _gone = written.try_send(());
+        let _ = written.try_send(());
     }
 }
 

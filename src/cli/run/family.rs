@@ -22,8 +22,7 @@ const ROUNDS_MAX: usize = 50;
 /// Makes this process the parent of all orphans below it. Elsewhere than on Linux they leave the family.
 pub(super) fn adopt_orphans() {
     #[cfg(target_os = "linux")]
-    let _unknown_to_old_kernels =
-        rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
+    let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }
 
 /// A process as `/proc` shows it.
@@ -175,7 +174,7 @@ impl Family {
     pub(super) fn signal_rest(&mut self, signal: Signal) -> OutOfReach {
         let all = processes();
         if all.is_empty() {
-            let _ended = send_to_group(self.root, signal);
+            let _ = send_to_group(self.root, signal);
         }
         let mut out_of_reach = OutOfReach::new();
         let family: BTreeSet<i32> = self.members(&all, |_| true).iter().map(|it| it.id()).collect();
@@ -208,12 +207,13 @@ impl Family {
     /// Sends SIGKILL to all. They are stopped first, so that none starts another one, or sees the end of another and
     /// goes on with its next step.
     pub(super) fn kill(&self) -> OutOfReach {
-        let (mut stopped, mut known) = (Vec::new(), BTreeSet::new());
+        let mut stopped = Vec::new();
+        let mut known = BTreeSet::new();
         let mut is_confirmed = false;
         for _ in 0..ROUNDS_MAX {
             let all = processes();
             if all.is_empty() {
-                let _ended = kill_process_group(self.root, Signal::KILL);
+                let _ = kill_process_group(self.root, Signal::KILL);
             }
             let members = self.members(&all, |_| true).into_iter();
             let new: Vec<_> = members.filter(|it| known.insert((it.id(), it.begun))).collect();
@@ -227,7 +227,8 @@ impl Family {
                 // The id may have passed on to another process before the handle was there.
                 let now = Process::read(&process.id().to_string());
                 if now.is_some_and(|now| now.begun == process.begun) {
-                    let _told_below = handle.send(Signal::STOP);
+                    // The SIGKILL below reports a failure.
+                    let _ = handle.send(Signal::STOP);
                     stopped.push((name(process), handle));
                 }
             }

@@ -66,7 +66,8 @@ async fn end_of(client: &Client, lock: &LockGuard) -> Gone {
 /// Gives the locks back. Returns how they ended if that was before.
 pub(super) async fn release(lock: LockGuard) -> Gone {
     let left = lock.trust().left().unwrap_or(DEADLINE);
-    let (is_held, names) = (lock.is_held(), names(&lock));
+    let is_held = lock.is_held();
+    let names = names(&lock);
     let why = match timeout(left.clamp(DEADLINE_MIN, DEADLINE), lock.release()).await {
         Ok(Ok(())) => return None,
         Ok(Err(error)) => {
@@ -124,7 +125,7 @@ fn of_status(status: ExitStatus, had_terminal: bool) -> Failure {
         Some(signal) if asks_to_end(signal) => {
             if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
                 // The script around this process would have got the key, too.
-                let _gone = kill_current_process_group(signal);
+                let _ = kill_current_process_group(signal);
             }
             Failure::status(0).by_signal(signal)
         }

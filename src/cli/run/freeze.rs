@@ -45,7 +45,8 @@ impl OfFreeze {
         &self,
         client: &Client,
         run: &Run,
-        (lock, wait_until): (&LockGuard, Duration),
+        lock: &LockGuard,
+        wait_until: Duration,
         signals: &mut Signals,
         terminal: Option<&Terminal>,
     ) -> Result<Option<LockGuard>, Failure> {
@@ -57,7 +58,8 @@ impl OfFreeze {
         request.metadata = Some(run.metadata.iter().cloned().collect());
         // It is renewed at other moments than the locks, and has to last for as long as the command may run without them.
         let ttl = (run.ttl * 3 / 2).min(Duration::from_millis(TTL_MS_MAX));
-        (request.for_ms, request.ttl_ms) = (TtlMs::Forever, Some(ms(ttl)));
+        request.for_ms = TtlMs::Forever;
+        request.ttl_ms = Some(ms(ttl));
         let frozen = client.freeze(request).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
         let freeze = client.keep(vec![lease], trust, None).await?;
@@ -93,8 +95,8 @@ async fn drained(
             return Ok(());
         }
         let named = held.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-        let others = held.len().saturating_sub(NAMED_MAX);
-        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+        let more = held.len().saturating_sub(NAMED_MAX);
+        let others = if more > 0 { format!(" and {more} more") } else { String::new() };
         if since_boot() >= until {
             let text = format!("{covers} was not free within --wait: {named}{others}");
             return Err(Failure::exit(super::HELD, text));
@@ -119,7 +121,8 @@ async fn in_use(
             lock.holders.iter().filter(|it| !own.iter().any(|own| own.token == it.token));
         others.next().map(|holder| format!("{} ({})", lock.lock, holder.owner))
     };
-    let (mut held, mut free) = (BTreeSet::new(), Vec::new());
+    let mut held = BTreeSet::new();
+    let mut free = Vec::new();
     if covers.ends_with('/') {
         let prefix = if covers == "/" { "" } else { covers };
         let mut cursor = None;

@@ -65,7 +65,8 @@ pub(in crate::cli) async fn guard() -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::usage(format!("`oarlock run` starts this: {error}"));
     outlive_signals();
     adopt_orphans();
-    let _keeps_its_name = std::fs::write("/proc/self/comm", GUARD_NAME);
+    // If this fails, the process keeps its name.
+    let _ = std::fs::write("/proc/self/comm", GUARD_NAME);
     let mut children = Children::new().map_err(failed)?;
     let (wrapper, input) = to_wrapper().map_err(failed)?;
     let mut guard = Guard {
@@ -119,7 +120,7 @@ impl Guard {
                 self.is_alone = true;
                 let is_needed = self.command.is_some() && !self.is_last;
                 // Without deadlines the command runs on when its lock is lost.
-                let Some(deadlines) = self.deadlines.filter(|_| is_needed) else {
+                let (true, Some(deadlines)) = (is_needed, self.deadlines) else {
                     return ControlFlow::Break(());
                 };
                 self.end(deadlines.kill_at).await;

@@ -83,7 +83,7 @@ impl Link {
 
     /// Sends a message. A reader that is gone shows in [`Link::next`].
     pub(super) async fn send(&mut self, message: &impl Serialize) {
-        let _gone = self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await;
+        let _ = self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await;
     }
 
     /// The next message, or `None` if the other process has ended.
@@ -114,7 +114,7 @@ impl GuardProcess {
     pub(super) async fn order(&mut self, order: Order) {
         self.link.send(&order).await;
         // It may have been stopped together with the command.
-        let _gone = kill_process(self.pid, Signal::CONT);
+        let _ = kill_process(self.pid, Signal::CONT);
     }
 
     /// The next report, or `None` if the guard process has ended.

@@ -316,8 +316,8 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     };
     let taken_at = since_boot();
     let Ready { signals, terminal, children, .. } = &mut ready;
-    let freeze = run.freeze.begin(&client, &run, (&lock, wait_until), signals, terminal.as_ref());
-    let freeze = match children.beside(Box::pin(freeze)).await {
+    let freezing = run.freeze.begin(&client, &run, &lock, wait_until, signals, terminal.as_ref());
+    let freeze = match children.beside(Box::pin(freezing)).await {
         Ok(freeze) => freeze,
         Err(failure) => {
             release(lock).await;
@@ -341,10 +341,12 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
         never = report_thaw(freeze.as_ref()) => match never {},
     };
     let Ready { mut signals, mut children, terminal, .. } = job.ready;
-    // A signal that ended the command ends that, too, but not another client.
-    let at_least = run.at_least.filter(|_| !ended.was_asked || ended.gave_way).unwrap_or_default();
-    let (names, keep_until) = (names(&lock), taken_at.saturating_add(at_least));
-    let failure = keep::failure(ended).filter(|_| run.others.keeps_after_failure());
+    // A signal that ended the command also ends --at-least. Giving way to another client does not.
+    let is_interrupted = ended.was_asked && !ended.gave_way;
+    let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
+    let names = names(&lock);
+    let keep_until = taken_at.saturating_add(at_least);
+    let failure = if run.others.keeps_after_failure() { keep::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
         children.beside(keep::keep(&client, lock, &why)).await
     } else {
@@ -378,13 +380,13 @@ async fn lift(freeze: Option<LockGuard>) {
 /// What the command learns about its locks, beside the variables that both processes have.
 fn variables(leases: &[Lease]) -> Vec<(OsString, OsString)> {
     let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
-    let told = [
+    let lists = [
         ("OARLOCK_LOCK", "OARLOCK_LOCKS", lines(|lease| lease.lock.clone())),
         ("OARLOCK_TOKEN", "OARLOCK_TOKENS", lines(|lease| lease.token.to_string())),
         ("OARLOCK_LEASE", "OARLOCK_LEASES", lines(|lease| lease.lease_id.clone())),
     ];
-    let told = told.into_iter().flat_map(|(first, all, lines)| {
+    let pairs = lists.into_iter().flat_map(|(first, all, lines)| {
         [(first, lines.first().cloned().unwrap_or_default()), (all, lines.join("\n"))]
     });
-    told.map(|(name, value)| (name.into(), value.into())).collect()
+    pairs.map(|(name, value)| (name.into(), value.into())).collect()
 }

@@ -100,9 +100,10 @@ impl<'a> Job<'a> {
             let text = "the lock was lost before the command began; try a longer --ttl";
             return Err(Failure::exit(LOST, text));
         }
-        let (command, variables) = (run.command.clone(), variables(lock.leases()));
+        let command = run.command.clone();
+        let variables = variables(lock.leases());
         ready.guard.order(Order::Start { command, variables }).await;
-        let command = loop {
+        let started = loop {
             match ready.guard.next().await {
                 Some(GuardReport::Started(pid)) => break Pid::from_raw(pid),
                 Some(GuardReport::NotStarted(code, text)) => return Err(Failure::exit(code, text)),
@@ -110,7 +111,7 @@ impl<'a> Job<'a> {
                 None => break None,
             }
         };
-        let Some(command) = command else {
+        let Some(command) = started else {
             // The guard process may have started the command without reporting it. The caller releases the lock next.
             kill_orphans(&mut ready).await;
             let text = "the guard process was killed, and the command was ended or did not begin";
@@ -141,7 +142,8 @@ impl<'a> Job<'a> {
 
     /// Waits for the end of the command, and of what it leaves behind if it was asked to end.
     pub(super) async fn supervise(&mut self, lock: &LockGuard) -> CommandEnd {
-        let (mut renewals, mut lost) = (lock.renewals(), lock.lost());
+        let mut renewals = lock.renewals();
+        let mut lost = lock.lost();
         let mut requests = lock.requests();
         let mut is_lost = false;
         let too_long_at = self.run.at_most.map(|span| since_boot().saturating_add(span));
@@ -162,7 +164,8 @@ impl<'a> Job<'a> {
                     }
                 }
                 Some(wanted) = requests.next(), if !is_lost => {
-                    let (others, build) = (&self.run.others, self.run.terms.build);
+                    let others = &self.run.others;
+                    let build = self.run.terms.build;
                     if others.heed(&wanted, build, &names(lock)) && self.asked_by.is_none() {
                         self.gives_way = true;
                         self.ask(Signal::TERM);
@@ -328,7 +331,8 @@ impl<'a> Job<'a> {
 
     /// Without the guard process the command must not go on: nothing would end it with this process.
     async fn heed_missing_guard(&mut self, lock: &LockGuard) {
-        (self.is_guarded, self.is_asked_by_guard) = (false, false);
+        self.is_guarded = false;
+        self.is_asked_by_guard = false;
         std::mem::swap(&mut self.family, &mut self.ready.family);
         // SIGKILL to the group ends both.
         let command = async {
@@ -364,13 +368,13 @@ impl<'a> Job<'a> {
         if !wants_terminal || !terminal.is_here() {
             wants_terminal |= self.return_terminal().await;
             // The kernel ignores it where no shell could continue this process.
-            let _stopped = kill_current_process_group(signal);
-            let _continued = timeout(MOMENT, self.continues.recv()).await;
+            let _ = kill_current_process_group(signal);
+            let _ = timeout(MOMENT, self.continues.recv()).await;
         }
-        if let Some(terminal) = self.ready.terminal.as_ref().filter(|_| wants_terminal) {
+        if wants_terminal && let Some(terminal) = &self.ready.terminal {
             terminal.pass_to(self.ready.guard.pid);
         }
-        let _ended = kill_process_group(self.ready.guard.pid, Signal::CONT);
+        let _ = kill_process_group(self.ready.guard.pid, Signal::CONT);
     }
 
     /// Gets the terminal back. Only a process of the group that has it can pass it on. Whether the command had it.

@@ -76,8 +76,8 @@ where
 
 /// The token of a request. Two headers are as wrong as a text: a proxy may have added one.
 fn shown<B>(request: &Request<B>) -> Option<String> {
-    let all = request.headers().get_all(TOKEN_HEADER).iter();
-    let all: Vec<_> = all.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
+    let values = request.headers().get_all(TOKEN_HEADER).iter();
+    let all: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
     (!all.is_empty()).then(|| all.join(","))
 }
 

@@ -88,7 +88,8 @@ impl Fences {
         if is_known {
             return Ok(token);
         }
-        let (fences, name) = (self.clone(), lock.to_owned());
+        let fences = self.clone();
+        let name = lock.to_owned();
         let remembered = tokio::task::spawn_blocking(move || fences.remember(&name, token)).await;
         remembered.unwrap_or_else(|error| {
             Err(self.refused(lock, Flaw::NotRemembered(io::Error::other(error).to_string())))

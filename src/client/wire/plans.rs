@@ -89,7 +89,8 @@ impl Plan {
         windows: Vec<PlannedWindow>,
     ) -> Self {
         let reason = metadata.remove("reason");
-        let (state, problem) = (PlanState::default(), None);
+        let state = PlanState::default();
+        let problem = None;
         Self {
             plan,
             name,
@@ -108,7 +109,8 @@ impl Plan {
     /// The same plan with how it stands.
     #[must_use]
     pub fn standing(mut self, state: PlanState, problem: Option<String>) -> Self {
-        (self.state, self.problem) = (state, problem);
+        self.state = state;
+        self.problem = problem;
         self
     }
 

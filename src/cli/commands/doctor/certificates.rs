@@ -33,9 +33,11 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
         });
         judged.named("peer cert")
     });
-    let lists = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
-    let lists = lists.into_iter().filter(|(_, path)| !path.is_empty());
-    let lists = lists.map(|(check, path)| list(Path::new(path)).named(check));
+    let paths = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
+    let lists = paths
+        .into_iter()
+        .filter(|(_, path)| !path.is_empty())
+        .map(|(check, path)| list(Path::new(path)).named(check));
     api.into_iter().chain(peers).chain(lists).collect()
 }
 
@@ -43,8 +45,7 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
 fn list(path: &Path) -> Finding {
     let shown = path.display();
     let text = std::fs::read(path).map_err(|error| format!("{shown}: {error}"));
-    let lists = text.and_then(|text| revoked::lists(path, &text).map_err(|error| error.0));
-    let lists = match lists {
+    let lists = match text.and_then(|text| revoked::lists(path, &text).map_err(|error| error.0)) {
         Ok(lists) => lists,
         Err(why) => {
             return fail(why, "make it anew with `oarlock pki revoke`, readable by the service");
@@ -143,9 +144,9 @@ fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(),
     let listed = config.members.iter().find(|member| member.id == config.node_id);
     let address = listed.map_or_else(|| config.advertised().1, |member| member.api_address.clone());
     let host = text::host(&address);
-    let fits = webpki::EndEntityCert::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
+    let parsed = webpki::EndEntityCert::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
     let fits =
-        fits.is_some_and(|(leaf, host)| leaf.verify_is_valid_for_subject_name(&host).is_ok());
+        parsed.is_some_and(|(leaf, host)| leaf.verify_is_valid_for_subject_name(&host).is_ok());
     if fits {
         return Ok(());
     }

@@ -53,9 +53,12 @@ pub(super) async fn examine(target: &Target) -> Vec<Check> {
     let known: BTreeMap<u64, String> = answers(&asked)
         .flat_map(|it| it.members.iter().map(|member| (member.id, member.api_address.clone())))
         .collect();
-    let more = known.into_iter().filter(|(id, _)| !named.contains(id));
-    let more = more.map(|(_, address)| address);
-    let more = more.filter(|address| asked.iter().all(|it| it.address != *address)).collect();
+    let more = known
+        .into_iter()
+        .filter(|(id, _)| !named.contains(id))
+        .map(|(_, address)| address)
+        .filter(|address| asked.iter().all(|it| it.address != *address))
+        .collect();
     asked.extend(ask(target, more).await);
 
     let reachable = reachable(&asked).named("reachable");
@@ -82,7 +85,8 @@ async fn ask(target: &Target, addresses: Vec<String>) -> Vec<NodeAnswer> {
             Err(_) => None,
         };
         let number = |name| page.as_deref().and_then(|page| number(page, name)).unwrap_or(0);
-        let (different, hangs) = (number(DIFFERENT), number(HANGS) > 0);
+        let different = number(DIFFERENT);
+        let hangs = number(HANGS) > 0;
         NodeAnswer { address, cluster, build: page.as_deref().and_then(build), different, hangs }
     });
     join_all(asking).await
@@ -119,7 +123,8 @@ fn snapshots(asked: &[NodeAnswer]) -> Finding {
     let unsaved = |it: &Cluster| it.last_log_index.saturating_sub(it.snapshot_index);
     let without = answers(asked).find(|it| unsaved(it) > UNSAVED_WARN_ENTRIES);
     if let Some(node) = without {
-        let (id, entries) = (node.node_id, unsaved(node));
+        let id = node.node_id;
+        let entries = unsaved(node);
         warn(
             format!("node {id} has {entries} log entries since its newest snapshot"),
             "unless it is very busy, its log grows until the disk is full: look at its log and its disk, and restart it",
@@ -135,16 +140,19 @@ fn snapshots(asked: &[NodeAnswer]) -> Finding {
 }
 
 fn reachable(asked: &[NodeAnswer]) -> Finding {
-    let missed = asked.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?)));
-    let missed: Vec<(&String, &NoAnswer)> = missed.collect();
+    let missed: Vec<(&String, &NoAnswer)> =
+        asked.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?))).collect();
     let found = format!("{} of {} nodes answer", asked.len() - missed.len(), asked.len());
     let Some((address, reason)) = missed.iter().max_by_key(|(_, reason)| !reason.is_silence())
     else {
         return pass(found);
     };
     let silent = || {
-        let silent = missed.iter().filter(|(_, reason)| reason.is_silence());
-        let silent: Vec<&str> = silent.map(|(address, _)| address.as_str()).collect();
+        let silent: Vec<&str> = missed
+            .iter()
+            .filter(|(_, reason)| reason.is_silence())
+            .map(|(address, _)| address.as_str())
+            .collect();
         format!("silent: {}", silent.join(", "))
     };
     let (why, advice) = match reason {

@@ -81,7 +81,8 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
 /// Whether the data directory is that of this machine, and the id of its node, which it may know better
 /// than the configuration.
 async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
-    let (path, looked_at) = (path.display(), config.clone());
+    let path = path.display();
+    let looked_at = config.clone();
     let looking = tokio::task::spawn_blocking(move || {
         oarlock_node::node_id(&looked_at, &FirstStart::default())
     });
@@ -113,8 +114,8 @@ fn user(config: &Config) -> Option<Finding> {
 
 /// The data directory, or its nearest parent that exists. The check creates no directory.
 fn nearest(data_dir: &Path) -> PathBuf {
-    let there = data_dir.ancestors().find(|dir| dir.exists());
-    let there = there.filter(|dir| !dir.as_os_str().is_empty());
+    let there =
+        data_dir.ancestors().find(|dir| dir.exists()).filter(|dir| !dir.as_os_str().is_empty());
     there.unwrap_or(Path::new(".")).to_owned()
 }
 
@@ -189,7 +190,8 @@ fn space(dir: &Path, config: &Config) -> Finding {
 fn writing(dir: &Path, config: &Config) -> Vec<Check> {
     let probe = dir.join(format!(".oarlock-doctor-{}", std::process::id()));
     let measured = measure(&probe);
-    let _was_never_made = fs::remove_file(&probe);
+    // The file may not exist.
+    let _ = fs::remove_file(&probe);
     let took = match measured {
         Ok(took) => took,
         Err(error) => {
@@ -203,7 +205,8 @@ fn writing(dir: &Path, config: &Config) -> Vec<Check> {
 
 fn measure(probe: &Path) -> io::Result<Vec<Duration>> {
     let mut file = File::options().write(true).create_new(true).open(probe)?;
-    let (began, mut took) = (Instant::now(), Vec::with_capacity(SYNCS));
+    let began = Instant::now();
+    let mut took = Vec::with_capacity(SYNCS);
     while took.is_empty() || (took.len() < SYNCS && began.elapsed() < SYNCS_MAX) {
         let start = Instant::now();
         file.write_all(&[0; SYNC_BYTES])?;
@@ -219,7 +222,8 @@ fn permissions(dir: &Path, config: &Config) -> Finding {
         Ok(found) => found,
         Err(error) => return fail(error.to_string(), "correct data_dir"),
     };
-    let (mode, is_own) = (found.mode() & 0o777, found.uid() == geteuid().as_raw());
+    let mode = found.mode() & 0o777;
+    let is_own = found.uid() == geteuid().as_raw();
     if dir != config.data_dir {
         let found = format!("{} can be made ({mode:o} above it)", config.data_dir.display());
         return pass(found);
@@ -292,7 +296,8 @@ fn compare(monotonic: Duration, raw: Duration, boot: Duration) -> Finding {
         let apart_ns = monotonic.abs_diff(other).as_nanos();
         u64::try_from(apart_ns * 1_000_000 / monotonic.as_nanos().max(1)).unwrap_or(u64::MAX)
     };
-    let (raw_ppm, boot_ppm) = (apart(raw), apart(boot));
+    let raw_ppm = apart(raw);
+    let boot_ppm = apart(boot);
     let found =
         format!("the monotonic clock is {raw_ppm} ppm from raw, {boot_ppm} ppm from boot time");
     if boot_ppm > CLOCKS_FAIL_PPM {
@@ -420,8 +425,8 @@ async fn peers(config: &Config) -> Finding {
         let address = member.peer_address.as_str();
         let reached = timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
         (address, matches!(reached, Ok(Ok(_))))
-    }));
-    let asked = asked.await;
+    }))
+    .await;
     let count = asked.len();
     let missed: Vec<&str> =
         asked.into_iter().filter(|(_, listens)| !listens).map(|(address, _)| address).collect();

@@ -94,7 +94,8 @@ pub(crate) async fn run(target: &Target, of: Doctor) -> Result<(), Failure> {
         None => cluster::examine(target).await,
     };
     let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
-    let (warnings, failures) = (count(Verdict::Warn), count(Verdict::Fail));
+    let warnings = count(Verdict::Warn);
+    let failures = count(Verdict::Fail);
     let findings = Examined { findings, warnings, failures };
     target.show(&findings, described);
     match failures {
@@ -112,9 +113,9 @@ fn described(findings: &Examined) -> String {
             Verdict::Warn => "warn",
             Verdict::Fail => "FAIL",
         };
-        let _infallible = writeln!(text, "{verdict}  {check:<14} {}", finding.found);
+        let _ = writeln!(text, "{verdict}  {check:<14} {}", finding.found);
         if let Some(advice) = finding.advice {
-            let _infallible = writeln!(text, "      {:<14} -> {advice}", "");
+            let _ = writeln!(text, "      {:<14} -> {advice}", "");
         }
     }
     text

@@ -76,7 +76,8 @@ impl<'a> Follower<'a> {
         position: &mut Option<Position<'_>>,
         watch: &Watch<'_>,
     ) -> Result<Duration, Failure> {
-        let (began, looked_ms) = (Instant::now(), now_ms());
+        let began = Instant::now();
+        let looked_ms = now_ms();
         let notices = long.look(self.client, self.notify, self.own).await?;
         let took = began.elapsed();
         self.send(&notices).await;

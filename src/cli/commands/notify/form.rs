@@ -57,8 +57,8 @@ fn slack(notices: &[Notice], now_ms: u64) -> Value {
             parts.push(json!({ "type": "link", "url": link, "text": "job" }));
         }
     }
-    let text = Form::text(notices, now_ms);
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let text =
+        Form::text(notices, now_ms).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     json!({
         "text": text,
         "mrkdwn": false,

@@ -198,8 +198,8 @@ fn url(file: Option<&Path>) -> Result<Uri, Failure> {
         }
         Some(path) => {
             let source = path.display().to_string();
-            let bytes = std::fs::read(path);
-            let bytes = bytes.map_err(|error| Failure::usage(format!("read {source}: {error}")))?;
+            let bytes = std::fs::read(path)
+                .map_err(|error| Failure::usage(format!("read {source}: {error}")))?;
             (source, bytes)
         }
         None => {
@@ -216,8 +216,7 @@ fn url(file: Option<&Path>) -> Result<Uri, Failure> {
 }
 
 fn read(bytes: &[u8]) -> Result<Uri, &'static str> {
-    let given = text::decode(bytes).map_err(|_| "is not UTF-8")?;
-    let given = text::value(given);
+    let given = text::value(text::decode(bytes).map_err(|_| "is not UTF-8")?);
     if given.is_empty() {
         return Err("is empty; it holds the URL of the webhook");
     }
@@ -247,11 +246,10 @@ fn sender(url: &Uri) -> Result<Sender, Failure> {
     let Some(proxy) = Matcher::from_env().intercept(url) else {
         return Ok(through(tls.wrap_connector(plain)));
     };
-    let tunnel = Tunnel::new(proxy.uri().clone(), plain);
-    let tunnel = match proxy.basic_auth() {
-        Some(credentials) => tunnel.with_auth(credentials.clone()),
-        None => tunnel,
-    };
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), plain);
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
     Ok(through(tls.wrap_connector(tunnel)))
 }
 

@@ -58,8 +58,7 @@ impl Long {
         let mut cursor = None;
         loop {
             let page = client.list(&notify.prefix, PAGE, cursor.as_deref()).await?;
-            let others = page.locks.iter();
-            let others = others.filter(|it| it.lock != own && !it.lock.starts_with(OWN));
+            let others = page.locks.iter().filter(|it| it.lock != own && !it.lock.starts_with(OWN));
             others.for_each(|lock| look.at(lock, notify, now_ms()));
             cursor = page.cursor;
             if cursor.is_none() {

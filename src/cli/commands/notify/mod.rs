@@ -117,28 +117,28 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
         };
     }
     let hook = Hook::open(notify.to_file.as_deref(), notify.format)?;
-    let own = notify.lock.clone();
-    let own = own.unwrap_or_else(|| format!("{OWN}{}", hook.mark(&notify.prefix)));
+    let own = notify.lock.clone().unwrap_or_else(|| format!("{OWN}{}", hook.mark(&notify.prefix)));
     let follower = Follower { client: &client, notify: &notify, hook: Some(&hook), own: &own };
     loop {
         let guard = tokio::select! {
             () = &mut stopped => {
                 // The lock must not come to an instance that has ended.
-                let _given_up = timeout(RELEASE_MAX, client.given_back()).await;
+                let _ = timeout(RELEASE_MAX, client.given_back()).await;
                 return Ok(());
             }
             guard = turn(&client, &own) => guard?,
         };
         note(&format!("oarlock: this instance posts the notices, and holds {own}"));
-        let lease_id = guard.leases().first().map(|lease| lease.lease_id.clone());
-        let lease_id = lease_id.unwrap_or_default();
+        let lease_id =
+            guard.leases().first().map(|lease| lease.lease_id.clone()).unwrap_or_default();
         let ended = tokio::select! {
             () = &mut stopped => None,
             // What hangs at the webhook is given up: another instance may post it already.
             lost = guard.lost() => Some(Failure::refused(format!("{own} is lost: {lost}"))),
             failure = follower.work(&lease_id) => Some(failure),
         };
-        let _may_be_lost = timeout(RELEASE_MAX, guard.release()).await;
+        // The lock may be lost already.
+        let _ = timeout(RELEASE_MAX, guard.release()).await;
         let Some(failure) = ended else { return Ok(()) };
         if failure.code == NEVER {
             return Err(failure);
@@ -151,14 +151,17 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
 /// Waits without an end for the lock of the instance that posts.
 async fn turn(client: &Client, own: &str) -> Result<LockGuard, Failure> {
     loop {
-        let (name, mut is_logged) = (own.to_owned(), false);
-        let asked = client.lock(own).owner(default_owner()).ttl(TTL).wait(Duration::MAX);
-        let asked = asked.on_queued(move |queued| {
+        let name = own.to_owned();
+        let mut is_logged = false;
+        let builder = client.lock(own).owner(default_owner()).ttl(TTL).wait(Duration::MAX);
+        let asked = builder.on_queued(move |queued| {
             if !std::mem::replace(&mut is_logged, true) {
                 let why = &queued.place.why;
-                let holder =
-                    why.holders.first().map(|it| format!("{} posts the notices", it.owner));
-                let holder = holder.unwrap_or_else(|| why.text.clone());
+                let holder = why
+                    .holders
+                    .first()
+                    .map(|it| format!("{} posts the notices", it.owner))
+                    .unwrap_or_else(|| why.text.clone());
                 note(&format!("oarlock: {holder}; this instance waits for {name} to take over"));
             }
         });

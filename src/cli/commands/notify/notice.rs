@@ -34,8 +34,7 @@ pub(super) struct Notice {
 impl Notice {
     /// The text, with its age if the webhook gets it late.
     pub(super) fn line(&self, now_ms: u64) -> String {
-        let age_ms = self.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
-        let age_ms = age_ms / 1_000 * 1_000;
+        let age_ms = self.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms)) / 1_000 * 1_000;
         if age_ms < OLD_MS {
             return self.text.clone();
         }
@@ -103,7 +102,8 @@ pub(super) async fn of_event(client: &Client, on: On, event: &WatchEvent) -> Not
 }
 
 fn with_details(on: On, event: &WatchEvent, details: &Details) -> Notice {
-    let (lock, owner) = (name(&event.lock), part(event.owner.as_deref().unwrap_or("a client")));
+    let lock = name(&event.lock);
+    let owner = part(event.owner.as_deref().unwrap_or("a client"));
     let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", for_people(ms)));
     let span = details.span_ms.map_or_else(String::new, |ms| format!(" for {}", for_people(ms)));
     let (kind, text) = match on {
@@ -133,7 +133,8 @@ pub(super) fn of_gap(prefix: &str) -> Notice {
 
 /// A lock that one client has held for long.
 pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
-    let (held, owner) = (for_people(holder.held_ms), part(&holder.owner));
+    let held = for_people(holder.held_ms);
+    let owner = part(&holder.owner);
     let reason = why(holder.metadata.get("reason").map(String::as_str));
     Notice {
         kind: "held",
@@ -146,10 +147,11 @@ pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
 
 /// A lock for which one client has waited for long.
 pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notice {
-    let (owner, since) = (part(&waiter.owner), for_people(waiter.waiting_ms));
-    let held =
+    let owner = part(&waiter.owner);
+    let since = for_people(waiter.waiting_ms);
+    let held_by =
         |it: &Holder| format!("; held by {} for {}", part(&it.owner), for_people(it.held_ms));
-    let held = holder.map_or_else(String::new, held);
+    let held = holder.map_or_else(String::new, held_by);
     Notice {
         kind: "waiting",
         lock: lock.to_owned(),

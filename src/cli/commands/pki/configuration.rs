@@ -29,7 +29,8 @@ impl Member {
     }
 
     fn line(&self) -> String {
-        let (peer, api) = (self.at(PEER_PORT), self.at(API_PORT));
+        let peer = self.at(PEER_PORT);
+        let api = self.at(API_PORT);
         format!("  {{ id = {}, peer_address = \"{peer}\", api_address = \"{api}\" }},\n", self.id)
     }
 }
@@ -37,7 +38,8 @@ impl Member {
 /// The file `/etc/oarlock/oarlock.toml` of a node.
 pub(super) fn text(node: &Member, members: &[Member], cluster_name: &str) -> String {
     let id = node.id;
-    let (api, peer) = (node.bound(API_PORT), node.bound(PEER_PORT));
+    let api = node.bound(API_PORT);
+    let peer = node.bound(PEER_PORT);
     let members: String = members.iter().map(Member::line).collect();
     format!(
         "# Node {id} of the cluster {cluster_name}. `oarlock pki node` writes this file anew: change its copy on the \

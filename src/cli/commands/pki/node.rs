@@ -69,10 +69,14 @@ fn next_steps(dir: &Path, id: u64, hosts: &[String], present: Option<&[String]>)
     } else {
         format!("{dir}/node-{id}.crt is for {}\n", hosts.join(", "))
     };
-    let gone = present.unwrap_or_default().iter().filter(|host| !hosts.contains(host));
-    let gone: Vec<&str> = gone.map(String::as_str).collect();
+    let gone: Vec<&str> = present
+        .unwrap_or_default()
+        .iter()
+        .filter(|host| !hosts.contains(host))
+        .map(String::as_str)
+        .collect();
     if !gone.is_empty() {
-        let _infallible = writeln!(text, "It is no longer for {}", gone.join(", "));
+        let _ = writeln!(text, "It is no longer for {}", gone.join(", "));
     }
     if present.is_some() {
         text.push_str("Copy it over the old one: the node uses it within five seconds.\n");
@@ -81,7 +85,7 @@ fn next_steps(dir: &Path, id: u64, hosts: &[String], present: Option<&[String]>)
             "No configuration is written: other machines need another address than this one.\n",
         );
     } else if !hosts.is_empty() {
-        let _infallible = writeln!(
+        let _ = writeln!(
             text,
             "Copy it to /etc/oarlock on that machine, with node-{id}.key, ca.crt and {LIST}, and node-{id}.toml \
              as oarlock.toml."
