@@ -20,7 +20,7 @@ const WAIT: Duration = Duration::from_mins(1);
 /// TTL of a shared lock. If its release is lost, the other clients wait this long.
 const SHARED_TTL: Duration = Duration::from_secs(10);
 const PAIR_TTL: Duration = Duration::from_mins(1);
-/// Most locks in one acquire request.
+/// Maximum number of locks in one acquire request.
 pub(super) const LOCKS_PER_REQUEST: u64 = 64;
 
 /// State that all clients of a run share.

@@ -7,16 +7,16 @@ use oarlock_client::Options;
 
 /// Longest measured time. Longer runs are soak tests, which this is not.
 pub const DURATION_MAX: Duration = Duration::from_mins(10);
-/// Most operations of a run that ends after a number of them: hours at any rate that a cluster reaches.
+/// Maximum number of operations of a run that ends after a number of them: hours at any rate that a cluster reaches.
 pub const OPERATIONS_MAX: u64 = 1_000_000_000;
-/// Most live locks and leases of sessions together: half of what a cluster holds, because other
+/// Maximum number of live locks and leases of sessions together: half of what a cluster holds, because other
 /// clients may need the rest.
 pub const HELD_MAX: u64 = 5_000_000;
-/// Most clients. Each has a connection, and a process can usually open a few thousand.
+/// Maximum number of clients. Each has a connection, and a process can usually open a few thousand.
 pub const CLIENTS_MAX: u16 = 8192;
 /// Highest rate. Above it the load generator is busier than the cluster.
 pub const RATE_MAX: u32 = 200_000;
-/// Most sessions of the session workload.
+/// Maximum number of sessions of the session workload.
 pub const SESSIONS_MAX: u32 = 100_000;
 /// Longest time between two renewals of one kept lease or session, a quarter of its TTL.
 pub(super) const RENEWAL_GAP_MAX: Duration = Duration::from_secs(150);

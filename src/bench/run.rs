@@ -20,7 +20,7 @@ use crate::bench::report::{BenchReport, Measured, Sample};
 use crate::bench::tally::Timed;
 use crate::bench::wire::{BenchConnection, Id};
 
-/// Deadline for the metrics of a node. The report leaves out what a slow node does not tell.
+/// Deadline for the metrics of a node. The report leaves out what a slow node does not send.
 const METRICS_DEADLINE: Duration = Duration::from_secs(1);
 /// Time between two checks for a stop.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

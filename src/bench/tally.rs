@@ -39,7 +39,7 @@ pub(super) struct Tally {
     pub(super) errors: AtomicU64,
     pub(super) first_error: OnceLock<String>,
     last_success_us: AtomicU64,
-    /// The upper 32 bits hold the length, the lower 32 bits the begin, both in microseconds.
+    /// The upper 32 bits hold the length, the lower 32 bits the start, both in microseconds.
     longest_gap: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Tally {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Gap {
     pub(super) us: u64,
-    /// Begin of the gap, in microseconds since the start.
+    /// Start of the gap, in microseconds since the start of the measurement.
     pub(super) began_us: u64,
 }
 

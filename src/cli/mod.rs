@@ -314,7 +314,7 @@ fn written() -> Result<(), Failure> {
     }
 }
 
-/// Tells people something beside the result, in one piece, so that lines of other processes do not mix with it.
+/// Prints a line on standard error, in one piece, so that lines of other processes do not mix with it.
 pub(crate) fn note(text: &str) {
     let _ = stderr::Log.write_all(format!("{}\n", visible(text)).as_bytes());
 }

@@ -20,7 +20,7 @@ use crate::wire::BackupProgress;
 const STANDSTILL_MAX: Duration = Duration::from_secs(150);
 /// Time between two questions how far a node is.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// A copy of which nothing came for so long is given up.
+/// The client gives up a copy after this long without data.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A copy on its way.
@@ -49,8 +49,8 @@ impl Client {
         self.backup_observed(|_, _| {}).await
     }
 
-    /// The same, and tells every second how far a node is that has to write its copy first: its address, and how many
-    /// rows are left. A lock has some two rows.
+    /// Does what [`Client::backup`] does. While a node writes its copy, calls `observe` every second with the address of
+    /// the node and the number of rows that are left. A lock has about two rows.
     pub async fn backup_observed(
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
@@ -106,7 +106,7 @@ impl Client {
         let mut since = Instant::now();
         while since.elapsed() < STANDSTILL_MAX {
             sleep(PROGRESS_EVERY).await;
-            // An earlier build does not tell.
+            // An earlier release reports no progress.
             let Ok(Ok(left)) = timeout(PROGRESS_EVERY, self.left(node)).await else {
                 continue;
             };

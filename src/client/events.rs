@@ -13,7 +13,7 @@ const EVENT_BYTES_MAX: usize = 1024 * 1024;
 /// One event of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamEvent {
-    /// Its type, such as `granted`.
+    /// The type of the event, such as `granted`.
     pub kind: String,
     /// Where the stream may be resumed.
     pub revision: Option<u64>,

@@ -33,13 +33,13 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 /// until the TTL is over.
 ///
 /// The task needs its share of the runtime, or the locks are lost. Work that blocks a thread belongs into
-/// `spawn_blocking`. [`LockGuard::lost`] and [`LockGuard::is_held`] tell the loss in time all the same.
+/// `spawn_blocking`. [`LockGuard::lost`] and [`LockGuard::is_held`] report the loss in time all the same.
 #[must_use = "a lock is released when its guard is dropped"]
 pub struct LockGuard {
     client: Client,
     leases: Vec<Lease>,
     state: watch::Receiver<GuardState>,
-    /// Tells the keeper to release.
+    /// Asks the keeper to release.
     keeper: Option<oneshot::Sender<Reply>>,
 }
 
@@ -200,7 +200,7 @@ impl Future for UntilLost {
     }
 }
 
-/// The requests of others for a lock, as its renewals tell them.
+/// The requests of others for a lock, as its renewals report them.
 #[derive(Debug, Clone)]
 pub struct Requests {
     state: watch::Receiver<GuardState>,

@@ -93,7 +93,7 @@ impl Identity {
     }
 
     /// Has a client ask for the present identity every five seconds while it sends requests, and when the nodes refuse the
-    /// one that it has. `source` may read files, and returns `None` if it cannot tell now. So a program keeps its locks when
+    /// one that it has. `source` may read files, and returns `None` if it has no identity now. So a program keeps its locks when
     /// its token or certificate is renewed.
     #[must_use]
     pub fn renewed_by(mut self, source: impl Fn() -> Option<Self> + Send + Sync + 'static) -> Self {

@@ -50,17 +50,17 @@ impl fmt::Display for Loss {
 
 impl std::error::Error for Loss {}
 
-/// What a keeper tells when it released the locks, which are being given back until then.
+/// Where a keeper sends the result of the release. Until then the locks count as being given back.
 pub(crate) type Reply = (oneshot::Sender<Result<(), ClientError>>, Return);
 
-/// Longest time that the keeper has to tell a loss itself. It knows the reason.
+/// Longest time that the keeper has to report a loss itself. It knows the reason.
 const REPORT_MAX: Duration = Duration::from_millis(100);
 
 /// What is known of the locks.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardState {
     pub(crate) trust: Trust,
-    /// When the locks are lost without a word of the keeper, whose runtime may be busy.
+    /// When the locks are lost without a report of the keeper, whose runtime may be busy.
     pub(crate) over_at: Option<Duration>,
     pub(crate) loss: Option<Loss>,
     /// Who waits for one of the locks.
@@ -136,7 +136,7 @@ fn in_step(now: Duration, begin_at: Duration, phase: Duration) -> Duration {
 }
 
 impl Keeper {
-    /// Returns a keeper of locks that are held, and what it tells.
+    /// Returns a keeper of locks that are held, and the receiver of its state.
     pub(crate) fn new(
         client: Client,
         lease_ids: Arc<[String]>,
@@ -271,7 +271,7 @@ pub(crate) async fn renew_all(
         .ok_or_else(|| ClientError::Protocol("there is no lease to renew".to_owned()))
 }
 
-/// Releases all leases side by side, and tells the first failure.
+/// Releases all leases side by side, and returns the first failure.
 pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result<(), ClientError> {
     let mut tasks = JoinSet::new();
     for lease_id in lease_ids {

@@ -85,7 +85,7 @@ impl Client {
         Ok((lease, trust))
     }
 
-    /// Tells whether a request would get its lock now, and what keeps it out. It takes nothing.
+    /// Returns whether a request would get its lock now, and what keeps it out. It takes nothing.
     pub async fn dry_run(
         &self,
         name: &str,
@@ -101,7 +101,7 @@ impl Client {
         Ok((renewed.lease, trust))
     }
 
-    /// The same, with who waits for the lock.
+    /// Renews a lease, and also returns who waits for the lock.
     pub(crate) async fn renew_wanted(
         &self,
         lease_id: &str,
@@ -141,7 +141,7 @@ impl Client {
         whole(self.list_visible(prefix, limit, cursor).await?)
     }
 
-    /// The same, also if the caller may see only a part of them, and says which.
+    /// Does what [`Client::list`] does, also if the caller may see only a part of the locks, and says which part.
     pub async fn list_visible(
         &self,
         prefix: &str,
@@ -226,7 +226,7 @@ impl Client {
     }
 }
 
-/// Refuses a part of the locks: who looks whether others hold one must not take it for all.
+/// Refuses a part of the locks: a caller that checks for holders must not mistake it for all.
 fn whole(listed: ListedLocks) -> Result<Locks, ClientError> {
     if listed.only.is_empty() {
         return Ok(listed.page);

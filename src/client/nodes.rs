@@ -68,7 +68,7 @@ struct EndpointState {
     failures: usize,
     /// When it failed last, as time since boot.
     failed_at: Option<Duration>,
-    /// The begin of the first and the end of the last of the calls that were given up since its last answer.
+    /// The start of the first and the end of the last of the calls that were given up since its last answer.
     silence: Option<(Instant, Instant)>,
     common: Common,
 }
@@ -198,7 +198,7 @@ impl Nodes {
         None
     }
 
-    /// Asks the node for a shared connection if so many calls are under way there that it pays.
+    /// Asks the node for a shared connection once enough calls are under way there.
     fn share(self: &Arc<Self>, node: usize) {
         let mut state = self.state();
         let idle = state.idle.iter().filter(|(it, _)| *it == node).count();

@@ -78,7 +78,7 @@ impl Client {
         self.send(Method::POST, "/v1/fence", body, Repeat::Freely).await
     }
 
-    /// Shows a session to who knows its id.
+    /// Shows the session with this id.
     pub async fn session(&self, session_id: &str) -> Result<Session, ClientError> {
         let path = format!("/v1/sessions/{}", utf8_percent_encode(session_id, QUERY));
         self.get(&path).await

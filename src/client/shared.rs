@@ -158,7 +158,7 @@ async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::R
 struct Served(Arc<SharedLine>);
 
 impl Drop for Served {
-    /// Tells all who wait that no answer comes.
+    /// Fails all calls that wait for an answer.
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.is_over = true;

@@ -1,4 +1,4 @@
-//! The JSON of what streams tell. Field names carry units.
+//! The JSON of the events in streams. Field names carry units.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ pub struct Gap {
     pub oldest_revision: u64,
 }
 
-/// First event of a watch that tells of a part of the locks alone, because the caller may see no others.
+/// First event of a watch that covers only a part of the locks, because the caller may see no others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Only {
@@ -70,7 +70,7 @@ pub struct End {
     pub why: String,
 }
 
-/// A place in the queue, told when it changes, at most once a second.
+/// A place in the queue, sent when it changes, at most once a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Place {

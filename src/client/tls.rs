@@ -22,7 +22,7 @@ use crate::pinned::Pinned;
 pub struct Certified<'a> {
     /// The certificate, with those between it and the authority after it.
     pub certificate: &'a [u8],
-    /// Its key.
+    /// The private key of the certificate.
     pub key: &'a [u8],
 }
 

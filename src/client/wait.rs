@@ -29,7 +29,7 @@ use crate::wire::{Freeze, Problem};
 
 /// A node writes at least a comment every 10 s. One that is silent for longer is lost.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// How long the cluster keeps the place of a request whose node it does not hear: longer than a silent node
+/// How long the cluster keeps the place of a request whose node is silent: longer than a silent node
 /// stays unnoticed, and than it takes to reach another one.
 pub(crate) const GRACE_MS: u64 = 20_000;
 /// Pause before a request in a queue asks whether its renewed credential is there.
@@ -57,7 +57,7 @@ impl fmt::Debug for Queued {
     }
 }
 
-/// Hears of each new place.
+/// Receives each new place.
 pub(crate) type OnQueued<'a> = &'a mut (dyn FnMut(Queued) + Send);
 
 /// How a node takes a request that may wait.

@@ -52,7 +52,7 @@ pub enum TtlMs {
     Absent,
     /// No expiry.
     Forever,
-    /// So many milliseconds without a renewal.
+    /// This many milliseconds without a renewal.
     Ms(u64),
 }
 
@@ -353,7 +353,7 @@ pub enum Cause {
 pub struct Why {
     /// For programs.
     pub cause: Cause,
-    /// The same as a sentence.
+    /// The cause as a sentence for people. Its wording may change.
     pub text: String,
     /// Who holds the lock; the first of them if there are many.
     pub holders: Vec<Holder>,
@@ -381,9 +381,9 @@ pub struct Locks {
 /// How old a stale answer may be: a number of milliseconds, or `"unknown"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Staleness {
-    /// At most so many milliseconds.
+    /// At most this many milliseconds.
     Ms(u64),
-    /// The node has not heard from a leader.
+    /// The node has had no contact with a leader.
     Unknown,
 }
 

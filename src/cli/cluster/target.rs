@@ -183,7 +183,7 @@ impl Target {
         pem(&self.ca()?).ok()
     }
 
-    /// Whether the caller shows a token or a certificate.
+    /// Whether the caller has neither a token nor a certificate.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.identity.bearer().is_none() && file(self.cert.as_deref(), "OARLOCK_CERT").is_none()
     }

@@ -89,7 +89,7 @@ impl LockRequest {
         }
     }
 
-    /// The place to tell: the one that is furthest from its lock, or of one of several locks the nearest one.
+    /// The place to show: the one that is furthest from its lock, or of one of several locks the nearest one.
     fn place<'a>(&self, places: &'a BTreeMap<String, QueuePlace>) -> Option<&'a QueuePlace> {
         let distance = |place: &&QueuePlace| distance(&place.queued.place);
         match self.choice() {
@@ -98,7 +98,7 @@ impl LockRequest {
         }
     }
 
-    /// The same request with a wait, however short. The cluster remembers its id, so that no copy of it that is still
+    /// A copy of this request with a wait, however short. The cluster remembers its id, so that no copy of it that is still
     /// on the way takes a lock later.
     fn remembered(&self) -> Self {
         let mut wanted = self.clone();
@@ -208,7 +208,7 @@ async fn leave(client: &Client, wanted: &LockRequest, places: &Places) -> bool {
         known.borrow().values().map(|place| place.queued.lease_id.clone()).collect();
     match lease_ids {
         Some(lease_ids) => release(client, lease_ids).await,
-        // Nodes of the first release do not tell them.
+        // Nodes of the first release do not send lease ids.
         None => false,
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct Acquire {
     /// Wait in the queue for at most this long
     #[arg(long, default_value = "0s", value_parser = time::between(0, limits::WAIT_MS_MAX))]
     wait: Duration,
-    /// Tell others who you are
+    /// Name that other clients see as the owner
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]

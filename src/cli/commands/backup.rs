@@ -16,7 +16,7 @@ use crate::cli::{Failure, note};
 
 /// How often a long backup says on a terminal how far it is.
 const ON_TERMINAL_EVERY: Duration = Duration::from_secs(1);
-/// The same in a log, in which a usual backup leaves no line.
+/// How often a long backup logs how far it is. A usual backup logs nothing.
 const IN_LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Copy the state of a running cluster into a file

@@ -57,16 +57,16 @@ pub(crate) struct Bench {
     /// Measure for this long, at most 10m
     #[arg(long, default_value = "10s", value_parser = time::parse)]
     duration: Duration,
-    /// Stop after so many operations instead, and measure all of them
+    /// Stop after N operations instead, and measure all of them
     #[arg(long, value_name = "N", conflicts_with = "duration", value_parser = clap::value_parser!(u64).range(1..=OPERATIONS_MAX))]
     operations: Option<u64>,
     /// Warm up for this long before the measurement
     #[arg(long, default_value = "2s", value_parser = time::parse)]
     warmup: Duration,
-    /// Start so many operations per second, all clients together (open loop)
+    /// Start this many operations per second, all clients together (open loop)
     #[arg(long, value_name = "PER_S", value_parser = clap::value_parser!(u32).range(1..=i64::from(RATE_MAX)))]
     rate: Option<u32>,
-    /// Hold so many other locks meanwhile, at most 5,000,000
+    /// Hold N other locks meanwhile, at most 5,000,000
     #[arg(long, value_name = "N", default_value_t = 0)]
     live: u64,
     /// Hold the locks of --live by sessions with 1,000 leases each, instead of leases with a TTL
@@ -91,7 +91,7 @@ pub(crate) struct Bench {
 
 pub(crate) async fn run(target: &Target, bench: Bench) -> Result<(), Failure> {
     let svg = bench.svg.clone();
-    // Told now rather than after ten minutes, before anything is asked of the cluster.
+    // Errors in the plan and in the path of the chart show before the run, not ten minutes later.
     bench.plan(target).check().map_err(Failure::usage)?;
     if let Some(path) = &svg {
         write(path, "")?;

@@ -35,13 +35,13 @@ pub(crate) struct Freeze {
     /// Keep it until `oarlock thaw`
     #[arg(long, group = "end")]
     until_lifted: bool,
-    /// Why, for all who meet the freeze
+    /// Why you freeze; clients that are refused see it
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Leave this lock, or all below this prefix, open; may be repeated
     #[arg(long, value_name = "NAME", value_parser = checks::covered)]
     except: Vec<String>,
-    /// Who you are
+    /// Name that other clients see as the owner of the freeze
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]

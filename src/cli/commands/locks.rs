@@ -44,8 +44,8 @@ pub(crate) struct ListLocks {
     /// Show only locks whose names start with this
     #[arg(default_value = "")]
     prefix: String,
-    /// Show at most so many locks
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Show at most N locks
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     /// Go on where the previous page ended; it printed this cursor
     #[arg(long)]

@@ -26,7 +26,7 @@ use crate::cli::{Failure, note, stop_signal};
 
 /// Longest run. Its history still fits in memory.
 const FOR_MAX: Duration = Duration::from_hours(1);
-/// Most calls of a run, from its time and rate. Each takes about 300 bytes.
+/// Maximum number of calls of a run, from its time and rate. Each takes about 300 bytes.
 const CALLS_MAX: u64 = 2_000_000;
 /// Deadline of each call of a client, without its wait. Shorter than for users: a late answer
 /// proves less, and a cut connection should show.
@@ -70,7 +70,7 @@ pub(crate) struct Prove {
     /// Number of clients
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(2..=256))]
     clients: u16,
-    /// Make at most so many calls per second, all clients together
+    /// Make at most this many calls per second, all clients together
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=5000))]
     rate: u32,
     /// Write report.html and history.edn into this directory [default: oarlock-prove-RANDOM]

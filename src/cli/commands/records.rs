@@ -34,8 +34,8 @@ pub(crate) struct OfHistory {
     /// Show the one grant with this fencing token, whatever its lock
     #[arg(long)]
     token: Option<u64>,
-    /// Show at most so many grants
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Show at most N grants
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
     /// Go on with the grants before this token; the previous page printed it
     #[arg(long, value_name = "TOKEN", conflicts_with = "token")]
@@ -154,7 +154,7 @@ pub(crate) enum OfSession {
         /// End the session, and all its leases, after this long without a renewal
         #[arg(long, default_value = "30s", value_parser = time::between(TTL_MS_MIN, TTL_MS_MAX))]
         ttl: Duration,
-        /// Tell others who you are [default: as for `oarlock acquire`]
+        /// Name that other clients see as the owner [default: as for `oarlock acquire`]
         #[arg(long)]
         owner: Option<String>,
         /// Make the request repeatable: a repeat with the same UUID opens no second session

@@ -64,19 +64,19 @@ pub(crate) struct NewToken {
     /// Give the rights to client certificates with this name, and create no token
     #[arg(long)]
     certificate: bool,
-    /// Allow so many requests per second, at each node
+    /// Allow N requests per second, at each node
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
-    /// Allow so many calls to wait for a lock at once, at each node
+    /// Allow N calls to wait for a lock at once, at each node
     #[arg(long, value_name = "N")]
     waiting: Option<u32>,
-    /// Allow so many open streams at once, at each node
+    /// Allow N open streams at once, at each node
     #[arg(long, value_name = "N")]
     streams: Option<u32>,
-    /// Allow so many locks at once, held or waited for, in the whole cluster
+    /// Allow N locks at once, held or waited for, in the whole cluster
     #[arg(long, value_name = "N")]
     locks: Option<u32>,
-    /// Allow so many open sessions at once, in the whole cluster
+    /// Allow N open sessions at once, in the whole cluster
     #[arg(long, value_name = "N")]
     sessions: Option<u32>,
 }

@@ -28,7 +28,7 @@ pub(crate) struct Watch {
     /// Begin with the events from this revision on, if the node still keeps them [default: from now on]
     #[arg(long, value_name = "REVISION")]
     from_revision: Option<u64>,
-    /// Stop after so many events
+    /// Stop after N events
     #[arg(long, value_name = "N")]
     count: Option<u64>,
 }

@@ -17,7 +17,7 @@ use crate::cli::output::visible::in_one_line;
 /// Any length will do: nothing is taken.
 const TTL_MS: u64 = 30_000;
 
-/// Tell whether you would get a lock now, and what keeps you out
+/// Show whether you would get a lock now, and what keeps you out
 ///
 /// Takes nothing. Name the options of your `oarlock run`, such as --build or --under, to learn about that request.
 /// Exits with 0 if it would get the lock, and with 1 if not.

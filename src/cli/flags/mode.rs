@@ -8,7 +8,7 @@ pub(crate) struct OfMode {
     /// Share the lock with other shared holders
     #[arg(long, conflicts_with = "permits")]
     shared: bool,
-    /// Take so many of the permits of the lock; every caller names the same --limit
+    /// Take N permits of the lock; every caller names the same --limit
     #[arg(long, value_name = "N", requires = "limit")]
     pub(crate) permits: Option<u64>,
     /// Number of permits of the lock

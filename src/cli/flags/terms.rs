@@ -12,7 +12,7 @@ use crate::cli::flags::time::{self, ms};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Deployments")]
 pub(crate) struct OfTerms {
-    /// Tell others why; who is refused or waits reads it
+    /// Why you take the lock; clients that are refused or wait see it
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
     /// Number of this build, such as `$GITHUB_RUN_NUMBER`: it replaces older builds that wait, and no older one follows

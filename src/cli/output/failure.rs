@@ -112,7 +112,7 @@ impl Failure {
         self.problem.is_none() && matches!(self.code, NOT_DONE | UNKNOWN)
     }
 
-    /// Tells the user, and returns the exit code, unless a signal ends this process.
+    /// Prints the failure, and returns the exit code, unless a signal ends this process.
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
         if is_json && !self.has_result {
             print(&format!("{}\n", self.as_json()));

@@ -20,7 +20,7 @@ pub(crate) fn visible(text: &str) -> String {
     escaped(text, is_misleading)
 }
 
-/// The same in one line, without characters that a terminal obeys.
+/// The text in one line, with control characters and misleading ones escaped.
 pub(crate) fn in_one_line(text: &str) -> String {
     escaped(text, |c| c.is_control() || is_misleading(c))
 }

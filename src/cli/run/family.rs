@@ -1,6 +1,6 @@
 //! The processes below one: everything that a command started, in whatever process group or session it is.
 //!
-//! [`adopt_orphans`] keeps them below this process: who loses its parent becomes its child.
+//! [`adopt_orphans`] keeps them below this process: a process that loses its parent becomes a child of this one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -72,7 +72,7 @@ pub(super) fn group_of(pid: Pid) -> Option<Pid> {
     }
 }
 
-/// All processes, or none where the system does not tell.
+/// All processes, or none where the system has no `/proc`.
 fn processes() -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| Process::read(entry.file_name().to_str()?)).collect()

@@ -98,7 +98,7 @@ pub(super) fn as_end(error: ClientError) -> Gone {
     }
 }
 
-/// Says how the command and its lock ended, where the status of the command does not tell.
+/// Says how the command and its lock ended, where the status of the command does not show it.
 pub(super) fn result(ended: CommandEnd, gone: Gone, names: &str, on_lost: OnLost) -> Failure {
     if let (Some(gone), Ending::ByItself) = (gone, ended.ending) {
         let why = &gone.detail;

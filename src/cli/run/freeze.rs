@@ -20,7 +20,7 @@ use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{Run, say};
 use crate::cli::signals::Signals;
 
-/// How often it looks who still holds a frozen lock.
+/// Time between two checks for holders of frozen locks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Locks in one page of a listing.
 const PAGE: u32 = 1_000;
@@ -138,7 +138,7 @@ async fn in_use(
     } else {
         free.push(covers.to_owned());
     }
-    // Lists do not tell why a lock is closed.
+    // Lists do not say why a lock is closed.
     for name in &free {
         if !held.is_empty() {
             break;

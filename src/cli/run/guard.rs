@@ -42,7 +42,7 @@ struct Guard {
     beyond_reach: ReachWarning,
 }
 
-/// Whether the user was told of processes that belong to other users.
+/// Whether the user was warned of processes that belong to other users.
 #[derive(Default)]
 pub(super) struct ReachWarning(bool);
 

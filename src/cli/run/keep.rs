@@ -11,7 +11,7 @@ use crate::cli::run::finish::{Gone, as_end, release};
 use crate::cli::run::say;
 use crate::cli::run::supervise::{CommandEnd, Ending};
 
-/// The key of metadata that tells a lock which was kept from one under which a command runs.
+/// The metadata key that marks a lock as kept after a failure, with no command running under it.
 pub(super) const KEPT: &str = "oarlock.kept";
 /// How long one try to keep a lock may take, and how many there are.
 const DEADLINE: Duration = Duration::from_secs(5);

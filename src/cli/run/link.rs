@@ -1,4 +1,4 @@
-//! What `oarlock run` and its guard process tell each other: a line of JSON each, through a socket that is the
+//! What `oarlock run` and its guard process send each other: a line of JSON each, through a socket that is the
 //! standard input of the guard process. Its first message carries the standard input of the command.
 //!
 //! Deadlines are times since boot, so that a late reader does not lengthen them.

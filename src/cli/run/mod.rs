@@ -65,13 +65,13 @@ const HELD: u8 = 75;
 const NOT_ALLOWED: u8 = 77;
 /// The first code after those of sysexits.h.
 const LOST: u8 = 79;
-/// The code after that.
+/// The second code after those of sysexits.h.
 const SUPERSEDED: u8 = 80;
-/// As `timeout` has it.
+/// The code of `timeout` for a command that ran too long.
 const TOO_LONG: u8 = 124;
-/// As shells have it.
+/// The code of shells for a command that cannot be executed.
 const NOT_EXECUTABLE: u8 = 126;
-/// As shells have it.
+/// The code of shells for a command that was not found.
 const NOT_FOUND: u8 = 127;
 
 const HELP: &str = "\
@@ -124,10 +124,10 @@ pub(super) struct Run {
     ttl: Duration,
     #[command(flatten)]
     mode: OfMode,
-    /// Who you are, for those who wait
+    /// Name that other clients see as the owner
     #[arg(long)]
     owner: Option<String>,
-    /// Shown to others, such as a link to the job; may be repeated
+    /// Show this to others, such as a link to the job; may be repeated
     #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value)]
     metadata: Vec<(String, String)>,
     /// Keep the lock closed for this long if this machine dies

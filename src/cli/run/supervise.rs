@@ -409,7 +409,7 @@ async fn kill_orphans(ready: &mut Ready) {
     ready.children.beside(ended).await;
 }
 
-/// Exit code 1, should the system not tell.
+/// Exit code 1, for a command whose status is not known.
 const UNKNOWN_STATUS: i32 = 1 << 8;
 
 /// When a command has to end if the lock is not renewed again.

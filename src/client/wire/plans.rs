@@ -46,14 +46,14 @@ pub struct Plan {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum PlanState {
-    /// Its next window has not begun.
+    /// The next window of the plan has not begun.
     #[default]
     Waits,
-    /// Its freeze is in force.
+    /// The freeze of the plan is in force.
     InForce,
-    /// Its freeze was lifted, and stays so until the next window.
+    /// The freeze of the plan was lifted, and stays so until the next window.
     Lifted,
-    /// Its freeze should be in force, and is not.
+    /// The freeze of the plan should be in force, and is not.
     Missing,
     /// A state that this client does not know.
     #[serde(other)]
@@ -64,9 +64,9 @@ pub enum PlanState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedWindow {
-    /// Its beginning; RFC 3339.
+    /// Start of the window; RFC 3339.
     pub from: String,
-    /// Its end; RFC 3339.
+    /// End of the window; RFC 3339.
     pub until: String,
 }
 
@@ -106,7 +106,7 @@ impl Plan {
         }
     }
 
-    /// The same plan with how it stands.
+    /// Sets the state of the plan, and what is wrong with it.
     #[must_use]
     pub fn standing(mut self, state: PlanState, problem: Option<String>) -> Self {
         self.state = state;
@@ -114,7 +114,7 @@ impl Plan {
         self
     }
 
-    /// The same plan, which comes again every week.
+    /// Makes the plan repeat every week.
     #[must_use]
     pub fn weekly(mut self, every: String, zone: String) -> Self {
         self.every = Some(every);

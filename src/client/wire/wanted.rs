@@ -19,7 +19,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// So many requests, with the first of them and the newest build.
+    /// The number of requests that wait, with the first of them and the newest build.
     pub fn new(waiting: u64, wanted_by: Waiter, waiting_build: Option<u64>) -> Self {
         Self { waiting, wanted_by, waiting_build }
     }

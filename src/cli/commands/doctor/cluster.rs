@@ -17,7 +17,7 @@ const METRICS_DEADLINE: Duration = Duration::from_secs(3);
 
 const NO_LEADER_ADVICE: &str = "a majority of the voters must run and reach each other: start what is down; if a majority is \
                                 lost for good, see `oarlock restore --help`";
-/// A leader hears its majority several times a second.
+/// A majority answers its leader several times a second.
 const QUORUM_WARN_MS: u64 = 2_000;
 /// After this time another node would lead if there were a majority.
 const QUORUM_FAIL_MS: u64 = 10_000;

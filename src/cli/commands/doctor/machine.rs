@@ -94,7 +94,7 @@ async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
             (fail(found, advice), config.node_id)
         }
         Ok(Ok(Ok(id))) => (pass(format!("{path} is valid: node {id}")), id),
-        // The checks of the disk tell more.
+        // The checks of the disk report the details.
         Ok(Err(_)) | Err(_) => {
             (pass(format!("{path} is valid: node {}", config.node_id)), config.node_id)
         }

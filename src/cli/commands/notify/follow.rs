@@ -69,7 +69,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Tells of waits and holds that have become long. Returns how long it took to read the list.
+    /// Posts notices about waits and holds that have become long. Returns how long it took to read the list.
     async fn look(
         &self,
         long: &mut Long,
@@ -87,7 +87,7 @@ impl<'a> Follower<'a> {
         Ok(took)
     }
 
-    /// Tells of an event, and of those that come with it.
+    /// Posts notices about an event, and about those that come with it.
     async fn announce(
         &self,
         first: StreamEvent,

@@ -1,4 +1,4 @@
-//! Finds long waits and long holds in the list of locks, and tells of each once, and once more each day that it lasts.
+//! Finds long waits and long holds in the list of locks, and reports each once, and once more each day that it lasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -36,7 +36,7 @@ use follow::Follower;
 use form::Form;
 use hook::Hook;
 
-/// Below this prefix are the locks of all instances, about which no notice tells.
+/// Prefix of the locks of all instances. They cause no notices.
 const OWN: &str = "oarlock/notify/";
 /// How long the lock of an instance that dies stays held.
 const TTL: Duration = Duration::from_secs(15);
@@ -52,7 +52,7 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 /// Example: oarlock notify prod/ --to-file hook-url.txt --format slack --waiting 10m --held 24h
 #[derive(Debug, Args)]
 pub(crate) struct Notify {
-    /// Tell only of locks whose names start with this
+    /// Report only locks whose names start with this
     #[arg(default_value = "")]
     prefix: String,
     /// File with the URL of the webhook, which is a secret [env: `OARLOCK_WEBHOOK`, with the URL itself]
@@ -61,7 +61,7 @@ pub(crate) struct Notify {
     /// Send what this kind of webhook reads
     #[arg(long, value_enum, default_value_t = Form::Json)]
     format: Form,
-    /// Tell of these events, separated by commas
+    /// Report these events, separated by commas
     #[arg(
         long,
         value_name = "EVENTS",
@@ -70,13 +70,13 @@ pub(crate) struct Notify {
         default_value = "frozen,thawed,forced,expired,override"
     )]
     on: Vec<On>,
-    /// Tell of locks for which a request has waited for this long
+    /// Report locks for which a request has waited for this long
     #[arg(long, value_name = "TIME", value_parser = time::between(1_000, MAX_HOLD_MS_MAX))]
     waiting: Option<Duration>,
-    /// Tell of locks that one client has held for this long, and again each day
+    /// Report locks that one client has held for this long, and again each day
     #[arg(long, value_name = "TIME", value_parser = time::between(1_000, MAX_HOLD_MS_MAX))]
     held: Option<Duration>,
-    /// Lock that the instance holds which posts [default: one for each prefix and URL, below `oarlock/notify/`]
+    /// Lock that the posting instance holds [default: one for each prefix and URL, below `oarlock/notify/`]
     #[arg(long, value_name = "NAME", value_parser = checks::lock_name)]
     lock: Option<String>,
     /// Print the notices from now on, and send none
@@ -84,7 +84,7 @@ pub(crate) struct Notify {
     dry_run: bool,
 }
 
-/// An event to tell of.
+/// An event to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum On {
     /// A freeze begins

@@ -9,16 +9,16 @@ use super::On;
 use crate::cli::flags::time::{for_people, wall_ms};
 use crate::cli::output::visible::in_one_line;
 
-/// Most notices in one message.
+/// Maximum number of notices in one message.
 pub(super) const TOGETHER_MAX: usize = 20;
 /// Longest part of a text that a client wrote, in characters.
 const PART_MAX: usize = 300;
 /// Longest link; browsers and chats take no longer ones.
 const LINK_BYTES_MAX: usize = 2_000;
-/// A notice that is older tells its age. Clocks of machines differ by less.
+/// An older notice states its age. Clocks of machines differ by less.
 const OLD_MS: u64 = 120_000;
 
-/// What the webhook is told about one thing.
+/// One report to the webhook.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Notice {
     /// For programs: an event of `--on`, or `waiting`, `held` or `gap`.
@@ -122,7 +122,7 @@ fn with_details(on: On, event: &WatchEvent, details: &Details) -> Notice {
     }
 }
 
-/// Some events can no longer be told.
+/// Reports that the cluster no longer has some events.
 pub(super) fn of_gap(prefix: &str) -> Notice {
     let about = if prefix.is_empty() { String::new() } else { format!(" about {}", part(prefix)) };
     let text = format!(

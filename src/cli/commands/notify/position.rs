@@ -10,7 +10,7 @@ use crate::cli::Failure;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Saved {
-    /// Up to here all events are told. Without it, up to the write of this value.
+    /// All events up to this revision are posted. Without it, up to the write of this value.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     /// Wall clock of the last look for long waits and holds whose notices were accepted.
@@ -49,7 +49,7 @@ impl<'a> Position<'a> {
         Ok(Self { client, lock, lease_id, revision, looked_ms: saved.looked_ms })
     }
 
-    /// Saves that everything up to this revision is told, and when the locks were looked at if they were. Fails if the lock
+    /// Saves that everything up to this revision is posted, and when the locks were looked at if they were. Fails if the lock
     /// is lost. If no node answers, the next write makes up for this one.
     pub(super) async fn save(
         &mut self,
