@@ -18,8 +18,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::Failure;
+use crate::cli::cluster::probe;
 use crate::cli::cluster::target::Target;
-use crate::cli::commands::ready;
 use crate::cli::output::refusal::{TLS_ADVICE, TLS_REQUIRED, sentence};
 
 /// A command that is answered within this time needs no examination.
@@ -129,7 +129,7 @@ async fn examine(target: &Target, address: &str) -> Option<NoAnswer> {
 
 /// Whether a listener answers HTTP in clear text. Shows it nothing of the caller.
 async fn is_clear(stream: TcpStream, address: &str) -> bool {
-    let answer = timeout(NODE_DEADLINE, ready::get(stream, address, "/livez")).await;
+    let answer = timeout(NODE_DEADLINE, probe::get(stream, address, "/livez")).await;
     // Some TLS servers explain in clear text, with an error, that they want TLS.
     matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200"))
 }
@@ -139,7 +139,7 @@ async fn bad_certificate(ca: &[u8], address: &str) -> Option<String> {
     let roots = authority(Path::new("--ca"), ca).ok()?;
     let shaking = async {
         let stream = TcpStream::connect(address).await?;
-        ready::shake(stream, address, Some(roots)).await
+        probe::shake(stream, address, Some(roots)).await
     };
     let error = timeout(NODE_DEADLINE, shaking).await.ok()?.err()?;
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
@@ -148,7 +148,7 @@ async fn bad_certificate(ca: &[u8], address: &str) -> Option<String> {
 
 /// Whether a listener takes part in a TLS handshake.
 async fn is_tls(stream: TcpStream, address: &str) -> bool {
-    match timeout(NODE_DEADLINE, ready::shake(stream, address, None)).await {
+    match timeout(NODE_DEADLINE, probe::shake(stream, address, None)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {
             let error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());

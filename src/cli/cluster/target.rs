@@ -13,7 +13,8 @@ use oarlock_node::config::Config;
 use oarlock_text::{pem, text};
 use serde::Serialize;
 
-use crate::cli::commands::ready;
+use crate::cli::cluster::probe;
+use crate::cli::flags::checks::meant;
 use crate::cli::flags::time;
 use crate::cli::{Failure, print, print_text};
 
@@ -87,7 +88,7 @@ impl Target {
     pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, Failure> {
         let config = Config::load(Some(config))?;
         let own = [&config.admin_address, &config.api_address];
-        let address = ready::from_here(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
+        let address = probe::from_here(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
         let found = address
             .to_socket_addrs()
             .map_err(|error| Failure::usage(format!("find {address}: {error}")))?;
@@ -233,11 +234,6 @@ impl CredentialFiles {
 /// A variable of clients; one that is set and empty counts as not set.
 fn variable(name: &str) -> Option<String> {
     meant(&std::env::var(name).ok()?)
-}
-
-/// The value that a person meant by a text; none if it is empty.
-pub(crate) fn meant(given: &str) -> Option<String> {
-    Some(text::value(given).to_owned()).filter(|value| !value.is_empty())
 }
 
 /// The file that a flag names, else the one that a variable names.

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::commands::ready;
+use crate::cli::cluster::probe;
 use crate::cli::{Failure, print, stop_signal};
 
 /// All nodes are ready within this time, or `dev` fails and shows why.
@@ -210,7 +210,7 @@ async fn wait_ready(nodes: &mut [Node]) -> Result<(), Failure> {
 }
 
 async fn is_ready(address: &str) -> bool {
-    let answer = timeout(Duration::from_secs(2), ready::ask(address, false)).await;
+    let answer = timeout(Duration::from_secs(2), probe::ask(address, false)).await;
     matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200"))
 }
 

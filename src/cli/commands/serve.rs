@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::cli::cluster::target::meant;
+use crate::cli::flags::checks::meant;
 use crate::cli::output::stderr;
 use crate::cli::{Failure, stop_signal};
 

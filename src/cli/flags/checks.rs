@@ -31,6 +31,11 @@ pub(crate) fn lease_id(given: &str) -> Result<String, String> {
     })
 }
 
+/// The value that a person meant by a text; none if it is empty.
+pub(crate) fn meant(given: &str) -> Option<String> {
+    Some(text::value(given).to_owned()).filter(|value| !value.is_empty())
+}
+
 /// Reads a session id.
 pub(crate) fn session_id(given: &str) -> Result<String, String> {
     let id = text::value(given).to_lowercase();

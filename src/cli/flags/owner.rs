@@ -3,7 +3,7 @@
 
 use oarlock_core::ids::Owner;
 
-use crate::cli::cluster::target::meant;
+use crate::cli::flags::checks::meant;
 
 /// Variables that hold the whole link: GitLab, Jenkins, `CircleCI`, Buildkite, Drone.
 const LINKS: [&str; 5] =

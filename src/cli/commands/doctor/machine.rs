@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{Check, Finding, certificates, fail, pass, warn};
-use crate::cli::commands::ready;
+use crate::cli::cluster::probe;
 
 /// A disk that takes longer than this is too slow for a log.
 const DISK_DEADLINE: Duration = Duration::from_secs(10);
@@ -331,7 +331,7 @@ async fn anonymous(config: &Config, ca: Option<Vec<u8>>) -> Anonymous {
         let Some(with) = with else { return Anonymous::Silent };
         identity = with;
     }
-    let endpoints = vec![ready::from_here(&config.api_address)];
+    let endpoints = vec![probe::from_here(&config.api_address)];
     let client = Client::new(Options { endpoints, deadline: CONNECT_DEADLINE, identity });
     match client.list_stale("", None).await {
         Ok(_) => Anonymous::LetIn,
