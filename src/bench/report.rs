@@ -218,7 +218,8 @@ pub(super) mod tests {
             let process = ProcessSample { cpu_s, memory_bytes: mib << 20 };
             Sample { nodes: Some(process), own: Some(process), syncs: Some(syncs) }
         };
-        let (before, after) = (sample(1.0, 100, 50), sample(3.0, 160, 450));
+        let before = sample(1.0, 100, 50);
+        let after = sample(3.0, 160, 450);
         let measured = Measured {
             plan,
             tally: &tally,

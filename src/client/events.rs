@@ -55,10 +55,10 @@ impl Events {
             if let Some(event) = self.reader.ready.pop_front() {
                 return Ok(event);
             }
-            let frame =
-                timeout_at(self.received_at + silence_max, self.body.frame()).await.map_err(
-                    |_| Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs())),
-                )?;
+            let silent =
+                |_| Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs()));
+            let until = self.received_at + silence_max;
+            let frame = timeout_at(until, self.body.frame()).await.map_err(silent)?;
             self.received_at = Instant::now();
             let Some(Ok(frame)) = frame else {
                 return Err(Broken::Lost("the stream broke off".to_owned()));
