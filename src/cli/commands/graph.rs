@@ -44,7 +44,7 @@ pub(crate) async fn show(target: &Target, prefix: &str) -> Result<(), Failure> {
         let waited_for = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
         names.extend(waited_for.map(|lock| lock.lock));
         cursor = page.cursor;
-        pages = pages + 1;
+        pages += 1;
         if cursor.is_none() || names.len() > LOCKS_MAX || pages == PAGES_MAX {
             break cursor.is_some() || names.len() > LOCKS_MAX;
         }

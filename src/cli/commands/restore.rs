@@ -190,7 +190,8 @@ fn progress() -> impl Fn(RestoreStep) {
     let reported_at = Cell::new(begun);
     move |step| {
         let mut terminal = std::io::stderr();
-        let is_due = matches!(step, RestoreStep::Reading) || reported_at.get().elapsed() >= PROGRESS_EVERY;
+        let is_due =
+            matches!(step, RestoreStep::Reading) || reported_at.get().elapsed() >= PROGRESS_EVERY;
         if !is_due || !terminal.is_terminal() {
             return;
         }

@@ -157,11 +157,10 @@ async fn turn(client: &Client, own: &str) -> Result<LockGuard, Failure> {
         let asked = builder.on_queued(move |queued| {
             if !std::mem::replace(&mut is_logged, true) {
                 let why = &queued.place.why;
-                let holder = why
-                    .holders
-                    .first()
-                    .map(|it| format!("{} posts the notices", it.owner))
-                    .unwrap_or_else(|| why.text.clone());
+                let holder = why.holders.first().map_or_else(
+                    || why.text.clone(),
+                    |it| format!("{} posts the notices", it.owner),
+                );
                 note(&format!("oarlock: {holder}; this instance waits for {name} to take over"));
             }
         });
