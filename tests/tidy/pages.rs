@@ -7,7 +7,7 @@ use crate::files::{File, fails, normal, passes, text_of, tracked};
 use crate::text::{is_name, words};
 
 /// The page whose tables name a test for each row.
-const FAILURES: &str = "docs/failure-modes.md";
+const TESTING: &str = "docs/testing.md";
 
 /// The page that shows the code of one acquire.
 const TOUR: &str = "docs/architecture.md";
@@ -58,25 +58,14 @@ fn the_code_that_the_tour_shows_is_that_of_the_source() {
 }
 
 #[test]
-fn every_promise_names_tests_that_exist() {
+fn every_guarantee_has_its_tests() {
     passes(promises(&tracked()));
-    let promised = |held: &str| {
-        let sections = (1..=10).map(|number| format!("## P{number} Word\n\nHeld by: {held}\n\n"));
-        let page = sections.collect::<Vec<_>>().concat();
-        let code = "#[test]\nfn a_holder_excludes() {}\nfn a_helper() {}\n";
-        let files = ["docs/guarantees.md", "tests/it/a.rs", "src/lock/tests/scripts/a waiter.txt"];
-        promises(&[
-            File::new(files[0], &page),
-            File::new(files[1], code),
-            File::new(files[2], "acquire\n"),
-        ])
+    let listed = |row: &str| {
+        let guarantees = File::new("docs/guarantees.md", "## P1: Exclusion\n");
+        promises(&[guarantees, File::new(TESTING, &format!("|---|---|\n{row}\n"))])
     };
-    passes(promised("`a_holder_excludes`, `a waiter.txt`"));
-    passes(promised("not yet"));
-    fails(promised("`a_holder_shares`"), "no test `a_holder_shares`");
-    fails(promised("`a_helper`"), "no test `a_helper`");
-    fails(promised(""), "P1: names no test");
-    fails(promises(&[File::new("docs/guarantees.md", "")]), "P1: is missing");
+    passes(listed("| P1 | `a_holder_excludes` |"));
+    fails(listed("| P10 | `a_holder_excludes` |"), "P1: has no row");
 }
 
 #[test]
@@ -85,10 +74,11 @@ fn every_row_of_a_table_of_tests_names_tests_that_exist() {
     let table = |cell: &str| {
         let page =
             format!("| a | b |\n|---|---|\n| c | d |\n\n| event | test |\n|---|---|\n{cell}\n");
-        let code = File::new("tests/it/a.rs", "#[test]\nfn it_holds() {}\n");
-        rows_with_tests(&[File::new(FAILURES, &page), code])
+        let code = File::new("tests/it/a.rs", "#[test]\nfn it_holds() {}\nfn a_helper() {}\n");
+        rows_with_tests(&[File::new(TESTING, &page), code])
     };
     passes(table("| one | `it_holds`, `tests/it/a.rs` |"));
+    fails(table("| one | `a_helper` |"), "no test `a_helper`");
     fails(table("| one | `it_fails` |"), "no test `it_fails`");
     fails(table("| one | `it_holds`, `tests/it/b.rs` |"), "no test `tests/it/b.rs`");
     fails(table("| one | it works |"), "names no test");
@@ -220,28 +210,13 @@ fn missing_paths(files: &[File]) -> Vec<String> {
     complaints
 }
 
+/// Finds guarantees without a row in the table of their tests. `rows_with_tests` checks the rows.
 fn promises(files: &[File]) -> Vec<String> {
-    let text = text_of(files, "docs/guarantees.md");
-    let tests = test_names(files);
-    let mut complaints = Vec::new();
-    for number in 1..=10 {
-        let heading = format!("\n## P{number} ");
-        let padded = format!("\n{text}");
-        let Some((_, section)) = padded.split_once(heading.as_str()) else {
-            complaints.push(format!("P{number}: is missing from docs/guarantees.md"));
-            continue;
-        };
-        let section = section.split("\n## ").next().unwrap_or_default();
-        let held = section.split_once("\nHeld by:").map_or("", |(_, held)| held);
-        let held = held.split("\n\n").next().unwrap_or_default().trim();
-        let names: Vec<&str> = held.split('`').skip(1).step_by(2).collect();
-        if names.is_empty() && held != "not yet" {
-            complaints.push(format!("P{number}: names no test after `Held by:`"));
-        }
-        let unknown = names.iter().filter(|name| !tests.contains(**name));
-        complaints.extend(unknown.map(|name| format!("P{number}: no test `{name}` exists")));
-    }
-    complaints
+    let guarantees = text_of(files, "docs/guarantees.md");
+    let table = text_of(files, TESTING);
+    let numbers = guarantees.lines().filter_map(|line| line.strip_prefix("## ")?.split(':').next());
+    let untested = numbers.filter(|number| !table.contains(&format!("\n| {number} | ")));
+    untested.map(|number| format!("{number}: has no row in {TESTING}")).collect()
 }
 
 /// Names of test functions and of files that tests read.
@@ -299,7 +274,7 @@ fn rows_with_tests(files: &[File]) -> Vec<String> {
         }
     }
     if count == 0 {
-        complaints.push(format!("{FAILURES}: has no rows that name tests"));
+        complaints.push(format!("{TESTING}: has no rows that name tests"));
     }
     complaints
 }
