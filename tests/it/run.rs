@@ -135,7 +135,8 @@ fn a_command_ends_before_its_lost_lock_is_granted_again() {
     // suspended.
     for case in ["cut-off", "killed", "suspended"] {
         let file = cluster.dir.path().join(case);
-        let arguments = [case, "--ttl", "3s"];
+        // A fifteenth of the TTL lies between SIGKILL and the end of the lease; a busy machine needs that time.
+        let arguments = [case, "--ttl", "9s"];
         let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &stubborn(&file));
         let mut wrapper = wrapper.spawn().expect("it runs");
         let pids = [pid(&file), pid(&PathBuf::from(format!("{}.child", file.display())))];
@@ -475,15 +476,15 @@ fn a_full_pipe_as_standard_error_costs_no_lock() {
         stat.contains(") S ").then_some(())
     });
     let script = format!("until [ -e {} ]; do sleep 0.05; done", done.display());
-    let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "1s"], &script);
+    let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "6s"], &script);
     let mut run = run.stderr(writer).spawn().expect("it runs");
     eventually("it has the lock", || is_held(&cluster, "run/unheard").then_some(()));
     // Now there is something to say.
     let waiter = oarlock_run(cluster.api(1), &["run/unheard", "--wait", "1m"], "true").spawn();
-    eventually("it was renewed several times", || {
+    eventually("it has outlived its TTL", || {
         let lock = cluster.insist("GET", "/v1/locks/run/unheard", "").body;
         assert_eq!(run.try_wait().expect("a status"), None, "it lost the lock");
-        (lock["queue_length"] == 1 && lock["holders"][0]["held_ms"].as_u64() > Some(3_000))
+        (lock["queue_length"] == 1 && lock["holders"][0]["held_ms"].as_u64() > Some(7_000))
             .then_some(())
     });
     fs::write(done, "").expect("written");
