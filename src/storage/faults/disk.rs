@@ -36,7 +36,7 @@ fn wait(how_long: Duration) {
     let condition = Condvar::new();
     let guard = lock(&never);
     // Nothing notifies the condition, so only the timeout ends the wait.
-    let _ = condition.wait_timeout_while(guard, how_long, |()| true);
+    drop(condition.wait_timeout_while(guard, how_long, |()| true));
 }
 
 /// Lets a sync work, wait or fail as ordered.
@@ -121,7 +121,7 @@ impl FaultyDisk {
         for change in names.unsynced.drain(..) {
             match change {
                 NameChange::Create { aside, name } => {
-                    std::fs::rename(aside, self.real.dir.join(name))?
+                    std::fs::rename(aside, self.real.dir.join(name))?;
                 }
                 NameChange::Rename { from, to } => self.real.rename(&from, &to)?,
                 NameChange::Remove { name } => self.real.remove(&name)?,
