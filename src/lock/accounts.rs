@@ -10,6 +10,7 @@ use alloc::string::{String, ToString as _};
 use alloc::vec;
 use alloc::vec::Vec;
 
+use crate::command::named::{AcquireWith, HandOverTo, HolderId, TransactAs};
 use crate::command::{
     Account, Change, Chargeable, Charged, HandOver, OpenSession, Step as TransactStep, Transact,
 };
@@ -23,24 +24,27 @@ use crate::row_key::RowKey;
 use crate::transact::{KeyState, Passed};
 use crate::usage::{Counted, Usage};
 
-/// A [`Chargeable`] with one form for all acquires.
+/// A [`Chargeable`] with one form for all acquires. The second field is the command that names a holder.
 enum Demand<'a> {
-    Locks(LockRequest<'a>),
-    HandOver(&'a HandOver),
+    Locks(LockRequest<'a>, Option<&'a AcquireWith>),
+    HandOver(&'a HandOver, Option<&'a HandOverTo>),
     Session(&'a OpenSession),
-    Transact(&'a Transact),
+    Transact(&'a Transact, Option<&'a TransactAs>),
     Value { name: &'a LockName, lease_id: LeaseId, value: &'a Value },
 }
 
 impl<'a> Demand<'a> {
     fn of(request: &'a Chargeable) -> Self {
         match request {
-            Chargeable::Acquire(it) => Self::Locks(it.into()),
-            Chargeable::AcquireMany(it) => Self::Locks(it.into()),
-            Chargeable::AcquireAs(it) => Self::Locks(it.as_ref().into()),
-            Chargeable::HandOver(it) => Self::HandOver(it),
+            Chargeable::Acquire(it) => Self::Locks(it.into(), None),
+            Chargeable::AcquireMany(it) => Self::Locks(it.into(), None),
+            Chargeable::AcquireAs(it) => Self::Locks(it.as_ref().into(), None),
+            Chargeable::AcquireWith(it) => Self::Locks(it.as_ref().into(), Some(it)),
+            Chargeable::HandOverTo(it) => Self::HandOver(&it.hand_over, Some(it)),
+            Chargeable::TransactAs(it) => Self::Transact(&it.transact, Some(it)),
+            Chargeable::HandOver(it) => Self::HandOver(it, None),
             Chargeable::OpenSession(it) => Self::Session(it),
-            Chargeable::Transact(it) => Self::Transact(it),
+            Chargeable::Transact(it) => Self::Transact(it, None),
             Chargeable::SetValue { name, lease_id, value } => {
                 Self::Value { name, lease_id: *lease_id, value }
             }
@@ -49,23 +53,32 @@ impl<'a> Demand<'a> {
 
     fn request_id(&self) -> Option<RequestId> {
         match self {
-            Self::Locks(it) => it.request_id,
-            Self::HandOver(it) => it.request_id,
+            Self::Locks(it, _) => it.request_id,
+            Self::HandOver(it, _) => it.request_id,
             Self::Session(it) => it.request_id,
-            Self::Transact(_) | Self::Value { .. } => None,
+            Self::Transact(..) | Self::Value { .. } => None,
+        }
+    }
+
+    /// The named holder that the request opens if it does not exist.
+    fn holder(&self) -> Option<&'a HolderId> {
+        match self {
+            Self::Locks(_, with) => (*with)?.holder.as_ref().map(|holder| &holder.id),
+            Self::HandOver(_, to) => to.map(|to| &to.holder),
+            Self::Session(_) | Self::Transact(..) | Self::Value { .. } => None,
         }
     }
 
     /// The leases or the session that count for the account if the request is new and accepted.
     fn counted(&self, level: u16) -> Vec<Subject> {
         match self {
-            Self::Locks(it) => {
+            Self::Locks(it, _) => {
                 let claims = it.claims().iter().take(it.counted_leases(level));
                 claims.map(|claim| Subject::Lease(claim.lease_id)).collect()
             }
-            Self::HandOver(it) => vec![Subject::Lease(it.new_lease_id)],
+            Self::HandOver(it, _) => vec![Subject::Lease(it.new_lease_id)],
             Self::Session(it) => vec![Subject::Session(it.session_id)],
-            Self::Transact(it) => {
+            Self::Transact(it, _) => {
                 let puts = it.steps.iter().filter_map(TransactStep::put);
                 puts.map(|put| Subject::Lease(put.lease_id)).collect()
             }
@@ -89,11 +102,14 @@ impl Machine {
         if let Some(limit) = self.exceeded_by(&demand, account, step.level) {
             return Err(Rejection::OverQuota { limit });
         }
+        let new_holder = self.new_holder(&demand).cloned().map(Counted::Holder);
         let outcome = match demand {
-            Demand::Locks(ref it) => self.acquire(it, step),
-            Demand::HandOver(it) => self.hand_over(it, step),
+            Demand::Locks(_, Some(with)) => self.acquire_with(with, step),
+            Demand::Locks(ref it, None) => self.acquire(it, step),
+            Demand::HandOver(it, to) => self.hand_over(it, to, step),
             Demand::Session(it) => self.open_session(it, step),
-            Demand::Transact(it) => self.transact(it, step),
+            Demand::Transact(_, Some(bound)) => self.transact_as(bound, step),
+            Demand::Transact(it, None) => self.transact(it, None, step),
             Demand::Value { name, lease_id, value } => {
                 let is_new = self.value(name).is_none();
                 let outcome = self.set_value(name, lease_id, Some(value), step);
@@ -103,7 +119,7 @@ impl Machine {
                 outcome
             }
         };
-        for created in demand.counted(step.level).into_iter().map(Counted::from) {
+        for created in demand.counted(step.level).into_iter().map(Counted::from).chain(new_holder) {
             if self.exists(&created) {
                 self.charge(created, account.id);
             }
@@ -117,27 +133,37 @@ impl Machine {
         self.exceeded_by(&Demand::of(&charged.request), charged.account, self.level)
     }
 
+    fn new_holder<'a>(&self, demand: &Demand<'a>) -> Option<&'a HolderId> {
+        demand.holder().filter(|id| !self.table.named.contains_key(id))
+    }
+
     fn exceeded_by(&self, demand: &Demand<'_>, account: Account, level: u16) -> Option<u64> {
         let usage = self.accounts.usage.get(&account.id).copied().unwrap_or_default();
+        if let Some(limit) = self.new_holder(demand).and(account.sessions_max).map(u64::from)
+            && count(usage.sessions) >= limit
+            && !self.is_repeat(demand, level)
+        {
+            return Some(limit);
+        }
         let is_whole = level >= LEVEL_OF_WHOLE_QUOTAS;
         let locks_max = account.leases_max.map(u64::from);
         let with_closed = usage.leases.saturating_add(if is_whole { usage.closed } else { 0 });
         let (limit, used, more) = match demand {
-            Demand::HandOver(_) => return None,
+            Demand::HandOver(..) => return None,
             Demand::Session(_) => (u64::from(account.sessions_max?), usage.sessions, 1),
             Demand::Value { name, .. } => {
                 let limit = locks_max?.saturating_mul(count(VALUES_PER_QUOTA_LOCK));
                 (limit, usage.values, usize::from(self.value(name).is_none()))
             }
-            Demand::Locks(it) => {
+            Demand::Locks(it, _) => {
                 let limit = locks_max?;
                 let used = with_closed.saturating_sub(self.counted_again(account.id, it, level));
                 (limit, used.max(usage.leases), it.counted_leases(level))
             }
-            Demand::Transact(it) if is_whole => {
+            Demand::Transact(it, _) if is_whole => {
                 (locks_max?, with_closed, self.new_leases(account.id, it))
             }
-            Demand::Transact(it) => {
+            Demand::Transact(it, _) => {
                 (locks_max?, with_closed, self.new_leases_at_level_4(account.id, it))
             }
         };
@@ -187,6 +213,7 @@ impl Machine {
     fn is_repeat(&self, demand: &Demand<'_>, level: u16) -> bool {
         self.memory.by_request(demand.request_id()).is_some()
             || demand.counted(level).first().is_some_and(|first| self.is_known(*first))
+            || matches!(demand, Demand::Locks(_, Some(with)) if self.repeats_kept(with))
     }
 
     /// Invariant 18.
@@ -218,6 +245,7 @@ impl Machine {
                 let lock = self.table.locks.get(name);
                 lock.is_some_and(|lock| lock.rare().closed_until.is_some())
             }
+            Counted::Holder(id) => self.table.named.contains_key(id),
             Counted::Value(name) => self.value(name).is_some(),
         }
     }

@@ -8,15 +8,19 @@ use crate::command::{Claim, LeaseTerm};
 use crate::decide::Decision;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
-use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_TERMS, LEVEL_OF_TURNS};
+use crate::lease::{Held, Lease, LeaseState, More, Waiting, earlier, own_deadline};
+use crate::level::{
+    LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS,
+    LEVEL_OF_TURNS,
+};
 use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
 use crate::locks::Named;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Grant, Outcome, Queued, Rejection, Ruling};
-use crate::queue::{Rank, may_inherit};
+use crate::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
 use crate::slab::Place;
-use crate::table::{Held, Lease, LeaseState, More, Seat, Waiting, earlier, own_deadline};
+use crate::table::Seat;
 use crate::terms::{Passes, Priority, Terms};
 
 /// What the event of a grant says besides the grant.
@@ -51,10 +55,15 @@ impl Machine {
         match self.decide(request, named.as_ref().map(|named| named.lock)) {
             Ok(Decision::Grant) => Ok(self.grant_at_once(request, named, step)),
             Ok(Decision::GrantOnly(claim)) => {
-                let narrowed = LockRequest { claims: Claims::One(*claim), ..*request };
+                let narrowed = LockRequest {
+                    claims: Claims::One(*claim),
+                    link: request.link.clone(),
+                    ..*request
+                };
                 Ok(self.grant_at_once(&narrowed, named, step))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, named, step)),
+            Ok(Decision::TakeOver { is_open }) => self.take_over(request, named, is_open, step),
             Ok(Decision::Share(held)) => {
                 let named = named.unwrap_or_else(|| self.table.locks.enter(&first.name));
                 self.share_grant(request, first, &named, held, step)
@@ -69,14 +78,17 @@ impl Machine {
     }
 
     /// Grants all claims of a request. `known` is its only lock, if the caller has looked it up.
-    fn grant_at_once(
+    pub(crate) fn grant_at_once(
         &mut self,
         request: &LockRequest<'_>,
         mut known: Option<Named>,
         step: &mut ApplyStep,
     ) -> Outcome {
-        let mut grant = |claim: &Claim| {
+        let grant = |claim: &Claim| {
             let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
+            if self.joined_by(request, claim).is_some() {
+                return self.join_at_once(request, claim, &named, step);
+            }
             self.replace_builds(&claim.name, request.terms, step);
             let token = self.next_token()?;
             let held = self.fresh_hold(token, request.term, request.terms, step);
@@ -89,14 +101,11 @@ impl Machine {
             }
             grant
         };
-        if let Some(claim) = request.alone() {
-            return grant(claim).map_or(Outcome::Done, Outcome::Granted);
-        }
-        Outcome::GrantedMany(request.claims().iter().filter_map(grant).map(|it| *it).collect())
+        request.granted(request.claims().iter().filter_map(grant))
     }
 
     /// Puts all claims of a request into their queues. `known` is its only lock, if the caller has looked it up.
-    fn enqueue(
+    pub(crate) fn enqueue(
         &mut self,
         request: &LockRequest<'_>,
         mut known: Option<Named>,
@@ -130,10 +139,13 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Queued {
         let replaced = self.replace_builds(&claim.name, request.terms, step);
-        let last = self.lock_of(claim, Some(named.lock)).queue.next_ticket(rank);
+        let queue = &self.lock_of(claim, Some(named.lock)).queue;
+        let front = request.take_over.and_then(|_| queue.front_ticket());
+        let first = if step.level >= LEVEL_OF_NAMED_HOLDERS { TICKET_OF_OVERRIDES } else { 0 };
+        let last = front.unwrap_or_else(|| queue.next_ticket(rank).max(first));
         let inherited = replaced.into_iter().filter(|ticket| may_inherit(last, *ticket));
         let ticket = inherited.fold(last, u64::min);
-        let wait_until = self.clock.plus_ms(request.wait.ms());
+        let wait_until = request.wait_until(self.clock);
         let state = LeaseState::Waiting(Waiting { ticket, wait_until, grace_until: None });
         self.enter_at(request, claim, named, More::of(request, claim), state);
         let lock = self.lock_of(claim, Some(named.lock));
@@ -150,6 +162,9 @@ impl Machine {
     /// Where a request stands in its queues. It has one rank in all of them, so that two requests for several locks never
     /// wait for each other.
     pub(crate) fn rank(&self, request: &LockRequest<'_>) -> Rank {
+        if request.take_over.is_some() {
+            return Rank::Overrides;
+        }
         let Some(terms) = request.terms else { return Rank::Of(Priority::default()) };
         let is_covered = |claim: &Claim, by: LeaseId| self.table.is_covered_by(by, &claim.name);
         match terms.passes.as_deref() {
@@ -276,14 +291,24 @@ impl Machine {
         more: Option<More>,
         state: LeaseState,
     ) {
-        let lock = named.lock;
-        if named.is_new {
-            self.changes.locks.created(lock, &named.name);
-        }
+        let lease = self.new_lease(request, claim, named, more, state);
+        self.open_holder(request);
+        self.enter_lease(claim.lease_id, named, lease);
+    }
+
+    /// The lease of a claim.
+    pub(crate) fn new_lease(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        named: &Named,
+        more: Option<More>,
+        state: LeaseState,
+    ) -> Lease {
         // Only the first lease of a request carries its id.
         let is_first = request.claims().first().is_some_and(|it| it.lease_id == claim.lease_id);
         let request_id = if is_first { request.request_id } else { None };
-        let lease = Lease {
+        Lease {
             name: named.name.clone(),
             owner: request.owner.clone(),
             metadata: request.metadata.clone(),
@@ -294,18 +319,29 @@ impl Machine {
             fingerprint: request.fingerprint,
             acquired_at: self.clock,
             lock_delay: claim.lock_delay,
-            more: more.map(Box::new),
+            more: More::linked(request.link.clone(), more),
             state,
-        };
-        self.memory.begin(request_id, Subject::Lease(claim.lease_id));
-        if let Some(session_id) = lease.session_id() {
-            self.sessions.join(session_id, claim.lease_id);
         }
-        let entered = self.table.insert(claim.lease_id, Seat { lock, lease });
+    }
+
+    /// Inserts a new lease into all indexes. Its named holder is open.
+    pub(crate) fn enter_lease(&mut self, lease_id: LeaseId, named: &Named, lease: Lease) {
+        if named.is_new {
+            self.changes.locks.created(named.lock, &named.name);
+        }
+        self.memory.begin(lease.request_id(), Subject::Lease(lease_id));
+        if let Some(session_id) = lease.session_id() {
+            self.sessions.join(session_id, lease_id);
+        }
+        let is_named = lease.holder().is_some();
+        let entered = self.table.insert(lease_id, Seat { lock: named.lock, lease });
         debug_assert!(entered, "a decision gave a place that is taken");
-        if let Some(place) = self.table.leases.find(claim.lease_id) {
+        if let Some(place) = self.table.leases.find(lease_id) {
             self.deadlines.follow(&self.table.leases, place);
-            self.changes.leases.created(place, &claim.lease_id);
+            self.changes.leases.created(place, &lease_id);
+        }
+        if is_named {
+            self.note_use(lease_id);
         }
     }
 
@@ -382,6 +418,7 @@ impl Machine {
                 if held.claim_until.take().is_some() {
                     self.lease_changed(lease_id);
                     self.note_claimed_build(lease_id, step);
+                    self.note_use(lease_id);
                 }
                 self.grant(lease_id).map_or(Outcome::Done, Outcome::Granted)
             }
@@ -429,26 +466,6 @@ impl Machine {
         if let Some(place) = self.table.leases.find(lease_id) {
             self.deadlines.follow(&self.table.leases, place);
             self.changes.leases.changed(place, &lease_id);
-        }
-    }
-}
-
-impl More {
-    /// What the lease of a claim keeps of its request: the terms, and its group. The first lease lists all of them.
-    fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
-        let together = match request.claims() {
-            all @ [first, ..] if request.alone().is_none() => {
-                Some(if claim.lease_id == first.lease_id {
-                    Self::First(all.iter().map(|claim| claim.lease_id).collect())
-                } else {
-                    Self::Member(first.lease_id)
-                })
-            }
-            _ => None,
-        };
-        match request.terms {
-            Some(terms) => Some(Self::with(terms, together)),
-            None => together,
         }
     }
 }

@@ -11,16 +11,17 @@ use crate::command::{LeaseTerm, Mode};
 use crate::cover::Cover;
 use crate::deadlines::Due;
 use crate::ids::{LeaseId, LockName, RequestId, SessionId, Subject};
+use crate::lease::{Held, Lease, LeaseState};
 use crate::level::LEVEL_OF_FORGOTTEN_BUILDS;
 use crate::limits::count;
 use crate::locks::{Lock, Pool};
 use crate::machine::Machine;
 use crate::requests::{Answer, EndLog, LogKind};
 use crate::session_table::OpenedSession;
-use crate::table::{Held, Lease, LeaseState, Seat};
+use crate::table::Seat;
 use crate::time::LeaseTime;
 
-fn ensure(holds: bool, broken: impl fmt::Display) -> Result<(), String> {
+pub(crate) fn ensure(holds: bool, broken: impl fmt::Display) -> Result<(), String> {
     if holds { Ok(()) } else { Err(broken.to_string()) }
 }
 
@@ -56,6 +57,7 @@ impl Machine {
             self.check_session(*session_id, opened)
                 .map_err(|broken| format!("session {session_id:?}: {broken}"))?;
         }
+        self.check_holders()?;
         self.check_counts()?;
         self.check_records()?;
         self.check_accounts()?;
@@ -122,8 +124,10 @@ impl Machine {
         let mode = |lease_id: LeaseId| self.table.leases.get(&lease_id).map(|lease| lease.mode);
         let held: Vec<Mode> = self.table.holders(lock).filter_map(|(_, id)| mode(id)).collect();
         let waiting = lock.queue.iter().filter_map(|(_, id)| mode(id));
+        let sets = lock.holders.iter().filter_map(|(token, _)| self.table.shares.get(&token));
+        let joined = sets.flatten().filter_map(|id| mode(*id));
         let mut pool = Pool { limit: 0, claims: 0 };
-        for mode in held.iter().copied().chain(waiting) {
+        for mode in held.iter().copied().chain(joined).chain(waiting) {
             if let Mode::Permits(permits) = mode {
                 ensure(pool.claims == 0 || pool.limit == permits.limit(), "permits of two limits")?;
                 pool = Pool { limit: permits.limit(), claims: pool.claims.saturating_add(1) };
@@ -154,9 +158,8 @@ impl Machine {
             LeaseState::Waiting(waiting) => {
                 let queued = lock.queue.get(waiting.ticket);
                 ensure(queued == Some(lease_id), "waits but is not queued")?;
-                let attached = waiting.grace_until.is_none() && !lease.is_member();
                 let indexed = self.table.attached.contains(&lease_id);
-                ensure(indexed == attached, "attachment is not indexed")?;
+                ensure(indexed == lease.is_attached(), "attachment is not indexed")?;
                 self.check_group(lease_id, lease)?;
             }
             LeaseState::Held(held) => {
@@ -166,6 +169,7 @@ impl Machine {
                 let holds = if is_share { first < Some(lease_id) } else { first == Some(lease_id) };
                 ensure(holds, "is held but is no holder")?;
                 let in_order = (lease.session_id().is_some()
+                    || lease.holder().is_some()
                     || lease.acquired_at <= held.granted_at)
                     && held.granted_at <= held.renewed_at
                     && held.renewed_at <= self.clock;
@@ -251,8 +255,9 @@ impl Machine {
         let indexed =
             self.deadlines.put_off == put_off.collect::<BTreeSet<(LeaseTime, LockName)>>();
         ensure(indexed, "a lock whose waiters were put off is not indexed")?;
-        let of_locks = closed.saturating_add(builds);
-        let deadlines = dated.saturating_add(self.sessions.open.len()).saturating_add(of_locks);
+        let expiring = self.table.named.values().filter(|it| it.indexed.is_some()).count();
+        let deadlines: usize =
+            [dated, self.sessions.open.len(), expiring, closed, builds].iter().sum();
         ensure(self.deadlines.len() == deadlines, "a deadline without its item")?;
         let payloads = leases.clone().filter_map(|lease| lease.attached());
         let payload_bytes: usize = payloads.map(|it| it.payload.as_bytes().len()).sum();
@@ -270,7 +275,7 @@ impl Machine {
         ensure(self.memory.requests.len() == known, "a request id without its subject")?;
         let places = self.table.leases.len().saturating_add(closed);
         ensure(places <= self.limits.leases_max, "too many leases and closed locks")?;
-        ensure(self.sessions.open.len() <= self.limits.sessions_max, "too many sessions")?;
+        ensure(self.session_count() <= self.limits.sessions_max, "too many sessions")?;
         let shares: usize = self.table.shares.values().map(BTreeSet::len).sum();
         let holders: usize = locks().map(|lock| lock.holders.len()).sum();
         let held = self.table.leases.len().saturating_sub(waiting);

@@ -1,11 +1,16 @@
 //! The commands that a log entry can carry. They are persisted and sent between nodes: append
 //! variants and fields, never reorder them. `level` says which rules an entry was written for.
 
+pub(crate) mod named;
+
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::named::{
+    AcquireWith, Edit, HandOverTo, ReleaseHolder, RenewHolder, TransactAs,
+};
 use crate::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
     RecordValue, RequestId, Revision, SessionId, Token, Value,
@@ -15,7 +20,8 @@ use crate::terms::Terms;
 use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Ttl, Wait};
 
 pub use crate::level::{
-    LEVEL, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_TERMS, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_TERMS,
+    LEVEL_OF_WHOLE_QUOTAS,
 };
 
 /// One log entry: many commands, each with the lease time at which the leader received it.
@@ -117,6 +123,18 @@ pub enum Command {
     Charged(Box<Charged>),
     /// Takes locks or freezes them, with terms such as a build number.
     AcquireAs(Box<AcquireAs>),
+    /// Takes locks for a named holder, or takes a lock over.
+    AcquireWith(Box<AcquireWith>),
+    /// Gives a held lock to a named holder.
+    HandOverTo(Box<HandOverTo>),
+    /// Changes locks that are held with payloads, and binds the new grants to a named holder.
+    TransactAs(Box<TransactAs>),
+    /// Starts the TTL of a named holder again.
+    RenewHolder(Box<RenewHolder>),
+    /// Ends the leases of a named holder.
+    ReleaseHolder(Box<ReleaseHolder>),
+    /// Changes the end or the reason of a held lease.
+    Edit(Box<Edit>),
 }
 
 impl Command {
@@ -128,6 +146,9 @@ impl Command {
             Self::Acquire(it) => Chargeable::Acquire(it),
             Self::AcquireMany(it) => Chargeable::AcquireMany(it),
             Self::AcquireAs(it) => Chargeable::AcquireAs(it),
+            Self::AcquireWith(it) => Chargeable::AcquireWith(it),
+            Self::HandOverTo(it) => Chargeable::HandOverTo(it),
+            Self::TransactAs(it) => Chargeable::TransactAs(it),
             Self::HandOver(it) => Chargeable::HandOver(it),
             Self::OpenSession(it) => Chargeable::OpenSession(it),
             Self::Transact(it) => Chargeable::Transact(it),
@@ -145,6 +166,9 @@ impl Command {
             Self::Charged(charged) => match charged.request {
                 Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
                 Chargeable::AcquireAs(_) => LEVEL_OF_TERMS,
+                Chargeable::AcquireWith(_)
+                | Chargeable::HandOverTo(_)
+                | Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
                 Chargeable::Acquire(_)
                 | Chargeable::AcquireMany(_)
                 | Chargeable::HandOver(_)
@@ -153,6 +177,12 @@ impl Command {
             },
             Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
             Self::AcquireAs(_) => LEVEL_OF_TERMS,
+            Self::AcquireWith(_)
+            | Self::HandOverTo(_)
+            | Self::TransactAs(_)
+            | Self::RenewHolder(_)
+            | Self::ReleaseHolder(_)
+            | Self::Edit(_) => LEVEL_OF_NAMED_HOLDERS,
             Self::Advance
             | Self::Acquire(_)
             | Self::Attach { .. }
@@ -219,6 +249,12 @@ pub enum Chargeable {
     },
     /// Takes or freezes locks with terms, since level 5.
     AcquireAs(Box<AcquireAs>),
+    /// Takes locks for a named holder, or takes a lock over, since level 6.
+    AcquireWith(Box<AcquireWith>),
+    /// Gives a held lock to a named holder, since level 6. A new holder counts against the quota of sessions.
+    HandOverTo(Box<HandOverTo>),
+    /// Binds locks with payloads to a named holder, since level 6.
+    TransactAs(Box<TransactAs>),
 }
 
 /// One step for each of several locks, for clients that know a lock by its name and payload and keep no lease id. If one

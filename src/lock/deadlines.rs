@@ -10,18 +10,21 @@
 
 use alloc::collections::BTreeSet;
 
+use crate::command::named::HolderId;
 use crate::heap::Heap;
 use crate::ids::{LeaseId, LockName, SessionId};
 use crate::slab::Place;
 use crate::table::Leases;
 use crate::time::LeaseTime;
 
-/// What is due. At the same moment leases come before sessions, sessions before closed locks, and those before
+/// What is due. At the same moment leases come before sessions, sessions before named holders, those before closed locks, and those before
 /// builds; then ids and names decide.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
     Lease(LeaseId),
     Session(SessionId),
+    /// The TTL of a named holder has run out.
+    Holder(HolderId),
     /// The lock-delay of the lock is over.
     Lock(LockName),
     /// The lock forgets the newest build that was granted it.
@@ -97,7 +100,9 @@ impl Deadlines {
                     self.forget(leases, place);
                 }
             }
-            Due::Session(_) | Due::Lock(_) | Due::Build(_) => self.remove(deadline, due.clone()),
+            Due::Session(_) | Due::Holder(_) | Due::Lock(_) | Due::Build(_) => {
+                self.remove(deadline, due.clone());
+            }
         }
     }
 

@@ -8,6 +8,9 @@
 //! waits that merely converge are no cycle. A request for several locks blocks all claims behind
 //! it.
 //!
+//! A named holder counts as a session. It waits for a lock only with its first place in the queue, and not at all if it has the
+//! lock: its other claims join that grant.
+//!
 //! The search is breadth first, so it reports a shortest cycle. It is skipped if no claim can wait
 //! for the session; the common case then costs only a look at the session's own leases. Two limits
 //! bound the search: the places that it visits, and the leases of the sessions that it reaches.
@@ -18,15 +21,30 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+use crate::command::named::HolderId;
 use crate::command::{Claim, LeaseTerm, Mode};
+use crate::holder_table::NamedHolder;
 use crate::ids::{LeaseId, LockName, Owner, SessionId};
+use crate::lease::{Lease, LeaseState};
 use crate::level::LEVEL_OF_BOUNDED_STEPS;
 use crate::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
 use crate::lock_request::LockRequest;
 use crate::machine::Machine;
 use crate::outcome::{CycleStep, Rejection};
 use crate::slab::Place;
-use crate::table::LeaseState;
+
+/// A client whose leases the cluster knows to belong together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Party<'a> {
+    Session(SessionId),
+    Holder(&'a HolderId),
+}
+
+impl<'a> Party<'a> {
+    fn of(lease: &'a Lease) -> Option<Self> {
+        lease.session_id().map(Self::Session).or_else(|| lease.holder().map(Self::Holder))
+    }
+}
 
 /// The modes of a claim and of the waiters between it and a place in the queue.
 #[derive(Clone, Copy, Default)]
@@ -62,7 +80,7 @@ impl Behind {
 /// A claim that waits, or would wait.
 struct Want<'a> {
     owner: &'a Owner,
-    session_id: SessionId,
+    party: Party<'a>,
     name: &'a LockName,
     /// The place of its lock, if there is such a lock.
     lock: Option<Place>,
@@ -72,19 +90,19 @@ struct Want<'a> {
 }
 
 /// A session that the search reached, with the step that led there and the visit that it came from.
-struct Visit {
-    session_id: SessionId,
+struct Visit<'a> {
+    party: Party<'a>,
     step: CycleStep,
     from: Option<usize>,
 }
 
 struct Search<'a> {
     machine: &'a Machine,
-    target: SessionId,
+    target: Party<'a>,
     /// A lease that is about to be handed over to the target, and its new owner.
     heir: Option<(LeaseId, &'a Owner)>,
-    visits: Vec<Visit>,
-    seen: BTreeSet<SessionId>,
+    visits: Vec<Visit<'a>>,
+    seen: BTreeSet<Party<'a>>,
     edges_left: usize,
     leases_left: usize,
 }
@@ -92,7 +110,11 @@ struct Search<'a> {
 impl Machine {
     /// Rejects the claims of one request if their wait would close a cycle.
     pub(crate) fn no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let LeaseTerm::Session(target) = request.term else { return Ok(()) };
+        let target = match (request.term, &request.link) {
+            (LeaseTerm::Session(session_id), _) => Party::Session(session_id),
+            (_, Some(link)) => Party::Holder(&link.holder),
+            (LeaseTerm::Ttl(_) | LeaseTerm::Forever, None) => return Ok(()),
+        };
         let claims = request.claims();
         if !self.may_be_waited_for(target, claims) {
             return Ok(());
@@ -103,7 +125,7 @@ impl Machine {
             let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
             Want {
                 owner: request.owner,
-                session_id: target,
+                party: target,
                 name: &claim.name,
                 lock,
                 mode: claim.mode,
@@ -117,31 +139,47 @@ impl Machine {
     pub(crate) fn no_deadlock_after(
         &self,
         lease_id: LeaseId,
-        session_id: SessionId,
+        party: Party<'_>,
         owner: &Owner,
     ) -> Result<(), Rejection> {
-        Search::new(self, session_id, Some((lease_id, owner))).run(self.wants_of(session_id))
+        // The waiters of a named holder join the grant that it gets.
+        let given = self.table.leases.get(&lease_id).map(|lease| lease.lock);
+        let is_session = matches!(party, Party::Session(_));
+        let wants = self.wants_of(party).filter(|want| is_session || want.lock != given);
+        Search::new(self, party, Some((lease_id, owner))).run(wants)
     }
 
     /// Whether a lease of this session may block another claim, `claims` included. If not, no cycle
     /// leads back to the session.
-    fn may_be_waited_for(&self, session_id: SessionId, claims: &[Claim]) -> bool {
-        let opened = self.sessions.open.get(&session_id);
-        let mut leases = opened.into_iter().flat_map(|opened| opened.leases.iter());
-        leases.any(|lease_id| {
-            let Some(lease) = self.table.leases.get(lease_id) else { return false };
+    fn may_be_waited_for(&self, party: Party<'_>, claims: &[Claim]) -> bool {
+        self.leases_of(party).any(|lease_id| {
+            let Some(lease) = self.table.leases.get(&lease_id) else { return false };
             let waiters = self.table.locks.at(lease.lock).map_or(0, |lock| lock.queue.len());
             let itself = usize::from(lease.token().is_none());
             waiters > itself || claims.iter().any(|claim| claim.name == lease.name)
         })
     }
 
-    /// The waiting claims of a session, in the order of their lease ids.
-    fn wants_of(&self, session_id: SessionId) -> impl Iterator<Item = Want<'_>> {
-        let opened = self.sessions.open.get(&session_id);
-        let leases = opened.into_iter().flat_map(|opened| opened.leases.iter());
-        leases.filter_map(move |lease_id| {
-            let lease = self.table.leases.get(lease_id)?;
+    fn leases_of(&self, party: Party<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
+        let (session, holder) = match party {
+            Party::Session(session_id) => (self.sessions.open.get(&session_id), None),
+            Party::Holder(id) => (None, self.table.named.get(id)),
+        };
+        let of_session = session.into_iter().flat_map(|opened| opened.leases.iter().copied());
+        of_session.chain(holder.into_iter().flat_map(NamedHolder::leases))
+    }
+
+    fn lease_count(&self, party: Party<'_>) -> usize {
+        match party {
+            Party::Session(session_id) => self.session_lease_count(session_id),
+            Party::Holder(id) => self.table.named.get(id).map_or(0, NamedHolder::len),
+        }
+    }
+
+    /// The waiting claims of a session in the order of their lease ids, or of a named holder in the order of their locks.
+    fn wants_of<'a>(&'a self, party: Party<'a>) -> impl Iterator<Item = Want<'a>> {
+        self.leases_of(party).filter_map(move |lease_id| {
+            let lease = self.table.leases.get(&lease_id)?;
             let LeaseState::Waiting(waiting) = &lease.state else { return None };
             // A request for any of several locks waits for no single one.
             if lease.terms().is_some_and(|terms| terms.is_any) {
@@ -149,7 +187,7 @@ impl Machine {
             }
             Some(Want {
                 owner: &lease.owner,
-                session_id,
+                party,
                 name: &lease.name,
                 lock: Some(lease.lock),
                 mode: lease.mode,
@@ -160,7 +198,7 @@ impl Machine {
 }
 
 impl<'a> Search<'a> {
-    fn new(machine: &'a Machine, target: SessionId, heir: Option<(LeaseId, &'a Owner)>) -> Self {
+    fn new(machine: &'a Machine, target: Party<'a>, heir: Option<(LeaseId, &'a Owner)>) -> Self {
         let bound = machine.limits.deadlock_walk_max;
         let is_bounded = machine.level() >= LEVEL_OF_BOUNDED_STEPS;
         let bound = if is_bounded { bound.min(DEADLOCK_WALK_MAX_AT_LEVEL_5) } else { bound };
@@ -182,12 +220,12 @@ impl<'a> Search<'a> {
         let mut next = 0_usize;
         while let Some(visit) = self.visits.get(next) {
             let machine = self.machine;
-            let leases = machine.session_lease_count(visit.session_id);
+            let leases = machine.lease_count(visit.party);
             if self.edges_left == 0 || leases > self.leases_left {
                 break;
             }
             self.leases_left = self.leases_left.saturating_sub(leases);
-            for want in machine.wants_of(visit.session_id) {
+            for want in machine.wants_of(visit.party) {
                 self.follow(&want, Some(next))?;
             }
             next = next.saturating_add(1);
@@ -200,11 +238,11 @@ impl<'a> Search<'a> {
         for lease_id in self.in_the_way(want) {
             let Some(lease) = self.machine.table.leases.get(&lease_id) else { continue };
             let heir = self.heir.filter(|(given, _)| *given == lease_id);
-            let holder = if heir.is_some() { Some(self.target) } else { lease.session_id() };
-            let Some(session_id) = holder else { continue };
+            let holder = if heir.is_some() { Some(self.target) } else { Party::of(lease) };
+            let Some(party) = holder else { continue };
             // A session's own place in the queue does not block it: that claim may be granted and
             // released first.
-            if session_id == want.session_id && lease.token().is_none() {
+            if party == want.party && lease.token().is_none() {
                 continue;
             }
             let step = CycleStep {
@@ -212,11 +250,11 @@ impl<'a> Search<'a> {
                 waits_for: want.name.clone(),
                 held_by: heir.map_or(&lease.owner, |(_, owner)| owner).clone(),
             };
-            if session_id == self.target {
+            if party == self.target {
                 return Err(Rejection::Deadlock(self.circle(step, from)));
             }
-            if self.seen.insert(session_id) {
-                self.visits.push(Visit { session_id, step, from });
+            if self.seen.insert(party) {
+                self.visits.push(Visit { party, step, from });
             }
         }
         Ok(())
@@ -239,6 +277,13 @@ impl<'a> Search<'a> {
             return Vec::new();
         }
         self.edges_left = self.edges_left.saturating_sub(visited);
+        if let Party::Holder(id) = want.party {
+            let is_own =
+                |it: &LeaseId| table.leases.get(it).is_some_and(|it| it.holder() == Some(id));
+            if self.machine.grant_of(id, want.name).is_some() || ahead.iter().any(is_own) {
+                return Vec::new();
+            }
+        }
         let mut behind = Behind::default().and(want.mode);
         let mut waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {

@@ -26,6 +26,10 @@ pub(crate) enum Decision {
     Queue,
     /// The request adds a lease to the grant that its session holds by this lease.
     Share(LeaseId),
+    /// The holders end. The request is granted if the lock is open then, and otherwise waits at the front.
+    TakeOver {
+        is_open: bool,
+    },
 }
 
 impl Machine {
@@ -38,6 +42,9 @@ impl Machine {
         self.may_remember(request.request_id)?;
         if let LeaseTerm::Session(session_id) = request.term {
             self.known_session(session_id)?;
+        }
+        if request.only_if_held {
+            self.holds_enough(request)?;
         }
         let may_share = request.alone().is_some() || self.level >= LEVEL_OF_TAKEN_TERMS;
         let held = match (request.term, request.claims()) {
@@ -55,6 +62,9 @@ impl Machine {
         if let LeaseTerm::Session(session_id) = request.term {
             self.session_has_room(session_id, leases)?;
         }
+        if let Some(link) = &request.link {
+            self.holder_has_room(&link.holder, leases)?;
+        }
         self.leases_have_room(leases)?;
         Ok(decision)
     }
@@ -66,17 +76,23 @@ impl Machine {
         place: Option<Place>,
     ) -> Result<Decision, Rejection> {
         let claims = request.claims();
-        let tokens = if request.is_any() { 1 } else { claims.len() };
-        if self.tokens_left() < count(tokens) {
+        if self.tokens_left() < count(request.needed()) {
             return Err(Rejection::TokensExhausted);
         }
         if request.is_freeze() {
             self.freezes_have_room()?;
         }
+        let joins = |claim: &&Claim| self.joined_by(request, claim).is_some();
+        if let (Some(take_over), [claim]) = (request.take_over, claims)
+            && !joins(&claim)
+        {
+            return self.decide_take_over(request, take_over, claim, self.lock_of(claim, place));
+        }
         let decide = |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, place));
+        let is_free = |claim: &&Claim| decide(claim) == Ok(Decision::Grant);
         if request.is_any()
             && let Some(first) = claims.first()
-            && let Some(free) = claims.iter().find(|claim| decide(claim) == Ok(Decision::Grant))
+            && let Some(free) = claims.iter().find(joins).or_else(|| claims.iter().find(is_free))
         {
             // The client knows the request by its first lease, whichever lock that holds.
             let claim = Claim { lease_id: first.lease_id, ..free.clone() };
@@ -85,6 +101,12 @@ impl Machine {
         let mut waits = false;
         for claim in claims {
             waits |= matches!(decide(claim)?, Decision::Queue);
+        }
+        if waits && request.link.is_some() {
+            // The request also stands in the queues of the locks that its holder has.
+            for claim in claims.iter().filter(joins) {
+                self.queue_has_room(request, claim, self.lock_of(claim, place))?;
+            }
         }
         // A request for any of several locks waits for no single one.
         if waits && !request.is_any() {
@@ -106,14 +128,11 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        let terms = request.terms;
-        if let Some(limit) = lock.other_limit(claim.mode) {
-            return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
+        if self.joined_by(request, claim).is_some() {
+            return Ok(Decision::Grant);
         }
-        if let Some(terms) = terms {
-            self.no_newer_build(&claim.name, lock, terms)?;
-        }
-        let is_frozen = self.table.is_frozen(&claim.name, terms);
+        self.admits(request, claim, lock)?;
+        let is_frozen = self.table.is_frozen(&claim.name, request.terms);
         let compatible = !is_frozen
             && self.turn(lock, None) == Turn::New
             && lock.rare().closed_until.is_none()
@@ -122,24 +141,54 @@ impl Machine {
         if compatible && room {
             return Ok(Decision::Grant);
         }
-        if request.wait.ms() == 0 {
-            let others = || self.contention(&claim.name, lock);
-            return Err(if compatible {
-                Rejection::HoldersFull { limit: count(self.limits.holders_max) }
-            } else if is_frozen {
-                let freezes = self.freezes_over(&claim.name);
-                Rejection::Frozen(Box::new(Frozen { lock: others(), freezes }))
-            } else {
-                Rejection::LockHeld(Box::new(others()))
-            });
+        if request.may_wait() {
+            return self.queue_has_room(request, claim, lock).map(|()| Decision::Queue);
         }
+        if compatible {
+            return Err(Rejection::HoldersFull { limit: count(self.limits.holders_max) });
+        }
+        Err(self.not_free(request, claim, lock))
+    }
+
+    /// Rejects a claim with another permit limit or an older build than its lock has.
+    pub(crate) fn admits(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Result<(), Rejection> {
+        if let Some(limit) = lock.other_limit(claim.mode) {
+            return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
+        }
+        request.terms.map_or(Ok(()), |terms| self.no_newer_build(&claim.name, lock, terms))
+    }
+
+    /// Rejects a claim that would wait beyond the limits of its queue.
+    pub(crate) fn queue_has_room(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Result<(), Rejection> {
         if lock.queue.len() >= self.limits.queue_length_max {
             return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
         }
-        if let Some(terms) = terms {
-            self.builds_have_room(&claim.name, lock, terms)?;
+        request.terms.map_or(Ok(()), |terms| self.builds_have_room(&claim.name, lock, terms))
+    }
+
+    /// The rejection of a claim that a freeze or other clients keep from its lock.
+    pub(crate) fn not_free(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Rejection {
+        let others = self.contention(&claim.name, lock);
+        if self.table.is_frozen(&claim.name, request.terms) {
+            let freezes = self.freezes_over(&claim.name);
+            return Rejection::Frozen(Box::new(Frozen { lock: others, freezes }));
         }
-        Ok(Decision::Queue)
+        Rejection::LockHeld(Box::new(others))
     }
 
     pub(crate) fn contention(&self, name: &LockName, lock: &Lock) -> Contention {

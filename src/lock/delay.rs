@@ -86,7 +86,8 @@ impl Machine {
         let Some(lease) = self.table.leases.get(&lease_id) else { return self.clock };
         let delayed = self.clock.plus_ms(lease.lock_delay.ms());
         let deadline = self.grant(lease_id).and_then(|grant| grant.deadline).unwrap_or(delayed);
-        if level < LEVEL_OF_SHORT_CLOSINGS || lease.term != LeaseTerm::Forever {
+        let has_ttl = lease.term != LeaseTerm::Forever || self.holder_ttl(lease).is_some();
+        if level < LEVEL_OF_SHORT_CLOSINGS || has_ttl {
             return deadline;
         }
         if lease.attached().is_none() {

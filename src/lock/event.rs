@@ -7,7 +7,7 @@ use alloc::boxed::Box;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Message;
-use crate::ids::{LockName, Owner, Reason, Revision, SessionId, Token};
+use crate::ids::{LeaseId, LockName, Owner, Reason, Revision, SessionId, Token};
 use crate::outcome::{Ended, Grant};
 
 /// One event.
@@ -80,4 +80,12 @@ pub enum EventKind {
     },
     /// A client sent a message to watchers. The only event with payloads in it.
     Published(Message),
+    /// A lease was edited or repeated, or joined or left the grant of a named holder. No grant began or ended, but a deadline
+    /// may be earlier now. A client that waits for the lease learns its state by an attach.
+    LeaseChanged {
+        /// The lease.
+        lease_id: LeaseId,
+        /// The lock.
+        name: LockName,
+    },
 }

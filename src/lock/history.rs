@@ -15,10 +15,10 @@ use crate::changes::Changes;
 use crate::chunks::Chunks;
 use crate::command::Mode;
 use crate::ids::{LockName, Metadata, Owner, Reason, Token};
+use crate::lease::{Held, Lease};
 use crate::limits::Limits;
 use crate::outcome::EndReason;
 use crate::row_key::RowKey;
-use crate::table::{Held, Lease};
 use crate::time::LeaseTime;
 
 /// One grant, from its beginning to its end or to now. Persisted in chunks.

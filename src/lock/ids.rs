@@ -275,6 +275,7 @@ bounded_text!(
     limits::OWNER_BYTES_MAX,
     "Free text that names a client to people."
 );
+bounded_text!(HolderName, new, "holder name", limits::OWNER_BYTES_MAX, "The name of a holder.");
 bounded_text!(
     RecordKey,
     new,
@@ -431,6 +432,13 @@ impl Metadata {
     /// The entries in key order.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.as_str(), v.as_str()))
+    }
+
+    /// These entries with one more, or with another text under its key.
+    pub fn with(&self, key: &str, text: &str) -> Result<Self, Invalid> {
+        let mut entries = BTreeMap::from(self.clone());
+        entries.insert(key.into(), text.into());
+        entries.try_into()
     }
 }
 

@@ -23,10 +23,11 @@ use crate::requests::LogKind;
 use crate::time::LeaseTime;
 use crate::usage::Counted;
 
+pub use crate::holder_table::HolderRow;
+pub use crate::lease::Lease;
 pub use crate::requests::Answer;
 pub use crate::row_key::{Meta, RowKey};
 pub use crate::session_table::Session;
-pub use crate::table::Lease;
 
 /// The version of the rows that this build writes, and the only one that it reads.
 pub const ROW_VERSION: u8 = 1;
@@ -62,8 +63,8 @@ pub enum RowValue {
     RecordRevision(Revision),
     /// Of [`RowKey::Record`].
     Record(Box<Record>),
-    /// Of [`RowKey::LeaseAccount`], [`RowKey::SessionAccount`], [`RowKey::ClosedAccount`] and
-    /// [`RowKey::ValueAccount`].
+    /// Of [`RowKey::LeaseAccount`], [`RowKey::SessionAccount`], [`RowKey::ClosedAccount`],
+    /// [`RowKey::ValueAccount`] and [`RowKey::HolderAccount`].
     Account(AccountId),
     /// Of [`RowKey::PutOff`]: since when.
     PutOff(LeaseTime),
@@ -71,6 +72,8 @@ pub enum RowValue {
     Build(Newest),
     /// Of [`RowKey::Thaw`].
     Thaw(Thaw),
+    /// Of [`RowKey::Holder`].
+    Holder(HolderRow),
 }
 
 /// The part of a lock that does not follow from its leases. Persisted.
@@ -177,6 +180,7 @@ impl Machine {
         let with_value = self.table.locks.iter().filter(|(_, lock)| lock.rare().value.is_some());
         let sessions = self.sessions.open.keys().copied().map(RowKey::Session);
         let accounts = self.accounts.charged.keys().map(RowKey::account_of);
+        let is_of_holder = |key: &RowKey| matches!(key, RowKey::HolderAccount(_));
         let with_build = self.table.locks.iter().filter(|(_, lock)| lock.newest_build().is_some());
         let mut put_off: Vec<LockName> =
             self.deadlines.put_off.iter().map(|(_, name)| name.clone()).collect();
@@ -188,10 +192,12 @@ impl Machine {
             .chain(self.history.numbered().map(|(number, _)| RowKey::History(number)))
             .chain((self.records.revision > Revision(0)).then_some(RowKey::RecordRevision))
             .chain(self.records.kept.keys().cloned().map(RowKey::Record))
-            .chain(accounts)
+            .chain(accounts.clone().filter(move |key| !is_of_holder(key)))
             .chain(put_off.into_iter().map(RowKey::PutOff))
             .chain(with_build.map(|(name, _)| RowKey::Build(name.clone())))
             .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
+            .chain(self.table.named.keys().cloned().map(RowKey::Holder))
+            .chain(accounts.filter(is_of_holder))
     }
 
     fn meta(&self) -> Meta {
@@ -231,6 +237,8 @@ impl Machine {
             RowKey::SessionAccount(session_id) => account(Counted::Session(*session_id)),
             RowKey::ClosedAccount(name) => account(Counted::Closed(name.clone())),
             RowKey::ValueAccount(name) => account(Counted::Value(name.clone())),
+            RowKey::HolderAccount(id) => account(Counted::Holder(id.clone())),
+            RowKey::Holder(id) => self.table.named.get(id).map(|it| RowValue::Holder(it.row)),
             RowKey::PutOff(name) => {
                 self.table.locks.get(name)?.rare().put_off_at.map(RowValue::PutOff)
             }

@@ -12,7 +12,7 @@
 /// - Level 5 bounds the work of each command, counts what leases leave behind towards quotas, and adds `Command::AcquireAs`
 ///   for deployments.
 /// - Level 6 lets all requests through that no freeze keeps out, and leaves no lock held or closed for a client that is gone.
-///   Nodes that know it send each other what they have on their disks.
+///   It adds named holders, take-overs and edits. Nodes that know it send each other what they have on their disks.
 ///
 /// Each rule or command that a level changes or adds has a constant below, in the order of the levels. Several constants have
 /// one number, so that a comparison says which rule it is about.
@@ -96,3 +96,6 @@ pub(crate) const LEVEL_OF_KEPT_PARTS: u16 = 6;
 
 /// From this level on, the history has the exceptions of the freezes that ended.
 pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;
+
+/// The first level at which entries may carry the commands of [`named`](crate::named).
+pub const LEVEL_OF_NAMED_HOLDERS: u16 = 6;

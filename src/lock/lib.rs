@@ -82,7 +82,14 @@
 //!   overwrites a grant past the queue; a write may shorten the TTL.
 //! - **Hand-over.** The holder ends its grant, and the grant of its successor begins in the same
 //!   step.
-//! - **Deadlock.** A wait or hand-over of a session that would close a cycle of waits is
+//! - **Named holders.** A holder is an identity and a name. Its first lease opens it, and it ends with its last one. Its leases on
+//!   one lock share one grant; they join it past the queue, freezes and builds. *Kept* leases end when the holder's TTL runs
+//!   out, and a request for those that it has, or waits for, is a repeat. The TTL stands still while the holder has an *inside*
+//!   lease or a waiter with a deadline. *Bound* leases hold with a payload and end with the holder, or with its last inside lease.
+//! - **Take-over.** The request goes to the front of the queue, and the holders end as by a force release. A request that is
+//!   rejected ends no grant.
+//! - **Edits** change the longest hold or the reason of a lease. Its token stays.
+//! - **Deadlock.** A wait or hand-over of a session or a named holder that would close a cycle of waits is
 //!   rejected.
 //! - **Detached waiters** keep their place for their grace. If they are granted the lock in that
 //!   time, they hold it for a grace counted from the grant, or their TTL if that is shorter, until
@@ -125,7 +132,7 @@
 //! 13. A closed lock has its reopening in the index; a value's token was granted to its own lock.
 //! 14. A request for several locks waits in all their queues. Its first lease has the deadline and
 //!     is attached or detached.
-//! 15. A grant that is held by several leases is held by one session, in one mode, and its lowest
+//! 15. A grant that is held by several leases is held by one session or named holder, in one mode, and its lowest
 //!     lease id stands among the holders.
 //! 16. No record has a revision above the last one given, and no two have the same.
 //! 17. A lease with a payload holds its lock alone, and has neither session nor request id. It has a
@@ -133,6 +140,10 @@
 //! 18. Whatever counts for an account exists, and the account's counters are its number.
 //! 19. A lock knows the build of each request that waits for it with one, and the end of the memory of its newest build
 //!     is in the index.
+//! 20. A named holder has a lease that is not bound, and knows all its leases. Its deadline is in the index.
+//! 21. The leases of a holder on one lock have one mode and one grant, and at most one claimed lease is kept. No request waits
+//!     only for locks that its holder has.
+//! 22. No bound lease outlives what it was bound to.
 #![no_std]
 #![warn(missing_docs)]
 
@@ -151,15 +162,18 @@ mod deadlines;
 mod deadlock;
 mod decide;
 mod delay;
+mod edit;
 pub mod effect;
 pub mod event;
 mod freezes;
 mod handover;
 mod heap;
 pub mod history;
+mod holder_table;
 mod holders;
 pub mod ids;
 pub mod image;
+mod lease;
 pub mod level;
 pub mod limits;
 mod line;
@@ -171,6 +185,7 @@ pub mod machine;
 mod many;
 mod merged;
 mod minimum;
+pub mod named;
 pub mod outcome;
 mod parts;
 pub mod query;
@@ -188,6 +203,7 @@ mod sessions;
 mod settle;
 mod slab;
 mod table;
+mod take_over;
 pub mod terms;
 mod thaws;
 pub mod time;

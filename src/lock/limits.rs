@@ -13,6 +13,8 @@ pub const METADATA_BYTES_MAX: usize = 4096;
 pub const TTL_MS_MIN: u64 = 100;
 /// Longest TTL, one day; longer holds ask for no expiry at all, explicitly.
 pub const TTL_MS_MAX: u64 = 86_400_000;
+/// Longest TTL of a named holder, 366 days.
+pub const HOLDER_TTL_MS_MAX: u64 = 366 * 86_400_000;
 /// Longest wait in a queue, one hour.
 pub const WAIT_MS_MAX: u64 = 3_600_000;
 /// Longest grace of a waiter whose connection is gone, five minutes.
@@ -98,9 +100,9 @@ pub const DEADLOCK_WALK_MAX_AT_LEVEL_5: usize = 1_000;
 /// Leases of the whole cluster, held or waiting, plus locks that a lock-delay keeps closed: each of
 /// those counts for the lease that was lost.
 pub const LEASES_MAX: usize = 10_000_000;
-/// Open sessions of the whole cluster.
+/// Open sessions and named holders of the whole cluster.
 pub const SESSIONS_MAX: usize = 1_000_000;
-/// Leases of one session, which end together.
+/// Leases of one session or named holder, which end together.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000;
 /// Leases that one `Advance` may end. This is about a millisecond of work on every node, in which
 /// other commands wait. A session or a request for several locks ends whole, so a single one may
@@ -278,6 +280,7 @@ mod tests {
         let parts = [LOCKS_PER_ACQUIRE_MAX, STEPS_PER_TRANSACT_MAX, MESSAGES_PER_TRANSACT_MAX];
         assert_eq!((parts, TRANSACT_BYTES_MAX), ([64, 64, 8], 1_048_576));
         assert_eq!((STEPS_PER_TRANSACT_MAX_AT_LEVEL_5, FREEZES_MAX_BELOW_LEVEL_6), (256, 1_000));
+        assert_eq!(HOLDER_TTL_MS_MAX, 31_622_400_000);
         assert_eq!(TOKEN_JUMP, 1_099_511_627_776);
         assert_eq!(TOKENS_AFTER_RESTORE_MIN, 1_125_899_906_842_624);
     }

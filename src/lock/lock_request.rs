@@ -1,16 +1,23 @@
 //! A request for locks as the rules see it.
 //!
-//! The log has three forms of an acquire, each with or without an account, and keeps them byte for byte. All become one
+//! The log has four forms of an acquire, each with or without an account, and keeps them byte for byte. All become one
 //! [`LockRequest`]. The form then matters only for the fingerprint and for [`LockRequest::alone`].
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 
+use crate::command::named::{AcquireWith, AsHolder, NewHolderTtl, Role, TakeOver};
 use crate::command::{Acquire, AcquireAs, AcquireMany, Claim, LeaseTerm, Mode};
+use crate::holder_table::Link;
 use crate::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
+use crate::lease::More;
 use crate::limits::{EXCEPTIONS_MAX, LOCKS_PER_ACQUIRE_MAX};
-use crate::requests::{acquire_fingerprint, fingerprint_with, many_fingerprint};
+use crate::outcome::{Grant, Outcome};
+use crate::requests::{
+    acquire_fingerprint, fingerprint_of_named, fingerprint_with, many_fingerprint,
+};
 use crate::terms::Terms;
-use crate::time::{Grace, Wait};
+use crate::time::{Grace, LeaseTime, Wait};
 
 /// The locks that a client wants, and what their leases have in common. The fields are those of [`AcquireMany`].
 pub(crate) struct LockRequest<'a> {
@@ -22,6 +29,12 @@ pub(crate) struct LockRequest<'a> {
     pub(crate) request_id: Option<RequestId>,
     pub(crate) metadata: &'a Metadata,
     pub(crate) terms: Option<&'a Terms>,
+    /// The named holder that gets the leases.
+    pub(crate) link: Option<Link>,
+    pub(crate) holder_ttl: NewHolderTtl,
+    /// Whether the holder has to have the locks already.
+    pub(crate) only_if_held: bool,
+    pub(crate) take_over: Option<&'a TakeOver>,
     /// Separates a repeat from another request with the same id.
     pub(crate) fingerprint: u64,
 }
@@ -52,6 +65,10 @@ impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
             request_id: many.request_id,
             metadata: &many.metadata,
             terms: None,
+            link: None,
+            holder_ttl: NewHolderTtl::Keep,
+            only_if_held: false,
+            take_over: None,
             fingerprint: many_fingerprint(many),
         }
     }
@@ -62,6 +79,20 @@ impl<'a> From<&'a AcquireAs> for LockRequest<'a> {
         let plain = Self::from(&asked.request);
         let fingerprint = fingerprint_with(plain.fingerprint, asked);
         Self { terms: Some(&asked.terms), fingerprint, ..plain }
+    }
+}
+
+impl<'a> From<&'a AcquireWith> for LockRequest<'a> {
+    fn from(with: &'a AcquireWith) -> Self {
+        let plain = Self::from(&with.asked);
+        Self {
+            link: with.holder.as_ref().map(AsHolder::link),
+            holder_ttl: with.holder.as_ref().map_or(NewHolderTtl::Keep, AsHolder::ttl),
+            only_if_held: with.holder.as_ref().is_some_and(|holder| holder.only_if_held),
+            take_over: with.take_over.as_ref(),
+            fingerprint: fingerprint_of_named(plain.fingerprint, with),
+            ..plain
+        }
     }
 }
 
@@ -77,6 +108,10 @@ impl<'a> LockRequest<'a> {
             request_id: None,
             metadata,
             terms: None,
+            link: None,
+            holder_ttl: NewHolderTtl::Keep,
+            only_if_held: false,
+            take_over: None,
             fingerprint: 0,
         }
     }
@@ -104,6 +139,33 @@ impl<'a> LockRequest<'a> {
         self.terms.is_some_and(|terms| terms.is_any)
     }
 
+    /// How many of its locks the request needs.
+    pub(crate) fn needed(&self) -> usize {
+        if self.is_any() { 1 } else { self.claims().len() }
+    }
+
+    /// Whether it waits without a connection and without a deadline.
+    pub(crate) fn is_background(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.role == Role::Kept { is_background: true })
+    }
+
+    pub(crate) fn may_wait(&self) -> bool {
+        self.wait.ms() > 0 || self.is_background()
+    }
+
+    /// When a wait that begins now runs out.
+    pub(crate) fn wait_until(&self, now: LeaseTime) -> LeaseTime {
+        if self.is_background() { LeaseTime(u64::MAX) } else { now.plus_ms(self.wait.ms()) }
+    }
+
+    /// The answer with these grants.
+    pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
+        if self.alone().is_some() || self.is_any() {
+            return grants.next().map_or(Outcome::Done, Outcome::Granted);
+        }
+        Outcome::GrantedMany(grants.map(|grant| *grant).collect())
+    }
+
     /// Whether the request is a freeze. Only a list can be one.
     pub(crate) fn is_freeze(&self) -> bool {
         matches!(self.claims, Claims::List(claims) if has_freeze(claims))
@@ -118,6 +180,8 @@ impl<'a> LockRequest<'a> {
             && names.len() == claims.len()
             && ids.len() == claims.len()
             && self.terms.is_none_or(|terms| self.suits(terms))
+            && self.suits_holder()
+            && (self.take_over.is_none() || (claims.len() == 1 && !self.is_freeze()))
     }
 
     fn suits(&self, terms: &Terms) -> bool {
@@ -137,7 +201,7 @@ impl<'a> LockRequest<'a> {
             Terms { max_hold: terms.max_hold, except: terms.except.clone(), ..Terms::default() };
         claim.mode == Mode::Shared
             && claim.lock_delay.ms() == 0
-            && self.wait.ms() == 0
+            && !self.may_wait()
             && !matches!(self.term, LeaseTerm::Session(_))
             && *terms == plain
             && terms.except.len() <= EXCEPTIONS_MAX
@@ -153,4 +217,24 @@ impl AcquireAs {
 
 fn has_freeze(claims: &[Claim]) -> bool {
     claims.iter().any(|claim| claim.name.frozen().is_some())
+}
+
+impl More {
+    /// What the lease of a claim keeps of its request: the terms, and its group. The first lease lists all of them.
+    pub(crate) fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
+        let together = match request.claims() {
+            all @ [first, ..] if request.alone().is_none() => {
+                Some(if claim.lease_id == first.lease_id {
+                    Self::First(all.iter().map(|claim| claim.lease_id).collect())
+                } else {
+                    Self::Member(first.lease_id)
+                })
+            }
+            _ => None,
+        };
+        match request.terms {
+            Some(terms) => Some(Self::with(terms, together)),
+            None => together,
+        }
+    }
 }

@@ -5,22 +5,26 @@
 //! outcomes, events and rows on every node, also on a node that started from rows instead of an
 //! empty log.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::fmt;
 
 use crate::changes::Changes;
+use crate::command::named::HolderId;
 use crate::command::{Command, Entry};
 use crate::deadlines::{Deadlines, Due};
 use crate::event::{Event, EventKind};
 use crate::history::History;
-use crate::ids::{Revision, Token};
+use crate::holder_table::NamedHolder;
+use crate::ids::{LockName, Revision, Token};
+use crate::lease::{Lease, LeaseState, More, earlier};
 use crate::level::{LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_TURNS};
 use crate::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
 use crate::outcome::{EndReason, Outcome};
 use crate::records::Records;
 use crate::requests::Memory;
 use crate::session_table::Sessions;
-use crate::table::{Lease, LeaseState, More, Table, earlier};
+use crate::table::Table;
 use crate::thaws::Thaws;
 use crate::time::LeaseTime;
 use crate::usage::Accounts;
@@ -49,6 +53,8 @@ pub struct Machine {
     /// Locks that remember a build.
     pub(crate) build_count: usize,
     pub(crate) thaws: Thaws,
+    /// The holders and locks whose leases the present command has changed. Empty between commands.
+    pub(crate) untended: BTreeSet<(HolderId, LockName)>,
     pub(crate) changes: Changes,
 }
 
@@ -168,6 +174,7 @@ impl Machine {
             }
             self.advance(*at, command, &mut step);
             outcomes.push(self.run(command, &mut step));
+            self.tend_holders(&mut step);
         }
         Ok(Applied { outcomes, events: step.events })
     }
@@ -247,12 +254,18 @@ impl Machine {
                 self.set_value(name, *lease_id, value.as_ref(), step)
             }
             Command::DeleteValue { name } => self.delete_value(name, step),
-            Command::HandOver(hand_over) => self.hand_over(hand_over, step),
+            Command::HandOver(hand_over) => self.hand_over(hand_over, None, step),
             Command::PutRecord { key, value, expected } => {
                 let limit = self.limits.records_max;
                 self.records.put(key, value.as_ref(), *expected, limit, &mut self.changes)
             }
-            Command::Transact(transact) => self.transact(transact, step),
+            Command::Transact(transact) => self.transact(transact, None, step),
+            Command::AcquireWith(with) => self.acquire_with(with, step),
+            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some(to), step),
+            Command::TransactAs(bound) => self.transact_as(bound, step),
+            Command::RenewHolder(renew) => self.renew_holder(renew),
+            Command::ReleaseHolder(release) => Ok(self.release_holder(release, step)),
+            Command::Edit(edit) => self.edit(edit, step),
             Command::Charged(charged) => self.charged(charged, step),
         };
         ruling.unwrap_or_else(Outcome::Rejected)
@@ -278,6 +291,7 @@ impl Machine {
                 Due::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
                 Due::Lock(_) | Due::Build(_) => 1,
                 Due::Session(session_id) => self.session_lease_count(*session_id).max(1),
+                Due::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
             };
             if !alone && spent.saturating_add(cost) > budget {
                 break;
@@ -298,12 +312,15 @@ impl Machine {
                 }
                 Due::Lock(name) => self.reopen(&name, step),
                 Due::Build(name) => self.forget_build(&name),
+                Due::Holder(id) => self.expire_holder(&id, step),
             }
+            spent = spent.saturating_add(self.tend_holders(step));
         }
         let advances = matches!(before, Command::Advance);
         if advances {
             self.let_in_put_off(step);
             self.go_on_thawing(step);
+            self.tend_holders(step);
         }
         let chunks = self.limits.chunks_forgotten_per_advance_max;
         let has_time = advances && spent <= budget;

@@ -9,11 +9,11 @@
 use alloc::vec::Vec;
 
 use crate::ids::{LeaseId, LockName};
+use crate::lease::{LeaseState, More};
 use crate::level::LEVEL_OF_JOINT_CLAIMS;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Grant, Outcome, Queued, Ruling};
 use crate::slab::Place;
-use crate::table::{LeaseState, More};
 
 impl Machine {
     /// Gives a request for any of several locks the one at which it is next, and takes it out of the other queues. The
@@ -37,7 +37,7 @@ impl Machine {
             left.extend(lock.zip(ended).map(|(lock, ended)| (lock, ended.name)));
         }
         if let Some(lease) = self.table.leases.get_mut(&first)
-            && let Some(More::Terms(with)) = lease.more.as_deref_mut()
+            && let Some(More::Terms(with)) = lease.more.as_deref_mut().and_then(More::unlinked)
         {
             with.together = None;
         }

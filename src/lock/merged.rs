@@ -1,9 +1,9 @@
 //! Protects the locks that another member knows as held, when the states of the members differ.
 
 use crate::ids::{LockName, Token};
+use crate::lease::Lease;
 use crate::limits::TTL_MS_MAX;
 use crate::machine::Machine;
-use crate::table::Lease;
 
 impl Machine {
     /// Closes each lock that is held or closed in the state of another member and not, or for less time, in

@@ -8,10 +8,10 @@ use alloc::collections::BTreeMap;
 
 use crate::command::{Claim, Mode};
 use crate::ids::{AccountId, LeaseId, Metadata, Subject};
+use crate::lease::{Held, Lease, More};
 use crate::level::LEVEL_OF_KEPT_PARTS;
 use crate::lock_request::LockRequest;
 use crate::machine::{ApplyStep, Machine};
-use crate::table::{Held, Lease, More};
 use crate::time::{LeaseTime, LockDelay};
 use crate::usage::Counted;
 

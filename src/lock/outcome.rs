@@ -1,6 +1,8 @@
 //! Outcomes: the answers to commands. Every node computes the same outcome from the same log.
 //! Outcomes are sent between nodes: append variants and fields, never reorder them.
 
+pub(crate) mod named;
+
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
@@ -8,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Mode;
 use crate::ids::{LeaseId, LockName, Metadata, Owner, Revision, SessionId, Token, Value};
+use crate::outcome::named::HolderView;
 use crate::time::LeaseTime;
 
 /// The answer to one command.
@@ -55,6 +58,17 @@ pub enum Outcome {
     Transacted(Vec<StepDone>),
     /// Some waiters were detached, and others are left: the leader has to repeat the command.
     DetachedSome,
+    /// The request waits in all its queues without a connection, and the call is over.
+    QueuedInBackground(Vec<Queued>),
+    /// The named holder exists, and this is what it has now.
+    HolderRenewed(Box<HolderView>),
+    /// The named holder has none of the leases that the command meant.
+    HolderReleased {
+        /// What this command ended: one for each grant, and one for each lock that the holder waited for.
+        ended: Vec<Ended>,
+        /// How many inside leases held. Their clients may still be at work.
+        running: u64,
+    },
 }
 
 /// What the rules make of a command: its outcome, or why it changes nothing.
@@ -248,7 +262,8 @@ pub enum Rejection {
     },
     /// The request names no locks, too many locks, or a lock or lease id twice.
     ClaimsInvalid,
-    /// The session holds this lock by several leases, so none of them can hand it over.
+    /// A session or named holder has this lock by several leases, so none of them can hand it over; or the named holder that
+    /// is to get it has a grant of its own.
     GrantShared,
     /// The wait would close a cycle of sessions that wait for each other. The cycle begins and ends
     /// with the session that asked.
@@ -293,6 +308,22 @@ pub enum Rejection {
     /// The cluster has as many freezes as it may.
     FreezesFull {
         /// The bound.
+        limit: u64,
+    },
+    /// This identity has no holder of that name.
+    HolderUnknown,
+    /// The named holder does not have this lock, and wanted only to go on.
+    NotHeld(Box<Contention>),
+    /// The named holder has or awaits the lock in a mode that gives less, so it would wait for itself.
+    HeldInOtherMode {
+        /// The lock.
+        name: LockName,
+        /// The mode of the holder's leases.
+        mode: Mode,
+    },
+    /// With the new reason, the metadata of the lease would be too large.
+    MetadataFull {
+        /// The bound, in bytes.
         limit: u64,
     },
 }

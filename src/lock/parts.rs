@@ -7,8 +7,10 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use crate::chunks::Chunks;
+use crate::command::named::HolderId;
 use crate::deadlines::Due;
 use crate::history::PastGrant;
+use crate::holder_table::HolderRow;
 use crate::ids::{
     AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId, Subject,
 };
@@ -64,6 +66,7 @@ struct Parts {
     put_off: BTreeMap<LockName, LeaseTime>,
     builds: BTreeMap<LockName, Newest>,
     thaws: BTreeMap<LockName, Thaw>,
+    holders: BTreeMap<HolderId, HolderRow>,
 }
 
 impl Parts {
@@ -108,6 +111,10 @@ impl Parts {
             }
             (RowKey::Build(name), RowValue::Build(row)) => self.builds.insert(name, row).is_some(),
             (RowKey::Thaw(name), RowValue::Thaw(row)) => self.thaws.insert(name, row).is_some(),
+            (RowKey::Holder(id), RowValue::Holder(row)) => self.holders.insert(id, row).is_some(),
+            (RowKey::HolderAccount(id), RowValue::Account(row)) => {
+                self.accounts.insert(Counted::Holder(id), row).is_some()
+            }
             (key, _) => return Err(BadImage(format!("{key:?} holds a row of another kind"))),
         };
         if twice { Err(BadImage("a key comes twice".to_string())) } else { Ok(()) }
@@ -152,9 +159,7 @@ impl Parts {
         for (session_id, session) in self.sessions {
             machine.restore_session(session_id, session)?;
         }
-        for (lease_id, lease) in self.leases {
-            machine.restore_lease(lease_id, *lease)?;
-        }
+        machine.restore_leases(self.holders, self.leases)?;
         for (counted, account) in self.accounts {
             if !machine.exists(&counted) {
                 return Err(BadImage(format!("{counted:?} has an account and does not exist")));
@@ -211,6 +216,29 @@ impl Machine {
         self.deadlines.add(session.deadline, Due::Session(session_id));
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(session_id, opened);
+        Ok(())
+    }
+
+    fn restore_leases(
+        &mut self,
+        holders: BTreeMap<HolderId, HolderRow>,
+        leases: BTreeMap<LeaseId, Box<Lease>>,
+    ) -> Result<(), BadImage> {
+        for (id, row) in &holders {
+            self.table.named.entry(id.clone()).or_default().row = *row;
+        }
+        for (lease_id, lease) in leases {
+            if lease.link().is_some_and(|link| !holders.contains_key(&link.holder)) {
+                return Err(BadImage(format!("the lease {lease_id:?} has no holder")));
+            }
+            self.restore_lease(lease_id, *lease)?;
+        }
+        for id in holders.into_keys() {
+            if self.table.named.get(&id).is_none_or(|holder| holder.len() == 0) {
+                return Err(BadImage(format!("the holder {} has no lease", id.name)));
+            }
+            self.index_holder(&id);
+        }
         Ok(())
     }
 

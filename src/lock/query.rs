@@ -11,6 +11,7 @@ use crate::ids::{
     LeaseId, LockName, Metadata, Owner, Payload, RecordKey, RequestId, Revision, SessionId,
     Subject, Token,
 };
+use crate::lease::{Lease, LeaseState, earlier};
 use crate::limits::count;
 use crate::locks::Lock;
 use crate::machine::Machine;
@@ -18,8 +19,7 @@ use crate::outcome::{
     Contention, EndReason, Ended, Grant, HOLDERS_SHOWN_MAX, Holder, SessionInfo, ValueInfo,
 };
 use crate::records::Record;
-use crate::table::{Lease, LeaseState, earlier};
-use crate::time::{LeaseTime, PayloadTtl};
+use crate::time::{HolderTtl, LeaseTime, PayloadTtl};
 use crate::transact::KeyState;
 use crate::turns::Turn;
 
@@ -145,7 +145,7 @@ pub struct Totals {
     pub leases_held: u64,
     /// Waiting leases.
     pub leases_waiting: u64,
-    /// Open sessions.
+    /// Open sessions and named holders.
     pub sessions: u64,
     /// Remembered ends of leases and sessions that had a request id.
     pub answers: u64,
@@ -337,7 +337,7 @@ impl Machine {
             locks: count(self.table.locks.len().saturating_sub(self.table.locks.freezes)),
             leases_held: count(self.table.leases.len().saturating_sub(waiting)),
             leases_waiting: count(waiting),
-            sessions: count(self.sessions.open.len()),
+            sessions: count(self.session_count()),
             answers: count(self.memory.answers.len),
         }
     }
@@ -376,18 +376,23 @@ impl Machine {
     }
 
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
-        let lease = self.table.leases.get(&lease_id)?;
+        let lease = self.shown_for(self.table.leases.get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
         let session_renewed_at = session.map_or(LeaseTime::default(), |s| s.renewed_at);
+        let holder_renewed_at =
+            self.keeper(lease).map_or(LeaseTime::default(), |it| it.row.renewed_at);
         Some(Holder {
             owner: lease.owner.clone(),
             mode: lease.mode,
             token: held.token,
             granted_at: held.granted_at,
             since_wall_ms: held.since_wall_ms,
-            renewed_at: held.renewed_at.max(session_renewed_at),
-            deadline: earlier(lease.deadline(), session.map(|session| session.deadline)),
+            renewed_at: held.renewed_at.max(session_renewed_at).max(holder_renewed_at),
+            deadline: earlier(
+                lease.deadline(),
+                session.map(|it| it.deadline).or_else(|| self.kept_until(lease)),
+            ),
             metadata: lease.metadata.clone(),
             in_session: lease.session_id().is_some(),
         })
@@ -408,7 +413,7 @@ impl Machine {
         })
     }
 
-    fn position_of(&self, lease: &Lease) -> u64 {
+    pub(crate) fn position_of(&self, lease: &Lease) -> u64 {
         let LeaseState::Waiting(waiting) = &lease.state else { return 0 };
         let lock = self.table.locks.get(&lease.name);
         lock.map_or(0, |lock| self.position(lock, waiting.ticket))
@@ -421,7 +426,10 @@ impl Machine {
         let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
         let ttl_ms = match lease.term {
             LeaseTerm::Ttl(ttl) => Some(ttl.ms()),
-            LeaseTerm::Forever => lease.attached().and_then(|it| it.ttl).map(PayloadTtl::ms),
+            LeaseTerm::Forever => match lease.attached() {
+                Some(attached) => attached.ttl.map(PayloadTtl::ms),
+                None => self.holder_ttl(lease).map(HolderTtl::ms),
+            },
             LeaseTerm::Session(_) => session.map(|session| session.ttl.ms()),
         };
         Some(Box::new(Grant {
@@ -434,7 +442,10 @@ impl Machine {
             ttl_ms,
             granted_at: held.granted_at,
             waited_ms: held.granted_at.ms_since(lease.acquired_at),
-            deadline: earlier(lease.deadline(), session.map(|session| session.deadline)),
+            deadline: earlier(
+                lease.deadline(),
+                session.map(|it| it.deadline).or_else(|| self.kept_until(lease)),
+            ),
             metadata: lease.metadata.clone(),
         }))
     }

@@ -19,6 +19,9 @@ const BLOCK_MIN: usize = 64;
 /// Tickets of one rank differ only in these low bits.
 const RANK_BITS: u32 = 56;
 
+/// The first ticket of a request that overrides, from level 6 on. Take-overs get the tickets before it, the newest the lowest.
+pub(crate) const TICKET_OF_OVERRIDES: u64 = 1 << (RANK_BITS - 1);
+
 /// Before which others a waiter stands.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rank {
@@ -106,6 +109,12 @@ impl Queue {
         // The last of these blocks may have later tickets alone, and then the one before it has not.
         let last = blocks.rev().find_map(|(_, block)| block.range(..end).next_back());
         last.map_or(0, |(ticket, _)| ticket.saturating_add(1)).max(first)
+    }
+
+    /// A ticket before those of all waiters. `None` if a waiter from before level 6 has the lowest one.
+    pub(crate) fn front_ticket(&self) -> Option<u64> {
+        let first = self.iter().next().map_or(u64::MAX, |(ticket, _)| ticket);
+        first.min(TICKET_OF_OVERRIDES).checked_sub(1)
     }
 
     /// Inserts a waiter. Returns `false` and changes nothing if the ticket is taken.

@@ -7,11 +7,11 @@
 
 use crate::command::{Claim, Mode};
 use crate::ids::{LeaseId, SessionId, Token};
+use crate::lease::{Held, LeaseState, More};
 use crate::lock_request::LockRequest;
 use crate::locks::{Lock, Named};
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{Outcome, Ruling};
-use crate::table::{Held, LeaseState, More};
 
 impl Machine {
     /// The lease by which the session already holds the lock of the claim in its mode.

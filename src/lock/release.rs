@@ -6,6 +6,7 @@ use crate::command::ForceTarget;
 use crate::event::EventKind;
 use crate::history::{PastEnd, PastGrant};
 use crate::ids::{LeaseId, LockName, Reason};
+use crate::lease::LeaseState;
 use crate::level::{
     LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHOSEN_CLOSING, LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS,
     LEVEL_OF_NAMED_OPENING, LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
@@ -13,14 +14,13 @@ use crate::level::{
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
 use crate::requests::{Answer, RememberedEnd};
-use crate::table::{LeaseState, Seat};
+use crate::table::Seat;
 use crate::time::LockDelay;
 use crate::usage::Counted;
 
 impl Machine {
     /// Moves the deadline, never to an earlier moment (P3). A renewal also claims an unclaimed
-    /// grant. It proves that the client of a session is alive, so it renews the lease's session
-    /// too.
+    /// grant. It proves that the client is alive, so it renews the lease's session or named holder too.
     pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
         let clock = self.clock;
         let Some(lease) = self.table.leases.get_mut(&lease_id) else {
@@ -28,6 +28,7 @@ impl Machine {
         };
         let own_deadline = lease.own_deadline(clock);
         let session_id = lease.session_id();
+        let is_named = lease.holder().is_some();
         let LeaseState::Held(held) = &mut lease.state else {
             return Err(Rejection::LeaseWaiting);
         };
@@ -40,6 +41,9 @@ impl Machine {
         }
         if let Some(session_id) = session_id {
             self.extend_session(session_id);
+        }
+        if is_named {
+            self.note_use(lease_id);
         }
         Ok(self.grant(lease_id).map_or(Outcome::Done, Outcome::Renewed))
     }
@@ -98,7 +102,7 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Outcome {
         let replaces = self.decides_alone(name, target, step);
-        let taken = self.forced_out(name, target, step);
+        let taken = self.forced_out(name, target, step.level);
         let remained = taken.iter().map(|it| self.relied_on_until(*it, step.level)).max();
         let chosen = lock_delay.map(|delay| self.clock.plus_ms(delay.ms()));
         let closed_until = chosen.or(remained).unwrap_or(self.clock);
@@ -136,7 +140,12 @@ impl Machine {
     }
 
     /// The leases that a force release ends, in token order.
-    fn forced_out(&self, name: &LockName, target: ForceTarget, step: &ApplyStep) -> Vec<LeaseId> {
+    pub(crate) fn forced_out(
+        &self,
+        name: &LockName,
+        target: ForceTarget,
+        level: u16,
+    ) -> Vec<LeaseId> {
         let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
         let mut leases: Vec<LeaseId> = Vec::new();
         match target {
@@ -145,7 +154,7 @@ impl Machine {
                 leases.extend(first.into_iter().flat_map(|id| self.leases_of_grant(token, id)));
             }
             ForceTarget::All => {
-                let is_bounded = step.level >= LEVEL_OF_BOUNDED_STEPS;
+                let is_bounded = level >= LEVEL_OF_BOUNDED_STEPS;
                 let limit =
                     if is_bounded { self.limits.forced_per_command_max } else { usize::MAX };
                 for (token, id) in self.table.holders(lock) {
@@ -200,11 +209,15 @@ impl Machine {
             self.sessions.leave(session_id, lease_id);
         }
         let token = lease.token();
-        // Only leases of one session can share a grant.
-        let goes_on = lease.session_id().and(token).is_some_and(|token| {
-            let lock = self.table.locks.at(lease.lock);
-            lock.is_some_and(|lock| lock.holders.get(token).is_some())
-        });
+        if let Some(link) = lease.link() {
+            self.note_end(link, &lease, how);
+        }
+        let may_share = lease.session_id().is_some() || lease.holder().is_some();
+        let goes_on = may_share
+            && token.is_some_and(|token| {
+                let lock = self.table.locks.at(lease.lock);
+                lock.is_some_and(|lock| lock.holders.get(token).is_some())
+            });
         let mut closes_until = lease.delay_end(how, self.clock, step.level);
         let mut placeholder_until = None;
         match lease.minimum_end(how, step.level).filter(|end| *end > self.clock) {
@@ -232,7 +245,9 @@ impl Machine {
             end: RememberedEnd::Lease(ended.clone()),
         };
         self.memory.remember(answer, &self.limits, &mut self.changes);
-        if !goes_on {
+        if goes_on {
+            self.leave_grant(lease_id, &lease, step);
+        } else {
             self.announce_end(&lease, &ended, reason, step);
             if let Some(until) = placeholder_until {
                 self.grant_placeholder(lease_id, &lease, account, until, step);

@@ -13,12 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::by_id::ById;
 use crate::changes::Changes;
 use crate::chunks::Chunks;
+use crate::command::named::{AcquireWith, HolderId, LeaseKind};
 use crate::command::{Acquire, AcquireAs, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
 use crate::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
+use crate::lease::earlier;
 use crate::limits::{Limits, count};
 use crate::outcome::{EndReason, Ended};
 use crate::row_key::RowKey;
-use crate::table::earlier;
 use crate::terms::Passes;
 use crate::time::{LeaseTime, MaxHold, MinHold};
 
@@ -279,6 +280,11 @@ impl Fingerprint {
         }
     }
 
+    fn holder(&mut self, id: &HolderId) {
+        self.bytes(&id.identity.map_or(0, |identity| identity.0).to_le_bytes());
+        self.text(id.name.as_str());
+    }
+
     fn metadata(&mut self, metadata: &Metadata) {
         for (key, value) in metadata.entries() {
             self.text(key);
@@ -342,9 +348,27 @@ pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireAs) -> u64 {
     print.0
 }
 
-/// Equal for two hand-overs of the same lease to the same owner.
-pub(crate) fn hand_over_fingerprint(hand_over: &HandOver) -> u64 {
+/// Equal for two requests of the same holder. One for kept leases may change all but its locks.
+pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireWith) -> u64 {
+    let mut print = Fingerprint::new(5);
+    if let Some(holder) = &with.holder {
+        print.holder(&holder.id);
+    }
+    if matches!(with.holder.as_ref().map(|holder| holder.kind), Some(LeaseKind::Kept { .. })) {
+        with.asked.request.claims.iter().for_each(|claim| print.text(claim.name.as_str()));
+    } else {
+        print.number(without_holder);
+        print.bytes(&[u8::from(with.take_over.is_some())]);
+    }
+    print.0
+}
+
+/// Equal for two hand-overs of the same lease to the same owner and holder.
+pub(crate) fn hand_over_fingerprint(hand_over: &HandOver, holder: Option<&HolderId>) -> u64 {
     let mut print = Fingerprint::new(4);
+    if let Some(holder) = holder {
+        print.holder(holder);
+    }
     print.bytes(&hand_over.lease_id.0.to_le_bytes());
     print.text(hand_over.owner.as_str());
     print.term(hand_over.term);

@@ -2,10 +2,11 @@
 
 use alloc::vec::Vec;
 
+use crate::command::named::{HolderId, NewHolderTtl};
 use crate::ids::{LeaseId, Revision, SessionId, Token};
+use crate::lease::{Lease, LeaseState};
 use crate::limits::{TOKEN_JUMP, TOKENS_AFTER_RESTORE_MIN};
 use crate::machine::{ApplyStep, Machine};
-use crate::table::{Lease, LeaseState};
 
 impl Machine {
     /// Prepares the state of a backup for use, whatever happened since the backup:
@@ -15,7 +16,7 @@ impl Machine {
     /// - Revisions jump ahead by the new token ceiling, so that a watcher of the old cluster
     ///   learns of a gap. A second restore has to name a higher `above`, so its revisions are
     ///   higher as well.
-    /// - Every claimed grant and every session gets its whole TTL again, because the client may
+    /// - Every claimed grant, every session and every named holder gets its whole TTL again, because the client may
     ///   have renewed it after the backup (P3).
     /// - The records of the old cluster are deleted, because they describe other nodes.
     ///
@@ -44,6 +45,12 @@ impl Machine {
         for session_id in sessions {
             self.extend_session(session_id);
         }
+        let holders: Vec<HolderId> = self.table.named.keys().cloned().collect();
+        for id in &holders {
+            self.extend_holder(id, NewHolderTtl::Keep);
+        }
+        // No lease began or ended.
+        self.untended.clear();
         Some(self.token_last)
     }
 }

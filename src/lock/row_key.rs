@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::named::HolderId;
 use crate::ids::{LeaseId, LockName, RecordKey, Revision, SessionId, Token};
 use crate::time::LeaseTime;
 use crate::usage::Counted;
@@ -44,6 +45,10 @@ pub enum RowKey {
     Build(LockName),
     /// Locks below a prefix whose waiters wait for an `Advance`, because a freeze has ended.
     Thaw(LockName),
+    /// A named holder.
+    Holder(HolderId),
+    /// The account that a named holder counts for.
+    HolderAccount(HolderId),
 }
 
 impl RowKey {
@@ -52,6 +57,7 @@ impl RowKey {
             Counted::Lease(lease_id) => Self::LeaseAccount(*lease_id),
             Counted::Session(session_id) => Self::SessionAccount(*session_id),
             Counted::Closed(name) => Self::ClosedAccount(name.clone()),
+            Counted::Holder(id) => Self::HolderAccount(id.clone()),
             Counted::Value(name) => Self::ValueAccount(name.clone()),
         }
     }

@@ -9,10 +9,10 @@ use core::ops::ControlFlow;
 use crate::command::Mode;
 use crate::history::{HistoryPage, PastEnd, PastGrant};
 use crate::ids::{LeaseId, LockName, Token};
+use crate::lease::LeaseState;
 use crate::machine::Machine;
 use crate::outcome::EndReason;
 use crate::slab::Place;
-use crate::table::LeaseState;
 
 /// A question for the grants of one lock. It is answered part by part, because no log entry can be
 /// applied meanwhile.

@@ -30,9 +30,7 @@ impl Machine {
             return self.shown_session(first).map(Outcome::SessionOpened);
         }
         self.may_remember(open.request_id)?;
-        if self.sessions.open.len() >= self.limits.sessions_max {
-            return Err(Rejection::SessionsFull { limit: count(self.limits.sessions_max) });
-        }
+        self.sessions_have_room()?;
         let session = Session {
             owner: open.owner.clone(),
             metadata: open.metadata.clone(),
@@ -118,6 +116,19 @@ impl Machine {
 
     pub(crate) fn session_lease_count(&self, session_id: SessionId) -> usize {
         self.sessions.open.get(&session_id).map_or(0, |opened| opened.leases.len())
+    }
+
+    /// Open sessions and named holders, which count as sessions.
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.open.len().saturating_add(self.table.named.len())
+    }
+
+    /// Rejects a session or a named holder beyond the limit of the cluster.
+    pub(crate) fn sessions_have_room(&self) -> Result<(), Rejection> {
+        if self.session_count() >= self.limits.sessions_max {
+            return Err(Rejection::SessionsFull { limit: count(self.limits.sessions_max) });
+        }
+        Ok(())
     }
 
     /// Rejects leases beyond the limit of the session.

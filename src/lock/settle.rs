@@ -9,14 +9,14 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::acquire::HowGranted;
-use crate::ids::{LeaseId, LockName};
+use crate::ids::{LeaseId, LockName, Token};
+use crate::lease::{Held, LeaseState};
 use crate::level::LEVEL_OF_JOINT_CLAIMS;
 use crate::limits::{GRACE_MS_DEFAULT, count};
 use crate::locks::Lock;
 use crate::machine::{ApplyStep, Machine};
 use crate::row_key::RowKey;
 use crate::slab::Place;
-use crate::table::{Held, LeaseState};
 
 impl Machine {
     /// Continues with locks whose next waiters were put off, the longest first.
@@ -74,40 +74,53 @@ impl Machine {
         // Once there is no room, the next waiter is not even looked at.
         let mut is_put_off = step.room.is_used_up && self.table.is_awaited(lock);
         while !is_put_off && let Some(lease_id) = self.next_in_line(lock, None) {
-            let together = self.table.group(lease_id).cloned();
-            let lease = self.table.leases.get(&lease_id);
-            let is_any = lease.and_then(|lease| lease.terms()).is_some_and(|terms| terms.is_any);
+            let together = self.table.group(lease_id);
+            let Some(lease) = self.table.leases.get(&lease_id) else { break };
+            let is_any = lease.terms().is_some_and(|terms| terms.is_any);
             // A request for any of several locks leaves the other queues, which costs as much as to get all.
-            let size = together.as_ref().map_or(1, Vec::len);
-            if !step.room.take(size) {
+            let size = together.map_or(1, Vec::len);
+            if !step.room.take(size.saturating_add(self.follower_count(lease))) {
                 is_put_off = true;
                 break;
             }
             // Without tokens nothing can be granted, so the waiter keeps its place.
-            if !together.as_ref().is_none_or(|all| is_any || self.are_next(all))
+            if !together.is_none_or(|all| is_any || self.are_next(all))
                 || self.tokens_left() < count(if is_any { 1 } else { size })
             {
                 break;
             }
-            let attached = self.table.attached.contains(&self.stands_for(lease_id));
-            match together {
-                None => self.grant_waiter(lease_id, attached, false, step),
-                Some(all) if is_any => {
-                    others.extend(self.grant_any(lease_id, &all, attached, step));
-                }
-                Some(all) => {
-                    for id in all {
-                        let lease = self.table.leases.get(&id);
-                        others.extend(lease.map(|lease| (lease.lock, lease.name.clone())));
-                        self.grant_waiter(id, attached, true, step);
-                    }
-                    others.retain(|(other, _)| *other != lock);
-                }
+            let is_joint = together.is_some() && !is_any;
+            others.extend(self.grant_request(lease_id, step));
+            if is_joint {
+                others.retain(|(other, _)| *other != lock);
             }
         }
         self.put_off(lock, name, is_put_off);
         self.forget_if_idle(lock, name);
         others
+    }
+
+    /// Grants a waiter its lock, and the others that its request needs. If the request is for several locks, returns those
+    /// whose queues it has left; the caller settles them.
+    pub(crate) fn grant_request(
+        &mut self,
+        lease_id: LeaseId,
+        step: &mut ApplyStep,
+    ) -> Vec<(Place, LockName)> {
+        let Some(all) = self.table.group(lease_id).cloned() else {
+            self.grant_waiter(lease_id, self.table.attached.contains(&lease_id), false, step);
+            return Vec::new();
+        };
+        let attached = self.table.attached.contains(&self.stands_for(lease_id));
+        if self.table.all_of(lease_id).is_none() {
+            return self.grant_any(lease_id, &all, attached, step);
+        }
+        let mut left = Vec::new();
+        for id in all {
+            left.extend(self.table.leases.get(&id).map(|lease| (lease.lock, lease.name.clone())));
+            self.grant_waiter(id, attached, true, step);
+        }
+        left
     }
 
     /// Notes whether the next waiters of the lock wait for an `Advance`.
@@ -146,26 +159,30 @@ impl Machine {
         in_group: bool,
         step: &mut ApplyStep,
     ) {
-        let Some(token) = self.next_token() else { return };
-        // The insert below reuses the place that this remove frees, so the lease's deadline and
-        // mark stay valid.
-        let place = self.table.leases.find(lease_id);
-        let Some(mut lease) = self.table.remove(lease_id) else { return };
+        let Some(lease) = self.table.leases.get(&lease_id) else { return };
+        let is_named = lease.holder().is_some();
+        let is_background = lease.is_background();
         // The client of a request for several locks learns of its grants by an attach. Until then, a lock whose lease is all
         // that is left of them must not stay held.
         let grace_ms = match (attached, in_group && step.level >= LEVEL_OF_JOINT_CLAIMS) {
+            _ if is_background => None,
             (false, _) => Some(lease.grace.ms()),
             (true, true) => Some(lease.grace.ms().max(GRACE_MS_DEFAULT)),
             (true, false) => None,
         };
-        lease.state = LeaseState::Held(Held {
+        let held = Held {
             claim_until: grace_ms.map(|grace_ms| Box::new(self.clock.plus_ms(grace_ms))),
-            ..self.fresh_hold(token, lease.term, lease.terms(), step)
-        });
-        let entered = self.table.insert(lease_id, lease);
-        debug_assert!(entered, "a grantable waiter found no place among the holders");
-        debug_assert_eq!(self.table.leases.find(lease_id), place, "its deadline would be lost");
-        self.lease_changed(lease_id);
+            ..self.fresh_hold(Token::default(), lease.term, lease.terms(), step)
+        };
+        if is_named && self.join_waiter(lease_id, step) {
+            return;
+        }
+        let Some(token) = self.next_token() else { return };
+        self.rewrite(lease_id, |lease| lease.state = LeaseState::Held(Held { token, ..held }));
+        if is_named {
+            self.note_use(lease_id);
+        }
+        let attached = attached || is_background;
         if let Some(grant) = self.grant(lease_id) {
             self.announce_grant(grant, HowGranted { attached, queued: true, in_group }, step);
         }

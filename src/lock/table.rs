@@ -3,269 +3,17 @@
 //! The table keeps its own parts consistent: each lease, its lock's holders or queue, and the
 //! counters. The rules that call it update deadlines, sessions and rows.
 
-use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::{Deref, DerefMut};
 
-use serde::{Deserialize, Serialize};
-
 use crate::by_id::ById;
-use crate::command::{Claim, LeaseTerm, Mode};
 use crate::cover::Cover;
-use crate::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
-use crate::level::LEVEL_OF_UNCLAIMED_GRANTS;
+use crate::holder_table::NamedHolders;
+use crate::ids::{LeaseId, Token};
+use crate::lease::{Lease, LeaseState, More};
 use crate::locks::{Lock, LockTable};
-use crate::outcome::EndReason;
 use crate::slab::{NOWHERE, Place};
-use crate::terms::Terms;
-use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
-
-/// One claim on one lock. Persisted as a row: a change of its shape needs a new row version. There
-/// may be millions, so rarely used fields are boxed, which no byte of the row shows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    pub(crate) name: LockName,
-    pub(crate) owner: Owner,
-    pub(crate) metadata: Metadata,
-    pub(crate) mode: Mode,
-    pub(crate) term: LeaseTerm,
-    pub(crate) grace: Grace,
-    pub(crate) request_id: Option<Box<RequestId>>,
-    pub(crate) fingerprint: u64,
-    pub(crate) acquired_at: LeaseTime,
-    pub(crate) lock_delay: LockDelay,
-    pub(crate) more: Option<Box<More>>,
-    pub(crate) state: LeaseState,
-}
-
-/// Extra data of a lease that belongs to a request for several locks or with terms, or that holds with a payload.
-/// Persisted within its lease: append variants, never reorder them.
-///
-/// While a request for several locks waits, its first lease represents all of them: only that one
-/// has a deadline and is attached or detached.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum More {
-    /// In the first lease of a request: all its leases, in the order of the request.
-    First(Vec<LeaseId>),
-    /// In the other leases: the first lease.
-    Member(LeaseId),
-    /// In a lease that holds with a payload. Such a lease has no term, no session and no request
-    /// id, and never waits.
-    Payload(Attached),
-    /// In the leases of a request with terms.
-    Terms(Box<WithTerms>),
-    /// In a lease that keeps a part of a lock for the rest of a minimum hold, since level 6.
-    Placeholder,
-}
-
-impl More {
-    /// For a lease with these terms, which belongs to a request for several locks if `together` says so.
-    pub(crate) fn with(terms: &Terms, together: Option<Self>) -> Self {
-        Self::Terms(Box::new(WithTerms { terms: terms.clone(), together }))
-    }
-}
-
-/// The terms of a lease. Persisted within it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WithTerms {
-    pub(crate) terms: Terms,
-    /// [`More::First`] or [`More::Member`] if the request is for several locks.
-    pub(crate) together: Option<More>,
-}
-
-/// The payload with which a lock is held. Persisted within its lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Attached {
-    pub(crate) payload: Payload,
-    /// Starts at 1 and increases with each write.
-    pub(crate) version: u32,
-    /// The TTL that a client last asked for. A restored state starts it again.
-    pub(crate) ttl: Option<PayloadTtl>,
-}
-
-/// Whether a lease waits or holds. Persisted within its lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LeaseState {
-    Waiting(Waiting),
-    Held(Held),
-}
-
-/// A place in the queue. Persisted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Waiting {
-    pub(crate) ticket: u64,
-    pub(crate) wait_until: LeaseTime,
-    /// Set while the waiter is detached.
-    pub(crate) grace_until: Option<LeaseTime>,
-}
-
-/// A grant. Persisted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Held {
-    pub(crate) token: Token,
-    pub(crate) granted_at: LeaseTime,
-    pub(crate) since_wall_ms: u64,
-    pub(crate) renewed_at: LeaseTime,
-    /// The lease's own deadline; `None` for a lease of a session or without expiry.
-    pub(crate) expires_at: Option<LeaseTime>,
-    /// Set while the grant is unclaimed: the waiter was detached and has not come back yet.
-    pub(crate) claim_until: Option<Box<LeaseTime>>,
-}
-
-impl Lease {
-    /// When the lease ends by itself. Ignores the deadline of its session.
-    pub(crate) fn deadline(&self) -> Option<LeaseTime> {
-        match &self.state {
-            LeaseState::Waiting(_) if self.is_member() => None,
-            LeaseState::Waiting(waiting) => earlier(Some(waiting.wait_until), waiting.grace_until),
-            LeaseState::Held(held) => {
-                earlier(held.expires_at, held.claim_until.as_deref().copied())
-            }
-        }
-    }
-
-    /// Whether `other` may be another lease of the same grant: from the same session, in the same
-    /// mode, and without permits.
-    fn shares(&self, other: &Self) -> bool {
-        !matches!(self.mode, Mode::Permits(_))
-            && self.mode == other.mode
-            && self.session_id().is_some()
-            && self.session_id() == other.session_id()
-    }
-
-    /// What the lease of a request for several locks knows of the others.
-    pub(crate) fn together(&self) -> Option<&More> {
-        match self.more.as_deref()? {
-            More::Terms(with) => with.together.as_ref(),
-            together @ (More::First(_) | More::Member(_)) => Some(together),
-            More::Payload(_) | More::Placeholder => None,
-        }
-    }
-
-    /// Whether another lease represents this one while it waits.
-    pub(crate) fn is_member(&self) -> bool {
-        matches!(self.together(), Some(More::Member(_)))
-    }
-
-    /// Whether it stands for a request that needs all of several locks.
-    fn is_joint(&self) -> bool {
-        matches!(self.together(), Some(More::First(_)))
-            && !self.terms().is_some_and(|terms| terms.is_any)
-    }
-
-    /// What the request of the lease asked for besides the lock.
-    pub(crate) fn terms(&self) -> Option<&Terms> {
-        let More::Terms(with) = self.more.as_deref()? else { return None };
-        Some(&with.terms)
-    }
-
-    /// The names that a freeze leaves open.
-    pub(crate) fn except(&self) -> &[LockName] {
-        self.terms().map_or(&[], |terms| terms.except.as_slice())
-    }
-
-    /// The build number and ticket of a waiter with a build.
-    fn waiting_build(&self) -> Option<(u64, u64)> {
-        let LeaseState::Waiting(waiting) = &self.state else { return None };
-        Some((self.terms()?.build?, waiting.ticket))
-    }
-
-    /// The ticket of a waiter that may pass a freeze.
-    fn passing(&self) -> Option<u64> {
-        let LeaseState::Waiting(waiting) = &self.state else { return None };
-        self.terms()?.passes.as_ref().map(|_| waiting.ticket)
-    }
-
-    /// The payload with which it holds the lock, if there is one.
-    pub(crate) fn attached(&self) -> Option<&Attached> {
-        let More::Payload(attached) = self.more.as_deref()? else { return None };
-        Some(attached)
-    }
-
-    fn payload_bytes(&self) -> usize {
-        self.attached().map_or(0, |attached| attached.payload.as_bytes().len())
-    }
-
-    /// The deadline of the lease if it were granted or renewed now; `None` for a lease of a session or without
-    /// expiry.
-    pub(crate) fn own_deadline(&self, now: LeaseTime) -> Option<LeaseTime> {
-        if let Some(attached) = self.attached() {
-            return attached.ttl.map(|ttl| now.plus_ms(ttl.ms()));
-        }
-        let granted_at = match &self.state {
-            LeaseState::Held(held) => held.granted_at,
-            LeaseState::Waiting(_) => now,
-        };
-        earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
-    }
-
-    /// The grant of the lease, if a client may be at work under it.
-    fn used_grant(&self, level: u16) -> Option<&Held> {
-        let LeaseState::Held(held) = &self.state else { return None };
-        (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
-    }
-
-    /// When the lock-delay is over, if the lease ends like this now and that causes one.
-    pub(crate) fn delay_end(
-        &self,
-        how: EndReason,
-        now: LeaseTime,
-        level: u16,
-    ) -> Option<LeaseTime> {
-        let is_lost = how.loses_the_holder() && self.used_grant(level).is_some();
-        is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
-    }
-
-    /// When the minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
-    pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
-        let min_hold = self.terms()?.min_hold?;
-        let held = self.used_grant(level)?;
-        let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
-        (lets_go || how.loses_the_holder()).then(|| held.granted_at.plus_ms(min_hold.ms()))
-    }
-
-    /// The claim of a lease that takes the place of this one.
-    pub(crate) fn claim_for(&self, lease_id: LeaseId) -> Claim {
-        Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
-    }
-
-    /// How long the lease has held its lock.
-    pub(crate) fn held_for_ms(&self, now: LeaseTime) -> u64 {
-        let LeaseState::Held(held) = &self.state else { return 0 };
-        now.ms_since(held.granted_at)
-    }
-
-    /// The id of the request that created it.
-    pub(crate) fn request_id(&self) -> Option<RequestId> {
-        self.request_id.as_deref().copied()
-    }
-
-    pub(crate) fn session_id(&self) -> Option<SessionId> {
-        let LeaseTerm::Session(session_id) = self.term else { return None };
-        Some(session_id)
-    }
-
-    pub(crate) fn token(&self) -> Option<Token> {
-        let LeaseState::Held(held) = &self.state else { return None };
-        Some(held.token)
-    }
-}
-
-/// The earlier of two deadlines. `None` is later than every deadline.
-pub(crate) fn earlier(a: Option<LeaseTime>, b: Option<LeaseTime>) -> Option<LeaseTime> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (only, None) | (None, only) => only,
-    }
-}
-
-/// The deadline of a lease that is granted or renewed now; `None` for one of a session or without
-/// expiry.
-pub(crate) fn own_deadline(term: LeaseTerm, now: LeaseTime) -> Option<LeaseTime> {
-    let LeaseTerm::Ttl(ttl) = term else { return None };
-    Some(now.plus_ms(ttl.ms()))
-}
 
 /// A lease, and the place of its lock.
 #[derive(Debug, Clone)]
@@ -300,9 +48,10 @@ pub(crate) struct Table {
     pub(crate) attached: BTreeSet<LeaseId>,
     /// The first leases of requests that wait for all of several locks.
     pub(crate) joint: BTreeSet<LeaseId>,
-    /// For a grant that one session holds by several leases: all its leases except the one with the
+    /// For a grant that one session or named holder has by several leases: all its leases except the one with the
     /// lowest id, which is among the holders.
     pub(crate) shares: BTreeMap<Token, BTreeSet<LeaseId>>,
+    pub(crate) named: NamedHolders,
     /// What the freezes cover.
     pub(crate) cover: Cover,
     pub(crate) waiting_count: usize,
@@ -349,6 +98,11 @@ impl Table {
             return false;
         }
         lock.join_pool(lease.mode);
+        if let Some(link) = lease.link()
+            && let Some(holder) = self.named.get_mut(&link.holder)
+        {
+            holder.insert(lease_id, &lease.name, lease.standing(), link.role);
+        }
         if let Some((build, ticket)) = lease.waiting_build() {
             lock.change_builds(|builds| builds.waiting.insert((build, ticket)));
         }
@@ -357,9 +111,9 @@ impl Table {
         }
         self.payload_bytes = self.payload_bytes.saturating_add(lease.payload_bytes());
         match &lease.state {
-            LeaseState::Waiting(waiting) => {
+            LeaseState::Waiting(_) => {
                 self.waiting_count = self.waiting_count.saturating_add(1);
-                if waiting.grace_until.is_none() && !lease.is_member() {
+                if lease.is_attached() {
                     self.attached.insert(lease_id);
                 }
                 if lease.is_joint() {
@@ -386,6 +140,11 @@ impl Table {
             && let (Some(covered), Some(token)) = (lease.name.frozen(), lease.token())
         {
             self.cover.remove(token, covered, lease.except());
+        }
+        if let Some(link) = lease.link()
+            && let Some(holder) = self.named.get_mut(&link.holder)
+        {
+            holder.remove(lease_id, &lease.name, lease.standing(), link.role);
         }
         let mut lock = self.locks.at_mut(lease.lock);
         if let Some(lock) = &mut lock {
@@ -448,7 +207,7 @@ impl Table {
         let first = match self.leases.get(&lease_id)?.together()? {
             More::First(all) => return Some(all),
             More::Member(first) => first,
-            More::Payload(_) | More::Terms(_) | More::Placeholder => return None,
+            More::Payload(_) | More::Terms(_) | More::Placeholder | More::Named(_) => return None,
         };
         let More::First(all) = self.leases.get(first)?.together()? else { return None };
         Some(all)

@@ -36,6 +36,14 @@ pub fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Checks the bounds of a duration.
+fn within<T: TryFrom<u64>>(what: &str, min: u64, max: u64, ms: u64) -> Result<T, Invalid> {
+    match T::try_from(ms) {
+        Ok(known) if (min..=max).contains(&ms) => Ok(known),
+        _ => Err(Invalid(format!("{what} is {min} to {max} milliseconds, not {ms}"))),
+    }
+}
+
 macro_rules! bounded_ms {
     ($name:ident($inner:ty), $what:literal, $min:expr, $max:expr, $doc:literal) => {
         #[doc = $doc]
@@ -49,13 +57,7 @@ macro_rules! bounded_ms {
         impl $name {
             /// Checks the bounds; `ms` is in milliseconds.
             pub fn new(ms: u64) -> Result<Self, Invalid> {
-                match <$inner>::try_from(ms) {
-                    Ok(known) if ($min..=$max).contains(&ms) => Ok(Self(known)),
-                    _ => Err(Invalid(format!(
-                        "{} is {} to {} milliseconds, not {ms}",
-                        $what, $min, $max
-                    ))),
-                }
+                within($what, $min, $max, ms).map(Self)
             }
 
             /// The duration in milliseconds.
@@ -125,12 +127,34 @@ bounded_ms!(
 );
 
 bounded_ms!(
-    MaxHold(u64),
-    "max_hold_ms",
-    limits::MAX_HOLD_MS_MIN,
-    limits::MAX_HOLD_MS_MAX,
-    "After how long a grant ends, however often it is renewed."
+    HolderTtl(u64),
+    "ttl_ms",
+    limits::TTL_MS_MIN,
+    limits::HOLDER_TTL_MS_MAX,
+    "How long a named holder lives without a use of its name."
 );
+
+/// After how long a grant ends, however often it is renewed. Decoding accepts any time, because edits of a lease add up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct MaxHold(u64);
+
+impl MaxHold {
+    /// Checks the bounds; `ms` is in milliseconds.
+    pub fn new(ms: u64) -> Result<Self, Invalid> {
+        within("max_hold_ms", limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX, ms).map(Self)
+    }
+
+    /// The duration in milliseconds.
+    pub fn ms(self) -> u64 {
+        self.0
+    }
+
+    /// The longest hold of a grant that goes on for this long from `now`, rounded up.
+    pub(crate) fn after(self, granted_at: LeaseTime, now: LeaseTime) -> Self {
+        Self(self.0.saturating_add(now.0.saturating_sub(granted_at.0).div_ceil(1000)))
+    }
+}
+
 bounded_ms!(
     MinHold(u32),
     "min_hold_ms",

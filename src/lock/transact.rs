@@ -13,12 +13,15 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+use crate::command::named::HOLDER_KEY;
 use crate::command::{
     self, Change, Claim, Expect, LeaseTerm, Message, Mode, NewTtl, Put, Transact,
 };
 use crate::effect::Effect;
 use crate::event::EventKind;
+use crate::holder_table::Link;
 use crate::ids::{LeaseId, LockName, Metadata, Payload, Subject, Token};
+use crate::lease::{Attached, Held, Lease, LeaseState, More};
 use crate::level::{LEVEL_OF_COVERED_KEYS, LEVEL_OF_LONG_TRANSACTIONS, LEVEL_OF_TURNS};
 use crate::limits::{
     EDGES_PASSED_MAX, MESSAGES_PER_TRANSACT_MAX, STEPS_PER_TRANSACT_MAX,
@@ -29,7 +32,6 @@ use crate::locks::Lock;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Found, Outcome, Rejection, Ruling, StepDone};
 use crate::slab::Place;
-use crate::table::{Attached, Held, Lease, LeaseState, More};
 use crate::time::{LeaseTime, LockDelay, PayloadTtl};
 use crate::turns::Turn;
 
@@ -128,7 +130,13 @@ impl Transact {
 }
 
 impl Machine {
-    pub(crate) fn transact(&mut self, transact: &Transact, step: &mut ApplyStep) -> Ruling {
+    /// `link` binds the new grants to a named holder.
+    pub(crate) fn transact(
+        &mut self,
+        transact: &Transact,
+        link: Option<&Link>,
+        step: &mut ApplyStep,
+    ) -> Ruling {
         let plan = self.decide_steps(transact, step.level)?;
         let grants =
             plan.iter().filter(|planned| matches!(planned.effect, Effect::Grant(_))).count();
@@ -137,7 +145,7 @@ impl Machine {
         for (asked, planned) in transact.steps.iter().zip(plan) {
             done.push(match (planned.effect, planned.lease_id) {
                 (Effect::Grant(put), overwrites) => {
-                    self.put(&asked.name, put, overwrites, grants > 1, step)
+                    self.put(&asked.name, put, overwrites, link, grants > 1, step)
                 }
                 (Effect::Write { payload, ttl }, Some(lease_id)) => {
                     self.write(lease_id, payload, ttl)
@@ -350,6 +358,7 @@ impl Machine {
         name: &LockName,
         put: &Put,
         overwrites: Option<LeaseId>,
+        link: Option<&Link>,
         in_group: bool,
         step: &mut ApplyStep,
     ) -> StepDone {
@@ -369,8 +378,11 @@ impl Machine {
             mode: Mode::Exclusive,
             lock_delay: LockDelay::NONE,
         };
-        let metadata = Metadata::default();
-        let request = LockRequest::plain(claim, &put.owner, &metadata);
+        let shown =
+            |link: &Link| Metadata::default().with(HOLDER_KEY, link.holder.name.as_str()).ok();
+        let metadata = link.and_then(shown).unwrap_or_default();
+        let request =
+            LockRequest { link: link.cloned(), ..LockRequest::plain(claim, &put.owner, &metadata) };
         self.begin_grant(&request, Some(More::Payload(attached)), held, in_group, step);
         StepDone::Granted(token)
     }
@@ -382,7 +394,7 @@ impl Machine {
         let before = until(seat);
         let lease = &mut seat.lease;
         let (Some(More::Payload(attached)), LeaseState::Held(held)) =
-            (lease.more.as_deref_mut(), &mut lease.state)
+            (lease.more.as_deref_mut().and_then(More::unlinked), &mut lease.state)
         else {
             return StepDone::Unchanged;
         };

@@ -76,7 +76,8 @@ impl Machine {
             return None;
         }
         let is_frozen = |id: &LeaseId| {
-            self.table.leases.get(id).is_some_and(|it| self.table.is_frozen(&it.name, it.terms()))
+            let lease = self.table.leases.get(id);
+            lease.is_some_and(|it| self.table.is_frozen(&it.name, it.terms()) && !self.may_join(it))
         };
         let frozen = match self.table.all_of(lease_id) {
             Some(all) => all.iter().position(is_frozen),
@@ -125,11 +126,12 @@ impl Machine {
         lock.holders.compatible(mode).then_some(lease_id)
     }
 
-    /// Whether all these waiters are next at their locks. No freeze keeps them out.
+    /// Whether all these waiters are next at their locks, or their holder has these. No freeze keeps them out.
     pub(crate) fn are_next(&self, together: &[LeaseId]) -> bool {
         together.iter().all(|id| {
-            let lock = self.table.leases.get(id).map(|lease| lease.lock);
-            lock.and_then(|lock| self.next_in_line(lock, Some(*id))) == Some(*id)
+            self.table.leases.get(id).is_some_and(|lease| {
+                self.may_join(lease) || self.next_in_line(lease.lock, Some(*id)) == Some(*id)
+            })
         })
     }
 

@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
+use crate::command::named::HolderId;
 use crate::ids::{AccountId, LeaseId, LockName, SessionId, Subject};
 
 #[derive(Debug, Clone, Default)]
@@ -20,6 +21,8 @@ pub(crate) enum Counted {
     Closed(LockName),
     /// The value of this lock.
     Value(LockName),
+    /// A named holder, which counts as a session.
+    Holder(HolderId),
 }
 
 impl From<Subject> for Counted {
@@ -44,7 +47,7 @@ impl Usage {
     pub(crate) fn of(&mut self, counted: &Counted) -> &mut usize {
         match counted {
             Counted::Lease(_) => &mut self.leases,
-            Counted::Session(_) => &mut self.sessions,
+            Counted::Session(_) | Counted::Holder(_) => &mut self.sessions,
             Counted::Closed(_) => &mut self.closed,
             Counted::Value(_) => &mut self.values,
         }

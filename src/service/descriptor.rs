@@ -9,6 +9,7 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId, Value};
 use oarlock_core::limits::WAIT_MS_MAX;
+use oarlock_core::named::{AcquireWith, AsHolder, Edit, EditTarget, HolderId, LeaseKind};
 use oarlock_core::terms::Passes;
 
 use crate::auth::right::Verb;
@@ -115,17 +116,35 @@ impl<'a> Descriptor<'a> {
                 }
             }
             Command::Transact(it) => Self::transact(it),
-            Command::Charged(it) => match &it.request {
-                Chargeable::Acquire(it) => Self::acquire(it),
-                Chargeable::AcquireMany(it) => Self::acquire_many(it),
-                Chargeable::AcquireAs(it) => Self::acquire_as(it),
-                Chargeable::HandOver(it) => Self::hand_over(it),
-                Chargeable::OpenSession(it) => Self::open_session(it),
-                Chargeable::Transact(it) => Self::transact(it),
-                Chargeable::SetValue { name, value, .. } => Self::set_value(name, Some(value)),
+            Command::AcquireWith(it) => Self::acquire_with(it),
+            Command::HandOverTo(it) => Self::hand_over(&it.hand_over).of_holder(&it.holder),
+            Command::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
+            Command::RenewHolder(it) => Self {
+                is_audited: false,
+                ..Self::by_name("renew-holder", &it.holder, it.lock.as_ref())
             },
+            Command::ReleaseHolder(it) => {
+                Self::by_name("release-holder", &it.holder, it.lock.as_ref())
+            }
+            Command::Edit(it) => Self::edit(it),
+            Command::Charged(it) => Self::charged(&it.request),
             Command::Advance => Self::new("advance", None, Retry::Repeat),
             Command::DetachAll => Self::new("detach-all", None, Retry::Repeat),
+        }
+    }
+
+    fn charged(request: &'a Chargeable) -> Self {
+        match request {
+            Chargeable::Acquire(it) => Self::acquire(it),
+            Chargeable::AcquireMany(it) => Self::acquire_many(it),
+            Chargeable::AcquireAs(it) => Self::acquire_as(it),
+            Chargeable::AcquireWith(it) => Self::acquire_with(it),
+            Chargeable::HandOver(it) => Self::hand_over(it),
+            Chargeable::HandOverTo(it) => Self::hand_over(&it.hand_over).of_holder(&it.holder),
+            Chargeable::OpenSession(it) => Self::open_session(it),
+            Chargeable::Transact(it) => Self::transact(it),
+            Chargeable::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
+            Chargeable::SetValue { name, value, .. } => Self::set_value(name, Some(value)),
         }
     }
 
@@ -182,6 +201,40 @@ impl<'a> Descriptor<'a> {
             other_bytes: reason.map_or(0, |reason| reason.as_str().len()) + except.sum::<usize>(),
             ..Self::acquire_many(&it.request)
         }
+    }
+
+    fn acquire_with(it: &'a AcquireWith) -> Self {
+        let mut described = Self::acquire_as(&it.asked);
+        if let Some(take_over) = &it.take_over {
+            described.overrides = Some(&take_over.reason);
+            described.other_bytes += take_over.reason.as_str().len();
+        }
+        let Some(AsHolder { id, kind, .. }) = &it.holder else { return described };
+        if let LeaseKind::Kept { is_background, .. } = kind {
+            // The name of the holder makes it a repeat, also without a request id.
+            described.retry = Retry::Repeat;
+            if *is_background {
+                described.queueing = None;
+            }
+        }
+        described.of_holder(id)
+    }
+
+    fn of_holder(self, holder: &HolderId) -> Self {
+        Self { other_bytes: self.other_bytes + holder.name.as_str().len(), ..self }
+    }
+
+    fn by_name(label: &'static str, holder: &HolderId, lock: Option<&'a LockName>) -> Self {
+        Self { lock, ..Self::new(label, ACQUIRE, Retry::Repeat) }.of_holder(holder)
+    }
+
+    fn edit(it: &'a Edit) -> Self {
+        let (lock, right) = match &it.target {
+            EditTarget::Lease(_) => (None, ACQUIRE),
+            EditTarget::Freeze { name, .. } => (Some(name), Some(Verb::Force)),
+        };
+        let other_bytes = it.reason.as_ref().map_or(0, |reason| reason.as_str().len());
+        Self { lock, other_bytes, ..Self::new("edit", right, Retry::Never) }
     }
 
     fn hand_over(it: &'a HandOver) -> Self {

@@ -8,13 +8,15 @@ pub(super) fn outcome(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Done | Outcome::DetachedSome => "done",
         Outcome::Granted(_) | Outcome::GrantedMany(_) => "granted",
-        Outcome::Queued(_) | Outcome::QueuedMany(_) => "queued",
+        Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_) => "queued",
         Outcome::Renewed(_) => "renewed",
         Outcome::Released(_) => "released",
         Outcome::ForceReleased(_) => "force-released",
         Outcome::SessionOpened(_) => "session-opened",
         Outcome::SessionRenewed(_) => "session-renewed",
         Outcome::SessionClosed { .. } => "session-closed",
+        Outcome::HolderRenewed(_) => "holder-renewed",
+        Outcome::HolderReleased { .. } => "holder-released",
         Outcome::ValueSet(_) => "value-set",
         Outcome::ValueDeleted { .. } => "value-deleted",
         Outcome::RecordPut(_) => "record-put",
@@ -59,6 +61,10 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
         Rejection::Frozen(_) => "frozen",
         Rejection::Superseded { .. } => "superseded",
         Rejection::FreezesFull { .. } => "freezes-full",
+        Rejection::HolderUnknown => "holder-unknown",
+        Rejection::NotHeld(_) => "not-held",
+        Rejection::HeldInOtherMode { .. } => "held-in-other-mode",
+        Rejection::MetadataFull { .. } => "metadata-full",
     }
 }
 

@@ -443,6 +443,12 @@ fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
         | Command::SetValue { lease_id, .. } => *lease_id = newest(lease_id.0).unwrap_or(*lease_id),
         Command::Advance
         | Command::DetachAll
+        | Command::AcquireWith(_)
+        | Command::HandOverTo(_)
+        | Command::TransactAs(_)
+        | Command::RenewHolder(_)
+        | Command::ReleaseHolder(_)
+        | Command::Edit(_)
         | Command::ForceRelease { .. }
         | Command::OpenSession(_)
         | Command::RenewSession { .. }

@@ -11,6 +11,7 @@
 //! the rows that were drained so far, which then runs the next entry beside it.
 
 mod language;
+mod named;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -223,6 +223,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
         EventKind::Queued { .. }
         | EventKind::Reopened { .. }
         | EventKind::ValueChanged { .. }
+        | EventKind::LeaseChanged { .. }
         | EventKind::Published(_)
         | EventKind::SessionOpened { .. }
         | EventKind::SessionEnded { .. } => None,

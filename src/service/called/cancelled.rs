@@ -120,7 +120,10 @@ pub(crate) fn takes_lock(command: &Command) -> bool {
         Command::Acquire(_)
         | Command::AcquireMany(_)
         | Command::AcquireAs(_)
-        | Command::HandOver(_) => true,
+        | Command::AcquireWith(_)
+        | Command::HandOver(_)
+        | Command::HandOverTo(_)
+        | Command::TransactAs(_) => true,
         Command::Transact(transact) => !gives_back(transact),
         _ => false,
     }

@@ -10,10 +10,13 @@ use crate::replicator::Replicator;
 impl<R: Replicator> LeaderService<R> {
     /// Called with each applied entry.
     pub(crate) fn applied(&self, events: &[Event], outcomes: &[Outcome]) {
-        // A force release can shorten the lock-delay of a closed lock, and a transaction the TTL of a
-        // lease. There is no event for either.
+        // A force release can shorten the lock-delay of a closed lock, a transaction the TTL of a lease, and a renewal that of
+        // a named holder. There is no event for these.
         let shortens = |outcome: &Outcome| {
-            matches!(outcome, Outcome::ForceReleased(_) | Outcome::Transacted(_))
+            matches!(
+                outcome,
+                Outcome::ForceReleased(_) | Outcome::Transacted(_) | Outcome::HolderRenewed(_)
+            )
         };
         if outcomes.iter().any(shortens) {
             self.alarm.wake_now();
@@ -49,6 +52,10 @@ impl<R: Replicator> LeaderService<R> {
                 // A lock-delay may have begun, and waiters may be left for the next `Advance`.
                 self.alarm.wake_now();
                 self.waiters.wake(ended.lease_id, &Wake::Ended(ended.clone()));
+            }
+            EventKind::LeaseChanged { lease_id, .. } => {
+                self.alarm.wake_now();
+                self.waiters.wake(*lease_id, &Wake::AttachFirst);
             }
             EventKind::Queued { .. } | EventKind::SessionOpened { .. } => self.alarm.wake_now(),
             EventKind::SessionEnded { .. }

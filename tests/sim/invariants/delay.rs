@@ -93,6 +93,7 @@ impl Invariant for Delay {
                 | EventKind::SessionOpened { .. }
                 | EventKind::SessionEnded { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

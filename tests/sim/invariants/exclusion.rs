@@ -37,6 +37,7 @@ impl Invariant for Exclusion {
                 | EventKind::SessionEnded { .. }
                 | EventKind::Reopened { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

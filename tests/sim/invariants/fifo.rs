@@ -73,6 +73,7 @@ impl Invariant for Fifo {
                 | EventKind::SessionEnded { .. }
                 | EventKind::Reopened { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

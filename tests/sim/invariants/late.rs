@@ -108,6 +108,7 @@ impl Invariant for Late {
                 | EventKind::SessionOpened { .. }
                 | EventKind::Reopened { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

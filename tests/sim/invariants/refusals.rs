@@ -34,6 +34,7 @@ impl Invariant for Refusals {
                 | EventKind::SessionEnded { .. }
                 | EventKind::Reopened { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => continue,
             };
             self.happened.entry(about).or_insert(entry.at_ms);

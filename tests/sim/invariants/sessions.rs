@@ -49,6 +49,7 @@ impl Invariant for Sessions {
                 | EventKind::SessionOpened { .. }
                 | EventKind::Reopened { .. }
                 | EventKind::ValueChanged { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

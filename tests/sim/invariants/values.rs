@@ -87,6 +87,7 @@ impl Invariant for Values {
                 | EventKind::SessionOpened { .. }
                 | EventKind::SessionEnded { .. }
                 | EventKind::Reopened { .. }
+                | EventKind::LeaseChanged { .. }
                 | EventKind::Published(_) => {}
             }
         }

@@ -110,6 +110,9 @@ impl Witness {
                     Chargeable::HandOver(it) => Command::HandOver(it),
                     Chargeable::Transact(it) => Command::Transact(it),
                     Chargeable::OpenSession(_) | Chargeable::SetValue { .. } => return,
+                    Chargeable::AcquireWith(_)
+                    | Chargeable::HandOverTo(_)
+                    | Chargeable::TransactAs(_) => unreachable!("these runs use no names"),
                 };
                 return self.hear(&inner, now);
             }

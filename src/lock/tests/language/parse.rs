@@ -15,6 +15,10 @@ use oarlock_core::limits::{GRACE_MS_DEFAULT, Limits};
 use oarlock_core::terms::{Passes, Terms};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, MaxHold, MinHold, PayloadTtl, Ttl, Wait};
 
+mod named;
+
+pub(crate) use named::holder_id;
+
 /// The words of one line: those without `=` in order, the others by name.
 pub(crate) struct Words<'a> {
     pub(crate) plain: Vec<&'a str>,
@@ -139,7 +143,7 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
         "open" => Command::OpenSession(open(&mut words)),
         "renew-session" => Command::RenewSession { session_id: session_id(&words) },
         "close" => Command::CloseSession { session_id: session_id(&words) },
-        other => panic!("unknown command {other}: {line}"),
+        _ => named::command(&mut words),
     };
     let command = match words.take("account") {
         Some(text) => command.charged_to(account(text)),

@@ -5,6 +5,7 @@ use oarlock_core::command::Mode;
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Metadata, Payload, Revision};
+use oarlock_core::named::{HolderView, Role};
 use oarlock_core::outcome::{
     Contention, CycleStep, EndReason, Ended, Found, Freeze, Grant, Holder, Outcome, Queued,
     Rejection, SessionInfo, StepDone, ValueInfo,
@@ -246,11 +247,17 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         }
         Rejection::Superseded { build } => ("Superseded", format!("by build {build}")),
         Rejection::FreezesFull { limit } => ("FreezesFull", limit.to_string()),
+        Rejection::HolderUnknown => ("HolderUnknown", String::new()),
+        Rejection::NotHeld(others) => ("NotHeld", contention(others)),
+        Rejection::HeldInOtherMode { name, mode: held } => {
+            ("HeldInOtherMode", format!("{name} {}", mode(*held)))
+        }
+        Rejection::MetadataFull { limit } => ("MetadataFull", limit.to_string()),
     }
 }
 
 /// Every name that [`rejection`] gives; some script must show each.
-pub(crate) const REJECTIONS: [&str; 29] = [
+pub(crate) const REJECTIONS: [&str; 33] = [
     "LockHeld",
     "QueueFull",
     "HoldersFull",
@@ -280,6 +287,10 @@ pub(crate) const REJECTIONS: [&str; 29] = [
     "Frozen",
     "Superseded",
     "FreezesFull",
+    "HolderUnknown",
+    "NotHeld",
+    "HeldInOtherMode",
+    "MetadataFull",
 ];
 
 /// Every name that [`end_reason`] gives; some script must show each.
@@ -295,6 +306,26 @@ pub(crate) const END_REASONS: [&str; 10] = [
     "Overwritten",
     "Superseded",
 ];
+
+fn places(all: &[Queued]) -> String {
+    let place = |it: &Queued| format!("lease {} at position {}", { it.lease_id.0 }, it.position);
+    all.iter().map(place).collect::<Vec<_>>().join("; ")
+}
+
+fn named_holder(view: &HolderView) -> Vec<String> {
+    let ttl = view.ttl_ms.map(|ms| format!(", ttl {ms}")).unwrap_or_default();
+    let mut lines = vec![format!("holder {} {}{ttl}", view.name, until(view.deadline))];
+    for lease in &view.leases {
+        let role = match lease.role {
+            Role::Kept { .. } => "kept",
+            Role::Inside => "inside",
+            Role::Bound { .. } => "bound",
+        };
+        lines.push(format!("{role} {}", grant(&lease.grant)));
+    }
+    lines.extend(view.waiting.iter().map(|it| format!("waits for {} at {}", it.name, it.position)));
+    lines
+}
 
 pub(crate) fn outcome(outcome: &Outcome) -> String {
     match outcome {
@@ -321,11 +352,12 @@ pub(crate) fn outcome(outcome: &Outcome) -> String {
                 grants.iter().map(grant).collect::<Vec<_>>().join("; ")
             )
         }
-        Outcome::QueuedMany(places) => {
-            let place = |queued: &Queued| {
-                format!("lease {} at position {}", { queued.lease_id.0 }, queued.position)
-            };
-            format!("queued [{}]", places.iter().map(place).collect::<Vec<_>>().join("; "))
+        Outcome::QueuedMany(all) => format!("queued [{}]", places(all)),
+        Outcome::QueuedInBackground(all) => format!("queued in the background [{}]", places(all)),
+        Outcome::HolderRenewed(view) => format!("renewed {}", named_holder(view).join("; ")),
+        Outcome::HolderReleased { ended: ends, running } => {
+            let ends: Vec<String> = ends.iter().map(ended).collect();
+            format!("released [{}], {running} running", ends.join("; "))
         }
         Outcome::ValueSet(Some(info)) => format!("set {}", value(info)),
         Outcome::ValueSet(None) => "value deleted by the holder".to_string(),
@@ -355,6 +387,9 @@ pub(crate) fn event(event: &Event) -> String {
         EventKind::Ended { ended: end, owner, held_ms, reason } => {
             let reason = reason.as_ref().map(|text| format!(", {text}")).unwrap_or_default();
             format!("ended {} by {owner}, held {held_ms}{reason}", ended(end))
+        }
+        EventKind::LeaseChanged { lease_id, name } => {
+            format!("lease {} of {name} changed", { lease_id.0 })
         }
         EventKind::Reopened { name } => format!("{name} reopened"),
         EventKind::ValueChanged { name, token: Some(token) } => {

@@ -265,6 +265,12 @@ impl Naive {
             Command::Acquire(acquire) => self.acquire(acquire, command),
             Command::Attach { lease_id } => self.come_back(*lease_id, true),
             Command::Detach { lease_id } => self.lose(Some(*lease_id)),
+            Command::AcquireWith(_)
+            | Command::HandOverTo(_)
+            | Command::TransactAs(_)
+            | Command::RenewHolder(_)
+            | Command::ReleaseHolder(_)
+            | Command::Edit(_) => unreachable!("the model of named holders is in `named`"),
             Command::DetachAll => self.lose(None),
             Command::Renew { lease_id } => self.renew(*lease_id),
             Command::Release { lease_id } => self.release(*lease_id),
@@ -303,6 +309,7 @@ impl Naive {
             }
             EventKind::SessionOpened { .. }
             | EventKind::SessionEnded { .. }
+            | EventKind::LeaseChanged { .. }
             | EventKind::Published(_) => (None, None),
         };
         if let Some(name) = name {

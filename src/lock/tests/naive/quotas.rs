@@ -177,6 +177,9 @@ fn plain(request: &Chargeable) -> (Command, Option<RequestId>, Vec<Known>) {
         Chargeable::OpenSession(it) => {
             (Command::OpenSession(it.clone()), it.request_id, vec![Known::Session(it.session_id)])
         }
+        Chargeable::AcquireWith(_) | Chargeable::HandOverTo(_) | Chargeable::TransactAs(_) => {
+            unreachable!("the model of named holders is in `named`")
+        }
         Chargeable::Transact(it) => {
             let puts = it.steps.iter().filter_map(|step| step.put());
             let made = puts.map(|put| Known::Lease(put.lease_id)).collect();

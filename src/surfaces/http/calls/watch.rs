@@ -171,6 +171,7 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
         | EventKind::ValueChanged { name, .. } => Some(name),
         EventKind::SessionOpened { .. }
         | EventKind::SessionEnded { .. }
+        | EventKind::LeaseChanged { .. }
         | EventKind::Published(_) => None,
     }
 }
@@ -232,6 +233,7 @@ fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
         }
         EventKind::SessionOpened { .. }
         | EventKind::SessionEnded { .. }
+        | EventKind::LeaseChanged { .. }
         | EventKind::Published(_) => return None,
     })
 }

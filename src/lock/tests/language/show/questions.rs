@@ -9,8 +9,10 @@ use oarlock_core::machine::Machine;
 use oarlock_core::query::SessionView;
 use oarlock_core::search::{HistorySearch, TokenSearch};
 
-use super::{end_reason, freeze, holder, key, lease, lock, named_key, past, session, stamp};
-use crate::language::parse::{Words, name, number};
+use super::{
+    end_reason, freeze, holder, key, lease, lock, named_holder, named_key, past, session, stamp,
+};
+use crate::language::parse::{Words, holder_id, name, number};
 
 /// Whether a request id is known, and what waits under it.
 fn request(machine: &Machine, id: RequestId) -> String {
@@ -27,6 +29,22 @@ fn records(machine: &Machine, prefix: &str) -> Vec<String> {
         .map(|(key, it)| format!("{key} at {}: {}", it.revision.0, text(it.value.as_bytes())));
     let last = format!("the last revision is {}", machine.record_revision().0);
     lines.chain([last]).collect()
+}
+
+fn holder_named(machine: &Machine, name: &str) -> Vec<String> {
+    let view = machine.named_holder(&holder_id(name));
+    view.map_or_else(|| vec!["unknown".to_string()], |view| named_holder(&view))
+}
+
+fn locks(machine: &Machine, words: &mut Words) -> Vec<String> {
+    let prefix = words.take("prefix").unwrap_or_default();
+    let limit = words.take("limit").map_or(100, number);
+    let mut listing = Listing::new(prefix, words.take("after"), limit);
+    let page = machine.list_locks(&mut listing, usize::MAX);
+    let page = page.break_value().expect("a whole page");
+    let mut lines: Vec<String> = page.locks.iter().flat_map(lock).collect();
+    lines.extend(page.next.map(|next| format!("more after {next}")));
+    if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
 }
 
 fn grant_of_token(machine: &Machine, token: Token) -> Option<PastGrant> {
@@ -47,16 +65,8 @@ pub(crate) fn answer(machine: &Machine, question: &str) -> Vec<String> {
             let waiters_max = words.take("waiters").map_or(100, number);
             lock(&machine.lock(&name(words.plain(1)), holders_max, waiters_max))
         }
-        "locks" => {
-            let prefix = words.take("prefix").unwrap_or_default();
-            let limit = words.take("limit").map_or(100, number);
-            let mut listing = Listing::new(prefix, words.take("after"), limit);
-            let page = machine.list_locks(&mut listing, usize::MAX);
-            let page = page.break_value().expect("a whole page");
-            let mut lines: Vec<String> = page.locks.iter().flat_map(lock).collect();
-            lines.extend(page.next.map(|next| format!("more after {next}")));
-            if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
-        }
+        "holder" => holder_named(machine, words.plain(1)),
+        "locks" => locks(machine, &mut words),
         "key" => {
             let asked = name(words.plain(1));
             machine.keys([&asked].into_iter(), machine.now()).iter().map(key).collect()

@@ -77,6 +77,10 @@ impl Refusal {
             | Rejection::RecordsFull { .. }
             | Rejection::Unexpected { .. }
             | Rejection::TransactInvalid
+            | Rejection::HolderUnknown
+            | Rejection::NotHeld(_)
+            | Rejection::HeldInOtherMode { .. }
+            | Rejection::MetadataFull { .. }
             | Rejection::PayloadsFull { .. }
             | Rejection::OverQuota { .. } => unexpected(),
         }

@@ -1,0 +1,168 @@
+//! What clients ask of named holders, take-overs and edits. Persisted in the log: append variants, never reorder them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::{AcquireAs, HandOver, Transact};
+use crate::ids::{AccountId, HolderName, LeaseId, LockName, Reason, Token};
+use crate::time::{HolderTtl, MaxHold};
+
+/// The key under which the metadata of a lease show the name of its holder. No rule reads it.
+pub const HOLDER_KEY: &str = "oarlock.as";
+
+/// A named holder. Two identities that use the same name are two holders.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HolderId {
+    /// Stands for the name of the client's credential; `None` without access control. A node sets it, never a client.
+    pub identity: Option<AccountId>,
+    /// The name that the client chose.
+    pub name: HolderName,
+}
+
+/// What a lease is to its holder. Persisted within the lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Outlives its client, and ends when the TTL of the holder runs out.
+    Kept {
+        /// Whether it waits without a connection and without a deadline of its own.
+        is_background: bool,
+    },
+    /// An ordinary lease with its own TTL. It keeps the holder alive.
+    Inside,
+    /// Holds with a payload. It ends with the holder and does not keep it alive.
+    Bound {
+        /// Whether it ends with the last inside lease that the holder holds.
+        ends_with_inside: bool,
+    },
+}
+
+/// How long a holder lives without a use of its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewHolderTtl {
+    /// As long as before. A new holder does not expire.
+    Keep,
+    /// Without expiry.
+    Never,
+    /// This long from now, even if that is earlier than the present deadline.
+    Ms(HolderTtl),
+}
+
+/// A request for locks by a named holder, or one that takes a lock over, or both.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcquireWith {
+    /// The locks and their terms.
+    pub asked: AcquireAs,
+    /// The holder that gets the leases.
+    pub holder: Option<AsHolder>,
+    /// Set if the present holders of the lock have to go.
+    pub take_over: Option<TakeOver>,
+}
+
+/// The part of a request that names its holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AsHolder {
+    /// The holder. The request opens it if it does not exist.
+    pub id: HolderId,
+    /// The kind of the new leases.
+    pub kind: LeaseKind,
+    /// Rejects the request unless the holder has the locks already.
+    pub only_if_held: bool,
+}
+
+/// The kind of lease that a holder asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseKind {
+    /// See [`Role::Kept`]. The term of the request is [`Forever`](crate::command::LeaseTerm::Forever).
+    Kept {
+        /// The TTL of the holder from now on.
+        ttl: NewHolderTtl,
+        /// Whether the request waits in the background. Its wait does not count then.
+        is_background: bool,
+    },
+    /// See [`Role::Inside`]. The term of the request is a [`Ttl`](crate::command::LeaseTerm::Ttl).
+    Inside,
+}
+
+/// Puts a request for one lock at the front of its queue, and forces the present holders out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeOver {
+    /// Sent to watchers and kept in the history, as the reason of a force release is.
+    pub reason: Reason,
+    /// Opens the lock at once. Otherwise it stays closed for as long as its former holders rely on it.
+    pub is_now: bool,
+}
+
+/// Gives a held lock to a kept lease of a named holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandOverTo {
+    /// The lease and its successor, whose term is [`Forever`](crate::command::LeaseTerm::Forever).
+    pub hand_over: HandOver,
+    /// The holder. The hand-over opens it if it does not exist.
+    pub holder: HolderId,
+    /// The TTL of the holder from now on.
+    pub ttl: NewHolderTtl,
+}
+
+/// A transaction whose new grants are bound to a holder that exists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransactAs {
+    /// The steps.
+    pub transact: Transact,
+    /// The holder.
+    pub holder: HolderId,
+}
+
+/// Starts the TTL of a holder again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewHolder {
+    /// The holder.
+    pub holder: HolderId,
+    /// The TTL from now on.
+    pub ttl: NewHolderTtl,
+    /// Rejects the renewal unless the holder has this lock.
+    pub lock: Option<LockName>,
+}
+
+/// Ends the leases of a holder, held or waiting. May be repeated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseHolder {
+    /// The holder.
+    pub holder: HolderId,
+    /// Ends only the leases on this lock.
+    pub lock: Option<LockName>,
+}
+
+/// Changes the end or the reason of a held lease. Its token stays.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Edit {
+    /// The lease.
+    pub target: EditTarget,
+    /// When it ends, however often it is renewed.
+    pub end: NewEnd,
+    /// Replaces `reason` in its metadata.
+    pub reason: Option<Reason>,
+}
+
+/// How an edit names its lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EditTarget {
+    /// By the id that only its client knows.
+    Lease(LeaseId),
+    /// A freeze of any client.
+    Freeze {
+        /// The name under which the freeze is [kept](LockName::of_freeze).
+        name: LockName,
+        /// The token of the freeze.
+        token: Token,
+    },
+}
+
+/// The longest hold of a lease after an edit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewEnd {
+    /// As before.
+    Keep,
+    /// None. A TTL still counts.
+    Never,
+    /// This long from now.
+    After(MaxHold),
+}

@@ -1,0 +1,140 @@
+//! The named holders, and the index of their leases. The table of leases keeps the index up to date.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::named::{HolderId, Role};
+use crate::ids::{LeaseId, LockName};
+use crate::time::{HolderTtl, LeaseTime};
+
+/// Ties a lease to its holder. Persisted within the lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Link {
+    pub(crate) holder: HolderId,
+    pub(crate) role: Role,
+}
+
+/// The stored part of a holder. Persisted as a row: a change of its shape needs a new row version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderRow {
+    pub(crate) ttl: Option<HolderTtl>,
+    pub(crate) renewed_at: LeaseTime,
+}
+
+/// Held leases sort before waiting ones, so that one lookup finds the grant of a holder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    Holds,
+    Waits,
+}
+
+/// A holder and its leases. All but the row is rebuilt from the rows of the leases.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NamedHolder {
+    pub(crate) row: HolderRow,
+    /// The entry in the index of deadlines.
+    pub(crate) indexed: Option<LeaseTime>,
+    /// The kept and inside leases.
+    leases: BTreeSet<(LockName, Standing, LeaseId)>,
+    pub(crate) bound: BTreeSet<LeaseId>,
+    /// The number of its leases that [keep it alive](Role::keeps_alive).
+    alive_count: usize,
+    /// The number of its inside leases that hold.
+    pub(crate) running_count: usize,
+}
+
+impl Role {
+    /// Whether a lease stops the TTL of its holder: a client is at work or waits, and the lease ends when that client is gone.
+    pub(crate) fn keeps_alive(self, standing: Standing) -> bool {
+        match self {
+            Self::Kept { is_background } => standing == Standing::Waits && !is_background,
+            Self::Inside => true,
+            Self::Bound { .. } => false,
+        }
+    }
+
+    pub(crate) fn is_kept(self) -> bool {
+        matches!(self, Self::Kept { .. })
+    }
+
+    pub(crate) fn is_bound(self) -> bool {
+        matches!(self, Self::Bound { .. })
+    }
+}
+
+impl NamedHolder {
+    pub(crate) fn len(&self) -> usize {
+        self.leases.len().saturating_add(self.bound.len())
+    }
+
+    /// The kept and inside leases, by the names of their locks.
+    pub(crate) fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        self.leases.iter().map(|(_, _, lease_id)| *lease_id)
+    }
+
+    /// All its leases, the bound ones last.
+    pub(crate) fn all(&self) -> impl Iterator<Item = LeaseId> {
+        self.leases().chain(self.bound.iter().copied())
+    }
+
+    /// The kept and inside leases that hold a lock, or that wait for it, in the order of their ids.
+    pub(crate) fn at(
+        &self,
+        name: &LockName,
+        standing: Standing,
+    ) -> impl Iterator<Item = LeaseId> + use<'_> {
+        let first = (name.clone(), standing, LeaseId(0));
+        let last = (name.clone(), standing, LeaseId(u128::MAX));
+        self.leases.range(first..=last).map(|(_, _, lease_id)| *lease_id)
+    }
+
+    /// When its TTL runs out; `None` while a lease keeps it alive.
+    pub(crate) fn deadline(&self) -> Option<LeaseTime> {
+        if self.alive_count > 0 {
+            return None;
+        }
+        self.row.ttl.map(|ttl| self.row.renewed_at.plus_ms(ttl.ms()))
+    }
+
+    /// The moment that its clients can rely on. The TTL starts again when the last lease ends that keeps it alive.
+    pub(crate) fn lives_until(&self, now: LeaseTime) -> Option<LeaseTime> {
+        self.deadline().or_else(|| self.row.ttl.map(|ttl| now.plus_ms(ttl.ms())))
+    }
+
+    pub(crate) fn insert(
+        &mut self,
+        lease_id: LeaseId,
+        name: &LockName,
+        standing: Standing,
+        role: Role,
+    ) {
+        if role.is_bound() {
+            self.bound.insert(lease_id);
+        } else {
+            self.leases.insert((name.clone(), standing, lease_id));
+        }
+        self.count(standing, role, usize::saturating_add);
+    }
+
+    pub(crate) fn remove(
+        &mut self,
+        lease_id: LeaseId,
+        name: &LockName,
+        standing: Standing,
+        role: Role,
+    ) {
+        self.bound.remove(&lease_id);
+        self.leases.remove(&(name.clone(), standing, lease_id));
+        self.count(standing, role, usize::saturating_sub);
+    }
+
+    fn count(&mut self, standing: Standing, role: Role, change: fn(usize, usize) -> usize) {
+        let is_running = role == Role::Inside && standing == Standing::Holds;
+        self.alive_count = change(self.alive_count, role.keeps_alive(standing).into());
+        self.running_count = change(self.running_count, is_running.into());
+    }
+}
+
+/// All named holders.
+pub(crate) type NamedHolders = BTreeMap<HolderId, NamedHolder>;

@@ -1,0 +1,349 @@
+//! One lease, as it is stored, and what follows from its fields.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::named::{HolderId, Role};
+use crate::command::{Claim, LeaseTerm, Mode};
+use crate::holder_table::{Link, Standing};
+use crate::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
+use crate::level::LEVEL_OF_UNCLAIMED_GRANTS;
+use crate::outcome::EndReason;
+use crate::queue::TICKET_OF_OVERRIDES;
+use crate::terms::Terms;
+use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
+
+/// One claim on one lock. Persisted as a row: a change of its shape needs a new row version. There
+/// may be millions, so rarely used fields are boxed, which no byte of the row shows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    pub(crate) name: LockName,
+    pub(crate) owner: Owner,
+    pub(crate) metadata: Metadata,
+    pub(crate) mode: Mode,
+    pub(crate) term: LeaseTerm,
+    pub(crate) grace: Grace,
+    pub(crate) request_id: Option<Box<RequestId>>,
+    pub(crate) fingerprint: u64,
+    pub(crate) acquired_at: LeaseTime,
+    pub(crate) lock_delay: LockDelay,
+    pub(crate) more: Option<Box<More>>,
+    pub(crate) state: LeaseState,
+}
+
+/// Extra data of a lease that belongs to a request for several locks or with terms, or that holds with a payload.
+/// Persisted within its lease: append variants, never reorder them.
+///
+/// While a request for several locks waits, its first lease represents all of them: only that one
+/// has a deadline and is attached or detached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum More {
+    /// In the first lease of a request: all its leases, in the order of the request.
+    First(Vec<LeaseId>),
+    /// In the other leases: the first lease.
+    Member(LeaseId),
+    /// In a lease that holds with a payload. Such a lease has no term, no session and no request
+    /// id, and never waits.
+    Payload(Attached),
+    /// In the leases of a request with terms.
+    Terms(Box<WithTerms>),
+    /// In a lease that keeps a part of a lock for the rest of a minimum hold, since level 6.
+    Placeholder,
+    /// In a lease of a named holder, since level 6.
+    Named(Box<WithLink>),
+}
+
+/// The holder of a lease. Persisted within it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WithLink {
+    link: Link,
+    /// What the lease would have without a holder.
+    more: Option<More>,
+}
+
+impl More {
+    /// For a lease with these terms, which belongs to a request for several locks if `together` says so.
+    pub(crate) fn with(terms: &Terms, together: Option<Self>) -> Self {
+        Self::Terms(Box::new(WithTerms { terms: terms.clone(), together }))
+    }
+
+    /// Itself, apart from the link to a holder.
+    pub(crate) fn unlinked(&mut self) -> Option<&mut Self> {
+        match self {
+            Self::Named(with) => with.more.as_mut(),
+            more => Some(more),
+        }
+    }
+
+    /// For a lease with `more`, which belongs to a named holder if `link` says so.
+    pub(crate) fn linked(link: Option<Link>, more: Option<Self>) -> Option<Box<Self>> {
+        match link {
+            Some(link) => Some(Box::new(Self::Named(Box::new(WithLink { link, more })))),
+            None => more.map(Box::new),
+        }
+    }
+}
+
+/// The terms of a lease. Persisted within it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WithTerms {
+    pub(crate) terms: Terms,
+    /// [`More::First`] or [`More::Member`] if the request is for several locks.
+    pub(crate) together: Option<More>,
+}
+
+/// The payload with which a lock is held. Persisted within its lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Attached {
+    pub(crate) payload: Payload,
+    /// Starts at 1 and increases with each write.
+    pub(crate) version: u32,
+    /// The TTL that a client last asked for. A restored state starts it again.
+    pub(crate) ttl: Option<PayloadTtl>,
+}
+
+/// Whether a lease waits or holds. Persisted within its lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LeaseState {
+    Waiting(Waiting),
+    Held(Held),
+}
+
+/// A place in the queue. Persisted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Waiting {
+    pub(crate) ticket: u64,
+    pub(crate) wait_until: LeaseTime,
+    /// Set while the waiter is detached.
+    pub(crate) grace_until: Option<LeaseTime>,
+}
+
+/// A grant. Persisted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Held {
+    pub(crate) token: Token,
+    pub(crate) granted_at: LeaseTime,
+    pub(crate) since_wall_ms: u64,
+    pub(crate) renewed_at: LeaseTime,
+    /// The lease's own deadline; `None` for a lease of a session or without expiry.
+    pub(crate) expires_at: Option<LeaseTime>,
+    /// Set while the grant is unclaimed: the waiter was detached and has not come back yet.
+    pub(crate) claim_until: Option<Box<LeaseTime>>,
+}
+
+impl Lease {
+    /// When the lease ends by itself. Ignores the deadline of its session.
+    pub(crate) fn deadline(&self) -> Option<LeaseTime> {
+        match &self.state {
+            LeaseState::Waiting(_) if self.is_member() || self.is_background() => None,
+            LeaseState::Waiting(waiting) => earlier(Some(waiting.wait_until), waiting.grace_until),
+            LeaseState::Held(held) => {
+                earlier(held.expires_at, held.claim_until.as_deref().copied())
+            }
+        }
+    }
+
+    /// Whether `other` may be another lease of the same grant: in the same mode, and from the same named holder, or from the
+    /// same session and without permits.
+    pub(crate) fn shares(&self, other: &Self) -> bool {
+        let by_session = !matches!(self.mode, Mode::Permits(_))
+            && self.session_id().is_some()
+            && self.session_id() == other.session_id();
+        let by_name = self.holder().is_some() && self.holder() == other.holder();
+        self.mode == other.mode && (by_session || by_name)
+    }
+
+    /// The extra data, apart from the link to a holder.
+    pub(crate) fn more(&self) -> Option<&More> {
+        match self.more.as_deref()? {
+            More::Named(with) => with.more.as_ref(),
+            more => Some(more),
+        }
+    }
+
+    pub(crate) fn link(&self) -> Option<&Link> {
+        let More::Named(with) = self.more.as_deref()? else { return None };
+        Some(&with.link)
+    }
+
+    pub(crate) fn role(&self) -> Option<Role> {
+        self.link().map(|link| link.role)
+    }
+
+    /// The named holder of a kept or inside lease.
+    pub(crate) fn holder(&self) -> Option<&HolderId> {
+        self.link().filter(|link| !link.role.is_bound()).map(|link| &link.holder)
+    }
+
+    /// Whether it waits, or waited, without a connection.
+    pub(crate) fn is_background(&self) -> bool {
+        self.role() == Some(Role::Kept { is_background: true })
+    }
+
+    /// Whether it waits in the place that a take-over gave it.
+    pub(crate) fn takes_over(&self) -> bool {
+        matches!(&self.state, LeaseState::Waiting(it) if it.ticket < TICKET_OF_OVERRIDES)
+    }
+
+    /// Replaces the link to its holder.
+    pub(crate) fn relink(&mut self, link: Option<Link>) {
+        self.more = More::linked(link, self.more().cloned());
+    }
+
+    /// Changes its terms. A lease without terms gets the default ones first.
+    pub(crate) fn change_terms(&mut self, change: impl FnOnce(&mut Terms)) {
+        let mut terms = self.terms().cloned().unwrap_or_default();
+        change(&mut terms);
+        let more = More::with(&terms, self.together().cloned());
+        self.more = More::linked(self.link().cloned(), Some(more));
+    }
+
+    /// What the lease of a request for several locks knows of the others.
+    pub(crate) fn together(&self) -> Option<&More> {
+        match self.more()? {
+            More::Terms(with) => with.together.as_ref(),
+            together @ (More::First(_) | More::Member(_)) => Some(together),
+            More::Payload(_) | More::Placeholder | More::Named(_) => None,
+        }
+    }
+
+    /// Whether another lease represents this one while it waits.
+    pub(crate) fn is_member(&self) -> bool {
+        matches!(self.together(), Some(More::Member(_)))
+    }
+
+    /// Whether it stands for a request that needs all of several locks.
+    pub(crate) fn is_joint(&self) -> bool {
+        matches!(self.together(), Some(More::First(_)))
+            && !self.terms().is_some_and(|terms| terms.is_any)
+    }
+
+    /// What the request of the lease asked for besides the lock.
+    pub(crate) fn terms(&self) -> Option<&Terms> {
+        let More::Terms(with) = self.more()? else { return None };
+        Some(&with.terms)
+    }
+
+    /// The names that a freeze leaves open.
+    pub(crate) fn except(&self) -> &[LockName] {
+        self.terms().map_or(&[], |terms| terms.except.as_slice())
+    }
+
+    /// The build number and ticket of a waiter with a build.
+    pub(crate) fn waiting_build(&self) -> Option<(u64, u64)> {
+        let LeaseState::Waiting(waiting) = &self.state else { return None };
+        Some((self.terms()?.build?, waiting.ticket))
+    }
+
+    /// The ticket of a waiter that may pass a freeze.
+    pub(crate) fn passing(&self) -> Option<u64> {
+        let LeaseState::Waiting(waiting) = &self.state else { return None };
+        self.terms()?.passes.as_ref().map(|_| waiting.ticket)
+    }
+
+    /// The payload with which it holds the lock, if there is one.
+    pub(crate) fn attached(&self) -> Option<&Attached> {
+        let More::Payload(attached) = self.more()? else { return None };
+        Some(attached)
+    }
+
+    pub(crate) fn payload_bytes(&self) -> usize {
+        self.attached().map_or(0, |attached| attached.payload.as_bytes().len())
+    }
+
+    /// The deadline of the lease if it were granted or renewed now; `None` for a lease of a session or without
+    /// expiry.
+    pub(crate) fn own_deadline(&self, now: LeaseTime) -> Option<LeaseTime> {
+        if let Some(attached) = self.attached() {
+            return attached.ttl.map(|ttl| now.plus_ms(ttl.ms()));
+        }
+        let granted_at = match &self.state {
+            LeaseState::Held(held) => held.granted_at,
+            LeaseState::Waiting(_) => now,
+        };
+        earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
+    }
+
+    /// The grant of the lease, if a client may be at work under it.
+    fn used_grant(&self, level: u16) -> Option<&Held> {
+        let LeaseState::Held(held) = &self.state else { return None };
+        (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
+    }
+
+    /// When the lock-delay is over, if the lease ends like this now and that causes one.
+    pub(crate) fn delay_end(
+        &self,
+        how: EndReason,
+        now: LeaseTime,
+        level: u16,
+    ) -> Option<LeaseTime> {
+        let is_lost = how.loses_the_holder() && self.used_grant(level).is_some();
+        is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
+    }
+
+    /// When the minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
+    pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
+        let min_hold = self.terms()?.min_hold?;
+        let held = self.used_grant(level)?;
+        let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
+        (lets_go || how.loses_the_holder()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+    }
+
+    /// The claim of a lease that takes the place of this one.
+    pub(crate) fn claim_for(&self, lease_id: LeaseId) -> Claim {
+        Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
+    }
+
+    /// How long the lease has held its lock.
+    pub(crate) fn held_for_ms(&self, now: LeaseTime) -> u64 {
+        let LeaseState::Held(held) = &self.state else { return 0 };
+        now.ms_since(held.granted_at)
+    }
+
+    /// The id of the request that created it.
+    pub(crate) fn request_id(&self) -> Option<RequestId> {
+        self.request_id.as_deref().copied()
+    }
+
+    pub(crate) fn session_id(&self) -> Option<SessionId> {
+        let LeaseTerm::Session(session_id) = self.term else { return None };
+        Some(session_id)
+    }
+
+    pub(crate) fn token(&self) -> Option<Token> {
+        self.held().map(|held| held.token)
+    }
+
+    pub(crate) fn held(&self) -> Option<&Held> {
+        let LeaseState::Held(held) = &self.state else { return None };
+        Some(held)
+    }
+
+    pub(crate) fn standing(&self) -> Standing {
+        if self.held().is_some() { Standing::Holds } else { Standing::Waits }
+    }
+
+    /// Whether it stands for a waiting request whose connection is not known to be gone.
+    pub(crate) fn is_attached(&self) -> bool {
+        matches!(&self.state, LeaseState::Waiting(waiting) if waiting.grace_until.is_none())
+            && !self.is_member()
+            && !self.is_background()
+    }
+}
+
+/// The earlier of two deadlines. `None` is later than every deadline.
+pub(crate) fn earlier(a: Option<LeaseTime>, b: Option<LeaseTime>) -> Option<LeaseTime> {
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        (only, None) | (None, only) => only,
+    }
+}
+
+/// The deadline of a lease that is granted or renewed now; `None` for one of a session or without
+/// expiry.
+pub(crate) fn own_deadline(term: LeaseTerm, now: LeaseTime) -> Option<LeaseTime> {
+    let LeaseTerm::Ttl(ttl) = term else { return None };
+    Some(now.plus_ms(ttl.ms()))
+}

@@ -1,0 +1,71 @@
+//! Checks the invariants of named holders, 20 to 22 in `lib.rs`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::check::ensure;
+use crate::command::named::{HolderId, Role};
+use crate::deadlines::Due;
+use crate::holder_table::{NamedHolder, NamedHolders, Standing};
+use crate::ids::LeaseId;
+use crate::lease::Lease;
+use crate::machine::Machine;
+
+impl Machine {
+    pub(crate) fn check_holders(&self) -> Result<(), String> {
+        ensure(self.untended.is_empty(), "a change of a holder was left without its consequences")?;
+        let mut found = NamedHolders::new();
+        for (lease_id, lease) in self.table.leases.iter() {
+            let Some(link) = lease.link() else { continue };
+            let holder = found.entry(link.holder.clone()).or_default();
+            holder.insert(lease_id, &lease.name, lease.standing(), link.role);
+            self.check_named_lease(lease_id, lease)
+                .map_err(|broken| format!("lease {lease_id:?} of {}: {broken}", lease.name))?;
+        }
+        ensure(
+            found.keys().eq(self.table.named.keys()),
+            "a holder without a lease, or a lease without its holder",
+        )?;
+        for ((id, holder), mut rebuilt) in self.table.named.iter().zip(found.into_values()) {
+            rebuilt.row = holder.row;
+            rebuilt.indexed = rebuilt.deadline();
+            ensure(*holder == rebuilt, format_args!("holder {}: its index is wrong", id.name))?;
+            self.check_holder(id, holder)
+                .map_err(|broken| format!("holder {}: {broken}", id.name))?;
+        }
+        Ok(())
+    }
+
+    fn check_holder(&self, id: &HolderId, holder: &NamedHolder) -> Result<(), String> {
+        let is_indexed = |deadline| self.deadlines.contains(deadline, Due::Holder(id.clone()));
+        ensure(holder.indexed.is_none_or(is_indexed), "its deadline is not indexed")?;
+        ensure(holder.len() <= self.limits.leases_per_session_max, "too many leases")?;
+        ensure(self.orphans(id).is_empty(), "a bound lease has outlived what it was bound to")
+    }
+
+    fn check_named_lease(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
+        let is_bound = lease.holder().is_none();
+        ensure(is_bound == lease.attached().is_some(), "only a bound lease has a payload")?;
+        let Some(id) = lease.holder() else { return Ok(()) };
+        ensure(self.mode_of(id, &lease.name) == Some(lease.mode), "its holder has two modes")?;
+        let Some(held) = lease.held() else {
+            let alone = [lease_id];
+            let all = self.table.all_of(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+            let joins = |id| self.table.leases.get(id).is_some_and(|it| self.may_join(it));
+            return ensure(!all.iter().all(joins), "it waits for its own holder");
+        };
+        let token = self.grant_of(id, &lease.name).map(|grant| grant.token);
+        ensure(token == Some(held.token), "its holder has two grants")?;
+        let is_kept = |lease: &Lease| {
+            lease.role().is_some_and(Role::is_kept)
+                && lease.held().is_some_and(|held| held.claim_until.is_none())
+        };
+        let holder = self.table.named.get(id);
+        let leases = holder.into_iter().flat_map(|holder| holder.at(&lease.name, Standing::Holds));
+        let mut others = leases.filter(|other| *other != lease_id);
+        let is_second = is_kept(lease)
+            && others.any(|other| self.table.leases.get(&other).is_some_and(|it| is_kept(it)));
+        ensure(!is_second, "its holder has two kept leases")
+    }
+}

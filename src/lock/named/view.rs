@@ -1,0 +1,32 @@
+//! Shows a named holder to its own clients.
+
+use alloc::vec::Vec;
+
+use crate::command::named::HolderId;
+use crate::machine::Machine;
+use crate::outcome::named::{HolderLease, HolderView, HolderWait};
+use crate::time::HolderTtl;
+
+impl Machine {
+    /// The holder with this identity and name, if it exists.
+    pub fn named_holder(&self, id: &HolderId) -> Option<HolderView> {
+        let holder = self.table.named.get(id)?;
+        let mut view = HolderView {
+            name: id.name.clone(),
+            ttl_ms: holder.row.ttl.map(HolderTtl::ms),
+            deadline: holder.lives_until(self.clock),
+            leases: Vec::new(),
+            waiting: Vec::new(),
+        };
+        for lease_id in holder.all() {
+            let Some(lease) = self.table.leases.get(&lease_id) else { continue };
+            if let Some((grant, role)) = self.grant(lease_id).zip(lease.role()) {
+                view.leases.push(HolderLease { grant: *grant, role });
+            } else {
+                let position = self.position_of(lease);
+                view.waiting.push(HolderWait { name: lease.name.clone(), position });
+            }
+        }
+        Some(view)
+    }
+}

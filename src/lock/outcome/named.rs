@@ -1,0 +1,43 @@
+//! A named holder as its own clients see it. Sent between nodes.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::named::Role;
+use crate::ids::{HolderName, LockName};
+use crate::outcome::Grant;
+use crate::time::LeaseTime;
+
+/// A holder with all its leases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderView {
+    /// The name.
+    pub name: HolderName,
+    /// How long it lives without a use of its name; `None` without expiry.
+    pub ttl_ms: Option<u64>,
+    /// When it ends at the earliest unless it is renewed.
+    pub deadline: Option<LeaseTime>,
+    /// The held leases by the names of their locks, the bound ones last.
+    pub leases: Vec<HolderLease>,
+    /// The places in queues, by the names of their locks.
+    pub waiting: Vec<HolderWait>,
+}
+
+/// A held lease of a holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderLease {
+    /// The lease and its grant.
+    pub grant: Grant,
+    /// What it is to the holder.
+    pub role: Role,
+}
+
+/// A place of a holder in a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderWait {
+    /// The lock.
+    pub name: LockName,
+    /// 1 for the next in line.
+    pub position: u64,
+}

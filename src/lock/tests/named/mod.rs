@@ -1,0 +1,226 @@
+//! Random scripts with named holders. Each step is checked as a step of a recorded script is: every invariant, the rows, and a
+//! machine made of them. A failure prints its script.
+//!
+//! `OARLOCK_RUNS=2000 cargo test -p oarlock-core --release --test scripts` makes more of them.
+
+mod naive;
+mod stored;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::ids::Token;
+use oarlock_core::time::LeaseTime;
+use proptest::prelude::Rng as _;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+
+use crate::Run;
+use crate::language::parse;
+use naive::Naive;
+
+const LOCKS: [&str; 3] = ["a", "b", "c"];
+const HOLDERS: [&str; 3] = ["ann", "7/ann", "bob"];
+const STEPS: usize = 120;
+
+/// Writes a script line by line, and runs it.
+struct Author {
+    random: TestRng,
+    run: Run,
+    lines: Vec<String>,
+    now_ms: u64,
+    last_id: u64,
+}
+
+impl Author {
+    fn below(&mut self, end: u64) -> u64 {
+        self.random.next_u64() % end
+    }
+
+    fn pick<'a>(&mut self, words: &[&'a str]) -> &'a str {
+        words[usize::try_from(self.random.next_u32()).expect("32 bits") % words.len()]
+    }
+
+    /// The word in one of `n` cases, else nothing.
+    fn rarely<'a>(&mut self, n: u64, words: &[&'a str]) -> &'a str {
+        if self.below(n) == 0 { self.pick(words) } else { "" }
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn recent_id(&mut self) -> u64 {
+        let back = self.below(12);
+        self.last_id.saturating_sub(back)
+    }
+
+    /// Runs a command a little later than the last one. Returns it, and the first line of its answer.
+    fn write(&mut self, line: &str) -> (Command, String) {
+        let pause_max = if self.below(8) == 0 { 4_000 } else { 300 };
+        self.now_ms += 1 + self.below(pause_max);
+        let line = format!("{} {line}", self.now_ms);
+        self.lines.push(format!("@{line}"));
+        let (at, command) = parse::command(&line);
+        let entry = Entry { level: LEVEL, wall_ms: 0, commands: vec![(at, command.clone())] };
+        let answer = self.run.apply(&entry);
+        self.lines.extend(answer.iter().cloned());
+        (command, answer[0].clone())
+    }
+
+    /// A request for these claims, with what the naive model knows.
+    fn request(&mut self, claims: &str) -> String {
+        let holder = self.pick(&HOLDERS);
+        let held = self.rarely(8, &["held=yes"]);
+        let start = match self.below(5) {
+            0 => format!("with {claims} ttl=6s"),
+            1 | 2 => format!("inside {claims} as={holder} ttl=4s {held}"),
+            _ => {
+                let ttl = self.pick(&["2s", "9s", "none", "keep"]);
+                let background = self.rarely(4, &["background=yes"]);
+                format!("keep {claims} as={holder} ttl={ttl} {background} {held}")
+            }
+        };
+        let options = [
+            self.pick(&["", "wait=3s", "wait=20s"]),
+            self.rarely(4, &["delay=2s"]),
+            self.rarely(5, &["max=3s"]),
+            self.rarely(8, &["take-over=why", "take-over=why now=yes"]),
+        ];
+        format!("{start} {}", options.join(" "))
+    }
+
+    fn claim(&mut self, lock: &str) -> String {
+        let mode = self.rarely(2, &[":shared", ":shared", ":1/3", ":2/3"]);
+        format!("{lock}:{}{mode}", self.new_id())
+    }
+
+    /// A command that the naive model knows.
+    fn simple(&mut self) -> String {
+        let lock = self.pick(&LOCKS);
+        let holder = self.pick(&HOLDERS);
+        match self.below(24) {
+            0..11 => {
+                let claim = self.claim(lock);
+                self.request(&claim)
+            }
+            11..14 => format!("release {}", self.recent_id()),
+            14 => format!("renew {}", self.recent_id()),
+            15 | 16 => format!("attach {}", self.recent_id()),
+            17 => format!("detach {}", self.recent_id()),
+            18 => self.pick(&["detach-all", "advance"]).to_owned(),
+            19 => format!("release-holder as={holder} {}", self.rarely(2, &["lock=a", "lock=b"])),
+            20 => format!("renew-holder as={holder} ttl={}", self.pick(&["keep", "1s", "none"])),
+            21 => format!("force {lock} delay={}", self.pick(&["remaining", "0s"])),
+            22 => format!("edit {} for={}", self.recent_id(), self.pick(&["none", "2s"])),
+            _ => format!("bind {lock}:free:put/{}/doc/never as={holder}", self.new_id()),
+        }
+    }
+
+    /// Any command that can meet a holder.
+    fn wild(&mut self) -> String {
+        let lock = self.pick(&LOCKS);
+        let holder = self.pick(&HOLDERS);
+        let covered = self.pick(&["/", "a", "b"]);
+        match self.below(20) {
+            0..6 => self.wild_request(lock),
+            6 => {
+                let except = self.rarely(2, &["except=a", "except=c"]);
+                format!("keep freeze:{covered}:{} as={holder} ttl=3s {except}", self.new_id())
+            }
+            7 => format!("hand-over-to {} id={} as={holder}", self.recent_id(), self.new_id()),
+            8 => format!("hand-over {} id={}", self.recent_id(), self.new_id()),
+            9 => match self.below(3) {
+                0 => format!("open id={} ttl=8s", self.new_id()),
+                1 => format!("transact {lock}:any:put/{}/other/5s", self.new_id()),
+                _ => format!("as {lock}:{} session={} wait=9s", self.new_id(), self.recent_id()),
+            },
+            10 => "advance".to_owned(),
+            _ => self.simple(),
+        }
+    }
+
+    fn wild_request(&mut self, lock: &str) -> String {
+        let mut claims = self.claim(lock);
+        for other in LOCKS {
+            if other != lock && self.below(2) == 0 {
+                claims = format!("{claims} {}", self.claim(other));
+            }
+        }
+        let under = format!("under={}", self.recent_id());
+        let request_id = format!("request={}", self.recent_id());
+        let terms = [
+            self.rarely(5, &["any=yes"]),
+            self.rarely(5, &["build=1", "build=2", "build=3"]),
+            self.rarely(5, &["priority=5"]),
+            self.rarely(5, &["min=2s"]),
+            self.rarely(5, &["override=why", &under]),
+            self.rarely(4, &["account=1:6:2"]),
+            self.rarely(4, &[&request_id]),
+        ];
+        format!("{} {}", self.request(&claims), terms.join(" "))
+    }
+}
+
+fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
+    let runs = std::env::var("OARLOCK_RUNS").map_or(30, |runs| parse::number::<u64>(&runs));
+    for seed in 0..runs {
+        let mut author = Author {
+            random: TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4)),
+            run: Run::new(parse::limits(limits)),
+            lines: vec![limits.to_owned()],
+            now_ms: 0,
+            last_id: 0,
+        };
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut author))) {
+            println!("# seed {seed}\n{}", author.lines.join("\n"));
+            resume_unwind(panic);
+        }
+    }
+}
+
+/// Keeps the rows few, because each step compares them all.
+const FORGETFUL: &str = "limits history_max=4 recent_ends_max=8 answers_per_chunk=2";
+
+#[test]
+fn the_machine_and_a_naive_model_of_holders_agree() {
+    let limits = format!(
+        "{FORGETFUL} expiries_per_command_max=64 grants_per_command_max=128 deadlock_walk_max=0"
+    );
+    for_each_seed(&limits, |author| {
+        let mut naive = Naive::default();
+        for _ in 0..STEPS {
+            let line = author.simple();
+            let (command, answer) = author.write(&line);
+            let is_accepted = naive.apply(LeaseTime::default().plus_ms(author.now_ms), &command);
+            // A repeated release is answered only while its end is remembered.
+            if !line.starts_with("release ") {
+                assert_eq!(!answer.contains("-> rejected"), is_accepted, "{answer}");
+            }
+            naive.assert_equals(&author.run.machine, &LOCKS, &HOLDERS.map(parse::holder_id));
+        }
+    });
+}
+
+#[test]
+fn holders_keep_every_invariant_beside_all_other_rules() {
+    let limits = format!(
+        "{FORGETFUL} expiries_per_command_max=2 grants_per_command_max=2 grants_per_advance_max=3 \
+         leases_per_session_max=8 queue_length_max=8 sessions_max=4 forced_per_command_max=2"
+    );
+    for_each_seed(&limits, |author| {
+        for step in 0..STEPS {
+            let line = author.wild();
+            author.write(&line);
+            if step == STEPS / 2 {
+                author.run.machine.restored(Token(0)).expect("tokens are left");
+                author.run.stored.clear();
+                author.run.machine.mark_all();
+            }
+        }
+        for holder in HOLDERS {
+            author.write(&format!("release-holder as={holder}"));
+            assert_eq!(author.run.machine.named_holder(&parse::holder_id(holder)), None);
+        }
+    });
+}

@@ -1,0 +1,97 @@
+//! What named holders store: the bytes of their commands and rows, and their state in a backup.
+
+use std::fmt::Write as _;
+
+use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::ids::Token;
+use oarlock_core::image::{Row, RowKey};
+use oarlock_core::machine::Machine;
+use oarlock_core::time::LeaseTime;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::language::parse;
+
+/// The bytes of a value, which decode to the same value.
+fn hex<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(value: &T) -> String {
+    let config = bincode::config::standard();
+    let bytes = bincode::serde::encode_to_vec(value, config).expect("encodable");
+    let (decoded, read) =
+        bincode::serde::decode_from_slice::<T, _>(&bytes, config).expect("decodable");
+    assert_eq!((&decoded, read), (value, bytes.len()));
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("a string grows");
+        text
+    })
+}
+
+fn after(lines: &[&str]) -> Machine {
+    let commands = lines.iter().map(|line| parse::command(line)).collect();
+    let mut machine = Machine::new();
+    machine.apply(&Entry { level: LEVEL, wall_ms: 250, commands }).expect("a known level");
+    machine
+}
+
+/// A change here is a change of the format: a node could not read its own disk after an upgrade.
+#[test]
+fn commands_and_rows_of_holders_have_fixed_bytes() {
+    let lines = [
+        "1 acquire a id=1",
+        "1 hand-over-to 1 id=2 as=7/run ttl=1h account=3:-:-",
+        "2 inside a:3 as=7/run held=yes",
+        "2 bind b:free:put/4/doc/never as=7/run",
+        "3 edit 2 for=8784h reason=why",
+        "3 keep b:5 as=ann ttl=none background=yes",
+        "3 edit freeze:a token=1 for=none",
+        "4 with a:6 take-over=why",
+        "4 renew-holder as=7/run ttl=2s lock=a",
+        "4 release-holder as=bob lock=a",
+    ];
+    let commands: Vec<Command> = lines[1..].iter().map(|line| parse::command(line).1).collect();
+    assert!(commands.iter().all(|command| command.level() == 6));
+    let is_new = |(key, _): &(RowKey, Row)| {
+        matches!(key, RowKey::Lease(_) | RowKey::Holder(_) | RowKey::HolderAccount(_))
+    };
+    let machine = after(&lines);
+    let rows =
+        machine.rows().filter(is_new).map(|(key, row)| format!("{} {}", hex(&key), hex(&row)));
+    let bytes: Vec<String> = commands.iter().map(hex).chain(rows).collect();
+    assert_eq!(bytes, include_str!("stored.txt").lines().collect::<Vec<_>>());
+}
+
+#[test]
+fn a_holder_from_a_backup_has_its_leases_and_its_whole_ttl() {
+    let backup = after(&[
+        "0 keep a:1 as=7/run ttl=10s",
+        "0 bind b:free:put/2/doc/never as=7/run",
+        "9000 advance",
+    ]);
+    let mut machine = Machine::from_rows(backup.rows()).expect("an image");
+    machine.restored(Token(0)).expect("tokens are left");
+    machine.check().expect("every invariant holds");
+    let holder = machine.named_holder(&parse::holder_id("7/run")).expect("the holder");
+    assert_eq!(holder.deadline, Some(LeaseTime::default().plus_ms(19_000)));
+    assert_eq!(holder.leases.len(), 2);
+}
+
+#[test]
+fn rows_that_part_a_holder_from_its_leases_are_no_image() {
+    let machine = after(&["0 keep a:1 as=run"]);
+    let without_holder = machine.rows().filter(|(key, _)| !matches!(key, RowKey::Holder(_)));
+    let error = Machine::from_rows(without_holder).expect_err("a lease without its holder");
+    assert!(error.0.contains("has no holder"), "{error}");
+    let without_lease = machine.rows().filter(|(key, _)| !matches!(key, RowKey::Lease(_)));
+    let error = Machine::from_rows(without_lease).expect_err("a holder without a lease");
+    assert!(error.0.contains("has no lease"), "{error}");
+}
+
+#[test]
+fn a_holder_with_a_thousand_leases_takes_no_more_and_ends_whole() {
+    let mut lines: Vec<String> = (1..=1_001).map(|id| format!("0 keep {id}:{id} as=run")).collect();
+    lines.push("10000 release 2000".to_owned());
+    let mut machine = after(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(machine.totals().leases_held, 1_000, "a client's command does not pay for the end");
+    let commands = vec![parse::command("10000 advance")];
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    assert_eq!((machine.totals().leases_held, machine.totals().sessions), (0, 0));
+}
