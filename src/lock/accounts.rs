@@ -102,7 +102,7 @@ impl Machine {
         if let Some(limit) = self.exceeded_by(&demand, account, step.level) {
             return Err(Rejection::OverQuota { limit });
         }
-        let new_holder = self.new_holder(&demand).cloned().map(Counted::Holder);
+        let new_holder = self.new_holder(&demand).map(|id| Counted::Holder(id.clone().into()));
         let outcome = match demand {
             Demand::Locks(_, Some(with)) => self.acquire_with(with, step),
             Demand::Locks(ref it, None) => self.acquire(it, step),

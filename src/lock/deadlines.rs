@@ -8,6 +8,7 @@
 //! Locks whose next waiters were put off have an order of their own: only an `Advance` continues with
 //! them, and they must not delay what ends.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 
 use crate::command::named::HolderId;
@@ -24,7 +25,7 @@ pub(crate) enum Due {
     Lease(LeaseId),
     Session(SessionId),
     /// The TTL of a named holder has run out.
-    Holder(HolderId),
+    Holder(Box<HolderId>),
     /// The lock-delay of the lock is over.
     Lock(LockName),
     /// The lock forgets the newest build that was granted it.

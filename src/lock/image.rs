@@ -196,7 +196,7 @@ impl Machine {
             .chain(put_off.into_iter().map(RowKey::PutOff))
             .chain(with_build.map(|(name, _)| RowKey::Build(name.clone())))
             .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
-            .chain(self.table.named.keys().cloned().map(RowKey::Holder))
+            .chain(self.table.named.keys().map(|id| RowKey::Holder(id.clone().into())))
             .chain(accounts.filter(is_of_holder))
     }
 

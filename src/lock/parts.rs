@@ -111,7 +111,7 @@ impl Parts {
             }
             (RowKey::Build(name), RowValue::Build(row)) => self.builds.insert(name, row).is_some(),
             (RowKey::Thaw(name), RowValue::Thaw(row)) => self.thaws.insert(name, row).is_some(),
-            (RowKey::Holder(id), RowValue::Holder(row)) => self.holders.insert(id, row).is_some(),
+            (RowKey::Holder(id), RowValue::Holder(row)) => self.holders.insert(*id, row).is_some(),
             (RowKey::HolderAccount(id), RowValue::Account(row)) => {
                 self.accounts.insert(Counted::Holder(id), row).is_some()
             }

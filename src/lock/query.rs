@@ -61,7 +61,7 @@ pub struct WaiterView {
     pub position: u64,
     /// The time since it joined the queue, in lease time.
     pub waiting_ms: u64,
-    /// Whether its connection is not known to be gone.
+    /// Whether its connection is not known to be gone, or it waits in the background and needs none.
     pub attached: bool,
     /// The metadata of the acquire.
     pub metadata: Metadata,
@@ -408,7 +408,8 @@ impl Machine {
             mode: lease.mode,
             position,
             waiting_ms: self.clock.ms_since(lease.acquired_at),
-            attached: self.table.attached.contains(&self.stands_for(lease_id)),
+            attached: lease.is_background()
+                || self.table.attached.contains(&self.stands_for(lease_id)),
             metadata: lease.metadata.clone(),
         })
     }

@@ -1,5 +1,7 @@
 //! The keys under which the state is stored, row by row.
 
+use alloc::boxed::Box;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::named::HolderId;
@@ -45,10 +47,10 @@ pub enum RowKey {
     Build(LockName),
     /// Locks below a prefix whose waiters wait for an `Advance`, because a freeze has ended.
     Thaw(LockName),
-    /// A named holder.
-    Holder(HolderId),
+    /// A named holder. Boxed, so that the other keys stay small.
+    Holder(Box<HolderId>),
     /// The account that a named holder counts for.
-    HolderAccount(HolderId),
+    HolderAccount(Box<HolderId>),
 }
 
 impl RowKey {

@@ -1,5 +1,6 @@
 //! How much each account has. The rules in `accounts` keep this up to date.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
 use crate::command::named::HolderId;
@@ -22,7 +23,7 @@ pub(crate) enum Counted {
     /// The value of this lock.
     Value(LockName),
     /// A named holder, which counts as a session.
-    Holder(HolderId),
+    Holder(Box<HolderId>),
 }
 
 impl From<Subject> for Counted {

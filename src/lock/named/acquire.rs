@@ -128,14 +128,18 @@ impl Machine {
         Some(self.table.leases.get(&leases.next()?)?.mode)
     }
 
-    /// The request with these claims. A holder that has taken the lock over, and still waits, ends no other client again.
+    /// The request with these claims. A holder that has taken the lock over, and still waits, ends no other client again. It
+    /// may open the lock that it left closed.
     fn request_with<'a>(&self, with: &'a AcquireWith, claims: &'a [Claim]) -> LockRequest<'a> {
         let mut request = LockRequest { claims: Claims::List(claims), ..LockRequest::from(with) };
-        if let (Some(_), Some(holder), [claim]) =
+        if let (Some(take_over), Some(holder), [claim]) =
             (request.take_over, self.holder_of(&request), claims)
         {
+            let only_opens = take_over.is_now && self.lock_of(claim, None).holders.is_empty();
             let mut waiters = holder.at(&claim.name, Standing::Waits);
-            if waiters.any(|id| self.table.leases.get(&id).is_some_and(|it| it.takes_over())) {
+            if !only_opens
+                && waiters.any(|id| self.table.leases.get(&id).is_some_and(|it| it.takes_over()))
+            {
                 request.take_over = None;
             }
         }

@@ -38,7 +38,8 @@ impl Machine {
     }
 
     fn check_holder(&self, id: &HolderId, holder: &NamedHolder) -> Result<(), String> {
-        let is_indexed = |deadline| self.deadlines.contains(deadline, Due::Holder(id.clone()));
+        let is_indexed =
+            |deadline| self.deadlines.contains(deadline, Due::Holder(id.clone().into()));
         ensure(holder.indexed.is_none_or(is_indexed), "its deadline is not indexed")?;
         ensure(holder.len() <= self.limits.leases_per_session_max, "too many leases")?;
         ensure(self.orphans(id).is_empty(), "a bound lease has outlived what it was bound to")

@@ -27,7 +27,7 @@ impl Machine {
         let Some(link) = request.link.as_ref().filter(|link| !link.role.is_bound()) else { return };
         if !self.table.named.contains_key(&link.holder) {
             self.table.named.insert(link.holder.clone(), NamedHolder::default());
-            self.changes.created(RowKey::Holder(link.holder.clone()));
+            self.changes.created(RowKey::Holder(link.holder.clone().into()));
         }
         self.extend_holder(&link.holder, request.holder_ttl);
     }
@@ -55,7 +55,7 @@ impl Machine {
             NewHolderTtl::Never => holder.row.ttl = None,
             NewHolderTtl::Ms(ttl) => holder.row.ttl = Some(ttl),
         }
-        self.changes.changed(RowKey::Holder(id.clone()));
+        self.changes.changed(RowKey::Holder(id.clone().into()));
         self.index_holder(id);
     }
 
@@ -64,10 +64,10 @@ impl Machine {
         let Some(holder) = self.table.named.get_mut(id) else { return };
         let deadline = holder.deadline();
         if let Some(before) = core::mem::replace(&mut holder.indexed, deadline) {
-            self.deadlines.remove(before, Due::Holder(id.clone()));
+            self.deadlines.remove(before, Due::Holder(id.clone().into()));
         }
         if let Some(deadline) = deadline {
-            self.deadlines.add(deadline, Due::Holder(id.clone()));
+            self.deadlines.add(deadline, Due::Holder(id.clone().into()));
         }
     }
 
@@ -120,10 +120,10 @@ impl Machine {
 
     fn forget_holder(&mut self, id: &HolderId) {
         if let Some(deadline) = self.table.named.remove(id).and_then(|holder| holder.indexed) {
-            self.deadlines.remove(deadline, Due::Holder(id.clone()));
+            self.deadlines.remove(deadline, Due::Holder(id.clone().into()));
         }
-        self.changes.deleted(RowKey::Holder(id.clone()));
-        self.discharge(&Counted::Holder(id.clone()));
+        self.changes.deleted(RowKey::Holder(id.clone().into()));
+        self.discharge(&Counted::Holder(id.clone().into()));
     }
 
     /// Ends leases, then settles their locks, so that none of them is granted on its way out.

@@ -220,10 +220,12 @@ impl Naive {
         if !is_covered || (!holds && with.holder.as_ref().is_some_and(|it| it.only_if_held)) {
             return false;
         }
+        let is_now = with.take_over.as_ref().is_some_and(|it| it.is_now);
+        let only_opens = is_now && self.relied_on(&new.lock).is_none();
         let has_taken = self.own(&new).any(|it| it.takes_over && it.grant.is_none());
-        new.takes_over = with.take_over.is_some() && !holds && !has_taken;
+        new.takes_over = with.take_over.is_some() && !holds && (!has_taken || only_opens);
         let holder = new.holder.clone();
-        let is_accepted = self.admit(new, with.take_over.as_ref().is_some_and(|it| it.is_now));
+        let is_accepted = self.admit(new, is_now);
         if is_accepted {
             self.touch(holder.as_ref(), ttl);
         }
