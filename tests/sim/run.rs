@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clients::{Client, Outside, Watcher, probe};
+use crate::clients::{Client, Outside, Watcher, probe, probe_by_name};
 use crate::cluster::Cluster;
 use crate::evidence::{Evidence, Tally};
 use crate::faults;
@@ -18,6 +18,9 @@ use crate::witness::{Counts, Witness};
 
 /// Within this time after healing, the open calls end, all locks can be taken, and all nodes agree.
 const REST_MS_MAX: u64 = 60_000;
+
+/// Number of clients that use the names of holders.
+const JOBS: u64 = 4;
 
 /// Number of clients that watch all events.
 const WATCHERS: u64 = 2;
@@ -86,7 +89,7 @@ impl Crowd {
     fn gather(outside: &Outside, locks: u64, random: &mut Random) -> Self {
         let runtime = runtime(random);
         let stop: Arc<AtomicBool> = Arc::default();
-        let clients = (1..=random.within(6, 20)).map(|id| Client {
+        let clients = (1..=JOBS + random.within(6, 20)).map(|id| Client {
             id,
             outside: outside.clone(),
             random: random.fork(),
@@ -95,7 +98,15 @@ impl Crowd {
             claims: 0,
             session: None,
         });
-        let tasks = clients.map(|client| runtime.spawn(client.run())).collect();
+        let tasks = clients
+            .map(|client| {
+                if client.id <= JOBS {
+                    runtime.spawn(client.run_by_name())
+                } else {
+                    runtime.spawn(client.run())
+                }
+            })
+            .collect();
         let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, outside.clone(), random.fork()));
         let watchers = watchers.collect();
         Self { runtime, tasks, stop, watchers }
@@ -213,6 +224,8 @@ fn come_to_rest(
                 let probe = probe(there, number, random.fork());
                 crowd.tasks.push(crowd.runtime.spawn(probe));
             }
+            let there = Outside { nodes: cluster.there(), ..outside.clone() };
+            crowd.tasks.push(crowd.runtime.spawn(probe_by_name(there, random.fork())));
         } else if rests {
             let newest = cluster.newest_revision();
             if crowd.watchers.iter().all(|watcher| watcher.has_seen(newest)) {

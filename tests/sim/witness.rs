@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use oarlock_core::event::{Event, EventKind};
+use oarlock_core::event::Event;
 use oarlock_core::image::{Row, RowKey};
 use oarlock_core::outcome::Outcome;
 use oarlock_storage::codec;
@@ -118,30 +118,22 @@ impl Witness {
         }
         if index > self.newest {
             self.newest = index;
-            self.note_business(machine, events);
+            self.note_business(machine);
             self.counts.entries += 1;
             self.counts.events += events.len() as u64;
             let (at_ms, calm_ms) = (self.now.ms(), self.calm_ms);
             let entry = Entry { index, at_ms, calm_ms, events, outcomes };
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;
-            self.ask(|invariant| invariant.applied(&entry));
+            let others: Vec<Event> =
+                events.iter().filter(|it| !invariants::is_of_holders(it)).cloned().collect();
+            let without_holders = Entry { events: &others, ..entry };
+            self.ask(|it| it.applied(if it.judges_holders() { &entry } else { &without_holders }));
         }
     }
 
-    fn note_business(&mut self, machine: &MachineHandle, events: &[Event]) {
-        for event in events {
-            match &event.kind {
-                EventKind::Queued { .. } => self.waiters += 1,
-                EventKind::Granted { queued: true, .. } => {
-                    self.waiters = self.waiters.saturating_sub(1);
-                }
-                EventKind::Ended { ended, .. } if ended.token.is_none() => {
-                    self.waiters = self.waiters.saturating_sub(1);
-                }
-                _ => {}
-            }
-        }
+    fn note_business(&mut self, machine: &MachineHandle) {
+        self.waiters = machine.with(|it| it.totals().leases_waiting);
         let due_in_ms = machine.with(|it| it.next_due().map(|due| due.ms_since(it.now())));
         self.due_at_ms = due_in_ms.map(|ms| self.now.ms() + ms);
     }

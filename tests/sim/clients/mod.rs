@@ -5,12 +5,14 @@ mod conclude;
 mod counting;
 mod door;
 mod holding;
+mod named;
 mod probe;
 mod sessions;
 mod watcher;
 mod work;
 
 pub(crate) use door::{Doors, Outside};
+pub(crate) use named::probe_by_name;
 pub(crate) use probe::probe;
 pub(crate) use watcher::Watcher;
 pub(crate) use work::Client;

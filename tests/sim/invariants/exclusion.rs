@@ -14,6 +14,10 @@ impl Invariant for Exclusion {
         "exclusion"
     }
 
+    fn judges_holders(&self) -> bool {
+        true
+    }
+
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for event in entry.events {
             match &event.kind {

@@ -14,6 +14,7 @@ mod frozen;
 mod handover;
 mod late;
 mod metadata;
+mod named;
 mod once;
 mod reads;
 mod refusals;
@@ -26,6 +27,7 @@ mod watch;
 use std::collections::BTreeMap;
 
 pub(crate) use counts::KEYS;
+pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
 use oarlock_core::command::{Command, Mode};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
@@ -144,6 +146,11 @@ pub(crate) enum Told {
         token: Token,
         count: u64,
     },
+    /// A call in the name of a holder succeeded.
+    ByName {
+        holder: String,
+        what: ByName,
+    },
     /// A force release ended these grants.
     Forced {
         ended: Vec<Ended>,
@@ -195,6 +202,11 @@ pub(crate) fn noted<'a>(grant: &'a Grant, key: &str) -> Option<&'a str> {
 /// One invariant, with the state that it needs.
 pub(crate) trait Invariant: Send {
     fn name(&self) -> &'static str;
+
+    /// Whether it sees the events of the locks of named holders. Most invariants take each request for one grant.
+    fn judges_holders(&self) -> bool {
+        false
+    }
 
     fn applied(&mut self, _entry: &Entry<'_>) -> Result<(), String> {
         Ok(())
@@ -250,6 +262,7 @@ pub(crate) fn all(evidence: &Evidence) -> Vec<Box<dyn Invariant>> {
         Box::new(sessions::Sessions::new(evidence.clone())),
         Box::new(values::Values::new(evidence.clone())),
         Box::new(counts::Counts::new(evidence.clone())),
+        Box::new(named::Named::new(evidence.clone())),
         Box::new(watch::Watch::new(evidence.clone())),
     ]
 }

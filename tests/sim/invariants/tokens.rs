@@ -21,6 +21,10 @@ impl Invariant for Tokens {
         "tokens"
     }
 
+    fn judges_holders(&self) -> bool {
+        true
+    }
+
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for grant in entry.grants() {
             self.leases.insert(grant.lease_id, grant.token);

@@ -28,6 +28,10 @@ impl Invariant for Watch {
         "watch"
     }
 
+    fn judges_holders(&self) -> bool {
+        true
+    }
+
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for event in entry.events {
             self.log.insert(event.revision.0, hash(&codec::encode(event)));
