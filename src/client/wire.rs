@@ -4,6 +4,7 @@
 //! silent default. Answers are read leniently: a newer server may say more than this client knows.
 
 mod cluster;
+mod holders;
 mod many;
 mod members;
 mod mode;
@@ -24,6 +25,11 @@ use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use cluster::{BackupProgress, Cluster, Leader, LeaderRequest, Member};
+pub use holders::{
+    BACKGROUND_KEY, EditFreezeRequest, EditLeaseRequest, HOLDER_KEY, HolderLease, HolderPlace,
+    HolderReleased, NamedHolder, Queued, ReleaseHolderRequest, ReleasedLock, RenewHolderRequest,
+    WhoAmI, who,
+};
 pub use many::{AcquireManyRequest, ClaimRequest, HandOverRequest, Leases};
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 pub use mode::Mode;

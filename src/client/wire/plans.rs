@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Metadata;
+use super::{HOLDER_KEY, Metadata};
 
 /// A planned freeze: answer of `POST /v1/freezes` to a request with `from` or `every`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,9 @@ pub struct Plan {
     pub name: String,
     /// Who planned it, for people.
     pub owner: String,
+    /// The name of the holder, with which a repeat replaces the plan.
+    #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// Why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -89,12 +92,14 @@ impl Plan {
         windows: Vec<PlannedWindow>,
     ) -> Self {
         let reason = metadata.remove("reason");
+        let holder = metadata.get(HOLDER_KEY).cloned();
         let state = PlanState::default();
         let problem = None;
         Self {
             plan,
             name,
             owner,
+            holder,
             reason,
             except,
             metadata,

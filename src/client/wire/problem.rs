@@ -98,6 +98,9 @@ pub struct ProblemExtensions {
     /// Of `superseded`, for a request that did not wait: the build that was granted the lock or waits for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer_build: Option<u64>,
+    /// Of `lock-held`: the lock is closed because its last holder released it within its shortest hold. The work is done.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_shortest_hold: bool,
 }
 
 /// One session of a circle of waits.

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
 use super::{Staleness, TtlMs};
@@ -24,6 +24,11 @@ impl JsonSchema for TtlMs {
             "maximum": TTL_MS_MAX,
         })
     }
+}
+
+/// The schema of a [`TtlMs`] that may be as long as a longest hold.
+pub(super) fn long_ms(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "type": ["integer", "null"], "minimum": TTL_MS_MIN, "maximum": MAX_HOLD_MS_MAX })
 }
 
 impl JsonSchema for Staleness {

@@ -36,12 +36,30 @@ pub struct Terms {
     /// Why this request passes all freezes and newer builds; needs the right `force`.
     #[serde(default, rename = "override", skip_serializing_if = "Option::is_none")]
     pub overrides: Option<String>,
+    /// The name of the holder. The lease outlives its client, and `ttl_ms` is that of the holder: up to 366 days.
+    #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
+    /// With `as`: an ordinary lease with its own `ttl_ms`, which joins the grant of the holder if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inside: Option<bool>,
+    /// With `as`: refuses with `not-held` unless the holder holds the lock already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<bool>,
+    /// With `as`: a request that has to wait is answered at once, and keeps its place without a connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub background: Option<bool>,
+    /// Why this request ends the present holders and goes to the front of the queue; needs the right `force`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub take_over: Option<String>,
+    /// With `take_over`: no former holder is at work, so the lock does not stay closed in between.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub now: Option<bool>,
 }
 
 impl Terms {
     /// The fields that [`Self::read`] knows, for the error about an unknown field.
-    const NAMES: &str =
-        "`any`, `build`, `max_hold_ms`, `min_hold_ms`, `override`, `priority`, `under`";
+    const NAMES: &str = "`any`, `as`, `background`, `build`, `held`, `inside`, `max_hold_ms`, `min_hold_ms`, `now`, \
+         `override`, `priority`, `take_over`, `under`";
 
     /// Reads the field with this name. Returns whether there is one.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, from: &mut A) -> Result<bool, A::Error> {
@@ -53,6 +71,12 @@ impl Terms {
             "any" => once(&mut self.any, name, from)?,
             "under" => once(&mut self.under, name, from)?,
             "override" => once(&mut self.overrides, name, from)?,
+            "as" => once(&mut self.holder, name, from)?,
+            "inside" => once(&mut self.inside, name, from)?,
+            "held" => once(&mut self.held, name, from)?,
+            "background" => once(&mut self.background, name, from)?,
+            "take_over" => once(&mut self.take_over, name, from)?,
+            "now" => once(&mut self.now, name, from)?,
             _ => return Ok(false),
         }
         Ok(true)
@@ -147,8 +171,12 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
 pub struct FreezeRequest {
     /// The lock to freeze, or with a slash at its end everything below it; `/` for all locks.
     pub name: String,
-    /// Who freezes, for people.
+    /// Who freezes, for people; needed without `as`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
+    /// The name of the holder. A repeat edits the freeze or the plan that this holder has for `name`.
+    #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// Why, for those who meet the freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

@@ -1,0 +1,223 @@
+//! Holders with a name: every client with that name and the same identity acts as the same holder.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Lease, Metadata, TtlMs};
+
+/// The key of metadata under which nodes keep the name of the holder. Clients cannot set it, and it grants nothing.
+pub const HOLDER_KEY: &str = "oarlock.as";
+/// The key of metadata with which nodes mark a request that waited in the background.
+pub const BACKGROUND_KEY: &str = "oarlock.background";
+
+/// Returns who holds or waits, for people: the owner, the name of the holder, or `name (owner)` if they differ.
+pub fn who<'a>(owner: &'a str, metadata: &Metadata) -> Cow<'a, str> {
+    match metadata.get(HOLDER_KEY) {
+        Some(name) if name != owner => format!("{name} ({owner})").into(),
+        Some(_) | None => owner.into(),
+    }
+}
+
+/// Answer with status 202 to an acquire with `background` that has to wait.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Queued {
+    /// Always true.
+    pub queued: bool,
+    /// The name of the lock; the first one of a request for several.
+    pub lock: String,
+    /// 1 for the next in line.
+    pub position: u64,
+    /// The name of the holder.
+    #[serde(rename = "as")]
+    pub holder: String,
+}
+
+impl Queued {
+    /// The place of a holder in the queue of a lock.
+    pub fn new(lock: String, position: u64, holder: String) -> Self {
+        Self { queued: true, lock, position, holder }
+    }
+}
+
+/// Body of `POST /v1/holders/renew`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RenewHolderRequest {
+    /// The name of the holder.
+    #[serde(rename = "as")]
+    pub holder: String,
+    /// The new TTL of the holder, `null` for no expiry; without it the TTL stays.
+    #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
+    pub ttl_ms: TtlMs,
+    /// A lock that the holder must hold; otherwise the answer is `not-held`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock: Option<String>,
+}
+
+impl RenewHolderRequest {
+    /// Renews the holder with this name for its present TTL.
+    pub fn new(holder: String) -> Self {
+        Self { holder, ..Self::default() }
+    }
+}
+
+/// Answer of `POST /v1/holders/renew` and `GET /v1/holders`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct NamedHolder {
+    /// The name of the holder.
+    #[serde(rename = "as")]
+    pub holder: String,
+    /// How long the holder lives without a use of its name; `None` without expiry.
+    pub ttl_ms: Option<u64>,
+    /// How long it lives unless it is renewed; `None` without expiry.
+    pub remaining_ms: Option<u64>,
+    /// The locks and freezes that it holds.
+    pub leases: Vec<HolderLease>,
+    /// Its places in queues.
+    pub waiting: Vec<HolderPlace>,
+}
+
+/// A lease of a holder with a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct HolderLease {
+    /// The lease. For a freeze, `lock` is what is frozen.
+    #[serde(flatten)]
+    pub lease: Lease,
+    /// What is frozen, if the lease is a freeze.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<String>,
+    /// Whether the lease belongs to a running command or a connection.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inside: bool,
+}
+
+impl HolderLease {
+    /// A lease on a lock, or the freeze of a name.
+    pub fn new(lease: Lease, freeze: Option<String>) -> Self {
+        Self { lease, freeze, inside: false }
+    }
+}
+
+/// A place of a holder in a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct HolderPlace {
+    /// The name of the lock.
+    pub lock: String,
+    /// 1 for the next in line.
+    pub position: u64,
+}
+
+impl HolderPlace {
+    /// A position in the queue of a lock.
+    pub fn new(lock: String, position: u64) -> Self {
+        Self { lock, position }
+    }
+}
+
+/// Body of `POST /v1/holders/release`. Without `lock` and `freeze` it ends everything that the holder has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ReleaseHolderRequest {
+    /// The name of the holder.
+    #[serde(rename = "as")]
+    pub holder: String,
+    /// Ends only the leases on this lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock: Option<String>,
+    /// Ends only the freeze of this name, exactly as it was frozen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<String>,
+}
+
+impl ReleaseHolderRequest {
+    /// Ends everything that the holder with this name has.
+    pub fn new(holder: String) -> Self {
+        Self { holder, ..Self::default() }
+    }
+}
+
+/// Answer of `POST /v1/holders/release`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct HolderReleased {
+    /// The name of the holder.
+    #[serde(rename = "as")]
+    pub holder: String,
+    /// What ended, once for each lock or freeze; empty if the holder had nothing.
+    pub released: Vec<ReleasedLock>,
+    /// How many inside leases ended: their commands have lost the lock.
+    pub running: u64,
+}
+
+/// A lock, a place in a queue or a freeze that a holder released.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ReleasedLock {
+    /// The name of the lock. For a freeze, what was frozen.
+    pub lock: String,
+    /// What was frozen, if the lease was a freeze.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze: Option<String>,
+    /// `None` if it was still waiting.
+    pub token: Option<u64>,
+}
+
+/// Body of `PATCH /v1/leases/{id}`, with at least one field.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EditLeaseRequest {
+    /// The new end, counted from now, or `null` for none.
+    #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
+    pub for_ms: TtlMs,
+    /// The new reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The answer is the [`Freeze`](super::Freeze).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EditFreezeRequest {
+    /// What is frozen, exactly as it was frozen.
+    pub name: String,
+    /// The fencing token of the freeze; needed if several freezes have the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<u64>,
+    /// The new end, counted from now, or `null` until it is lifted.
+    #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
+    #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
+    pub for_ms: TtlMs,
+    /// The new reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Answer of `GET /v1/whoami`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct WhoAmI {
+    /// The name of the caller's access token or certificate; `None` without access control.
+    pub name: Option<String>,
+}
