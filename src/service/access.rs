@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use oarlock_core::ids::LockName;
+use oarlock_core::named::HolderId;
 use oarlock_core::time::LeaseTime;
 
 use crate::auth::credential::Credential;
@@ -154,6 +155,33 @@ impl<R: Replicator> Access<R> {
         let verbs = if is_own { needs::UNPLAN } else { needs::FORCE };
         self.check_right_of(id, verbs, scope_of(&frozen))?;
         Ok(if is_own { None } else { name })
+    }
+
+    /// Requires the right to acquire every lock of a holder, for a command that can end them all. Another credential of the same
+    /// name may have taken locks over which this one has no right.
+    pub(super) fn permit_all_of(
+        &self,
+        id: Option<&str>,
+        holder: &HolderId,
+    ) -> Result<(), ServiceError> {
+        let may_hold = |scope: Scope<'_>| self.check_right_of(id, needs::HOLD, scope).is_ok();
+        if may_hold(Scope::Prefix("")) {
+            return Ok(());
+        }
+        let Some(view) = self.replicator.with_machine(|machine| machine.named_holder(holder))
+        else {
+            return Ok(());
+        };
+        let held = view.leases.iter().map(|lease| &lease.grant.name);
+        let mut locks = held.chain(view.waiting.iter().map(|place| &place.name));
+        if locks.all(|name| may_hold(scope_of(name))) {
+            return Ok(());
+        }
+        Err(ServiceError::Forbidden(format!(
+            "the holder `{}` has a lock over which this credential lacks the right acquire; use the credential that took \
+             it, or release the other locks one by one",
+            holder.name
+        )))
     }
 
     /// The name of the identity with that credential.

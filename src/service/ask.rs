@@ -3,9 +3,10 @@
 //! Between nodes every call is a [`Call`] and every answer a [`ReplyBody`]. The functions here pair the two, so that the
 //! code that asks gets a `LockView` or a `Grant`. Only [`Answer::of`] handles an answer of another kind.
 
-use oarlock_core::command::{AcquireAs, Command, ForceTarget, HandOver, OpenSession};
+use oarlock_core::command::{Command, ForceTarget, OpenSession};
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, Reason, SessionId, Token, Value};
+use oarlock_core::named::{Edit, HolderId, HolderView, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{
     Ended, Freeze, Grant, Holder, Outcome, Rejection, SessionInfo, ValueInfo,
 };
@@ -129,6 +130,16 @@ pub fn freezes(lock: Option<LockName>, prefix: String) -> Read<Vec<Freeze>> {
     Read { query: Query::Freezes { lock, prefix }, answer: answer!(ReplyBody::Freezes(it) => it) }
 }
 
+/// The freezes of exactly this name. Needs the right to force them.
+pub fn freezes_of(covers: LockName) -> Read<Vec<Freeze>> {
+    Read { query: Query::FreezesOf(covers), answer: answer!(ReplyBody::FreezesOf(it) => it) }
+}
+
+/// A named holder, if it exists.
+pub fn holder(id: HolderId) -> Read<Option<Box<HolderView>>> {
+    Read { query: Query::Holder(id), answer: answer!(ReplyBody::Holder(it) => it) }
+}
+
 /// Any command, for callers that handle several kinds of outcome.
 pub fn outcome(command: Command) -> Ask<Outcome> {
     Ask { call: Call::Propose(command), answer: answer!(ReplyBody::Outcome(it) => it) }
@@ -139,17 +150,9 @@ pub fn outcomes(commands: Vec<Command>) -> Ask<Vec<Result<Outcome, ServiceError>
     Ask { call: Call::ProposeAll(commands), answer: answer!(ReplyBody::Outcomes(it) => it) }
 }
 
-/// An acquire of one lock that does not wait.
+/// A command that results in one grant and does not wait: an acquire, a freeze or a hand-over.
 pub fn take(acquire: Command) -> Proposal<Box<Grant>> {
     proposal!(acquire, Outcome::Granted(grant) => grant)
-}
-
-pub fn freeze(freeze: AcquireAs) -> Proposal<Box<Grant>> {
-    take(Command::AcquireAs(Box::new(freeze)))
-}
-
-pub fn hand_over(hand_over: HandOver) -> Proposal<Box<Grant>> {
-    take(Command::HandOver(hand_over))
 }
 
 pub fn renew(lease_id: LeaseId) -> Proposal<Box<Grant>> {
@@ -158,6 +161,20 @@ pub fn renew(lease_id: LeaseId) -> Proposal<Box<Grant>> {
 
 pub fn release(lease_id: LeaseId) -> Proposal<Ended> {
     proposal!(Command::Release { lease_id }, Outcome::Released(ended) => ended)
+}
+
+pub fn edit(edit: Edit) -> Proposal<Box<Grant>> {
+    proposal!(Command::Edit(Box::new(edit)), Outcome::Renewed(grant) => grant)
+}
+
+pub fn renew_holder(renew: RenewHolder) -> Proposal<Box<HolderView>> {
+    proposal!(Command::RenewHolder(Box::new(renew)), Outcome::HolderRenewed(view) => view)
+}
+
+/// Results in what ended, and in the number of inside leases that held a lock.
+pub fn release_holder(release: ReleaseHolder) -> Proposal<(Vec<Ended>, u64)> {
+    let command = Command::ReleaseHolder(Box::new(release));
+    proposal!(command, Outcome::HolderReleased { ended, running } => (ended, running))
 }
 
 pub fn force_release(

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS};
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
+use oarlock_core::named::{HolderId, HolderView};
 use oarlock_core::outcome::{Freeze, Holder, Outcome};
 use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, SessionView};
 use oarlock_core::time::LeaseTime;
@@ -58,8 +59,11 @@ impl Call {
     /// has announced that level.
     pub fn level(&self) -> u16 {
         match self {
-            Self::Propose(command) => command.level(),
-            Self::OfClients(_) => 6,
+            Self::Propose(command)
+            | Self::InTurn { command: command @ Command::TransactAs(_), .. } => command.level(),
+            Self::OfClients(_)
+            | Self::Read(Query::Holder(_) | Query::FreezesOf(_))
+            | Self::Plans(PlansCall::MakeNamed { .. }) => 6,
             Self::StateSums
             | Self::InTurn { .. }
             | Self::Plans(_)
@@ -80,14 +84,24 @@ impl Call {
         }
     }
 
-    /// Whether the call is about freezes or the terms of a request, of which nodes before level 5 know nothing.
-    pub fn has_terms(&self) -> bool {
-        matches!(
-            self,
-            Self::Propose(Command::AcquireAs(_))
-                | Self::Read(Query::Freezes { .. })
-                | Self::Plans(_)
-        )
+    /// The behaviour level that brought the feature which the call uses, if its client is told to upgrade the nodes.
+    pub fn level_of_feature(&self) -> Option<u16> {
+        match self {
+            Self::Propose(command) | Self::InTurn { command, .. } => match command {
+                Command::AcquireAs(_) => Some(LEVEL_OF_TERMS),
+                Command::AcquireWith(_)
+                | Command::HandOverTo(_)
+                | Command::TransactAs(_)
+                | Command::RenewHolder(_)
+                | Command::ReleaseHolder(_)
+                | Command::Edit(_) => Some(LEVEL_OF_NAMED_HOLDERS),
+                _ => None,
+            },
+            Self::Read(Query::Holder(_) | Query::FreezesOf(_))
+            | Self::Plans(PlansCall::MakeNamed { .. }) => Some(LEVEL_OF_NAMED_HOLDERS),
+            Self::Read(Query::Freezes { .. }) | Self::Plans(_) => Some(LEVEL_OF_TERMS),
+            _ => None,
+        }
     }
 
     /// How long the call may stand in the queue of a lock; `None` if it cannot.
@@ -141,6 +155,9 @@ pub enum ReplyBody {
     Freezes(Vec<Freeze>),
     Plans(PlansReply),
     OfClients(Vec<u8>),
+    /// `None` if the caller's identity has no holder of that name.
+    Holder(Option<Box<HolderView>>),
+    FreezesOf(Vec<Freeze>),
 }
 
 /// A question about the replicated state.
@@ -183,6 +200,10 @@ pub enum Query {
         lock: Option<LockName>,
         prefix: String,
     },
+    /// A named holder with its leases.
+    Holder(HolderId),
+    /// The freezes of exactly this name, for a caller that may force them.
+    FreezesOf(LockName),
 }
 
 impl Query {
@@ -198,7 +219,9 @@ impl Query {
             | Self::Token(_)
             | Self::Keys(_)
             | Self::KeyPage { .. }
-            | Self::Freezes { .. } => None,
+            | Self::Freezes { .. }
+            | Self::Holder(_)
+            | Self::FreezesOf(_) => None,
         }
     }
 }
@@ -333,6 +356,11 @@ pub enum PlansCall {
     },
     Remove {
         id: String,
+    },
+    /// Makes a plan whose metadata name a holder. It replaces the plan that the same identity and holder have for `covers`.
+    MakeNamed {
+        covers: LockName,
+        plan: String,
     },
 }
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use oarlock_core::ids::LockName;
+use oarlock_core::ids::{AccountId, HolderName, LockName};
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Freeze, Rejection};
+use sha2::{Digest as _, Sha256};
 
 use crate::auth::credential::Credential;
 use crate::auth::right::{Scope, Verb};
@@ -62,7 +64,17 @@ impl Caller {
 
     /// The name of the identity, for logs.
     pub fn name(&self) -> &str {
-        self.identity.as_ref().map_or("-", |identity| identity.credential.name.as_str())
+        self.credential_name().unwrap_or("-")
+    }
+
+    /// The name of the access token or certificate; `None` for an anonymous caller.
+    pub fn credential_name(&self) -> Option<&str> {
+        self.identity.as_ref().map(|identity| identity.credential.name.as_str())
+    }
+
+    /// The holder that this caller is under a name. It belongs to the name of the credential, which survives a rotation.
+    pub fn holder(&self, name: HolderName) -> HolderId {
+        HolderId { identity: self.credential_name().map(digest), name }
     }
 
     /// The id of the credential, which a forwarded call carries to the leader.
@@ -123,6 +135,12 @@ impl Caller {
             ServiceError::OverQuota { what, limit }
         })
     }
+}
+
+/// The number that stands for the id or the name of a credential in the log.
+pub(super) fn digest(text: &str) -> AccountId {
+    let digest = Sha256::digest(text.as_bytes());
+    AccountId(digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
 }
 
 /// A waiting call or a stream that counts against a quota until it is dropped.

@@ -9,7 +9,10 @@ use oarlock_core::command::{
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId, Value};
 use oarlock_core::limits::WAIT_MS_MAX;
-use oarlock_core::named::{AcquireWith, AsHolder, Edit, EditTarget, HolderId, LeaseKind};
+use oarlock_core::named::{
+    AcquireWith, AsHolder, Edit, EditTarget, HandOverTo, HolderId, LeaseKind, NewHolderTtl,
+    ReleaseHolder, RenewHolder,
+};
 use oarlock_core::terms::Passes;
 
 use crate::auth::right::Verb;
@@ -38,6 +41,14 @@ pub struct Descriptor<'a> {
     pub metadata: Option<&'a Metadata>,
     /// Why the client passes freezes. That needs the right to force each lock as well.
     pub overrides: Option<&'a Reason>,
+    /// Why the client ends the present holders. That needs the right to force the lock as well.
+    pub takes_over: Option<&'a Reason>,
+    /// The named holder that acts.
+    pub holder: Option<&'a HolderId>,
+    /// The holder, if the command can end all of its locks, by a release or by a new TTL.
+    pub ruled_holder: Option<&'a HolderId>,
+    /// The holder, if the command asks for kept leases. Its name makes the command a repeat.
+    pub keeper: Option<&'a HolderId>,
     /// The only lock that it names.
     pub lock: Option<&'a LockName>,
     /// The locks that it names with a lease for each.
@@ -117,15 +128,10 @@ impl<'a> Descriptor<'a> {
             }
             Command::Transact(it) => Self::transact(it),
             Command::AcquireWith(it) => Self::acquire_with(it),
-            Command::HandOverTo(it) => Self::hand_over(&it.hand_over).of_holder(&it.holder),
+            Command::HandOverTo(it) => Self::hand_over_to(it),
             Command::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
-            Command::RenewHolder(it) => Self {
-                is_audited: false,
-                ..Self::by_name("renew-holder", &it.holder, it.lock.as_ref())
-            },
-            Command::ReleaseHolder(it) => {
-                Self::by_name("release-holder", &it.holder, it.lock.as_ref())
-            }
+            Command::RenewHolder(it) => Self::renew_holder(it),
+            Command::ReleaseHolder(it) => Self::release_holder(it),
             Command::Edit(it) => Self::edit(it),
             Command::Charged(it) => Self::charged(&it.request),
             Command::Advance => Self::new("advance", None, Retry::Repeat),
@@ -140,7 +146,7 @@ impl<'a> Descriptor<'a> {
             Chargeable::AcquireAs(it) => Self::acquire_as(it),
             Chargeable::AcquireWith(it) => Self::acquire_with(it),
             Chargeable::HandOver(it) => Self::hand_over(it),
-            Chargeable::HandOverTo(it) => Self::hand_over(&it.hand_over).of_holder(&it.holder),
+            Chargeable::HandOverTo(it) => Self::hand_over_to(it),
             Chargeable::OpenSession(it) => Self::open_session(it),
             Chargeable::Transact(it) => Self::transact(it),
             Chargeable::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
@@ -206,28 +212,58 @@ impl<'a> Descriptor<'a> {
     fn acquire_with(it: &'a AcquireWith) -> Self {
         let mut described = Self::acquire_as(&it.asked);
         if let Some(take_over) = &it.take_over {
-            described.overrides = Some(&take_over.reason);
+            described.action = "take-over";
+            described.rejected_action = Some("take-over");
+            described.takes_over = Some(&take_over.reason);
             described.other_bytes += take_over.reason.as_str().len();
         }
         let Some(AsHolder { id, kind, .. }) = &it.holder else { return described };
-        if let LeaseKind::Kept { is_background, .. } = kind {
+        if let LeaseKind::Kept { ttl, is_background } = *kind {
             // The name of the holder makes it a repeat, also without a request id.
             described.retry = Retry::Repeat;
-            if *is_background {
+            described.keeper = Some(id);
+            described.ruled_holder = (ttl != NewHolderTtl::Keep).then_some(id);
+            if is_background {
                 described.queueing = None;
             }
         }
         described.of_holder(id)
     }
 
-    fn of_holder(self, holder: &HolderId) -> Self {
-        Self { other_bytes: self.other_bytes + holder.name.as_str().len(), ..self }
+    fn of_holder(self, holder: &'a HolderId) -> Self {
+        let other_bytes = self.other_bytes + holder.name.as_str().len();
+        Self { holder: Some(holder), other_bytes, ..self }
     }
 
-    fn by_name(label: &'static str, holder: &HolderId, lock: Option<&'a LockName>) -> Self {
-        Self { lock, ..Self::new(label, ACQUIRE, Retry::Repeat) }.of_holder(holder)
+    fn hand_over_to(it: &'a HandOverTo) -> Self {
+        let ruled_holder = (it.ttl != NewHolderTtl::Keep).then_some(&it.holder);
+        Self { ruled_holder, ..Self::hand_over(&it.hand_over) }.of_holder(&it.holder)
     }
 
+    /// A new TTL can end the locks early, and a late repeat of it could undo a newer one.
+    fn renew_holder(it: &'a RenewHolder) -> Self {
+        let sets_ttl = it.ttl != NewHolderTtl::Keep;
+        let retry = if sets_ttl { Retry::Never } else { Retry::Repeat };
+        Self {
+            is_audited: sets_ttl,
+            ruled_holder: sets_ttl.then_some(&it.holder),
+            lock: it.lock.as_ref(),
+            ..Self::new("renew-holder", ACQUIRE, retry)
+        }
+        .of_holder(&it.holder)
+    }
+
+    /// A late repeat could end the lock that the next job has taken under the same name.
+    fn release_holder(it: &'a ReleaseHolder) -> Self {
+        Self {
+            ruled_holder: it.lock.is_none().then_some(&it.holder),
+            lock: it.lock.as_ref(),
+            ..Self::new("release-holder", ACQUIRE, Retry::Never)
+        }
+        .of_holder(&it.holder)
+    }
+
+    /// A late repeat of an edit could undo a newer one.
     fn edit(it: &'a Edit) -> Self {
         let (lock, right) = match &it.target {
             EditTarget::Lease(_) => (None, ACQUIRE),

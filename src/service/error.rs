@@ -79,8 +79,8 @@ impl fmt::Display for ServiceError {
                 write!(f, "this identity has used its quota of {limit} {what}; try again later")
             }
             Self::NotUpgraded => f.write_str(
-                "a node is away or runs an older release, which knows neither freezes nor build numbers, priorities and \
-                 limits of a hold: upgrade all nodes first",
+                "a node is away or runs an older release, which does not know what this request uses: holders with a name (`as`), \
+                 take-overs and edits, or freezes, build numbers, priorities and limits of a hold; upgrade all nodes first",
             ),
             Self::Leaving => f.write_str(
                 "this node is shutting down while the request waits; repeat the request with the same \

@@ -48,6 +48,14 @@ pub(super) async fn look(replicator: &impl Replicator, query: &Query) -> Reply {
                 None => machine.freezes(prefix),
             }))
         }
+        Query::FreezesOf(covers) => {
+            let mut freezes = replicator.with_machine(|machine| machine.freezes(covers.as_str()));
+            freezes.retain(|freeze| freeze.covers == *covers);
+            ReplyBody::FreezesOf(freezes)
+        }
+        Query::Holder(id) => ReplyBody::Holder(
+            replicator.with_machine(|machine| machine.named_holder(id)).map(Box::new),
+        ),
         // The others look at many locks or grants. Boxed, because most reads do not.
         Query::Locks { prefix, after, limit } => {
             let search = Listing::new(prefix, after.as_deref(), as_count(*limit));

@@ -5,11 +5,10 @@
 //! While a member runs a build that does not know such commands, these quotas do not apply.
 
 use oarlock_core::command::{Account, Command, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
-use oarlock_core::ids::AccountId;
 use oarlock_core::outcome::{Outcome, Rejection};
-use sha2::{Digest as _, Sha256};
 
 use crate::access::Access;
+use crate::caller::digest;
 use crate::error::ServiceError;
 use crate::replicator::Replicator;
 
@@ -45,9 +44,7 @@ pub(super) fn account_of(
     if leases_max.is_none() && sessions_max.is_none() {
         return None;
     }
-    let digest = Sha256::digest(credential.id.as_bytes());
-    let id = digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte));
-    let account = Account { id: AccountId(id), leases_max, sessions_max };
+    let account = Account { id: digest(&credential.id), leases_max, sessions_max };
     access.replicator.writes_level(LEVEL_OF_QUOTAS).then_some(account)
 }
 
@@ -63,6 +60,9 @@ fn over_quota(command: &Command, limit: u64) -> ServiceError {
     let what = match command {
         Command::OpenSession(_) => "open sessions",
         Command::SetValue { .. } => "values",
+        Command::AcquireWith(_) | Command::HandOverTo(_) => {
+            "locks, or of sessions and holders with a name"
+        }
         _ => "locks held, waited for, or closed after it lost them",
     };
     let limit = u32::try_from(limit).unwrap_or(u32::MAX);

@@ -38,7 +38,7 @@ pub(super) fn check(credential: &Credential, call: &Call) -> Result<(), ServiceE
         Call::Read(query) => check_query(credential, query),
         Call::Members(MembersCall::Join(_)) | Call::StateSums | Call::OfClients(_) => Ok(()),
         Call::Position => need(credential, needs::BACK_UP, Scope::Any),
-        Call::Plans(PlansCall::Make { covers, .. }) => {
+        Call::Plans(PlansCall::Make { covers, .. } | PlansCall::MakeNamed { covers, .. }) => {
             need(credential, needs::HOLD, scope_of(&covers.of_freeze()))
         }
         // Only the leader knows what the plan freezes.
@@ -62,10 +62,10 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
             return need(credential, &[verb], Scope::Prefix(REDIS));
         }
         // Commands without a name carry a lease or session id, a random number that only its owner
-        // knows. So the right over any name is enough.
+        // knows, or the name of a holder, whose locks the leader checks. So the right over any name is enough.
         return need(credential, &[verb], Scope::Any);
     }
-    let forces = descriptor.overrides.map(|_| Verb::Force);
+    let forces = descriptor.overrides.or(descriptor.takes_over).map(|_| Verb::Force);
     locks.try_for_each(|name| {
         let mut verbs = [verb].into_iter().chain(forces);
         verbs.try_for_each(|verb| need(credential, &[verb], scope_of(name)))
@@ -95,7 +95,10 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
         Query::Freezes { .. } => need(credential, needs::ASK, Scope::Any),
         // Only the reply names the lock; `redact` removes it if the caller may not see it.
         Query::Token(_) => inspect(Scope::Any),
-        Query::Lease(_) | Query::Session(_) => need(credential, needs::HOLD, Scope::Any),
+        Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
+            need(credential, needs::HOLD, Scope::Any)
+        }
+        Query::FreezesOf(covers) => need(credential, needs::FORCE, scope_of(&covers.of_freeze())),
     }
 }
 
@@ -154,7 +157,15 @@ pub(super) fn redact(credential: &Credential, reply: &mut Reply) {
             }
         }
         ReplyBody::Freezes(freezes) => redact_freezes(credential, freezes),
+        ReplyBody::Holder(Some(holder)) | ReplyBody::Outcome(Outcome::HolderRenewed(holder)) => {
+            // Credentials of one name may have other rights, and a lease id is the right to release its lock.
+            let may_hold = |name: &LockName| credential.may(Verb::Acquire, scope_of(name));
+            holder.leases.retain(|lease| may_hold(&lease.grant.name));
+            holder.waiting.retain(|place| may_hold(&place.name));
+        }
         ReplyBody::Outcome(_)
+        | ReplyBody::Holder(None)
+        | ReplyBody::FreezesOf(_)
         | ReplyBody::Lock(_)
         | ReplyBody::Locks(_)
         | ReplyBody::Lease(_)

@@ -81,7 +81,7 @@ pub struct NamedHolder {
     pub remaining_ms: Option<u64>,
     /// The locks and freezes that it holds.
     pub leases: Vec<HolderLease>,
-    /// Its places in queues.
+    /// The places of the holder in queues.
     pub waiting: Vec<HolderPlace>,
 }
 

@@ -28,7 +28,8 @@ enum Kept {
 }
 
 impl AsHolder {
-    pub(crate) fn ttl(&self) -> NewHolderTtl {
+    /// The TTL that the request gives its holder.
+    pub fn ttl(&self) -> NewHolderTtl {
         match self.kind {
             LeaseKind::Kept { ttl, .. } => ttl,
             LeaseKind::Inside => NewHolderTtl::Keep,

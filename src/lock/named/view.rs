@@ -2,12 +2,21 @@
 
 use alloc::vec::Vec;
 
-use crate::command::named::HolderId;
+use crate::command::named::{HolderId, Role};
+use crate::holder_table::Standing;
+use crate::ids::{LeaseId, LockName};
 use crate::machine::Machine;
 use crate::outcome::named::{HolderLease, HolderView, HolderWait};
 use crate::time::HolderTtl;
 
 impl Machine {
+    /// The kept lease with which a holder waits for a lock.
+    pub fn kept_waiter(&self, id: &HolderId, name: &LockName) -> Option<LeaseId> {
+        let role = |lease_id: &LeaseId| self.table.leases.get(lease_id)?.role();
+        let mut waiters = self.table.named.get(id)?.at(name, Standing::Waits);
+        waiters.find(|lease_id| role(lease_id).is_some_and(Role::is_kept))
+    }
+
     /// The holder with this identity and name, if it exists.
     pub fn named_holder(&self, id: &HolderId) -> Option<HolderView> {
         let holder = self.table.named.get(id)?;

@@ -4,7 +4,8 @@
 
 use oarlock_core::command::{Command, ForceTarget, Mode};
 use oarlock_core::event::{Event, EventKind};
-use oarlock_core::ids::{LockName, Owner};
+use oarlock_core::ids::{LockName, Metadata, Owner};
+use oarlock_core::named::{EditTarget, HOLDER_KEY, NewEnd};
 use oarlock_core::outcome::{Grant, Outcome};
 use oarlock_service::call::{MembersReply, PlansReply, Reply, ReplyBody, TokensReply};
 use oarlock_service::descriptor::Descriptor;
@@ -20,6 +21,9 @@ pub(super) struct AuditRecord {
     /// The owner of the lock, as far as the log knows who acted.
     #[serde(skip_serializing_if = "Option::is_none")]
     actor: Option<String>,
+    /// The name of the holder, if the actor used one.
+    #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
     /// Name and id of the caller's credential. Only the node that received the call knows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     identity: Option<String>,
@@ -42,6 +46,12 @@ impl AuditRecord {
 
     fn by(self, actor: &Owner) -> Self {
         Self { actor: Some(actor.as_str().to_owned()), ..self }
+    }
+
+    fn of_holder(self, metadata: Option<&Metadata>) -> Self {
+        let mut entries = metadata.into_iter().flat_map(Metadata::entries);
+        let name = entries.find(|(key, _)| *key == HOLDER_KEY).map(|(_, name)| name.to_owned());
+        Self { holder: name, ..self }
     }
 
     /// Names the locks, with a space between them.
@@ -114,7 +124,13 @@ fn answered(reply: &Reply) -> (&'static str, Vec<&LockName>, Option<u64>) {
         }
         ReplyBody::Outcome(Outcome::Released(ended)) => ("released", vec![&ended.name], None),
         ReplyBody::Outcome(Outcome::Rejected(rejection)) => word(labels::rejection(rejection)),
-        ReplyBody::Outcome(Outcome::Queued(_) | Outcome::QueuedMany(_)) => word("queued"),
+        ReplyBody::Outcome(Outcome::HolderReleased { ended, .. }) => {
+            ("released", ended.iter().map(|ended| &ended.name).collect(), None)
+        }
+        ReplyBody::Outcome(Outcome::Renewed(grant)) => ("done", vec![&grant.name], granted(grant)),
+        ReplyBody::Outcome(
+            Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_),
+        ) => word("queued"),
         ReplyBody::Members(MembersReply::Refused(_))
         | ReplyBody::Tokens(TokensReply::Refused(_))
         | ReplyBody::Plans(PlansReply::Refused(_)) => word("refused"),
@@ -175,11 +191,34 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             let what = if value.is_some() { "written" } else { "deleted" };
             Some(AuditRecord::new("record").saying(format!("{} {what}", key.as_str())))
         }
-        Command::AcquireAs(_) | Command::Charged(_) => {
+        Command::AcquireAs(_) | Command::AcquireWith(_) | Command::Charged(_) => {
             let descriptor = Descriptor::of(command);
-            let reason = Some(descriptor.overrides?.as_str().to_owned());
-            let record = AuditRecord::new("override").by(descriptor.owner?).on(descriptor.locks());
-            Some(AuditRecord { reason, ..record })
+            let (action, reason) = match descriptor.takes_over {
+                Some(reason) => ("take-over", reason),
+                None => ("override", descriptor.overrides?),
+            };
+            let mut record = AuditRecord::new(action).by(descriptor.owner?).on(descriptor.locks());
+            if let Some(passed) = descriptor.takes_over.and(descriptor.overrides) {
+                record = record.saying(format!("override: {passed}"));
+            }
+            let reason = Some(reason.as_str().to_owned());
+            Some(AuditRecord { reason, ..record.of_holder(descriptor.metadata) })
+        }
+        Command::Edit(edit) => {
+            let Outcome::Renewed(grant) = outcome else { return None };
+            let by = match edit.target {
+                EditTarget::Lease(_) => "by its lease id",
+                EditTarget::Freeze { .. } => "by force",
+            };
+            let end = match edit.end {
+                NewEnd::Keep => "the end stays".to_owned(),
+                NewEnd::Never => "no end".to_owned(),
+                NewEnd::After(left) => format!("ends in {} ms", left.ms()),
+            };
+            let record =
+                AuditRecord::new("edited").on([&grant.name]).saying(format!("{by}; {end}"));
+            let reason = edit.reason.as_ref().map(|reason| reason.as_str().to_owned());
+            Some(AuditRecord { token: Some(grant.token.0), reason, ..record })
         }
         // The events report every grant and its end, whatever command caused them.
         _ => None,
@@ -195,7 +234,8 @@ fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
     };
     let record =
         AuditRecord::new("refused").on(descriptor.locks()).saying(format!("{what}: {reason}"));
-    Some(AuditRecord { actor: descriptor.owner.map(|owner| owner.as_str().to_owned()), ..record })
+    let actor = descriptor.owner.map(|owner| owner.as_str().to_owned());
+    Some(AuditRecord { actor, ..record.of_holder(descriptor.metadata) })
 }
 
 fn of_event(event: &Event) -> Option<AuditRecord> {
@@ -208,7 +248,10 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             };
             let event = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
             let record = AuditRecord::new(event).by(&grant.owner).on([&grant.name]).saying(mode);
-            Some(AuditRecord { token: Some(grant.token.0), ..record })
+            Some(AuditRecord {
+                token: Some(grant.token.0),
+                ..record.of_holder(Some(&grant.metadata))
+            })
         }
         EventKind::Ended { ended, owner, reason, .. } => {
             let token = Some(ended.token?.0);

@@ -160,7 +160,7 @@ impl Peers {
         if level > levels::FIRST {
             let known = self.local.levels.of(to).ok_or_else(|| not_sent("it was not heard yet"))?;
             if known < level {
-                if call.has_terms() {
+                if call.level_of_feature().is_some() {
                     return Err(ForwardError::Remote(ServiceError::NotUpgraded));
                 }
                 return Err(ForwardError::Remote(ServiceError::Overloaded(format!(

@@ -15,6 +15,8 @@ pub const ASK: &[Verb] = &[Inspect, Acquire];
 pub const FORCE: &[Verb] = &[Force];
 /// Remove a planned freeze, an own one or that of others.
 pub const UNPLAN: &[Verb] = &[Acquire, Force];
+/// Ask for the name of the credential: every credential may.
+pub const ANY: &[Verb] = &Verb::ALL;
 /// Members, leadership and credentials.
 pub const ADMINISTER: &[Verb] = &[Admin];
 pub const BACK_UP: &[Verb] = &[Backup];

@@ -249,7 +249,7 @@ fn subject(call: &Call) -> Subject {
             MembersCall::Remove { node_id, .. } => format!("remove-member {node_id}").into(),
             MembersCall::Replace { old, new } => format!("replace-member {old} by {new}").into(),
         }),
-        Call::Plans(PlansCall::Make { covers, .. }) => {
+        Call::Plans(PlansCall::Make { covers, .. } | PlansCall::MakeNamed { covers, .. }) => {
             Subject { locks: vec![covers.of_freeze()], ..audited("plan-freeze".into()) }
         }
         Call::Plans(PlansCall::Remove { .. }) => audited("remove-plan".into()),

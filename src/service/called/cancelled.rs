@@ -32,7 +32,7 @@ impl<'a> Cancellable<'a> {
         observer: &'a dyn Observer,
     ) -> Option<Self> {
         let cancellation = request.cancellation()?;
-        call_takes_lock(call).then_some(Self { cancellation, observer })
+        stops_at_cancel(call).then_some(Self { cancellation, observer })
     }
 
     /// Rule 1: whether the call must not be sent.
@@ -83,7 +83,9 @@ pub(crate) fn taking<'a>(
     answer: Option<&Result<Reply, ServiceError>>,
 ) -> Vec<&'a Command> {
     match (call, answer) {
-        (Call::Propose(command) | Call::InTurn { command, .. }, _) => vec![command],
+        (Call::Propose(command) | Call::InTurn { command, .. }, _) if takes_lock(command) => {
+            vec![command]
+        }
         (Call::ProposeAll(commands), Some(Ok(Reply { body: ReplyBody::Outcomes(all), .. }))) => {
             let each = commands.iter().zip(all);
             let taking = each.filter(|(command, result)| takes_lock(command) && may_grant(result));
@@ -100,8 +102,11 @@ fn names(command: &Command) -> impl Iterator<Item = &str> {
     Descriptor::of(command).locks().map(LockName::as_str)
 }
 
-pub(super) fn call_takes_lock(call: &Call) -> bool {
+/// Whether a call must not be sent after a cancel.
+pub(super) fn stops_at_cancel(call: &Call) -> bool {
     match call {
+        // A later job may have taken a lock under the same name by then.
+        Call::Propose(Command::ReleaseHolder(_)) => true,
         Call::Propose(command) | Call::InTurn { command, .. } => takes_lock(command),
         Call::ProposeAll(commands) => commands.iter().any(takes_lock),
         Call::Read(_)
@@ -161,15 +166,14 @@ fn is_grant(outcome: &Outcome) -> bool {
     }
 }
 
-/// The leases that only the answer to a call names. With a request id, the client may ask for them again.
+/// The leases that only the answer to a call names. With a request id, the client may ask for them again. So may any client
+/// with the name of the holder of a kept lease, which may also be the lease of an earlier job.
 fn leases_only_in_answer(call: &Call) -> Vec<LeaseId> {
-    match call {
-        Call::Propose(Command::Acquire(it)) if it.request_id.is_none() => vec![it.lease_id],
-        Call::Propose(Command::AcquireMany(it)) if it.request_id.is_none() => {
-            it.claims.iter().map(|claim| claim.lease_id).collect()
-        }
-        Call::Propose(Command::AcquireAs(it)) if it.request.request_id.is_none() => {
-            it.request.claims.iter().map(|claim| claim.lease_id).collect()
+    let Call::Propose(command) = call else { return Vec::new() };
+    match (command, Descriptor::of(command)) {
+        (Command::Acquire(it), Descriptor { request_id: None, .. }) => vec![it.lease_id],
+        (_, Descriptor { request_id: None, keeper: None, claims, .. }) => {
+            claims.iter().map(|claim| claim.lease_id).collect()
         }
         _ => Vec::new(),
     }

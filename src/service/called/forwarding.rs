@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cancelled::{Cancellable, call_takes_lock, takes_lock};
+use super::cancelled::{Cancellable, stops_at_cancel, takes_lock};
 use crate::Service;
 use crate::ask::Ask;
 use crate::call::{
@@ -69,7 +69,7 @@ fn retry(call: &Call) -> Retry {
         | Call::ProposeAll(_)
         | Call::Members(MembersCall::Invite { .. })
         | Call::Tokens(TokensCall::Create { .. })
-        | Call::Plans(PlansCall::Make { .. }) => Retry::Never,
+        | Call::Plans(PlansCall::Make { .. } | PlansCall::MakeNamed { .. }) => Retry::Never,
         Call::Read(_)
         | Call::Position
         | Call::Members(_)
@@ -282,7 +282,7 @@ impl<R: Replicator> Service<R> {
         let is_named = trace_facts::of_call(&call, traces::record);
         let waits = call.wait().is_some();
         let is_too_late =
-            request.is_overdue() && (matches!(call, Call::Read(_)) || call_takes_lock(&call));
+            request.is_overdue() && (matches!(call, Call::Read(_)) || stops_at_cancel(&call));
         let mut pending = PendingCall {
             cancellable: Cancellable::new(request, &call, self.observer()),
             call,

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::command::{Change, Command, Expect, Message, NewTtl, Put, Step, Transact};
 use oarlock_core::ids::{LockName, Owner, Payload};
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
+use oarlock_core::named::{HolderId, TransactAs};
 use oarlock_core::outcome::{Ended, Outcome, Rejection, StepDone};
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
@@ -63,6 +64,8 @@ pub enum Age {
 pub struct Changes {
     pub by_name: BTreeMap<LockName, Change>,
     pub messages: Vec<Message>,
+    /// The named holder with which the new grants end.
+    pub bound_to: Option<HolderId>,
 }
 
 impl Changes {
@@ -111,9 +114,8 @@ impl<R: Replicator> Service<R> {
         &self,
         request: &Request,
         turn: Option<u64>,
-        transact: Transact,
+        command: Command,
     ) -> Result<Reply<InTurn>, ServiceError> {
-        let command = Command::Transact(transact);
         let call = Call::InTurn { turn, command: command.clone() };
         match self.ask(request, ask::in_turn(call)).await {
             // The leader may run an older build, which knows no turns.
@@ -156,8 +158,8 @@ impl<R: Replicator> Service<R> {
                     }
                 }
                 Computed::Done(result, changes) => {
-                    let transact = as_transact(&keys, changes);
-                    let reply = self.transact_in_turn(request, turn.take(), transact).await?;
+                    let command = as_command(&keys, changes);
+                    let reply = self.transact_in_turn(request, turn.take(), command).await?;
                     match reply.body {
                         InTurn::Turn { id, views } => {
                             let views = keys.views.into_keys().zip(views).collect();
@@ -194,8 +196,19 @@ impl<R: Replicator> Service<R> {
         names: impl IntoIterator<Item = LockName>,
         run: impl Fn(&Keys, &mut BTreeMap<LockName, Change>) -> Result<T, E> + Send,
     ) -> Result<T, E> {
+        self.change_as(request, None, names, run).await
+    }
+
+    /// Runs [`Self::change`], and binds the new grants to a named holder, if there is one.
+    pub async fn change_as<T, E: From<ServiceError> + From<Rejection>>(
+        &self,
+        request: &Request,
+        holder: Option<&HolderId>,
+        names: impl IntoIterator<Item = LockName>,
+        run: impl Fn(&Keys, &mut BTreeMap<LockName, Change>) -> Result<T, E> + Send,
+    ) -> Result<T, E> {
         let run = move |keys: &Keys| {
-            let mut changes = Changes::default();
+            let mut changes = Changes { bound_to: holder.cloned(), ..Changes::default() };
             let result = run(keys, &mut changes.by_name);
             let changes = if result.is_ok() { changes } else { Changes::default() };
             Computed::Done(result, changes)
@@ -224,7 +237,7 @@ fn as_transacted(outcome: Outcome) -> Outcome {
 }
 
 /// The changes, on the condition that all locks are still as they were read.
-fn as_transact(keys: &Keys, mut changes: Changes) -> Transact {
+fn as_command(keys: &Keys, mut changes: Changes) -> Command {
     let step = |(name, view): (&LockName, &KeyView)| Step {
         name: name.clone(),
         expect: match view {
@@ -242,7 +255,11 @@ fn as_transact(keys: &Keys, mut changes: Changes) -> Transact {
         let expect = if change == Change::Release { Expect::Anything } else { Expect::Held };
         Step { name, expect, change }
     }));
-    Transact { steps, messages: changes.messages }
+    let transact = Transact { steps, messages: changes.messages };
+    match changes.bound_to {
+        Some(holder) => Command::TransactAs(Box::new(TransactAs { transact, holder })),
+        None => Command::Transact(transact),
+    }
 }
 
 fn as_keys(names: BTreeSet<LockName>, reply: Reply<Vec<KeyView>>, age: Age) -> Keys {

@@ -9,9 +9,10 @@ use std::time::Duration;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::machine::Machine;
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{EndReason, Ended};
 use oarlock_core::query::{LeaseView, LockView};
-use oarlock_core::search::TokenSearch;
+use oarlock_core::search::{HistorySearch, TokenSearch};
 use oarlock_core::time::LeaseTime;
 use tokio::time::timeout;
 
@@ -39,6 +40,9 @@ const SEARCHED_MAX: usize = 4_096;
 /// Ended grants among which the last holders of a lock are looked for.
 const SHARED_MAX: u32 = 100;
 
+/// Grants of a lock among which the last one of a named holder is looked for.
+const RECENT_MAX: usize = 100;
+
 impl<R: Replicator> Service<R> {
     /// The reason that an operator gave for the force release of a lease, if the history has it.
     pub async fn reason_of(&self, ended: &Ended) -> Option<Reason> {
@@ -56,6 +60,21 @@ impl<R: Replicator> Service<R> {
     pub async fn loss_behind(&self, name: &LockName, until: LeaseTime) -> Option<PastGrant> {
         let is_closed = |machine: &Machine| machine.lock(name, 0, 0).closed_until == Some(until);
         self.find(|machine| is_closed(machine).then(|| last_loss_in(machine, name))).await?
+    }
+
+    /// The newest grants of a lock that a holder does not have, the newest first.
+    pub async fn grants_before(&self, holder: &HolderId, name: &LockName) -> Vec<PastGrant> {
+        let lacks_lock = |machine: &Machine| {
+            let mut leases = machine.named_holder(holder).into_iter().flat_map(|view| view.leases);
+            leases.all(|lease| lease.grant.name != *name).then_some(())
+        };
+        if self.find(lacks_lock).await.is_none() {
+            return Vec::new();
+        }
+        let search = HistorySearch::new(name.clone(), None, RECENT_MAX);
+        in_parts(self.replicator.as_ref(), search, GRANTS_AT_ONCE, Machine::search_history)
+            .await
+            .grants
     }
 
     /// The last holder that lost the lock, as far as this node knows now.

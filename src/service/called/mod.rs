@@ -16,6 +16,7 @@ mod plans;
 pub mod queue_positions;
 pub mod reads;
 pub mod recent_events;
+pub mod repeats;
 pub(super) mod streams;
 pub mod tokens;
 pub(super) mod upcalls;

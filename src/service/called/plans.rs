@@ -16,20 +16,32 @@ use crate::{Service, ask};
 const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 impl<R: Replicator> Service<R> {
-    /// Plans a freeze.
+    /// Plans a freeze. Returns the plan as it is stored: one that replaces another has the id of that one.
     pub async fn plan_freeze(
         &self,
         request: &Request,
-        plan: Plan,
-    ) -> Result<Result<(), PlansRefusal>, ServiceError> {
-        let key = key_of(&plan.id);
+        mut plan: Plan,
+    ) -> Result<Result<Plan, PlansRefusal>, ServiceError> {
         let text = serde_json::to_string(&plan).unwrap_or_default();
-        let make = PlansCall::Make { covers: plan.covers, plan: text };
-        let answer = self.ask(request, ask::plans(make)).await?.body;
-        if answer == PlansReply::Made {
-            applied_here(|| record(self.replicator.as_ref(), &key).is_some()).await;
+        let covers = plan.covers.clone();
+        let make = match plan.holder() {
+            Some(_) => PlansCall::MakeNamed { covers, plan: text },
+            None => PlansCall::Make { covers, plan: text },
+        };
+        if let PlansReply::Refused(refusal) = self.ask(request, ask::plans(make)).await?.body {
+            return Ok(Err(refusal));
         }
-        Ok(if let PlansReply::Refused(refusal) = answer { Err(refusal) } else { Ok(()) })
+        plan.maker = self.access.name_of(request.caller.id().as_deref());
+        let is_made = |it: &Plan| it.id == plan.id || plan.replaces(it) && plan.says_the_same(it);
+        let stored = || all_plans(self.replicator.as_ref()).into_iter().find(is_made);
+        applied_here(|| stored().is_some()).await;
+        match stored() {
+            Some(stored) => Ok(Ok(stored)),
+            None if plan.holder().is_none() => Ok(Ok(plan)),
+            None => Err(ServiceError::unknown(
+                "the plan is made, but this node does not know its id yet",
+            )),
+        }
     }
 
     /// Removes a plan, and lifts its freeze. Returns false if there is none.
@@ -59,7 +71,18 @@ impl<R: Replicator> Service<R> {
         // UUIDs that one machine makes may share digits, so the id mixes all of them.
         let id = format!("{:08x}", seed.wrapping_mul(MIX) >> 96);
         let secret = Secret((self.ids)());
-        Plan { id, covers, owner, metadata, except, when, secret, maker: None, last: None }
+        Plan {
+            id,
+            covers,
+            owner,
+            metadata,
+            except,
+            when,
+            secret,
+            maker: None,
+            last: None,
+            replaced: Vec::new(),
+        }
     }
 
     /// The wall clock of this node in milliseconds since 1970.

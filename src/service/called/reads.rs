@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use oarlock_core::command::{AcquireAs, Command};
+use oarlock_core::command::Command;
 use oarlock_core::history::PastGrant;
-use oarlock_core::ids::{LeaseId, LockName, RequestId, SessionId, Token};
+use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
+use oarlock_core::named::AcquireWith;
 use oarlock_core::outcome::{Freeze, Rejection};
 use oarlock_core::query::{LeaseView, SessionView, WaiterView};
 use oarlock_core::recent::{Asked, RecentGrants, RecentSearch};
@@ -133,8 +134,11 @@ impl<R: Replicator> Service<R> {
     }
 
     /// Whether a request would get its locks now, as far as this node knows.
-    pub fn would_grant(&self, caller: &Caller, asked: &AcquireAs) -> Result<bool, Rejection> {
-        let answer = self.replicator.with_machine(|machine| machine.would_grant(asked));
+    pub fn would_grant(&self, caller: &Caller, with: &AcquireWith) -> Result<bool, Rejection> {
+        let answer = self.replicator.with_machine(|machine| match with {
+            AcquireWith { asked, holder: None, take_over: None, .. } => machine.would_grant(asked),
+            with => machine.would_grant_with(with),
+        });
         answer.map_err(|mut rejection| {
             caller.redact_rejection(&mut rejection);
             rejection
@@ -154,10 +158,9 @@ impl<R: Replicator> Service<R> {
         self.replicator.with_machine(|machine| machine.wanted(name))
     }
 
-    /// The leases with which a request waits in queues. A repeat of the request continues under
-    /// them.
-    pub fn waiting_of_request(&self, id: RequestId) -> Vec<(LockName, LeaseId)> {
-        self.replicator.with_machine(|machine| machine.waiting_of_request(id))
+    /// Whether the log is written at this behaviour level or a later one, as far as this node has applied it.
+    pub fn is_at_level(&self, level: u16) -> bool {
+        self.replicator.with_machine(Machine::level) >= level
     }
 
     /// The grants that are held or ended since an earlier answer, as this node knows them, and how old its state may be;

@@ -22,8 +22,10 @@ impl<R: Replicator> LeaderService<R> {
         turn: Option<u64>,
         command: &Command,
     ) -> Result<Reply, ServiceError> {
-        let Command::Transact(transact) = command else {
-            return self.execute_within_quota(credential_id, command).await;
+        let transact = match command {
+            Command::Transact(transact) => transact,
+            Command::TransactAs(bound) => &bound.transact,
+            _ => return self.execute_within_quota(credential_id, command).await,
         };
         let names: BTreeSet<&LockName> = transact.steps.iter().map(|step| &step.name).collect();
         let kept = turn.and_then(|id| self.turns.resume(id)).filter(|turn| turn.is_at(&names));

@@ -24,12 +24,13 @@ mod wakes;
 
 use std::sync::{Arc, OnceLock};
 
-use oarlock_core::command::{Command, LEVEL_OF_TERMS};
+use oarlock_core::command::Command;
 use tokio::sync::{Mutex, Notify, watch};
 
 use crate::SharedIds;
 use crate::access::Access;
 use crate::call::{Call, NodeId, Query, Reply, ReplyBody};
+use crate::descriptor::Descriptor;
 use crate::error::ServiceError;
 use crate::leader::expiry_alarm::ExpiryAlarm;
 use crate::leader::turns::Turns;
@@ -135,14 +136,12 @@ impl<R: Replicator> LeaderService<R> {
         if !leadership.serving_here {
             return Err(ServiceError::NotLeader(leadership.leader_id));
         }
+        if let Some(level) = call.level_of_feature() {
+            self.admit_feature(credential_id, call, level)?;
+        }
         match call {
             Call::Propose(command @ Command::ForceRelease { .. }) => {
                 Box::pin(self.force_release(command)).await
-            }
-            Call::Propose(Command::AcquireAs(_))
-                if !self.replicator.writes_level(LEVEL_OF_TERMS) =>
-            {
-                Err(ServiceError::NotUpgraded)
             }
             Call::Propose(command) => {
                 let _turn = self.turn_behind(std::slice::from_ref(command)).await;
@@ -162,6 +161,23 @@ impl<R: Replicator> LeaderService<R> {
             Call::Tokens(call) => Box::pin(self.tokens(call.clone())).await,
             Call::Plans(call) => Box::pin(self.answer_plans(credential_id, call)).await,
         }
+    }
+
+    /// Refuses a call that not all members could apply, or that could end locks of its holder without the right.
+    fn admit_feature(
+        &self,
+        credential_id: Option<&str>,
+        call: &Call,
+        level: u16,
+    ) -> Result<(), ServiceError> {
+        // A cluster that knows no freezes has none, which is a true answer.
+        let lists_freezes = matches!(call, Call::Read(Query::Freezes { .. }));
+        if !lists_freezes && !self.replicator.writes_level(level) {
+            return Err(ServiceError::NotUpgraded);
+        }
+        let Call::Propose(command) = call else { return Ok(()) };
+        let holder = Descriptor::of(command).ruled_holder;
+        holder.map_or(Ok(()), |holder| self.access.permit_all_of(credential_id, holder))
     }
 
     /// Answers a query as leader. A majority confirms the leadership after the query arrived, so

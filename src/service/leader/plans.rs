@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use oarlock_core::command::{Command, Expected, ForceTarget, LEVEL_OF_TERMS};
+use oarlock_core::command::{Command, Expected, ForceTarget};
 use oarlock_core::ids::{LeaseId, LockName, Reason};
 use oarlock_core::limits::RECORD_BYTES_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -40,13 +40,12 @@ impl<R: Replicator> LeaderService<R> {
         credential_id: Option<&str>,
         call: &PlansCall,
     ) -> Result<Reply, ServiceError> {
-        if !self.replicator.writes_level(LEVEL_OF_TERMS) {
-            return Err(ServiceError::NotUpgraded);
-        }
         let _turn = self.plans_turn.lock().await;
         self.replicator.read_barrier().await?;
         let reply = match call {
-            PlansCall::Make { covers, plan } => self.make_plan(credential_id, covers, plan).await?,
+            PlansCall::Make { covers, plan } | PlansCall::MakeNamed { covers, plan } => {
+                self.make_plan(credential_id, covers, plan).await?
+            }
             PlansCall::Remove { id } => {
                 let stored = self.record(&key_of(id)).as_ref().and_then(read);
                 let plan = stored.filter(|plan| self.access.knows_plan(credential_id, plan));
@@ -84,13 +83,23 @@ impl<R: Replicator> LeaderService<R> {
             return Ok(PlansReply::Refused(PlansRefusal::Unreadable(why)));
         }
         plan.maker = self.access.name_of(credential_id);
+        let plans = all_plans(self.replicator.as_ref());
+        let former = plans.iter().find(|former| plan.replaces(former));
+        if let Some(former) = former {
+            if plan.says_the_same(former) {
+                // An earlier leader may have been lost halfway.
+                self.put_in_force(former, Some(former)).await?;
+                return Ok(PlansReply::Made);
+            }
+            let is_held = |lease_id| is_held(self.replicator.as_ref(), lease_id);
+            plan = plan.in_place_of(former, self.replicator.wall_ms(), is_held);
+        }
         let text = &serde_json::to_string(&plan).unwrap_or_default();
         let frozen = covers.of_freeze();
         let force = self.access.check_right_of(credential_id, needs::FORCE, scope_of(&frozen));
         let limit = if force.is_ok() { PLANS_MAX } else { PLANS_WITHOUT_FORCE_MAX };
         // A repeat after a lost answer finds its own plan.
-        let plans = all_plans(self.replicator.as_ref());
-        if plans.iter().filter(|other| other.id != plan.id).count() >= limit {
+        if former.is_none() && plans.iter().filter(|other| other.id != plan.id).count() >= limit {
             let limit = u64::try_from(limit).unwrap_or(u64::MAX);
             return Ok(PlansReply::Refused(PlansRefusal::TooMany { limit }));
         }
@@ -98,7 +107,8 @@ impl<R: Replicator> LeaderService<R> {
         if text.len().saturating_add(100) > RECORD_BYTES_MAX {
             return Ok(PlansReply::Refused(PlansRefusal::TooLarge));
         }
-        if !self.put(&key_of(&plan.id), Some(text), Expected::Absent).await? {
+        let expected = if former.is_some() { Expected::Anything } else { Expected::Absent };
+        if !self.put(&key_of(&plan.id), Some(text), expected).await? {
             let known = self.record(&key_of(&plan.id)).as_ref().and_then(read);
             if known.is_none_or(|known| !known.is_same_request(&plan)) {
                 return Err(ServiceError::Overloaded(
@@ -107,12 +117,22 @@ impl<R: Replicator> LeaderService<R> {
             }
         }
         self.plans_changed.notify_one();
-        // A window that has begun is in force when the caller hears of its plan.
+        self.put_in_force(&plan, former).await?;
+        Ok(PlansReply::Made)
+    }
+
+    /// Freezes the present window of a new plan before its caller gets the answer, and only then lifts the freeze of the plan
+    /// that it replaces, so that there is no gap. If the freeze is refused, the former plan counts again.
+    async fn put_in_force(&self, plan: &Plan, former: Option<&Plan>) -> Result<(), ServiceError> {
         if let Some(why) = self.do_what_is_due(&plan.id, self.replicator.wall_ms()).await? {
-            self.put(&key_of(&plan.id), None, Expected::Anything).await?;
+            let text = former.and_then(|former| serde_json::to_string(former).ok());
+            self.put(&key_of(&plan.id), text.as_deref(), Expected::Anything).await?;
             return Err(ServiceError::Overloaded(format!("the freeze cannot begin now ({why})")));
         }
-        Ok(PlansReply::Made)
+        for lease_id in &plan.replaced {
+            self.lift(*lease_id, None).await?;
+        }
+        Ok(())
     }
 
     /// Lifts a freeze. `by` names a caller that did not plan it and uses force; the history keeps the name.

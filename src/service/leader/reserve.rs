@@ -20,7 +20,11 @@ const WITHOUT_FORCE_MAX: usize = 1_000;
 impl<R: Replicator> LeaderService<R> {
     /// The refusal of a freeze for which a client gets no place.
     pub(super) fn beyond_reserve(&self, id: Option<&str>, command: &Command) -> Option<Outcome> {
-        let Command::AcquireAs(asked) = command else { return None };
+        let (asked, holder) = match command {
+            Command::AcquireAs(asked) => (&**asked, None),
+            Command::AcquireWith(with) => (&with.asked, with.holder.as_ref()),
+            _ => return None,
+        };
         let mut claims = asked.request.claims.iter();
         let freeze = claims.find(|claim| claim.name.frozen().is_some())?;
         let force = self.access.check_right_of(id, needs::FORCE, scope_of(&freeze.name));
@@ -31,6 +35,11 @@ impl<R: Replicator> LeaderService<R> {
         if self.replicator.with_machine(|machine| machine.knows(&asked.request)) {
             return None;
         }
-        (count >= limit).then_some(Outcome::Rejected(Rejection::FreezesFull { limit }))
+        let is_edit = || {
+            let view = self.replicator.with_machine(|machine| machine.named_holder(&holder?.id));
+            view.is_some_and(|view| view.leases.iter().any(|it| it.grant.name == freeze.name))
+        };
+        (count >= limit && !is_edit())
+            .then_some(Outcome::Rejected(Rejection::FreezesFull { limit }))
     }
 }

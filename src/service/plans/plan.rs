@@ -3,6 +3,7 @@
 use oarlock_core::command::{AcquireAs, AcquireMany, Claim, Command, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::limits::MAX_HOLD_MS_MAX;
+use oarlock_core::named::HOLDER_KEY;
 use oarlock_core::terms::Terms;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, Wait};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub struct Plan {
     pub(crate) secret: Secret,
     /// The window that was frozen last. It is not frozen again: an operator may have lifted the freeze.
     pub(crate) last: Option<Window>,
+    /// The freezes of the plan that this one has replaced. They end once this plan has frozen what is due.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replaced: Vec<LeaseId>,
 }
 
 /// When a plan freezes.
@@ -120,6 +124,14 @@ impl Plan {
     /// What has to be done at that time by the clock of the leader, which may be wrong: an earlier leader with another
     /// clock may have begun the window already, or ended it.
     pub(crate) fn step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<PlanStep> {
+        let replaced = self.replaced.iter().copied().find(|lease_id| is_held(*lease_id));
+        match self.own_step(now_ms, is_held) {
+            step @ (None | Some(PlanStep::Forget)) => replaced.map(PlanStep::End).or(step),
+            step => step,
+        }
+    }
+
+    fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<PlanStep> {
         let once = if let When::Once(window) = self.when { Some(window) } else { None };
         // An earlier leader may have been lost between the freeze and the record of it.
         let mut frozen = self.last.or(once).into_iter().chain(self.unknown());
@@ -175,7 +187,44 @@ impl Plan {
     pub(crate) fn lease_ids(&self, now_ms: u64) -> Vec<LeaseId> {
         let once = if let When::Once(window) = self.when { Some(window) } else { None };
         let known = self.last.into_iter().chain(once).chain(self.unknown());
-        known.chain(self.windows(now_ms)).map(|window| self.lease_id(window)).collect()
+        let own = known.chain(self.windows(now_ms)).map(|window| self.lease_id(window));
+        own.chain(self.replaced.iter().copied()).collect()
+    }
+
+    /// The name of the holder that made the plan, if it used one.
+    pub(crate) fn holder(&self) -> Option<&str> {
+        self.metadata.entries().find(|(key, _)| *key == HOLDER_KEY).map(|(_, name)| name)
+    }
+
+    /// Whether the same identity made both plans under the same name, and for the same locks.
+    pub(crate) fn replaces(&self, other: &Self) -> bool {
+        self.holder().is_some()
+            && self.holder() == other.holder()
+            && self.maker == other.maker
+            && self.covers == other.covers
+    }
+
+    /// Whether both would make the same freezes.
+    pub(crate) fn says_the_same(&self, other: &Self) -> bool {
+        self.is_same_request(other)
+            && self.metadata == other.metadata
+            && self.except == other.except
+    }
+
+    /// The plan under the id of the one that it replaces. A window that was lifted stays lifted if both plans have it.
+    pub(crate) fn in_place_of(
+        self,
+        former: &Self,
+        now_ms: u64,
+        is_held: impl Fn(LeaseId) -> bool,
+    ) -> Self {
+        let is_lifted = former.standing(now_ms, &is_held) == Standing::Lifted;
+        let last = former.last.filter(|last| is_lifted && self.windows(now_ms).contains(last));
+        let mut replaced = former.lease_ids(now_ms);
+        replaced.sort_unstable();
+        replaced.dedup();
+        replaced.retain(|lease_id| is_held(*lease_id));
+        Self { id: former.id.clone(), last, replaced, ..self }
     }
 
     /// Whether both come from one request.
@@ -246,7 +295,23 @@ mod tests {
             secret: Secret(7),
             maker: None,
             last: None,
+            replaced: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_later_leader_ends_the_freeze_of_a_replaced_plan_after_it_began_the_new_one() {
+        let former = plan("daily 23:00 to 06:00", "UTC");
+        let old = former.lease_id(former.windows(BEGIN_MS)[0]);
+        let new = Plan { secret: Secret(8), ..plan("daily 22:00 to 07:00", "UTC") };
+        let stored = new.in_place_of(&former, BEGIN_MS, |id| id == old);
+        let window = stored.windows(BEGIN_MS)[0];
+        assert_eq!(stored.step(BEGIN_MS, |id| id == old), Some(PlanStep::Begin(window)));
+        assert_eq!(stored.step(BEGIN_MS, |_| false), Some(PlanStep::Begin(window)));
+        let text = serde_json::to_string(&stored.begun(window)).expect("JSON");
+        let begun: Plan = serde_json::from_str(&text).expect("a plan");
+        assert_eq!(begun.step(BEGIN_MS, |id| id == old), Some(PlanStep::End(old)));
+        assert!(begun.lease_ids(BEGIN_MS).contains(&old), "a removal lifts it, too");
     }
 
     /// Lets leaders come and go for a year, whose clocks may be wrong by an hour, and returns what was frozen.

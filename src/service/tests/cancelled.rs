@@ -32,12 +32,16 @@ fn step(expect: Expect, change: Change) -> Call {
     Call::Propose(Command::Transact(Transact { steps, messages: Vec::new() }))
 }
 
-fn is_held(solo: &Solo) -> bool {
+pub(super) fn is_held(solo: &Solo) -> bool {
     solo.with_machine(|machine| machine.lock(&name(), 0, 0).holder_count > 0)
 }
 
 /// Makes a call without a leader, whose client hangs up before the next one leads.
-async fn left_before(solo: &Solo, service: &Service<Solo>, call: Call) -> Result<(), ServiceError> {
+pub(super) async fn left_before(
+    solo: &Solo,
+    service: &Service<Solo>,
+    call: Call,
+) -> Result<(), ServiceError> {
     let cancellation = Cancellation::default();
     let request = Request::default().until(&cancellation);
     solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });

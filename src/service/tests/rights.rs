@@ -235,7 +235,7 @@ async fn a_token_without_force_leaves_plans_for_those_who_have_it() {
         let owner = Owner::new("me").expect("an owner");
         let id = Some(RequestId(number));
         let plan = service.new_plan(id, name(), owner, Metadata::default(), Vec::new(), when);
-        service.plan_freeze(&Request::new(caller.clone()), plan).await
+        service.plan_freeze(&Request::new(caller.clone()), plan).await.map(|made| made.map(drop))
     };
     let full = |limit| Ok(Err(PlansRefusal::TooMany { limit }));
     for number in 0..80 {

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use oarlock_client::wire::{self};
-use oarlock_core::ids::{LeaseId, RequestId};
+use oarlock_core::command::Command;
+use oarlock_core::ids::LeaseId;
 use oarlock_core::query::LeaseView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::call::{Call, Reply};
+use oarlock_service::called::repeats::RepeatKey;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
@@ -22,24 +24,24 @@ use oarlock_service::ask::{self, Ask, Proposal, Read};
 const QUEUED_LOOK: Duration = Duration::from_millis(20);
 
 /// What finds a request in a queue.
-#[derive(Clone, Copy)]
 struct QueuePlace {
     lease_id: LeaseId,
-    request_id: Option<RequestId>,
+    repeat_key: Option<RepeatKey>,
 }
 
 impl QueuePlace {
     /// The place of a call that may wait in a queue.
     fn of(call: &Call) -> Option<Self> {
         let Call::Propose(command) = call else { return None };
-        let Descriptor { queueing, request_id, .. } = Descriptor::of(command);
-        Some(Self { lease_id: queueing?.lease_id, request_id })
+        let lease_id = Descriptor::of(command).queueing?.lease_id;
+        Some(Self { lease_id, repeat_key: RepeatKey::of(command) })
     }
 }
 
-fn request_id_of(call: &Call) -> Option<RequestId> {
-    let Call::Propose(command) = call else { return None };
-    Descriptor::of(command).request_id
+/// The key by which a command without a wait of its own may join the wait of an earlier request. A request for kept leases
+/// never does: it is refused, or waits in the background.
+fn key_to_join(command: &Command) -> Option<RepeatKey> {
+    RepeatKey::of(command).filter(|key| matches!(key, RepeatKey::Request(_)))
 }
 
 impl<R: Replicator> App<R> {
@@ -72,11 +74,14 @@ impl<R: Replicator> App<R> {
             }
         }
         let request = rest.as_ref().unwrap_or(&self.request);
-        let request_id = if self.is_shared { request_id_of(&call) } else { None };
+        let key = match &call {
+            Call::Propose(command) if self.is_shared => key_to_join(command),
+            _ => None,
+        };
         let asked = tokio::select! {
             biased;
             answer = Box::pin(self.service.call_as(request, call)) => answer,
-            () = self.until_queued(request_id) => return Err(Refusal::stands_in_queue()),
+            () = self.until_queued(key) => return Err(Refusal::stands_in_queue()),
         };
         Ok(asked.map_err(|error| {
             if is_in_doubt && error.is_not_done() {
@@ -86,11 +91,16 @@ impl<R: Replicator> App<R> {
         })?)
     }
 
-    /// Returns once a request with this id stands in a queue. The leader lets its repeat wait there, too, and on a shared
+    /// Whether a command would join the wait of an earlier request, as far as this node knows.
+    pub(super) fn repeats_waiter(&self, command: &Command) -> bool {
+        key_to_join(command).is_some_and(|key| !self.service.waiting_of(&key).is_empty())
+    }
+
+    /// Returns once a request with this key stands in a queue. The leader lets its repeat wait there, too, and on a shared
     /// connection all answers behind would wait as well.
-    async fn until_queued(&self, request_id: Option<RequestId>) {
-        let Some(request_id) = request_id else { return std::future::pending().await };
-        while self.service.waiting_of_request(request_id).is_empty() {
+    async fn until_queued(&self, key: Option<RepeatKey>) {
+        let Some(key) = key else { return std::future::pending().await };
+        while self.service.waiting_of(&key).is_empty() {
             tokio::time::sleep(QUEUED_LOOK).await;
         }
     }
@@ -107,7 +117,7 @@ impl<R: Replicator> App<R> {
     /// then the lock may be granted at once, and the client reads the answer.
     async fn leave_with_client(&self, place: QueuePlace) -> Infallible {
         self.client.input_ended().await;
-        while !self.is_queued(place).await {
+        while !self.is_queued(&place).await {
             tokio::time::sleep(QUEUED_LOOK).await;
         }
         self.client.need_input();
@@ -115,9 +125,8 @@ impl<R: Replicator> App<R> {
     }
 
     /// Whether the request stands in a queue, as far as this node has applied the log.
-    async fn is_queued(&self, place: QueuePlace) -> bool {
-        let is_repeat = |id| !self.service.waiting_of_request(id).is_empty();
-        if place.request_id.is_some_and(is_repeat) {
+    async fn is_queued(&self, place: &QueuePlace) -> bool {
+        if place.repeat_key.as_ref().is_some_and(|key| !self.service.waiting_of(key).is_empty()) {
             return true;
         }
         let seen = self.service.read_stale(self.caller(), ask::lease(place.lease_id)).await;

@@ -3,10 +3,12 @@
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::Freeze;
 use oarlock_core::ids::LockName;
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Contention, Ended, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
+use super::calls::named;
 use super::wire::error::Refusal;
 use super::wire::{contention, translate};
 
@@ -58,6 +60,19 @@ impl<R: Replicator> App<R> {
             Rejection::LeaseGone(ended) => self.lease_gone(ended).await,
             other => Refusal::of_rejection(other, now),
         }
+    }
+
+    /// The refusal of a holder that does not have a lock: who has it now, and how this holder lost it if the history knows.
+    pub(super) async fn not_held(
+        &self,
+        holder: &HolderId,
+        contention: &Contention,
+        now: LeaseTime,
+    ) -> Refusal {
+        let grants = self.service.grants_before(holder, &contention.name).await;
+        let last = grants.iter().find(|grant| named::was_of(grant, holder));
+        let refusal = Refusal::not_held(contention, last, now);
+        refusal.because(self.why(contention, now).await)
     }
 
     /// The refusal of a call with a lease that has ended.

@@ -22,8 +22,8 @@ use super::auth;
 use super::beside::{self, Surfaces};
 use super::calls::frequent::{FrequentKind, answer_routed};
 use super::calls::{
-    backup, freezes, hold, leases, locks, many, members, node, plans, records, sessions, tokens,
-    watch,
+    backup, edits, freezes, hold, holders, leases, locks, many, members, node, plans, records,
+    sessions, tokens, watch,
 };
 use super::page;
 use super::request::{Admitted, ApiRequest};
@@ -46,14 +46,19 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
         (Route::new("/openapi.json", &[]), get(node::openapi())),
         (Route::new("/v1/locks", needs::LIST).except(&[("POST", needs::HOLD)]), get(locks::list::<R>).post(many::acquire::<R>)),
         (LOCK, get(frequent(FrequentKind::Inspect)).post(frequent(FrequentKind::Acquire)).delete(locks::force_release::<R>)),
-        (LEASE, get(leases::look::<R>).delete(frequent(FrequentKind::Release))),
+        (LEASE, get(leases::look::<R>).patch(edits::lease::<R>).delete(frequent(FrequentKind::Release))),
         (LEASE_RENEW, post(frequent(FrequentKind::Renew))),
         (Route::new("/v1/leases/{id}/hand-over", needs::HOLD), post(many::hand_over::<R>)),
+        (Route::new("/v1/holders", needs::HOLD), get(holders::look::<R>)),
+        (Route::new("/v1/holders/renew", needs::HOLD), post(holders::renew::<R>)),
+        (Route::new("/v1/holders/release", needs::HOLD), post(holders::release::<R>)),
+        (Route::new("/v1/whoami", needs::ANY), get(at_once(holders::whoami::<R>))),
         (Route::new("/v1/sessions", needs::HOLD), post(sessions::open::<R>)),
         (Route::new("/v1/sessions/{id}", needs::HOLD), get(sessions::look::<R>).delete(sessions::close::<R>)),
         (SESSION_RENEW, post(frequent(FrequentKind::RenewSession))),
         (Route::new("/v1/freezes", needs::ASK).except(&[("POST", needs::HOLD)]), get(freezes::list::<R>).post(freezes::freeze::<R>)),
         (Route::new("/v1/freezes/lift", needs::FORCE), post(freezes::lift::<R>)),
+        (Route::new("/v1/freezes/edit", needs::FORCE), post(edits::freeze::<R>)),
         (Route::new("/v1/freezes/{id}", needs::UNPLAN), delete(plans::remove::<R>)),
         (Route::new("/v1/fence", needs::ASK), post(locks::fence::<R>)),
         (

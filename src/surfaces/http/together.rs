@@ -9,7 +9,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, LEVEL_OF_NAMED_HOLDERS};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::Service;
@@ -49,7 +49,9 @@ impl Together {
                 .first()
                 .is_some_and(|first| !first.request.caller.is_same(&request.caller));
             let may_be_repeated = Descriptor::of(command).retry == Retry::Repeat;
-            if is_of_another || !may_be_repeated {
+            // The leader checks more of these commands than it does for a batch.
+            let is_of_level_6 = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
+            if is_of_another || !may_be_repeated || is_of_level_6 {
                 return None;
             }
             gathered.push(Gathered { request: request.clone(), command: command.clone(), answer });

@@ -9,6 +9,7 @@ use oarlock_core::outcome::Rejection;
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
+use super::info::of_refusal;
 use crate::net::http::{JSON, TEXT, Unread, with_type};
 
 /// The answer to a request that failed.
@@ -18,6 +19,11 @@ pub(super) struct Failed(pub(super) Box<Response>);
 impl Failed {
     pub(super) fn new(status: StatusCode, why: &str) -> Self {
         Self(Box::new(with_type(status, TEXT, format!("{why}\n"))))
+    }
+
+    /// Refuses a lock so that the user reads why: clients show the body of no other refusal.
+    pub(super) fn explained(why: &str) -> Self {
+        Self(Box::new(with_type(StatusCode::CONFLICT, JSON, of_refusal(why))))
     }
 
     /// The lock or the state is held with this description.
@@ -69,6 +75,12 @@ impl From<Rejection> for Failed {
         if let Rejection::Unexpected { .. } = rejection {
             let why = "other clients use this state; try again";
             return Self::new(StatusCode::SERVICE_UNAVAILABLE, why);
+        }
+        if rejection == Rejection::HolderUnknown {
+            return Self::explained(
+                "the holder in `?as=` of the address has no lock: run this under `oarlock run LOCK --as NAME` with the \
+                 same name, and with an access token of the same name",
+            );
         }
         let why = format!("the cluster is full: {}", labels::rejection(&rejection));
         Self::new(StatusCode::INSUFFICIENT_STORAGE, &why)

@@ -1,5 +1,6 @@
 //! The description that a client sends with its lock, and gets back when the lock is taken.
 
+use oarlock_client::wire;
 use oarlock_core::ids::Invalid;
 use oarlock_core::outcome::Contention;
 use serde::Deserialize;
@@ -64,10 +65,21 @@ pub(super) fn as_sent(payload: &[u8]) -> Vec<u8> {
 pub(super) fn of_other(contention: &Contention) -> Vec<u8> {
     let held = "held through another protocol: see `oarlock inspect`";
     let closed = "closed, or another client waits for it: see `oarlock inspect`";
-    let (id, who, info, since_ms) = match contention.holders.first() {
-        Some(it) => (format!("token-{}", it.token.0), it.owner.as_str(), held, it.since_wall_ms),
-        None => ("none".to_owned(), "-", closed, 0),
-    };
+    match contention.holders.first() {
+        Some(it) => {
+            let who = wire::who(it.owner.as_str(), &it.metadata.clone().into());
+            described(&format!("token-{}", it.token.0), &who, held, it.since_wall_ms)
+        }
+        None => described("none", "-", closed, 0),
+    }
+}
+
+/// Describes why a lock is refused. The reason is also the id, because Terraform prints no other field.
+pub(super) fn of_refusal(why: &str) -> Vec<u8> {
+    described(why, "-", why, 0)
+}
+
+fn described(id: &str, who: &str, info: &str, since_ms: u64) -> Vec<u8> {
     let created = rfc3339(since_ms);
     json!({
         "ID": id, "Operation": "", "Info": info, "Who": who, "Version": "", "Created": created, "Path": "",

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::http::StatusCode;
 use oarlock_core::command::{Change, NewTtl, Put};
 use oarlock_core::ids::{LockName, Owner, Payload};
+use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
@@ -34,14 +35,15 @@ pub(super) struct Backend<'a, R: Replicator> {
 }
 
 impl<R: Replicator> Backend<'_, R> {
-    /// Locks for the client that `body` describes. A repeat of the same request succeeds.
-    pub(super) async fn lock(&self, body: &[u8]) -> Result<(), Failed> {
+    /// Locks for the client that `body` describes. A repeat of the same request succeeds. With a holder, the lock ends
+    /// with the run of that holder.
+    pub(super) async fn lock(&self, body: &[u8], holder: Option<&HolderId>) -> Result<(), Failed> {
         let Self { service, request, lock, .. } = self;
         let credential = request.caller.id();
         let payload = Payload::new(&signed(body, credential.as_deref()))?;
         let info = Info::read(payload.as_bytes())?;
         let put = || service.put_payload(owner(&info.who, None), payload.clone());
-        let changed = service.change(request, [lock.clone()], |keys, changes| {
+        let changed = service.change_as(request, holder, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 KeyView::Free => {
                     changes.insert(lock.clone(), put());
@@ -210,7 +212,7 @@ impl From<&KeyView> for Failed {
         match view {
             KeyView::Free => Self::new(
                 StatusCode::CONFLICT,
-                "the lock with this ID was released or forced: another client may have changed the state",
+                "the lock with this ID was released or forced, or has ended with its run: another client may have changed the state",
             ),
             KeyView::Held { payload, .. } => Self::held(as_sent(payload.as_bytes())),
             KeyView::Other(contention) => Self::held(of_other(contention)),

@@ -8,7 +8,7 @@ use axum::http::header::{ALLOW, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
-use oarlock_core::ids::{Invalid, LockName, Owner};
+use oarlock_core::ids::{HolderName, Invalid, LockName, Owner};
 use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
@@ -72,7 +72,10 @@ impl<R: Replicator> Terraform<R> {
         let request = if kind == StateAction::Lock { request? } else { request?.detached() };
         let backend = Backend { service: &self.0, request: &request, lock, state };
         match kind {
-            StateAction::Lock => backend.lock(&http::read(body, BodyLimits::SMALL).await?).await?,
+            StateAction::Lock => {
+                let holder = holder_name(&parts.uri)?.map(|name| request.caller.holder(name));
+                backend.lock(&http::read(body, BodyLimits::SMALL).await?, holder.as_ref()).await?;
+            }
             StateAction::Unlock => unlock(&backend, body).await?,
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
@@ -165,7 +168,21 @@ async fn write<R: Replicator>(
 
 /// The id of the lock that the writer has, from the query.
 fn lock_id(uri: &Uri) -> Option<String> {
-    let pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
-    let (_, id) = pairs.into_iter().find(|(name, _)| *name == "ID")?;
-    Some(percent_decode_str(id).decode_utf8_lossy().into_owned()).filter(|id| !id.is_empty())
+    let id = percent_decode_str(parameter(uri, "ID")?).decode_utf8_lossy();
+    Some(id.into_owned()).filter(|id| !id.is_empty())
+}
+
+/// The name of the holder whose run the lock belongs to, from the query. `+` is a space there.
+fn holder_name(uri: &Uri) -> Result<Option<HolderName>, Failed> {
+    let Some(encoded) = parameter(uri, "as").map(|text| text.replace('+', " ")) else {
+        return Ok(None);
+    };
+    let name = HolderName::new(&percent_decode_str(&encoded).decode_utf8_lossy());
+    name.map(Some).map_err(|why| Failed::explained(&format!("`?as=` in the address: {why}")))
+}
+
+/// The value of a parameter in the query, as it was sent.
+fn parameter<'a>(uri: &'a Uri, key: &str) -> Option<&'a str> {
+    let mut pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
+    pairs.find(|(name, _)| *name == key).map(|(_, value)| value)
 }

@@ -3,7 +3,13 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
+use oarlock_core::command::{AcquireAs, AcquireMany, Claim, Command, LeaseTerm, Mode};
+use oarlock_core::ids::{HolderName, LockName, Metadata, Owner};
+use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
+use oarlock_core::terms::Terms;
+use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::access::ShownCredential;
+use oarlock_service::ask;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::right::Right;
 use oarlock_service::called::tokens::NewCredential;
@@ -69,6 +75,58 @@ async fn a_taken_lock_names_its_holder_and_a_repeat_succeeds() {
     assert_eq!(node.send("POST", by_usual_methods, two.clone()).await.0, 200);
     assert_eq!(node.send("POST", "/terraform-unlock/prod/network", two).await.0, 200);
     assert_eq!(node.send("LOCK", NAME, info("one")).await.0, 200);
+}
+
+/// Takes a lock as `oarlock run --as "run 17"` does, for ten seconds without a renewal.
+async fn begin_run(node: &Node) {
+    let service = &node.0.0;
+    let claim = Claim {
+        lease_id: service.mint_lease_id(),
+        name: LockName::new("apply/network").expect("a name"),
+        mode: Mode::Exclusive,
+        lock_delay: LockDelay::NONE,
+    };
+    let request = AcquireMany {
+        claims: vec![claim],
+        owner: Owner::new("run 17").expect("an owner"),
+        term: LeaseTerm::Ttl(Ttl::new(10_000).expect("a TTL")),
+        wait: Wait::NONE,
+        grace: Grace::NONE,
+        request_id: None,
+        metadata: Metadata::default(),
+    };
+    let id = Caller::default().holder(HolderName::new("run 17").expect("a name"));
+    let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
+    let with = AcquireWith {
+        asked: AcquireAs { request, terms: Terms::default() },
+        holder,
+        take_over: None,
+    };
+    let taken =
+        service.ask(&Request::default(), ask::take(Command::AcquireWith(Box::new(with)))).await;
+    assert!(taken.is_ok_and(|reply| reply.body.is_ok()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_of_a_state_ends_with_its_run_and_a_late_write_is_refused() {
+    let node = node();
+    let service = std::sync::Arc::clone(&node.0.0);
+    tokio::spawn(async move { service.expire().await });
+    let address = format!("{NAME}?as=run%2017");
+    let (status, refusal) = node.send("LOCK", &address, info("one")).await;
+    assert!(status == 409 && refusal.contains("oarlock run"), "{status} {refusal}");
+    let (_, empty) = node.send("LOCK", &format!("{NAME}?as="), info("one")).await;
+    assert!(empty.contains("`?as=` in the address"), "{empty}");
+
+    begin_run(&node).await;
+    assert_eq!(node.send("LOCK", &address, info("one")).await.0, 200);
+    let write = format!("{NAME}?ID=one&as=run+17");
+    assert_eq!(node.send("POST", &write, "{\"serial\":1}").await.0, 200);
+    assert_eq!(node.send("LOCK", NAME, info("two")).await, (423, info("one")));
+    tokio::time::sleep(std::time::Duration::from_secs(11)).await;
+    assert_eq!(node.send("LOCK", NAME, info("two")).await.0, 200);
+    assert_eq!(node.send("POST", &write, "{\"serial\":2}").await.0, 423);
+    assert_eq!(node.send("GET", &address, "").await, (200, "{\"serial\":1}".to_owned()));
 }
 
 /// A caller with a new token.

@@ -9,7 +9,8 @@ use std::fmt::Debug;
 
 use oarlock_core::command::{Command, Entry, Mode};
 use oarlock_core::history::{HistoryPage, PastEnd, PastGrant};
-use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId, Token};
+use oarlock_core::ids::{HolderName, LeaseId, LockName, Metadata, Owner, SessionId, Token};
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{EndReason, Holder, Outcome};
 use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, SessionView};
 use oarlock_core::time::LeaseTime;
@@ -239,6 +240,10 @@ fn the_bytes_of_a_forwarded_call_are_fixed() {
             "0801030609",
         ),
         (Call::Plans(PlansCall::Remove { id: "ab".to_owned() }), "0901026162"),
+        (
+            Call::Plans(PlansCall::MakeNamed { covers: name(), plan: "ab".to_owned() }),
+            "090203612f62026162",
+        ),
         (Call::OfClients(vec![b"ab".to_vec()]), "0a01026162"),
     ]);
     assert_golden(&[
@@ -258,6 +263,11 @@ fn the_bytes_of_a_forwarded_call_are_fixed() {
         (Query::Keys(vec![name()]), "070103612f62"),
         (Query::KeyPage { prefix: "a".to_owned(), after: None, limit: 7 }, "0801610007"),
         (Query::Freezes { lock: Some(name()), prefix: "a".to_owned() }, "090103612f620161"),
+        (
+            Query::Holder(HolderId { identity: None, name: HolderName::new("a").expect("a name") }),
+            "0a000161",
+        ),
+        (Query::FreezesOf(name()), "0b03612f62"),
     ]);
     assert_golden(&[
         (ServiceError::NoLeader, "00"),
@@ -343,6 +353,8 @@ fn the_bytes_of_a_reply_are_fixed() {
         (ReplyBody::Freezes(Vec::new()), "1100"),
         (ReplyBody::Plans(PlansReply::Removed { existed: true }), "120101"),
         (ReplyBody::OfClients(b"ab".to_vec()), "13026162"),
+        (ReplyBody::Holder(None), "1400"),
+        (ReplyBody::FreezesOf(Vec::new()), "1500"),
     ]);
 }
 

@@ -1,22 +1,101 @@
 //! Requests as commands of the core.
 
-use oarlock_client::wire;
-use oarlock_core::command::{Acquire, AcquireAs, AcquireMany, Claim, Command, LeaseTerm, Mode};
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, WithTerms};
+use oarlock_core::command::{
+    Acquire, AcquireAs, AcquireMany, Claim, Command, LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
+};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Reason, RequestId};
 use oarlock_core::limits;
+use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
 use oarlock_core::query::SessionView;
 use oarlock_core::terms::{Passes, Priority, Terms};
 use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs};
 use oarlock_service::replicator::Replicator;
 
+use super::named::{self, LeaseFields};
 use crate::http::app::App;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::name;
+use crate::http::wire::translate::IDENTITY_KEY;
 
 /// The key of metadata under which nodes, and no clients, keep the reason for an override.
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
-pub(crate) async fn acquire<R: Replicator>(
+/// A request for one lock as a command. Only one with terms needs nodes that know them.
+pub(crate) async fn one<R: Replicator>(
+    app: &App<R>,
+    lock: LockName,
+    wanted: WithTerms<wire::AcquireRequest>,
+    key: Option<&str>,
+) -> Result<Command, Refusal> {
+    if wanted.terms == wire::Terms::default() {
+        return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
+    }
+    // Boxed, because most requests have no terms and need not have room for this.
+    Ok(oldest_form(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
+}
+
+/// A request for one lock in the form that can say everything.
+pub(crate) async fn one_with_terms<R: Replicator>(
+    app: &App<R>,
+    lock: LockName,
+    wanted: WithTerms<wire::AcquireRequest>,
+    key: Option<&str>,
+) -> Result<AcquireWith, Refusal> {
+    let WithTerms { mut request, terms } = wanted;
+    let fields = LeaseFields {
+        owner: &mut request.owner,
+        ttl_ms: &mut request.ttl_ms,
+        session_id: request.session_id.as_deref(),
+        wait_ms: request.wait_ms,
+    };
+    let holder = named::holder(app.caller(), &terms, fields)?;
+    with_terms(alone(acquire(app, lock, request, key).await?), &terms, holder)
+}
+
+/// A request for several locks as a command.
+pub(crate) async fn many<R: Replicator>(
+    app: &App<R>,
+    wanted: WithTerms<wire::AcquireManyRequest>,
+    key: Option<&str>,
+) -> Result<Command, Refusal> {
+    let WithTerms { mut request, terms } = wanted;
+    let fields = LeaseFields {
+        owner: &mut request.owner,
+        ttl_ms: &mut request.ttl_ms,
+        session_id: request.session_id.as_deref(),
+        wait_ms: request.wait_ms,
+    };
+    let holder = named::holder(app.caller(), &terms, fields)?;
+    let many = acquire_many(app, request, key).await?;
+    if terms == wire::Terms::default() {
+        return Ok(Command::AcquireMany(many));
+    }
+    Ok(oldest_form(with_terms(many, &terms, holder)?))
+}
+
+/// The command for a request that the oldest nodes know.
+pub(crate) fn oldest_form(with: AcquireWith) -> Command {
+    match with {
+        AcquireWith { asked, holder: None, take_over: None } => Command::AcquireAs(Box::new(asked)),
+        with => Command::AcquireWith(Box::new(with_request_id(with))),
+    }
+}
+
+/// Gives a request for kept leases a request id if it has none. The service repeats it after a lost answer, and by its name
+/// alone a late copy would undo a newer request of the holder.
+fn with_request_id(mut with: AcquireWith) -> AcquireWith {
+    let is_kept = with.holder.as_ref().is_some_and(|holder| holder.kind != LeaseKind::Inside);
+    let request = &mut with.asked.request;
+    if let Some(first) = request.claims.first()
+        && is_kept
+    {
+        request.request_id.get_or_insert(RequestId(first.lease_id.0));
+    }
+    with
+}
+
+async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     request: wire::AcquireRequest,
@@ -38,7 +117,7 @@ pub(crate) async fn acquire<R: Replicator>(
     })
 }
 
-pub(crate) async fn acquire_many<R: Replicator>(
+async fn acquire_many<R: Replicator>(
     app: &App<R>,
     request: wire::AcquireManyRequest,
     key: Option<&str>,
@@ -70,16 +149,8 @@ pub(crate) async fn acquire_many<R: Replicator>(
     })
 }
 
-/// A request for one lock as a command. Only one with terms needs nodes that know them.
-pub(crate) fn one(acquire: Acquire, terms: &wire::Terms) -> Result<Command, Refusal> {
-    if *terms == wire::Terms::default() {
-        return Ok(Command::Acquire(acquire));
-    }
-    many(alone(acquire), terms)
-}
-
 /// A request for one lock as one for several.
-pub(crate) fn alone(acquire: Acquire) -> AcquireMany {
+fn alone(acquire: Acquire) -> AcquireMany {
     let Acquire { lease_id, name, mode, lock_delay, .. } = acquire;
     AcquireMany {
         claims: vec![Claim { lease_id, name, mode, lock_delay }],
@@ -92,17 +163,14 @@ pub(crate) fn alone(acquire: Acquire) -> AcquireMany {
     }
 }
 
-/// A request for several locks as a command.
-pub(crate) fn many(request: AcquireMany, terms: &wire::Terms) -> Result<Command, Refusal> {
-    if *terms == wire::Terms::default() {
-        return Ok(Command::AcquireMany(request));
-    }
-    Ok(Command::AcquireAs(Box::new(with_terms(request, terms)?)))
-}
-
-/// Adds the terms to an acquire, also if they are empty.
-pub(crate) fn with_terms(request: AcquireMany, terms: &wire::Terms) -> Result<AcquireAs, Refusal> {
-    let terms = terms_of(terms)?;
+/// Adds the terms and the holder to an acquire, also if there are none.
+fn with_terms(
+    mut request: AcquireMany,
+    wanted: &wire::Terms,
+    holder: Option<AsHolder>,
+) -> Result<AcquireWith, Refusal> {
+    let terms = terms_of(wanted)?;
+    let take_over = named::take_over(wanted, request.claims.len())?;
     let is_exclusive = request.claims.iter().all(|claim| claim.mode == Mode::Exclusive);
     if terms.build.is_some() && (terms.is_any || request.claims.len() > 1 || !is_exclusive) {
         return Err(Refusal::bad_request("`build` is for one lock that is held exclusively"));
@@ -110,11 +178,13 @@ pub(crate) fn with_terms(request: AcquireMany, terms: &wire::Terms) -> Result<Ac
     if terms.is_any && !is_exclusive {
         return Err(Refusal::bad_request("`any` is for locks that are held exclusively"));
     }
-    let metadata = match terms.passes.as_deref() {
-        Some(Passes::All(reason)) => overriding(request.metadata, reason),
-        Some(Passes::Under(_)) | None => request.metadata,
-    };
-    Ok(AcquireAs { request: AcquireMany { metadata, ..request }, terms })
+    if let Some(holder) = &holder {
+        request.metadata = named::labelled(request.metadata, holder)?;
+    }
+    if let Some(Passes::All(reason)) = terms.passes.as_deref() {
+        request.metadata = overriding(request.metadata, reason);
+    }
+    Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over })
 }
 
 /// The metadata with the reason for an override, which others then see with the holder. Leaves the reason out if there is
@@ -157,7 +227,7 @@ pub(crate) async fn owner<R: Replicator>(
     term: LeaseTerm,
 ) -> Result<Owner, Refusal> {
     match (given, term) {
-        (Some(owner), _) => Ok(Owner::new(owner)?),
+        (Some(owner), _) => given_owner(app, owner),
         (None, LeaseTerm::Session(id)) => {
             match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
@@ -169,6 +239,21 @@ pub(crate) async fn owner<R: Replicator>(
             "`owner` is missing: send a text that tells people who you are",
         )),
     }
+}
+
+/// An owner as a client sent it. `@HOST:PID` is the default of a client with a credential, and gets the name of that before it.
+pub(crate) fn given_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, Refusal> {
+    let place = text.strip_prefix('@').and_then(|place| place.rsplit_once(':'));
+    let is_default = place.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
+    // An older node would take the same text for another owner, and so refuse a repeat of the request.
+    if is_default
+        && let Some(name) = app.caller().credential_name()
+        && app.service.is_at_level(LEVEL_OF_NAMED_HOLDERS)
+        && let Ok(owner) = Owner::new(&format!("{name}{text}"))
+    {
+        return Ok(owner);
+    }
+    Ok(Owner::new(text)?)
 }
 
 /// The mode as a request says it: permits and their limit belong to one mode alone.
@@ -222,9 +307,11 @@ pub(crate) fn request_id(
     }
 }
 
-/// The metadata as given, without the key under which nodes tell of overrides.
+/// The metadata as given, without the keys that only nodes set.
 pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, Refusal> {
     let mut map = map.unwrap_or_default();
-    map.remove(OVERRIDE);
+    map.retain(|key, _| {
+        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY].contains(&key.as_str())
+    });
     Ok(Metadata::try_from(map)?)
 }

@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use oarlock_client::stream::Cause;
-use oarlock_client::wire::{self, Obstacle, WithTerms};
-use oarlock_core::command::{AcquireAs, Command};
+use oarlock_client::wire::{self, Obstacle};
+use oarlock_core::command::Command;
 use oarlock_core::ids::{LockName, Reason, Token};
+use oarlock_core::named::AcquireWith;
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
-use oarlock_core::terms::{Passes, Terms};
+use oarlock_core::terms::Passes;
 use oarlock_service::ask;
 use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::descriptor::Descriptor;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
@@ -32,10 +34,10 @@ pub(crate) async fn acquire<R: Replicator>(
     lock: LockName,
     body: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
-    let WithTerms { request, terms } = body::parse(body)?;
-    let acquire = command::acquire(app, lock.clone(), request, None).await?;
-    let asked = command::with_terms(command::alone(acquire), &terms)?;
-    let mut obstacles = rights(app, &lock, &asked.terms);
+    let with = command::one_with_terms(app, lock.clone(), body::parse(body)?, None).await?;
+    let command = command::oldest_form(with.clone());
+    let terms = &with.asked.terms;
+    let mut obstacles = rights(app, &lock, &command);
     let view = match seen(app, &lock).await {
         Ok(view) => view,
         // Who may neither take nor see the lock learns nothing more.
@@ -44,9 +46,12 @@ pub(crate) async fn acquire<R: Replicator>(
         }
         Err(refusal) => return Err(refusal),
     };
-    if app.service.would_grant(app.caller(), &asked) != Ok(true) {
-        let passing = AcquireAs { terms: passing(&asked.terms), ..asked.clone() };
-        match app.service.would_grant(app.caller(), &passing) {
+    if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
+        // A cluster that knows no holders yet refuses this read, as it would the request.
+        app.ask(ask::holder(holder.id.clone())).await?;
+    }
+    if app.service.would_grant(app.caller(), &with) != Ok(true) {
+        match app.service.would_grant(app.caller(), &passing(with.clone())) {
             Ok(true) => {}
             Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
                 let contention = contention::of_view(&view);
@@ -59,7 +64,7 @@ pub(crate) async fn acquire<R: Replicator>(
                 obstacles.push(refusal.as_obstacle());
             }
         }
-        let (is_frozen, newer_build) = app.service.kept_out(&lock, &asked.terms);
+        let (is_frozen, newer_build) = app.service.kept_out(&lock, terms);
         if is_frozen {
             let freezes = app.freezes_over(&lock, view.now);
             obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
@@ -69,7 +74,6 @@ pub(crate) async fn acquire<R: Replicator>(
             obstacles.push(Obstacle::new("superseded", text));
         }
     }
-    let command = Command::AcquireAs(Box::new(asked));
     if let Some(error) = app.service.beyond_quota(app.caller(), &command) {
         obstacles.push(Obstacle::new("quota-exceeded", error.to_string()));
     }
@@ -95,18 +99,19 @@ async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, 
     )))
 }
 
-fn rights<R: Replicator>(app: &App<R>, lock: &LockName, terms: &Terms) -> Vec<Obstacle> {
-    let overrides = matches!(terms.passes.as_deref(), Some(Passes::All(_)));
-    let verbs = [Verb::Acquire].into_iter().chain(overrides.then_some(Verb::Force));
+fn rights<R: Replicator>(app: &App<R>, lock: &LockName, command: &Command) -> Vec<Obstacle> {
+    let Descriptor { overrides, takes_over, .. } = Descriptor::of(command);
+    let verbs = [Verb::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Verb::Force));
     let scope = Scope::Name(lock.as_str());
     let lacking = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
     lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 
-/// A copy of the terms that passes all freezes and newer builds.
-fn passing(terms: &Terms) -> Terms {
-    let passes = Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
-    Terms { passes, ..terms.clone() }
+/// The request with terms that pass all freezes and newer builds.
+fn passing(mut with: AcquireWith) -> AcquireWith {
+    with.asked.terms.passes =
+        Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
+    with
 }
 
 fn kind(cause: Cause) -> &'static str {

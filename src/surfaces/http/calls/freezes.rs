@@ -8,6 +8,7 @@ use oarlock_client::wire::{self, TtlMs};
 use oarlock_core::command::{AcquireAs, AcquireMany, Claim, ForceTarget, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
+use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
 use oarlock_core::terms::Terms;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
 use oarlock_service::ask;
@@ -16,11 +17,12 @@ use oarlock_service::auth::right::Scope;
 use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
-use super::{command, plans};
+use super::{command, named, plans};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
-use crate::http::wire::{name, translate};
+use crate::http::wire::name;
+use crate::http::wire::translate::{self, WithHolder};
 use crate::net::http::answer;
 
 /// Locks that the answer to a freeze names as still held.
@@ -30,12 +32,38 @@ const LISTED: u32 = 1_000;
 const PAGES_MAX: usize = 10;
 
 /// The name of a lock, or a beginning of names with a slash at its end.
-fn covered(text: &str) -> Result<LockName, Refusal> {
+pub(crate) fn covered(text: &str) -> Result<LockName, Refusal> {
     if text != "/" {
         // A prefix is a name and a slash, so the name before it has to be one that locks can have.
         name::checked(text.strip_suffix('/').unwrap_or(text))?;
     }
     Ok(LockName::new(text)?)
+}
+
+/// How long a freeze or an edited lease lasts.
+pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, Refusal> {
+    MaxHold::new(for_ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))
+}
+
+/// The holder of a freeze, and the owner that people see.
+fn maker<R: Replicator>(
+    app: &App<R>,
+    wanted: &wire::FreezeRequest,
+) -> Result<(Option<AsHolder>, Owner), Refusal> {
+    let Some(name) = &wanted.holder else {
+        if wanted.owner.is_empty() {
+            return Err(Refusal::bad_request(
+                "`owner` is missing or empty: send a text that tells people who you are",
+            ));
+        }
+        return Ok((None, command::given_owner(app, &wanted.owner)?));
+    };
+    let id = named::holder_id(app.caller(), name)?;
+    // Without a TTL of its own the freeze leaves that of the holder alone, on which its locks rely.
+    let ttl = named::holder_ttl(wanted.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
+    let kind = LeaseKind::Kept { ttl, is_background: false };
+    let owner = if wanted.owner.is_empty() { name } else { &wanted.owner };
+    Ok((Some(AsHolder { id, kind, only_if_held: false }), command::given_owner(app, owner)?))
 }
 
 fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refusal> {
@@ -52,9 +80,7 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     let mut wanted: wire::FreezeRequest = request.json().await?;
     let when = plans::when(&mut wanted, request.app.service.wall_ms())?;
     let max_hold = match wanted.for_ms {
-        TtlMs::Ms(ms) => {
-            Some(MaxHold::new(ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))?)
-        }
+        TtlMs::Ms(ms) => Some(duration(ms)?),
         TtlMs::Absent if when.is_none() => {
             return Err(Refusal::bad_request(
                 "`for_ms` is missing: send a number of milliseconds, or null for a freeze until it is lifted; or plan it \
@@ -63,6 +89,54 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
         }
         TtlMs::Forever | TtlMs::Absent => None,
     };
+    let (covers, except) = names_of(&wanted)?;
+    let app = &request.app;
+    let (holder, owner) = maker(app, &wanted)?;
+    let mut texts = wanted.metadata.unwrap_or_default();
+    texts.extend(wanted.reason.map(|reason| ("reason".to_owned(), reason)));
+    let mut metadata = command::metadata_of(Some(texts))?;
+    if let Some(holder) = &holder {
+        metadata = named::labelled(metadata, holder)?;
+    }
+    let request_id = command::request_id(wanted.request_id.as_deref(), request.idempotency_key()?)?;
+    if let Some(when) = when {
+        if wanted.ttl_ms.is_some() {
+            return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
+        }
+        let plan = app.service.new_plan(request_id, covers, owner, metadata, except, when);
+        return Ok(answer(&plans::make(app, plan).await?));
+    }
+    let claim = Claim {
+        lease_id: app.service.mint_lease_id(),
+        name: covers.of_freeze(),
+        mode: Mode::Shared,
+        lock_delay: LockDelay::NONE,
+    };
+    let freeze = AcquireMany {
+        claims: vec![claim],
+        owner,
+        term: match wanted.ttl_ms {
+            Some(ms) if holder.is_none() => LeaseTerm::Ttl(Ttl::new(ms)?),
+            Some(_) | None => LeaseTerm::Forever,
+        },
+        wait: Wait::NONE,
+        grace: Grace::NONE,
+        request_id,
+        metadata,
+    };
+    let asked =
+        AcquireAs { request: freeze, terms: Terms { max_hold, except, ..Terms::default() } };
+    let command = command::oldest_form(AcquireWith { asked, holder, take_over: None });
+    let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
+    let ends_in_ms = translate::remaining(grant.deadline, now);
+    let lease_id = grant.lease_id.to_string();
+    let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
+    frozen.running = running(app, &covers, grant.lease_id).await;
+    Ok(answer(&WithHolder::new(frozen, &grant)))
+}
+
+/// What a request freezes, and what it leaves open.
+fn names_of(wanted: &wire::FreezeRequest) -> Result<(LockName, Vec<LockName>), Refusal> {
     if wanted.except.len() > EXCEPTIONS_MAX {
         let detail = format!("`except` has at most {EXCEPTIONS_MAX} names");
         return Err(Refusal::bad_request(detail));
@@ -71,46 +145,8 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
         name::check_new(name.strip_suffix('/').unwrap_or(name))?;
     }
     let covers = covered(&wanted.name)?;
-    let mut metadata = wanted.metadata.unwrap_or_default();
-    metadata.extend(wanted.reason.map(|reason| ("reason".to_owned(), reason)));
     let except = exceptions(&covers, &wanted.except)?;
-    let key = request.idempotency_key()?.map(str::to_owned);
-    let request_id = command::request_id(wanted.request_id.as_deref(), key.as_deref())?;
-    if let Some(when) = when {
-        if wanted.ttl_ms.is_some() {
-            return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
-        }
-        let owner = Owner::new(&wanted.owner)?;
-        let metadata = command::metadata_of(Some(metadata))?;
-        let plan = request.app.service.new_plan(request_id, covers, owner, metadata, except, when);
-        return Ok(answer(&plans::make(&request.app, plan).await?));
-    }
-    let claim = Claim {
-        lease_id: request.app.service.mint_lease_id(),
-        name: covers.of_freeze(),
-        mode: Mode::Shared,
-        lock_delay: LockDelay::NONE,
-    };
-    let asked = AcquireMany {
-        claims: vec![claim],
-        owner: Owner::new(&wanted.owner)?,
-        term: match wanted.ttl_ms {
-            Some(ms) => LeaseTerm::Ttl(Ttl::new(ms)?),
-            None => LeaseTerm::Forever,
-        },
-        wait: Wait::NONE,
-        grace: Grace::NONE,
-        request_id,
-        metadata: command::metadata_of(Some(metadata))?,
-    };
-    let terms = Terms { max_hold, except, ..Terms::default() };
-    let freeze = ask::freeze(AcquireAs { request: asked, terms });
-    let Reply { now, body: grant } = request.app.propose(freeze).await?;
-    let ends_in_ms = translate::remaining(grant.deadline, now);
-    let lease_id = grant.lease_id.to_string();
-    let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
-    frozen.running = running(&request.app, &covers, grant.lease_id).await;
-    Ok(answer(&frozen))
+    Ok((covers, except))
 }
 
 /// The locks that are held below a new freeze.

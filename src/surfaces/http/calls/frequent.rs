@@ -1,8 +1,8 @@
 //! Frequent calls: acquire, inspect, release and renew. Both readers of HTTP, the fast path and axum, make a
 //! `Frequent` of such a request, and `answer` calls its handler.
 
-use axum::http::{Method, StatusCode};
-use axum::response::Response;
+use axum::http::Method;
+use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
 use oarlock_service::replicator::Replicator;
@@ -12,8 +12,8 @@ use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW};
 use crate::http::wire::error::Refusal;
+use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{body, name};
-use crate::net::http::{JSON, with_type};
 
 /// What a frequent request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,26 +85,27 @@ pub(crate) struct Frequent<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Answers with the JSON of a 200.
+/// Calls the handler of a frequent request.
 pub(crate) async fn answer<R: Replicator>(
     app: &App<R>,
     request: Frequent<'_>,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<JsonAnswer, Refusal> {
     let Frequent { call, is_stale, may_wait, idempotency_key, body } = request;
     if let FrequentCall::Release(_) | FrequentCall::Renew(_) | FrequentCall::RenewSession(_) = call
     {
         body::expect_nothing(body)?;
     }
-    match call {
+    let json = match call {
         FrequentCall::Acquire(lock) => {
-            locks::acquire(app, lock, may_wait, idempotency_key, body).await
+            return locks::acquire(app, lock, may_wait, idempotency_key, body).await;
         }
         // Boxed, because the others are more frequent and need not have room for it.
         FrequentCall::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
         FrequentCall::Release(lease_id) => leases::release(app, lease_id).await,
         FrequentCall::Renew(lease_id) => leases::renew(app, lease_id).await,
         FrequentCall::RenewSession(session_id) => sessions::renew(app, session_id).await,
-    }
+    };
+    json.map(JsonAnswer::ok)
 }
 
 /// Answers a frequent request that came through axum. What is wrong with its path is said before its body is
@@ -126,8 +127,10 @@ pub(crate) async fn answer_routed<R: Replicator>(
         if kind == FrequentKind::Acquire { request.idempotency_key()? } else { None };
     let app = &request.app;
     let body = &body[..];
-    let json = match call {
-        FrequentCall::Acquire(lock) if is_dry_run => dry_run::acquire(app, lock, body).await?,
+    let answered = match call {
+        FrequentCall::Acquire(lock) if is_dry_run => {
+            JsonAnswer::ok(dry_run::acquire(app, lock, body).await?)
+        }
         FrequentCall::Acquire(lock) if sse::wanted(request.headers()) => {
             return locks::acquire_with_events(app, lock, idempotency_key, body).await;
         }
@@ -135,5 +138,5 @@ pub(crate) async fn answer_routed<R: Replicator>(
             answer(app, Frequent { call, is_stale, may_wait: true, idempotency_key, body }).await?
         }
     };
-    Ok(with_type(StatusCode::OK, JSON, json))
+    Ok(answered.into_response())
 }

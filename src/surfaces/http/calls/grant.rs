@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use oarlock_client::stream::Cause;
+use oarlock_client::wire;
 use oarlock_core::command::Command;
 use oarlock_core::ids::LockName;
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Contention, EndReason, Ended, Grant, Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::ask;
@@ -19,27 +21,50 @@ use crate::http::wire::error::{Refusal, unexpected};
 /// How long a wait that timed out may take to find the holders of its lock.
 const CONTENTION_DEADLINE: Duration = Duration::from_secs(1);
 
+/// What the answer to an acquire has to know of its request.
+pub(crate) struct AskedFor {
+    /// The locks, if there are several.
+    locks: Vec<LockName>,
+    holder: Option<HolderId>,
+}
+
+impl AskedFor {
+    pub(crate) fn of(acquire: &Command) -> Self {
+        let Descriptor { claims, holder, .. } = Descriptor::of(acquire);
+        let several = if claims.len() > 1 { claims } else { &[] };
+        let locks = several.iter().map(|claim| claim.name.clone()).collect();
+        Self { locks, holder: holder.cloned() }
+    }
+
+    /// The answer to a request that waits in the background, if this is the outcome of one.
+    pub(crate) fn in_background(
+        &self,
+        outcome: &Outcome,
+        first: &LockName,
+    ) -> Option<wire::Queued> {
+        let Outcome::QueuedInBackground(places) = outcome else { return None };
+        let holder = self.holder.as_ref()?.name.to_string();
+        Some(wire::Queued::new(first.to_string(), places.first()?.position, holder))
+    }
+}
+
 /// The grant in the answer to an acquire, or why there is none.
 pub(crate) async fn granted<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
+    asked: &AskedFor,
 ) -> Result<(Box<Grant>, LeaseTime), Refusal> {
     match body {
         Outcome::Granted(grant) => Ok((grant, now)),
-        other => Err(Box::pin(refused(app, other, now, &[])).await),
+        other => Err(Box::pin(refused(app, other, now, asked)).await),
     }
-}
-
-/// The locks that an acquire asks for.
-pub(crate) fn locks_of(acquire: &Command) -> Vec<LockName> {
-    Descriptor::of(acquire).locks().cloned().collect()
 }
 
 /// The grants in the answer to an acquire of several locks, or why there are none.
 pub(crate) async fn granted_many<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
-    asked: &[LockName],
+    asked: &AskedFor,
 ) -> Result<(Vec<Grant>, LeaseTime), Refusal> {
     match body {
         Outcome::GrantedMany(grants) => Ok((grants, now)),
@@ -48,26 +73,45 @@ pub(crate) async fn granted_many<R: Replicator>(
     }
 }
 
-/// The refusal of an acquire, with what is in its way. `asked` has its locks if there are several.
+/// The refusal of an acquire, with what is in its way.
 async fn refused<R: Replicator>(
     app: &App<R>,
     body: Outcome,
     now: LeaseTime,
-    asked: &[LockName],
+    asked: &AskedFor,
 ) -> Refusal {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
-            let name =
-                Box::pin(unavailable(app, asked)).await.unwrap_or_else(|| ended.name.clone());
+            let name = Box::pin(unavailable(app, &asked.locks))
+                .await
+                .unwrap_or_else(|| ended.name.clone());
             return wait_timeout(app, &Ended { name, ..ended.clone() }).await;
+        }
+        Rejection::NotHeld(contention) => {
+            let Some(holder) = &asked.holder else { return unexpected() };
+            return app.not_held(holder, contention, now).await;
         }
         _ => return app.refusal(&rejection, now).await,
     };
     let why = app.why(contention, now).await;
-    Refusal::of_rejection(&rejection, now).because(why)
+    let refusal = Refusal::of_rejection(&rejection, now).because(why);
+    if matches!(rejection, Rejection::LockHeld(_)) && is_in_shortest_hold(app, contention).await {
+        return refusal.in_shortest_hold();
+    }
+    refusal
+}
+
+/// Whether a lock is closed only because its last holder released it early, as far as this node knows.
+async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contention) -> bool {
+    if contention.closed_until.is_none() || contention.holder_count > 0 {
+        return false;
+    }
+    let seen = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
+    let Ok((Reply { body: view, .. }, _)) = seen else { return false };
+    view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
 }
 
 /// The first of several locks that is not free, as far as this node knows. The log names the first one of the request,

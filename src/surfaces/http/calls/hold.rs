@@ -6,6 +6,8 @@
 //!                                                   | lease over: `lost`
 //! ```
 //!
+//! The client reads events, or plain lines if it asks for `text/plain`.
+//!
 //! Renewals go through the log. A reconnect with the same request id, at any node, finds the lease and
 //! continues it. After `lost` and after a final `refused` the node refuses a reconnect: browsers reconnect by
 //! themselves, and would take the lock again without being asked. A client may learn of a loss after another
@@ -14,14 +16,15 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use oarlock_client::stream::{End, Held};
-use oarlock_client::wire;
-use oarlock_core::command::Command;
+use oarlock_client::wire::{self, WithTerms};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Rejection};
+use oarlock_core::time::LeaseTime;
 use oarlock_service::ask;
 use oarlock_service::auth::right::{Scope, Verb};
 use oarlock_service::call::Reply;
@@ -30,17 +33,21 @@ use oarlock_service::replicator::Replicator;
 use serde::de::{self, IntoDeserializer as _};
 use serde::{Deserialize as _, Serialize};
 
+use super::lines::{self, line};
 use super::sse::StreamEnd;
-use super::wait::{self, Wait, WaitStep};
+use super::wait::{self, QueuedEvent, Wait, WaitStep};
 use super::{command, leases, sse};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::query::Parameters;
-use crate::http::wire::{contention, name, problems, translate};
+use crate::http::wire::translate::{self, WithHolder};
+use crate::http::wire::{contention, name, problems};
 use crate::net::browser;
+use crate::net::http::TEXT;
 
-const KNOWN: &[&str] = &["owner", "grace_ms", "wait_ms", "mode", "permits", "limit", "request_id"];
+const KNOWN: &[&str] =
+    &["owner", "grace_ms", "wait_ms", "mode", "permits", "limit", "request_id", "as", "held"];
 const GRACE_MS: u64 = 10_000;
 /// Shortest grace. The node renews three times in it, so a shorter one would cause too much load.
 const GRACE_MS_MIN: u64 = 1_000;
@@ -52,6 +59,23 @@ enum HoldState<R: Replicator> {
     Waiting(Wait<R, Box<Grant>>, Duration),
     Held(Hold<R>),
     Over,
+}
+
+/// What the client of a hold learns next.
+enum HoldEvent {
+    Queued(Box<QueuedEvent>),
+    /// A sign of life while the request waits.
+    Ping,
+    Granted(Box<Grant>, LeaseTime),
+    Refused(Refusal),
+    /// A renewal is over, with or without an answer. `news` is set if other requests wait than before.
+    Tick {
+        is_renewed: bool,
+        news: Option<Box<wire::Wanted>>,
+    },
+    Lost(Lost),
+    /// The node ends the stream for this reason.
+    End(&'static str),
 }
 
 /// A lease that this node keeps alive for its client.
@@ -86,24 +110,35 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
         return Err(Refusal::bad_request("`grace_ms` has to be at least 1000"));
     }
     let key = request.idempotency_key()?;
-    if parameters.text("request_id").or(key).is_none() {
+    let in_lines = lines::wanted(request.headers());
+    if !in_lines && parameters.text("request_id").or(key).is_none() {
         return Err(Refusal::bad_request(
             "`request_id` is missing: send a UUID, with which a reconnect finds its lock again",
         ));
     }
-    let wanted = wanted(&parameters, grace_ms)?;
-    let acquire = command::acquire(&request.app, lock, wanted, key).await?;
+    let acquire =
+        command::one(&request.app, lock.clone(), wanted(&parameters, grace_ms)?, key).await?;
     // Before the answer begins, so that a refusal has its status.
-    let scope = Scope::Name(acquire.name.as_str());
-    request.app.service.permit(request.app.caller(), Verb::Acquire, scope)?;
+    request.app.service.permit(request.app.caller(), Verb::Acquire, Scope::Name(lock.as_str()))?;
     let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
-    let state = HoldState::Waiting(Wait::one(&request.app, Command::Acquire(acquire)), every);
-    Ok(sse::respond(place, state, HoldState::next))
+    let state = HoldState::Waiting(Wait::one(&request.app, acquire), every);
+    let write = if in_lines { HoldEvent::into_lines } else { HoldEvent::into_event };
+    let mut response = sse::respond(place, state, move |state| async move {
+        let (event, next) = state.next().await?;
+        Some((write(event), next))
+    });
+    if in_lines {
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
+    }
+    Ok(response)
 }
 
 /// The body of an acquire that says the same as these parameters.
-fn wanted(parameters: &Parameters, grace_ms: u64) -> Result<wire::AcquireRequest, Refusal> {
+fn wanted(
+    parameters: &Parameters,
+    grace_ms: u64,
+) -> Result<WithTerms<wire::AcquireRequest>, Refusal> {
     let text = |key| parameters.text(key).map(str::to_owned);
     let parsed =
         parameters.text("mode").map(|name| wire::Mode::deserialize(name.into_deserializer()));
@@ -111,7 +146,11 @@ fn wanted(parameters: &Parameters, grace_ms: u64) -> Result<wire::AcquireRequest
         Refusal::bad_request("`mode` has to be exclusive, shared or permits")
     })?;
     let permits_max = u64::from(limits::PERMITS_MAX);
-    Ok(wire::AcquireRequest {
+    let mut terms = wire::Terms::default();
+    terms.holder = text("as");
+    terms.inside = terms.holder.as_ref().map(|_| true);
+    terms.held = parameters.is_set("held")?.then_some(true);
+    let request = wire::AcquireRequest {
         owner: text("owner"),
         ttl_ms: wire::TtlMs::Ms(grace_ms),
         wait_ms: parameters.number("wait_ms", limits::WAIT_MS_MAX)?,
@@ -121,48 +160,77 @@ fn wanted(parameters: &Parameters, grace_ms: u64) -> Result<wire::AcquireRequest
         request_id: text("request_id"),
         grace_ms: Some(grace_ms),
         ..wire::AcquireRequest::default()
-    })
+    };
+    Ok(WithTerms { request, terms })
 }
 
 impl<R: Replicator> HoldState<R> {
-    async fn next(self) -> Option<(Bytes, Self)> {
+    async fn next(self) -> Option<(HoldEvent, Self)> {
         match self {
             Self::Over => None,
-            Self::Waiting(mut wait, every) => match wait.step(every.min(sse::PING_EVERY)).await {
-                WaitStep::Send(frame) => Some((frame, Self::Waiting(wait, every))),
-                WaitStep::Over(answer) => Some(match *answer {
+            Self::Waiting(mut wait, every) => Some(match wait.step(every).await {
+                WaitStep::Queued(event) => (HoldEvent::Queued(event), Self::Waiting(wait, every)),
+                WaitStep::Ping => (HoldEvent::Ping, Self::Waiting(wait, every)),
+                WaitStep::Over(answer) => match *answer {
                     Ok((grant, now)) => {
-                        let lease = translate::lease(&grant, now);
-                        let granted = Held { lease, note: NOTE.to_owned() };
-                        let lease_id = grant.lease_id;
-                        let lock = grant.name;
-                        let app = wait.app;
-                        // A lease that a reconnect continues may expire soon.
-                        let left = Duration::from_millis(granted.lease.remaining_ms.unwrap_or(0));
-                        let pause = if left > every * 2 { every } else { Duration::ZERO };
-                        let ended = sse::end_of(&app);
-                        let wanted = None;
-                        let hold = Hold { app, lease_id, lock, pause, every, ended, wanted };
-                        (sse::event("granted", None, &granted), Self::Held(hold))
+                        let hold = Hold::new(wait.app, &grant, now, every);
+                        (HoldEvent::Granted(grant, now), Self::Held(hold))
                     }
-                    Err(refusal) => (refused(&refusal), Self::Over),
-                }),
-            },
+                    Err(refusal) => (HoldEvent::Refused(refusal), Self::Over),
+                },
+            }),
             Self::Held(mut hold) => Some(match hold.renew().await {
-                Ok(()) => (hold.news().unwrap_or_else(sse::ping), Self::Held(hold)),
+                Ok(is_renewed) => {
+                    let news = if is_renewed { hold.news() } else { None };
+                    (HoldEvent::Tick { is_renewed, news }, Self::Held(hold))
+                }
                 Err(last) => (last, Self::Over),
             }),
         }
     }
 }
 
-/// A refusal as the last event. A client may come back after one that another try can mend: it then keeps its
-/// place in the queue.
-fn refused(refusal: &Refusal) -> Bytes {
-    if refusal.status() >= 500 {
-        return wait::refused(refusal);
+impl HoldEvent {
+    fn into_event(self) -> Bytes {
+        match self {
+            Self::Queued(event) => sse::event("queued", None, &event),
+            Self::Ping | Self::Tick { news: None, .. } => sse::ping(),
+            Self::Granted(grant, now) => {
+                let held = Held { lease: translate::lease(&grant, now), note: NOTE.to_owned() };
+                sse::event("granted", None, &WithHolder::new(held, &grant))
+            }
+            // A client may come back after a refusal that another try can mend: it then keeps its place in the queue.
+            Self::Refused(refusal) if refusal.status() >= 500 => wait::refused(&refusal),
+            Self::Refused(refusal) => sse::event("refused", Some(sse::LAST), refusal.problem()),
+            Self::Tick { news: Some(wanted), .. } => sse::event("wanted", None, &wanted),
+            Self::Lost(lost) => sse::event("lost", Some(sse::LAST), &lost),
+            Self::End(why) => sse::event("end", None, &End { why: why.to_owned() }),
+        }
     }
-    sse::event("refused", Some(sse::LAST), refusal.problem())
+
+    fn into_lines(self) -> Bytes {
+        match self {
+            Self::Queued(event) => line(&["queued", &event.place.position.to_string()]),
+            Self::Ping => line(&["ping"]),
+            Self::Granted(grant, _) => {
+                format!("granted\ntoken {}\nlease {}\n", grant.token.0, grant.lease_id).into()
+            }
+            Self::Refused(refusal) => {
+                let (kind, detail) = refusal.words();
+                line(&["refused", kind, detail])
+            }
+            // The silence lets the read timeout of the client warn it before another client can hold the lock.
+            Self::Tick { is_renewed: false, .. } => Bytes::new(),
+            Self::Tick { news: None, .. } => line(&["renewed"]),
+            Self::Tick { news: Some(wanted), .. } => {
+                format!("renewed\nwanted {}\n", wanted.waiting).into()
+            }
+            Self::Lost(lost) => {
+                line(&["lost", lost.how, lost.reason.as_deref().unwrap_or_default()])
+            }
+            Self::End(why) => line(&["end", why]),
+        }
+    }
 }
 
 /// The last event of a hold whose lease has ended.
@@ -176,18 +244,27 @@ struct Lost {
 }
 
 impl<R: Replicator> Hold<R> {
-    /// An event if another request waits first, or a newer build.
-    fn news(&mut self) -> Option<Bytes> {
+    fn new(app: App<R>, grant: &Grant, now: LeaseTime, every: Duration) -> Self {
+        // A lease that a reconnect continues may expire soon.
+        let left = Duration::from_millis(translate::remaining(grant.deadline, now).unwrap_or(0));
+        let pause = if left > every * 2 { every } else { Duration::ZERO };
+        let ended = sse::end_of(&app);
+        let lock = grant.name.clone();
+        Self { app, lease_id: grant.lease_id, lock, pause, every, ended, wanted: None }
+    }
+
+    /// Who waits, if another request waits first than before, or a newer build.
+    fn news(&mut self) -> Option<Box<wire::Wanted>> {
         let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
         let wanted = self.wanted.as_ref()?;
         let is_sent = previous.is_some_and(|previous| wanted.is_same(&previous));
-        (!is_sent).then(|| sse::event("wanted", None, wanted))
+        (!is_sent).then(|| Box::new(wanted.clone()))
     }
 
-    /// Renews the lease once, after the pause. If the lease or the stream has ended, returns the last
-    /// event. A renewal without an answer is no loss: the next one follows, and the lease clock stands
-    /// still without a leader.
-    async fn renew(&mut self) -> Result<(), Bytes> {
+    /// Renews the lease once, after the pause, and returns whether the leader acknowledged that. If the lease or the stream
+    /// has ended, returns the last event. A renewal without an answer is no loss: the next one follows, and the lease clock
+    /// stands still without a leader.
+    async fn renew(&mut self) -> Result<bool, HoldEvent> {
         let pause = std::mem::replace(&mut self.pause, self.every);
         let Self { app, lease_id, lock, every, ended, .. } = self;
         let renewed = async {
@@ -197,18 +274,18 @@ impl<R: Replicator> Hold<R> {
         let reply = tokio::select! {
             biased;
             reply = renewed => reply,
-            why = ended => return Err(sse::event("end", None, &End { why: why.to_owned() })),
+            why = ended => return Err(HoldEvent::End(why)),
         };
-        let Ok(Reply { body: Err(rejection), .. }) = reply else { return Ok(()) };
+        let Ok(Reply { body: ruling, .. }) = reply else { return Ok(false) };
+        let Err(rejection) = ruling else { return Ok(true) };
         let (how, reason) = match rejection {
             Rejection::LeaseGone(ended) => {
                 let reason = app.service.reason_of(&ended).await.filter(contention::is_given);
                 (labels::lease_end(ended.how), reason.map(|reason| reason.to_string()))
             }
             Rejection::LeaseUnknown => ("unknown", None),
-            _ => return Ok(()),
+            _ => return Ok(false),
         };
-        let lost = Lost { lock: lock.to_string(), how, reason };
-        Err(sse::event("lost", Some(sse::LAST), &lost))
+        Err(HoldEvent::Lost(Lost { lock: lock.to_string(), how, reason }))
     }
 }

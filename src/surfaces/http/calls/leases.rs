@@ -11,7 +11,8 @@ use oarlock_service::replicator::Replicator;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
-use crate::http::wire::{json, name, translate};
+use crate::http::wire::translate::{self, WithHolder};
+use crate::http::wire::{json, name};
 use crate::net::http::answer;
 
 /// Answers with the JSON of the lease.
@@ -47,7 +48,10 @@ pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) = request.app.read(ask::lease(lease_id), parameters.stale()?).await?;
     let state = match &reply.body {
-        LeaseView::Held(grant) => wire::LeaseState::Held(translate::lease(grant, reply.now)),
+        LeaseView::Held(grant) => {
+            let held = wire::LeaseState::Held(translate::lease(grant, reply.now));
+            return Ok(answer(&wire::Aged { body: WithHolder::new(held, grant), staleness_ms }));
+        }
         LeaseView::Waiting { name, owner, mode, position, waiting_ms } => {
             wire::LeaseState::Waiting {
                 lease_id: lease_id.to_string(),

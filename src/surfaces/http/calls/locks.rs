@@ -1,6 +1,7 @@
 //! Acquires, inspects, lists and force-releases locks, and checks fencing tokens.
 
-use axum::response::Response;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{self, WithTerms};
 use oarlock_core::command::ForceTarget;
@@ -14,12 +15,14 @@ use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
+use super::grant::AskedFor;
 use super::wait::{self, Wait};
 use super::{command, grant};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::body;
 use crate::http::wire::error::Refusal;
+use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{contention, json, name, problems, translate};
 use crate::net::http::{answer, encode};
 
@@ -41,44 +44,50 @@ pub(crate) struct AfterForce {
     why: Option<Why>,
 }
 
-/// Answers with the JSON of the lease.
+/// Answers with the JSON of the lease, or of a place in the background.
 pub(crate) async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     may_wait: bool,
     idempotency_key: Option<&str>,
     body: &[u8],
-) -> Result<Vec<u8>, Refusal> {
-    let WithTerms { mut request, terms } = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
-    if !may_wait {
-        request.wait_ms = None;
+) -> Result<JsonAnswer, Refusal> {
+    let mut wanted = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
+    let is_background = wanted.terms.background == Some(true);
+    if !may_wait && !is_background {
+        wanted.request.wait_ms = None;
     }
-    let acquire = command::acquire(app, lock, request, idempotency_key).await?;
-    let is_queued = |id| !app.service.waiting_of_request(id).is_empty();
-    if !may_wait && acquire.request_id.is_some_and(is_queued) {
+    let acquire = command::one(app, lock.clone(), wanted, idempotency_key).await?;
+    if !may_wait && app.repeats_waiter(&acquire) {
         return Err(Refusal::stands_in_queue());
     }
-    let reply = app.ask(ask::outcome(command::one(acquire, &terms)?)).await?;
+    let asked = AskedFor::of(&acquire);
+    let reply = app.ask(ask::outcome(acquire)).await?;
+    if let Some(place) = asked.in_background(&reply.body, &lock) {
+        return Ok(JsonAnswer { status: StatusCode::ACCEPTED, json: encode(&place) });
+    }
     // This node may not have known yet.
     if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
         return Err(Refusal::stands_in_queue());
     }
-    let (grant, now) = grant::granted(app, reply).await?;
-    Ok(json::lease(&grant, now))
+    let (grant, now) = grant::granted(app, reply, &asked).await?;
+    Ok(JsonAnswer::ok(json::lease(&grant, now)))
 }
 
-/// Answers with the places in the queue, then the lease, as events.
+/// Answers with the places in the queue, then the lease, as events. A request for a place in the background does not wait,
+/// and gets its JSON.
 pub(crate) async fn acquire_with_events<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     idempotency_key: Option<&str>,
     body: &[u8],
 ) -> Result<Response, Refusal> {
-    let WithTerms { request, terms } = body::parse(body)?;
-    let acquire = command::acquire(app, lock, request, idempotency_key).await?;
-    wait::respond(Wait::one(app, command::one(acquire, &terms)?), |grant, now| {
-        translate::lease(grant, now)
-    })
+    let wanted: WithTerms<wire::AcquireRequest> = body::parse(body)?;
+    if wanted.terms.background == Some(true) {
+        return Ok(acquire(app, lock, true, idempotency_key, body).await?.into_response());
+    }
+    let acquire = command::one(app, lock, wanted, idempotency_key).await?;
+    wait::respond(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))
 }
 
 /// Answers with the JSON of the lock.

@@ -1,17 +1,21 @@
-//! The handlers, one file for each subject, and what they share: `command` makes the command of a request, `grant` its
-//! answer, `wait` and `sse` its stream.
+//! The handlers, one file for each subject, and what they share: `command` and `named` make the command of a request,
+//! `grant` its answer, `wait`, `sse` and `lines` its stream.
 
 pub(super) mod backup;
 pub(super) mod command;
 pub(super) mod dry_run;
+pub(super) mod edits;
 pub(super) mod freezes;
 pub(super) mod frequent;
 pub(super) mod grant;
 pub(super) mod hold;
+pub(super) mod holders;
 pub(super) mod leases;
+pub(super) mod lines;
 pub(super) mod locks;
 pub(super) mod many;
 pub(super) mod members;
+pub(super) mod named;
 pub(super) mod node;
 pub(super) mod plans;
 pub(super) mod records;

@@ -26,6 +26,9 @@ DELETE /v1/locks/{name}?token=    take it from its holder
 POST   /v1/leases/{id}/renew      keep it
 DELETE /v1/leases/{id}            release it
 GET    /v1/leases/{id}            look at it
+PATCH  /v1/leases/{id}            change its end or reason: {\"for_ms\", \"reason\"}
+GET    /v1/holders?as=            the locks that were taken with {\"as\": \"run 17\"}
+POST   /v1/holders/renew          keep them: {\"as\"}; /release ends them
 POST   /v1/sessions               keep many leases with one renewal: {\"owner\", \"ttl_ms\"}
 POST   /v1/sessions/{id}/renew
 DELETE /v1/sessions/{id}
@@ -33,9 +36,11 @@ GET    /v1/sessions/{id}
 POST   /v1/freezes                keep new clients out: {\"name\": \"prod/\", \"owner\", \"reason\", \"for_ms\"}
 GET    /v1/freezes?prefix=        what is frozen, by whom and why
 POST   /v1/freezes/lift           end the freezes of others: {\"name\", \"reason\"}
+POST   /v1/freezes/edit           change one: {\"name\", \"for_ms\", \"reason\"}
 POST   /v1/fence                  does a token hold a lock now? {\"name\", \"token\"}
 GET    /v1/watch?prefix=          what happens, as server-sent events
 GET    /v1/hold/{name}?owner=&request_id=   hold a lock while the connection lives
+GET    /v1/whoami                 the name of your access token or certificate
 GET    /v1/cluster                members and leader
 POST   /v1/cluster/leader         hand leadership over: {\"node_id\": 2}, or {}
 GET    /v1/members                who they are; POST invites one, DELETE /{id} removes one

@@ -12,7 +12,7 @@ use oarlock_service::replicator::Replicator;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::Refusal;
-use crate::http::wire::problems;
+use crate::http::wire::{problems, translate};
 use crate::net::http::{answer, rfc3339};
 
 /// How far ahead windows are shown.
@@ -68,8 +68,8 @@ pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Opti
 }
 
 /// Plans a freeze.
-pub(crate) async fn make<R: Replicator>(app: &App<R>, plan: Plan) -> Result<wire::Plan, Refusal> {
-    app.service.plan_freeze(&app.request, plan.clone()).await??;
+pub(crate) async fn make<R: Replicator>(app: &App<R>, wanted: Plan) -> Result<wire::Plan, Refusal> {
+    let plan = app.service.plan_freeze(&app.request, wanted).await??;
     let now_ms = app.service.wall_ms();
     let (plans, _) = app.service.plans(app.caller());
     let standing = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, standing)| *standing);
@@ -127,8 +127,9 @@ fn shown(plan: &Plan, standing: Standing, now_ms: u64) -> wire::Plan {
     });
     let except = plan.except.iter().map(ToString::to_string).collect();
     let names = (plan.id.clone(), plan.covers.to_string(), plan.owner.to_string());
-    let shown = wire::Plan::new(names, plan.metadata.clone().into(), except, windows.collect())
-        .standing(state, problem.or(missing));
+    let shown =
+        wire::Plan::new(names, translate::metadata(&plan.metadata), except, windows.collect())
+            .standing(state, problem.or(missing));
     match &plan.when {
         When::Once(_) => shown,
         When::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),

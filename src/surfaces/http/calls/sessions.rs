@@ -3,7 +3,7 @@
 use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_core::command::OpenSession;
-use oarlock_core::ids::{Owner, SessionId};
+use oarlock_core::ids::SessionId;
 use oarlock_core::query::SessionView;
 use oarlock_core::time::Ttl;
 use oarlock_service::ask;
@@ -22,7 +22,7 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
     let key = request.idempotency_key()?;
     let open = OpenSession {
         session_id: request.app.service.mint_session_id(),
-        owner: Owner::new(&wanted.owner)?,
+        owner: command::given_owner(&request.app, &wanted.owner)?,
         ttl: Ttl::new(wanted.ttl_ms)?,
         request_id: command::request_id(wanted.request_id.as_deref(), key)?,
         metadata: command::metadata_of(wanted.metadata)?,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use axum::http::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
 use axum::http::{HeaderMap, Response as HttpResponse, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -71,9 +71,13 @@ pub(crate) fn wanted(headers: &HeaderMap) -> bool {
     accepts.any(|accept| accept.contains(EVENT_STREAM))
 }
 
+/// Marks the response of a stream, whatever its content type.
+#[derive(Clone)]
+struct Endless;
+
 /// Whether an answer goes on for as long as its client listens.
 pub(crate) fn is_stream<B>(response: &HttpResponse<B>) -> bool {
-    response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == EVENT_STREAM)
+    response.extensions().get::<Endless>().is_some()
 }
 
 /// A response of events. `next` makes one frame after the other from the state, until `None`.
@@ -93,6 +97,7 @@ where
         async move { frame.await.map(|(frame, state)| (Ok::<_, Infallible>(frame), state)) }
     });
     let mut response = with_type(StatusCode::OK, EVENT_STREAM, Body::from_stream(frames));
+    response.extensions_mut().insert(Endless);
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // Otherwise nginx buffers the events.

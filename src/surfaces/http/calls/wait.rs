@@ -13,18 +13,20 @@ use bytes::Bytes;
 use oarlock_client::stream::Place;
 use oarlock_client::wire::Freeze;
 use oarlock_core::command::Command;
-use oarlock_core::ids::{LeaseId, LockName, RequestId, Token};
+use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::ask;
 use oarlock_service::called::queue_positions::QueueSnapshot;
+use oarlock_service::called::repeats::RepeatKey;
 use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::traces;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::{grant, sse};
+use super::grant::{self, AskedFor};
+use super::sse;
 use crate::http::app::App;
 use crate::http::wire::contention;
 use crate::http::wire::error::Refusal;
@@ -38,7 +40,7 @@ type Answer<T> = Result<(T, LeaseTime), Refusal>;
 /// An acquire in progress, with its places in the queues.
 pub(crate) struct Wait<R: Replicator, T> {
     pub(crate) app: App<R>,
-    request: Option<RequestId>,
+    repeat_key: Option<RepeatKey>,
     answer: Pin<Box<dyn Future<Output = Answer<T>> + Send>>,
     /// One for each lock that it asks for.
     places: Vec<Queued>,
@@ -57,9 +59,9 @@ struct Queued {
 /// The data of a `queued` event. The lease id is the right to leave the queue and to release the lock, so
 /// only the connection of the waiter itself gets it.
 #[derive(Serialize)]
-struct QueuedEvent {
+pub(crate) struct QueuedEvent {
     #[serde(flatten)]
-    place: Place,
+    pub(crate) place: Place,
     lease_id: String,
     /// Sent also when it is empty, so that a client can distinguish a node that does not send it.
     freezes: Vec<Freeze>,
@@ -67,51 +69,53 @@ struct QueuedEvent {
 
 /// What a wait brings next.
 pub(crate) enum WaitStep<T> {
-    Send(Bytes),
+    Queued(Box<QueuedEvent>),
+    Ping,
     Over(Box<Answer<T>>),
 }
 
 impl<R: Replicator> Wait<R, Box<Grant>> {
     pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
-        let (places, request_id) = places_of(&acquire);
+        let places = places_of(&acquire);
         let asks = app.clone();
-        Self::new(app, places, request_id, async move {
+        Self::new(app, places, RepeatKey::of(&acquire), async move {
+            let asked = AskedFor::of(&acquire);
             let reply = asks.ask(ask::outcome(acquire)).await?;
-            grant::granted(&asks, reply).await
+            grant::granted(&asks, reply, &asked).await
         })
     }
 }
 
 impl<R: Replicator> Wait<R, Vec<Grant>> {
     pub(crate) fn many(app: &App<R>, many: Command) -> Self {
-        let (places, request_id) = places_of(&many);
+        let places = places_of(&many);
         let asks = app.clone();
-        let asked = grant::locks_of(&many);
-        Self::new(app, places, request_id, async move {
+        Self::new(app, places, RepeatKey::of(&many), async move {
+            let asked = AskedFor::of(&many);
             let reply = asks.ask(ask::outcome(many)).await?;
             grant::granted_many(&asks, reply, &asked).await
         })
     }
 }
 
-/// The places where a request may wait, and its request id.
-fn places_of(command: &Command) -> (Vec<Queued>, Option<RequestId>) {
-    let Descriptor { lock, queueing, claims, request_id, .. } = Descriptor::of(command);
+/// The places where a request may wait.
+fn places_of(command: &Command) -> Vec<Queued> {
+    let Descriptor { lock, queueing, claims, .. } = Descriptor::of(command);
     let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
     let many = claims.iter().map(|claim| (claim.name.clone(), claim.lease_id));
     let place = |(name, lease_id)| Queued { name, lease_id, rounds: None, last_sent: None };
-    (one.into_iter().chain(many).map(place).collect(), request_id)
+    one.into_iter().chain(many).map(place).collect()
 }
 
 impl<R: Replicator, T> Wait<R, T> {
     fn new(
         app: &App<R>,
         places: Vec<Queued>,
-        request: Option<RequestId>,
+        repeat_key: Option<RepeatKey>,
         answer: impl Future<Output = Answer<T>> + Send + 'static,
     ) -> Self {
         let answer = Box::pin(traces::carried(answer));
-        Self { app: app.clone(), request, answer, places, began: false }
+        Self { app: app.clone(), repeat_key, answer, places, began: false }
     }
 
     /// Waits for the answer, a new place, or the time for a sign of life.
@@ -137,11 +141,11 @@ impl<R: Replicator, T> Wait<R, T> {
                         self.resume();
                     }
                     let place = self.places.get_mut(at);
-                    if let Some(frame) = place.and_then(|place| place.event(&self.app, &round)) {
-                        return WaitStep::Send(frame);
+                    if let Some(event) = place.and_then(|place| place.event(&self.app, &round)) {
+                        return WaitStep::Queued(Box::new(event));
                     }
                 }
-                () = &mut ping => return WaitStep::Send(sse::ping()),
+                () = &mut ping => return WaitStep::Ping,
             }
         }
     }
@@ -149,7 +153,7 @@ impl<R: Replicator, T> Wait<R, T> {
     /// Finds the places of a repeat, which goes on under the lease ids of the first request. A follower may
     /// learn of that request later than of the repeat.
     fn resume(&mut self) {
-        let first = self.request.map(|id| self.app.service.waiting_of_request(id));
+        let first = self.repeat_key.as_ref().map(|key| self.app.service.waiting_of(key));
         for (name, lease_id) in first.into_iter().flatten() {
             if let Some(place) = self.places.iter_mut().find(|place| place.name == name) {
                 place.lease_id = lease_id;
@@ -169,7 +173,11 @@ impl<R: Replicator, T> Wait<R, T> {
 
 impl Queued {
     /// The place as an event, if it or a freeze has changed since the last one.
-    fn event<R: Replicator>(&mut self, app: &App<R>, ranked: &QueueSnapshot) -> Option<Bytes> {
+    fn event<R: Replicator>(
+        &mut self,
+        app: &App<R>,
+        ranked: &QueueSnapshot,
+    ) -> Option<QueuedEvent> {
         let position = ranked.position(self.lease_id)?;
         let news = Some((position, ranked.frozen_by.clone()));
         if self.last_sent == news {
@@ -182,7 +190,7 @@ impl Queued {
         let place = Place { lock: self.name.to_string(), position, estimate_ms, why };
         let lease_id = self.lease_id.to_string();
         let freezes = app.freezes_over(&self.name, ranked.view.now);
-        Some(sse::event("queued", None, &QueuedEvent { place, lease_id, freezes }))
+        Some(QueuedEvent { place, lease_id, freezes })
     }
 }
 
@@ -217,7 +225,8 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     Ok(sse::respond(place, Some(wait), move |wait| async move {
         let mut wait = wait?;
         Some(match wait.step(sse::PING_EVERY).await {
-            WaitStep::Send(frame) => (frame, Some(wait)),
+            WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),
+            WaitStep::Ping => (sse::ping(), Some(wait)),
             WaitStep::Over(answer) => match *answer {
                 Ok((grant, now)) => (sse::event("granted", None, &granted(&grant, now)), None),
                 Err(refusal) => (refused(&refusal), None),

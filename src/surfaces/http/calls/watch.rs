@@ -13,6 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use oarlock_client::stream::{End, Gap, Only, WatchEvent};
+use oarlock_client::wire::BACKGROUND_KEY;
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::LockName;
 use oarlock_service::called::reads::concerns_one;
@@ -190,18 +191,22 @@ fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
     Some(match &event.kind {
         EventKind::Granted { grant, .. } if frozen.is_some() => WatchEvent {
             token: Some(grant.token.0),
-            owner: Some(grant.owner.to_string()),
+            owner: Some(translate::who(&grant.owner, &grant.metadata)),
             reason: translate::text_of(&grant.metadata, "reason"),
             ..of_kind("frozen")
         },
         EventKind::Granted { grant, queued, .. } => {
             let overridden = translate::text_of(&grant.metadata, OVERRIDE);
+            let is_background =
+                *queued && translate::text_of(&grant.metadata, BACKGROUND_KEY).is_some();
+            let how =
+                overridden.as_ref().map(|_| "override").or(is_background.then_some("background"));
             WatchEvent {
                 token: Some(grant.token.0),
-                owner: Some(grant.owner.to_string()),
+                owner: Some(translate::who(&grant.owner, &grant.metadata)),
                 mode: Some(translate::mode(grant.mode).0),
                 queued: Some(*queued),
-                how: overridden.is_some().then(|| "override".to_owned()),
+                how: how.map(str::to_owned),
                 reason: overridden,
                 ..of_kind("granted")
             }

@@ -27,6 +27,7 @@ use crate::http::auth;
 use crate::http::calls::frequent::{self, Frequent, FrequentCall};
 use crate::http::wire::error::Refusal;
 use crate::http::wire::json;
+use crate::http::wire::json::JsonAnswer;
 use crate::net::credentials;
 use crate::net::surface::{Peer, close};
 use crate::net::timeouts::{READ_BYTES, TimeoutStream};
@@ -126,12 +127,13 @@ impl<R: Replicator> FastPath<'_, R> {
     }
 
     /// Writes an answer. Returns whether it is the last of the connection.
-    async fn write(&self, answered: Result<Vec<u8>, Refusal>, text: &mut Vec<u8>) -> bool {
+    async fn write(&self, answered: Result<JsonAnswer, Refusal>, text: &mut Vec<u8>) -> bool {
         let closes = self.closing.load(Ordering::Acquire);
         match answered {
-            Ok(json) => {
-                text.extend_from_slice(b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n");
-                write_rest(self.app, closes, &json, text);
+            Ok(answer) => {
+                text.extend_from_slice(answer.status_line());
+                text.extend_from_slice(b"content-type: application/json\r\n");
+                write_rest(self.app, closes, &answer.json, text);
                 closes
             }
             Err(refusal) => write_refusal(self.app, refusal, closes, text).await,
@@ -191,7 +193,7 @@ pub(crate) async fn answer_to<R: Replicator>(
     peer: &Peer,
     request: &FastRequest<'_>,
     may_wait: bool,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<JsonAnswer, Refusal> {
     let stopwatch = Stopwatch::start();
     let route = request.kind.route();
     let credentials = || credentials::credentials(request.authorization, Some(peer));
@@ -203,7 +205,7 @@ pub(crate) async fn answer_to<R: Replicator>(
             Box::pin(dispatch(&app, request, may_wait)).await
         }
     };
-    let status = answered.as_ref().map_or_else(Refusal::status, |_| 200);
+    let status = answered.as_ref().map_or_else(Refusal::status, |answer| answer.status.as_u16());
     app.service.observer().answered(route.pattern, status, stopwatch.time());
     answered
 }
@@ -212,7 +214,7 @@ async fn dispatch<R: Replicator>(
     app: &App<R>,
     request: &FastRequest<'_>,
     may_wait: bool,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<JsonAnswer, Refusal> {
     let call = FrequentCall::new(request.kind, request.argument)?;
     let FastRequest { idempotency_key, body, .. } = *request;
     frequent::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await

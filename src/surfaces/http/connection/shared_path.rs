@@ -36,6 +36,7 @@ use crate::http::app::App;
 use crate::http::together::{Together, propose_all};
 use crate::http::wire::error::Refusal;
 use crate::http::wire::json;
+use crate::http::wire::json::JsonAnswer;
 use crate::net::surface::Peer;
 use crate::net::timeouts::TimeoutStream;
 
@@ -234,8 +235,8 @@ impl Input {
     }
 }
 
-/// The JSON of a 200, or the whole response of a refusal.
-type Answer = Result<Vec<u8>, Vec<u8>>;
+/// The answer of a handler, or the whole response of a refusal.
+type Answer = Result<JsonAnswer, Vec<u8>>;
 
 async fn answer<R: Replicator>(
     app: &App<R>,
@@ -253,7 +254,7 @@ async fn answer<R: Replicator>(
         )),
     };
     match answered {
-        Ok(json) => Ok(json),
+        Ok(answer) => Ok(answer),
         Err(refusal) => {
             let mut text = Vec::new();
             write_refusal(app, refusal, false, &mut text).await;
@@ -264,11 +265,12 @@ async fn answer<R: Replicator>(
 
 fn write(answer: &Answer, text: &mut Vec<u8>) {
     match answer {
-        Ok(body) => {
-            text.extend_from_slice(b"HTTP/1.1 200 OK\r\ncontent-length: ");
-            json::number(body.len() as u64, text);
+        Ok(answer) => {
+            text.extend_from_slice(answer.status_line());
+            text.extend_from_slice(b"content-length: ");
+            json::number(answer.json.len() as u64, text);
             text.extend_from_slice(b"\r\n\r\n");
-            text.extend_from_slice(body);
+            text.extend_from_slice(&answer.json);
         }
         Err(response) => text.extend_from_slice(response),
     }

@@ -2,7 +2,7 @@
 
 import { clusterNow } from './node.js';
 import { WAIT_MS } from './spans.js';
-import { make, named, span } from './show.js';
+import { make, named, span, textsOf, who } from './show.js';
 
 // Names that one bar tells.
 const OWNERS = 5;
@@ -30,10 +30,10 @@ export function facts(lock, href) {
   if (holder) {
     const isLong = lock.usualMs !== null && holder.held_ms > 2 * lock.usualMs && holder.held_ms > 60_000;
     const others = count > 1 ? ` and ${count - 1} more` : '';
-    parts.push(make('span', isLong ? 'late' : '', 'held by ', named(holder.owner), `${others} for ${span(holder.held_ms)}`));
+    parts.push(make('span', isLong ? 'late' : '', 'held by ', named(who(holder)), `${others} for ${span(holder.held_ms)}`));
   }
   const [first] = waiters;
-  if (first) parts.push(make('span', '', queue > 1 ? `${queue} wait, ` : '', named(first.owner), `${queue > 1 ? '' : ' waits'} for ${span(first.waiting_ms)}`));
+  if (first) parts.push(make('span', '', queue > 1 ? `${queue} wait, ` : '', named(who(first)), `${queue > 1 ? '' : ' waits'} for ${span(first.waiting_ms)}`));
   if (lock.usualMs !== null) parts.push(make('span', '', `usual hold ${span(lock.usualMs)}`));
   if (lock.longest) parts.push(make('span', '', `longest wait ${span(lock.longest.ms)}, `, named(lock.longest.owner), ` from ${time(lock.longest.until - lock.longest.ms)}`));
   return make('p', 'facts', ...parts);
@@ -66,7 +66,7 @@ export function bar(kind, group, range) {
   const [first, ...others] = group.all;
   const isLost = kind === 'hold' && group.all.some((it) => it.grant.how && !['released', 'handed-over', 'session-closed'].includes(it.grant.how));
   const element = placed(make('span', `bar ${kind}${isLost ? ' lost' : ''}`), group, range);
-  const owner = first.owner ?? first.grant.owner;
+  const owner = first.owner ?? who(first.grant);
   if (kind === 'hold' && group.until - group.from > range.labelMs) element.append(others.length ? `${group.all.length} grants` : named(owner));
   element.setAttribute('role', 'img');
   // The whole text comes with the focus: dates take long to write.
@@ -83,29 +83,29 @@ export function explained(kind, { until, all }) {
   const times = `${time(begun)} to ${all.some((it) => it.isNow) ? 'now' : time(until)}`;
   const longest = (ms) => all.reduce((best, it) => (ms(it) > ms(best) ? it : best));
   if (kind === 'frozen') {
-    return all.slice(0, OWNERS).map(({ name, grant }) => make('p', '', named(name), ' frozen by ', named(grant.owner), `, ${times}`, ...reasonOf(grant)));
+    return all.slice(0, OWNERS).map(({ name, grant }) => make('p', '', named(name), ' frozen by ', named(who(grant)), `, ${times}`, ...reasonOf(grant)));
   }
   if (kind === 'wait') {
     const worst = longest((it) => it.ms);
-    const who = all.length === 1 ? [named(worst.owner), ` waited for ${span(worst.ms)}`] : [`${all.length} waited, the longest `, named(worst.owner), ` for ${span(worst.ms)}`];
-    return [make('p', '', ...who, make('span', 'soft', ` · ${times}`))];
+    const waited = all.length === 1 ? [named(worst.owner), ` waited for ${span(worst.ms)}`] : [`${all.length} waited, the longest `, named(worst.owner), ` for ${span(worst.ms)}`];
+    return [make('p', '', ...waited, make('span', 'soft', ` · ${times}`))];
   }
   if (all.length > 1) {
     const worst = longest((it) => it.grant.held_ms);
-    const owners = [...new Set(all.map((it) => it.grant.owner))];
+    const owners = [...new Set(all.map((it) => who(it.grant)))];
     const names = owners.slice(0, OWNERS).flatMap((owner, at) => (at ? [', ', named(owner)] : [named(owner)]));
     const rest = owners.length > OWNERS ? [` and ${owners.length - OWNERS} more`] : [];
     return [
-      make('p', '', `${all.length} grants, the longest `, named(worst.grant.owner), ` for ${span(worst.grant.held_ms)}`, make('span', 'soft', ` · ${times}`)),
+      make('p', '', `${all.length} grants, the longest `, named(who(worst.grant)), ` for ${span(worst.grant.held_ms)}`, make('span', 'soft', ` · ${times}`)),
       make('p', '', ...names, ...rest),
     ];
   }
   const [{ grant }] = all;
   const waited = grant.waited_ms >= WAIT_MS ? ` after a wait of ${span(grant.waited_ms)}` : '';
   const ended = grant.how ? ` · ${grant.how.replaceAll('-', ' ')}` : '';
-  const about = Object.entries(grant.metadata ?? {}).filter(([key]) => key !== 'reason').map(([key, text]) => make('p', '', named(`${key}: ${text}`)));
+  const about = textsOf(grant).filter(([key]) => key !== 'reason').map(([key, text]) => make('p', '', named(`${key}: ${text}`)));
   return [
-    make('p', '', named(grant.owner), ` for ${span(grant.held_ms)}${waited}`, ...reasonOf(grant), make('span', 'soft', ` · ${times}${ended} · token ${grant.token}`)),
+    make('p', '', named(who(grant)), ` for ${span(grant.held_ms)}${waited}`, ...reasonOf(grant), make('span', 'soft', ` · ${times}${ended} · token ${grant.token}`)),
     ...about.slice(0, OWNERS),
   ];
 }

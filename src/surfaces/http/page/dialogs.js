@@ -1,7 +1,7 @@
 // The two dialogs: an access token, and the confirmation of a forced release.
 
 import { call, pathOf, useToken } from './node.js';
-import { byId, named, tell } from './show.js';
+import { byId, named, tell, who } from './show.js';
 
 for (const button of document.querySelectorAll('dialog .cancel')) {
   button.addEventListener('click', () => button.closest('dialog').close());
@@ -30,7 +30,7 @@ let target = null;
 export function askForce(lock, holder, token) {
   target = { lock, holder, token };
   const dialog = byId('force');
-  const title = holder ? ['Take ', named(lock), ' from ', named(holder.owner), '?'] : ['Open ', named(lock), ' at once?'];
+  const title = holder ? ['Take ', named(lock), ' from ', named(who(holder)), '?'] : ['Open ', named(lock), ' at once?'];
   byId('force-title').replaceChildren(...title);
   byId('force-note').textContent = holder
     ? `This does not stop the holder of token ${holder.token}: it may go on working until it notices.`

@@ -1,7 +1,7 @@
 // What is or will be frozen, above the list, and the dialogs that freeze and lift a freeze.
 
 import { call } from './node.js';
-import { byId, countdown, date, make, named, tell } from './show.js';
+import { byId, countdown, date, make, named, tell, who } from './show.js';
 
 /** Shows the freezes that concern names with a prefix, and returns all. */
 export async function showFreezes(prefix) {
@@ -19,7 +19,7 @@ function planned(plan) {
   if (!later.length) return [];
   const windows = later.map(({ from, until }) => `${date(from)} to ${date(until)}`).join(', ');
   const why = plan.reason ? [': ', named(plan.reason)] : [];
-  const item = make('li', 'planned', covered(plan.name), ' will be frozen by ', named(plan.owner), `, ${windows}`, ...why);
+  const item = make('li', 'planned', covered(plan.name), ' will be frozen by ', named(who(plan)), `, ${windows}`, ...why);
   item.title = plan.every ? `every ${plan.every}, ${plan.zone}` : '';
   return [item];
 }
@@ -32,7 +32,7 @@ function line(freeze) {
   const lift = make('button', '', 'Lift');
   lift.type = 'button';
   lift.addEventListener('click', () => askLift(freeze.name));
-  const parts = [covered(freeze.name), ...except, ' frozen by ', named(freeze.owner), ', ', ...left, ...why, ' ', lift];
+  const parts = [covered(freeze.name), ...except, ' frozen by ', named(who(freeze)), ', ', ...left, ...why, ' ', lift];
   const item = make('li', '', ...parts);
   item.title = `since ${date(freeze.since)}`;
   return item;

@@ -1,7 +1,7 @@
 // The list of locks: one page of those with a prefix, or those among them that a search finds.
 
 import { call, pathOf } from './node.js';
-import { byId, countdown, make, modeOf, named, stamped } from './show.js';
+import { byId, countdown, make, modeOf, named, stamped, who } from './show.js';
 
 const PAGE = 50;
 // The largest page that a node gives. A search begins with small ones, which are enough for a frequent text.
@@ -95,7 +95,7 @@ export class LockList {
 
   #matches(lock) {
     const wanted = this.find.toLowerCase();
-    const texts = [lock.lock, ...[...lock.holders, ...lock.waiters].map((client) => client.owner)];
+    const texts = [lock.lock, ...[...lock.holders, ...lock.waiters].map((client) => who(client))];
     return texts.some((text) => text.toLowerCase().includes(wanted));
   }
 
@@ -178,10 +178,10 @@ export class LockList {
 /** The cells of a lock after its name. */
 function contents(lock) {
   const [holder] = lock.holders;
-  const waiting = lock.waiters.flatMap((waiter, at) => (at ? [', ', named(waiter.owner)] : [named(waiter.owner)]));
+  const waiting = lock.waiters.flatMap((waiter, at) => (at ? [', ', named(who(waiter))] : [named(who(waiter))]));
   const unnamed = lock.queue_length - lock.waiters.length;
   if (unnamed > 0) waiting.push(` and ${unnamed} more`);
   if (!holder) return [[make('span', 'soft', 'none')], [], [], [], waiting];
   const others = lock.holder_count > 1 ? [` and ${lock.holder_count - 1} more`] : [];
-  return [[named(holder.owner), ...others], [modeOf(holder)], [`${holder.token}`], [countdown(holder.until)], waiting];
+  return [[named(who(holder)), ...others], [modeOf(holder)], [`${holder.token}`], [countdown(holder.until)], waiting];
 }

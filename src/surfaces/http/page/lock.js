@@ -1,7 +1,7 @@
 // One lock: who holds it, who waits, what it carries, and its history.
 
 import { call, pathOf } from './node.js';
-import { byId, countdown, date, make, modeOf, named, span, stamped } from './show.js';
+import { byId, countdown, date, make, modeOf, named, span, stamped, textsOf, who } from './show.js';
 import { Timeline } from './timeline.js';
 
 const GRANTS = 20;
@@ -99,8 +99,8 @@ function unnamed(count) {
 
 /** A holder or waiter with its metadata. */
 function person(client, ...about) {
-  const item = make('li', '', named(client.owner), ...about);
-  const pairs = Object.entries(client.metadata ?? {});
+  const item = make('li', '', named(who(client)), ...about);
+  const pairs = textsOf(client);
   if (pairs.length) {
     item.append(make('dl', '', ...pairs.flatMap(([key, value]) => [make('dt', 'name', key), make('dd', 'name', value)])));
   }
@@ -114,7 +114,7 @@ function grantItem(grant) {
   const waited = grant.waited_ms >= 1000 ? ` after a wait of ${span(grant.waited_ms)}` : '';
   const reason = grant.reason ? [make('p', '', 'Reason: ', named(grant.reason))] : [];
   return make('li', kind,
-    make('p', '', named(grant.owner), ` · token ${grant.token} · ${ended}`),
+    make('p', '', named(who(grant)), ` · token ${grant.token} · ${ended}`),
     make('p', 'soft', `${date(grant.since)}, for ${span(grant.held_ms)}${waited}`),
     ...reason);
 }

@@ -13,6 +13,15 @@ export function make(tag, className, ...children) {
 /** A name or text that a client chose. */
 export const named = (text) => make('span', 'name', text);
 
+/** Who holds or waits: the owner, the name of the holder, or `name (owner)` if they differ. */
+export function who({ owner, metadata }) {
+  const name = metadata?.['oarlock.as'];
+  return name === undefined || name === owner ? owner : `${name} (${owner})`;
+}
+
+/** The metadata of a client without the name of its holder, which `who` shows. */
+export const textsOf = ({ metadata }) => Object.entries(metadata ?? {}).filter(([key]) => key !== 'oarlock.as');
+
 const UNITS = [['d', 86_400_000], ['h', 3_600_000], ['min', 60_000], ['s', 1_000]];
 
 /** A duration in its two largest units. */

@@ -1,5 +1,7 @@
 // The arithmetic of the time line: what stands where, and what is usual. It knows no elements and no node.
 
+import { who } from './show.js';
+
 // Shorter waits explain no slow deployment.
 export const WAIT_MS = 1_000;
 
@@ -75,12 +77,13 @@ export function gathered(holds, present, now) {
     const { holds: those, waits } = of(hold.name);
     those.push(hold);
     const ms = hold.grant.waited_ms ?? 0;
-    if (ms >= WAIT_MS) waits.push({ from: hold.from - ms, until: hold.from, owner: hold.grant.owner, ms });
+    if (ms >= WAIT_MS) waits.push({ from: hold.from - ms, until: hold.from, owner: who(hold.grant), ms });
   }
   for (const lock of present) {
     of(lock.lock).present = lock;
-    for (const { owner, waiting_ms: ms } of lock.waiters) {
-      of(lock.lock).waits.push({ from: now - ms, until: now, owner, ms, isNow: true });
+    for (const waiter of lock.waiters) {
+      const ms = waiter.waiting_ms;
+      of(lock.lock).waits.push({ from: now - ms, until: now, owner: who(waiter), ms, isNow: true });
     }
   }
   return [...locks.values()];

@@ -60,7 +60,7 @@ async fn the_fast_path_and_the_router_understand_each_path_alike() {
             Err(refusal) => Err(refusal),
         };
         let (status, json) = match answered {
-            Ok(json) => (200, json),
+            Ok(answer) => (answer.status.as_u16(), answer.json),
             Err(refusal) => (refusal.status(), encode(refusal.problem())),
         };
         let routed = Node::new().send(method.as_str(), path, "").await;

@@ -94,7 +94,7 @@ fn parameters(call: &Call) -> Vec<Value> {
         add("file", "path", true, json!({ "type": "string" }));
     }
     for name in call.query {
-        let required = matches!((call.id, *name), ("hold", "owner" | "request_id"));
+        let required = matches!((call.id, *name), ("look-at-holder", "as"));
         add(name, "query", required, query(call.id, name));
     }
     if matches!(call.body, Body::Once(_)) {
@@ -115,14 +115,14 @@ fn query(call: &str, name: &str) -> Value {
             json!({ "type": "integer", "minimum": 0, "maximum": limits::TOKEN_MAX })
         }
         "all" => json!({ "const": "true" }),
-        "force" => json!({ "enum": ["true", "false"], "default": "false" }),
+        "force" | "held" => json!({ "enum": ["true", "false"], "default": "false" }),
         "reason" => json!({ "type": "string", "maxLength": limits::REASON_BYTES_MAX }),
         "lock_delay_ms" => {
             json!({ "type": "integer", "minimum": 0, "maximum": limits::LOCK_DELAY_MS_MAX })
         }
         "lock" => schemas::name(),
         "prefix" => json!({ "type": "string", "maxLength": limits::NAME_BYTES_MAX }),
-        "owner" => json!({ "type": "string", "maxLength": limits::OWNER_BYTES_MAX }),
+        "owner" | "as" => json!({ "type": "string", "maxLength": limits::OWNER_BYTES_MAX }),
         "grace_ms" => {
             json!({ "type": "integer", "minimum": 1000, "maximum": limits::GRACE_MS_MAX })
         }
@@ -165,6 +165,7 @@ fn responses(call: &Call) -> Value {
     let content = match call.answer {
         // Browsers get the page.
         it if call.id == "index" => json!({ it: { "schema": {} }, "text/html": { "schema": {} } }),
+        it if call.id == "hold" => json!({ it: { "schema": {} }, "text/plain": { "schema": {} } }),
         it if it.contains('/') => json!({ it: { "schema": {} } }),
         // A request that waits may ask for events with its place in the queue.
         it if matches!(call.id, "acquire" | "acquire-many") => json!({
@@ -182,6 +183,12 @@ fn responses(call: &Call) -> Value {
         "200".to_owned(),
         json!({ "description": "Done.", "headers": headers, "content": content }),
     );
+    if matches!(call.id, "acquire" | "acquire-many") {
+        let content = json!({ "application/json": { "schema": reference("Queued") } });
+        let description = "The request waits in the background.";
+        responses
+            .insert("202".to_owned(), json!({ "description": description, "content": content }));
+    }
     if call.id == "hold" {
         let description = "The hold is over: a browser that reconnects by itself has to stop.";
         responses.insert("204".to_owned(), json!({ "description": description }));

@@ -195,8 +195,10 @@ async fn every_call_asks_who_calls_and_whether_it_may() {
             .map(|verb| verb.to_string())
             .collect();
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
-        let (without, _) = node.token(&admin, &others, json!({})).await;
-        assert_eq!(status(Some(&without)).await, 403, "{what} without the right");
+        if !others.is_empty() {
+            let (without, _) = node.token(&admin, &others, json!({})).await;
+            assert_eq!(status(Some(&without)).await, 403, "{what} without the right");
+        }
         for verb in verbs {
             let (elsewhere, _) = node.token(&admin, &[&scoped(*verb, "other/")], json!({})).await;
             let answered = status(Some(&elsewhere)).await;
@@ -250,7 +252,7 @@ async fn a_listener_for_clients_answers_no_administration_whoever_asks() {
             let status = clients.open(&method, &path, body, token).await.status().as_u16();
             let what = format!("{method} {path}: {status}");
             let verbs = route.verbs(&method);
-            let is_administration = verbs.contains(&Verb::Admin)
+            let is_administration = verbs == [Verb::Admin]
                 || matches!(route.pattern, "/metrics" | "/v1/tokens/init" | "/v1/backup");
             assert_eq!(status == 421, is_administration, "{what}");
             elsewhere += u32::from(status == 421);

@@ -229,3 +229,22 @@ async fn each_request_is_made_with_the_token_of_the_first_until_that_is_revoked(
     stream.write_all(post("/v1/locks/team/b", TAKE).as_bytes()).await.expect("a write");
     assert_eq!(answers(&mut stream, 1).await[0].0, 401);
 }
+
+#[tokio::test]
+async fn a_holder_waits_in_the_background_there_and_never_on_the_connection() {
+    let running = running(Limits::default()).await;
+    running.node.take("/v1/locks/a").await;
+    let id = r#""request_id":"8a4f31b4-5a5c-4a3a-9d50-000000000001""#;
+    let background =
+        post("/v1/locks/a", &format!(r#"{{"as":"anna","ttl_ms":null,"background":true,{id}}}"#));
+    let waits = post("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"wait_ms":60000}"#);
+    let mut plain = running.connect().await;
+    plain.write_all(background.as_bytes()).await.expect("a write");
+    assert_eq!(answers(&mut plain, 1).await[0].0, 202);
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    stream.write_all((background + &waits).as_bytes()).await.expect("a write");
+    let statuses: Vec<u16> = answers(&mut stream, 2).await.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [202, 409]);
+    assert_eq!(running.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
+}

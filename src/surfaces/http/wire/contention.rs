@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oarlock_client::stream::{Cause, Why};
-use oarlock_client::wire::Freeze;
+use oarlock_client::wire::{self, Freeze};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::Reason;
 use oarlock_core::outcome::{Contention, EndReason, HOLDERS_SHOWN_MAX};
@@ -61,7 +61,8 @@ pub(crate) fn frozen(freezes: &[Freeze]) -> String {
         let reason = freeze.reason.as_ref().map(|reason| format!(": \"{}\"", short(reason)));
         let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
         let reason = reason.unwrap_or_default();
-        format!("`{}` by {} since {since} UTC, {end}{reason}", freeze.name, freeze.owner)
+        let who = wire::who(&freeze.owner, &freeze.metadata);
+        format!("`{}` by {who} since {since} UTC, {end}{reason}", freeze.name)
     };
     freezes.iter().map(one).collect::<Vec<_>>().join("; ")
 }
@@ -100,7 +101,10 @@ fn lost(loss: Option<&PastGrant>) -> String {
             .to_owned();
     };
     if end.how != EndReason::Forced {
-        return format!("its last holder, {}, expired", grant.owner);
+        return format!(
+            "its last holder, {}, expired",
+            translate::who(&grant.owner, &grant.metadata)
+        );
     }
     let reason = end.reason.as_ref().filter(|reason| is_given(reason));
     reason.map_or_else(|| "forced".to_owned(), |reason| format!("forced: {reason}"))
@@ -132,7 +136,8 @@ fn held_by(contention: &Contention, now: LeaseTime) -> String {
     let reason = text("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
     let job = text("job").or_else(|| text("url")).map(|job| format!(" {job}")).unwrap_or_default();
     let token = first.token.0;
-    format!("held by {} (token {token}, {renewed}{left}){others}{reason}{job}", first.owner)
+    let who = translate::who(&first.owner, &first.metadata);
+    format!("held by {who} (token {token}, {renewed}{left}){others}{reason}{job}")
 }
 
 /// A text of a client as part of a sentence: not too long, and without characters that hide something.

@@ -71,8 +71,8 @@ impl Refusal {
 
     /// What a request would meet that is refused like this.
     pub(crate) fn as_obstacle(&self) -> Obstacle {
-        let Problem { kind, detail, .. } = &self.0.problem.problem;
-        Obstacle::new(kind, detail.clone())
+        let (kind, detail) = self.words();
+        Obstacle::new(kind, detail.to_owned())
     }
 
     /// Sets further fields of the body.
@@ -100,6 +100,18 @@ impl Refusal {
     /// Adds the reason that an operator gave.
     pub(crate) fn and(self, reason: &Reason) -> Self {
         self.with(|problem| problem.detail = format!("{}: {reason}", problem.detail))
+    }
+
+    /// Says that the lock is closed by a shortest hold: its last holder has done the work.
+    pub(crate) fn in_shortest_hold(mut self) -> Self {
+        self.0.problem.extensions.in_shortest_hold = true;
+        self
+    }
+
+    /// The type and the detail.
+    pub(crate) fn words(&self) -> (&str, &str) {
+        let Problem { kind, detail, .. } = &self.0.problem.problem;
+        (kind, detail)
     }
 
     /// Closes the connection after this answer, without reading the rest of its input.

@@ -1,6 +1,8 @@
 //! Writes the most frequent answers as JSON without the wire types, which copy their texts and take three
 //! times as long. A test compares the bytes with those of the types in `oarlock_client::wire`.
 
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use oarlock_client::wire;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Ended, Grant};
@@ -8,11 +10,40 @@ use oarlock_core::time::LeaseTime;
 use serde::Serialize;
 
 use super::translate;
+use crate::net::http::{JSON, with_type};
 
 /// Room for a usual answer, so that its text is not moved while it is written.
 const BYTES: usize = 512;
 
-/// A [`wire::Lease`].
+/// The answer to a frequent request that is not refused.
+pub(crate) struct JsonAnswer {
+    /// 200, or 202 for a request that waits in the background.
+    pub(crate) status: StatusCode,
+    pub(crate) json: Vec<u8>,
+}
+
+impl JsonAnswer {
+    pub(crate) fn ok(json: Vec<u8>) -> Self {
+        Self { status: StatusCode::OK, json }
+    }
+
+    /// The first line of the response in HTTP/1.1.
+    pub(crate) fn status_line(&self) -> &'static [u8] {
+        if self.status == StatusCode::OK {
+            b"HTTP/1.1 200 OK\r\n"
+        } else {
+            b"HTTP/1.1 202 Accepted\r\n"
+        }
+    }
+}
+
+impl IntoResponse for JsonAnswer {
+    fn into_response(self) -> Response {
+        with_type(self.status, JSON, self.json)
+    }
+}
+
+/// A [`wire::Lease`] with the name of its holder.
 pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
     let mut json = Vec::with_capacity(BYTES);
     let (mode, permits, limit) = translate::mode(grant.mode);
@@ -47,7 +78,12 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
     if grant.metadata.entries().next().is_none() {
         json.extend_from_slice(b"{}");
     } else {
-        value(&wire::Metadata::from(grant.metadata.clone()), &mut json);
+        let metadata = translate::metadata(&grant.metadata);
+        value(&metadata, &mut json);
+        if let Some(holder) = metadata.get(wire::HOLDER_KEY) {
+            json.extend_from_slice(b",\"as\":");
+            text(holder, &mut json);
+        }
     }
     json.push(b'}');
     json
@@ -111,7 +147,8 @@ mod tests {
     #[test]
     fn each_answer_is_what_its_wire_type_would_be() {
         let permits = Permits::new(2, 5).expect("permits");
-        let job = [("job \"7\"".to_owned(), "\n\u{e9}".to_owned())];
+        let texts = [("job \"7\"", "\n\u{e9}"), (wire::HOLDER_KEY, "run \"7\"")];
+        let job = texts.map(|(key, text)| (key.to_owned(), text.to_owned()));
         for (at, text) in ["a", "deploy/prod", "say \"hi\"", "back\\slash", "\u{e9}\u{1f6a3}"]
             .into_iter()
             .enumerate()
@@ -135,7 +172,7 @@ mod tests {
                 },
             };
             let now = LeaseTime(2_000_000);
-            assert_eq!(lease(&grant, now), encode(&translate::lease(&grant, now)));
+            assert_eq!(lease(&grant, now), encode(&translate::named_lease(&grant, now)));
             let ended = Ended {
                 lease_id: grant.lease_id,
                 name: grant.name,

@@ -36,11 +36,14 @@ kinds! {
     BODY_TOO_LARGE: "body-too-large", 413, "The request body is too large";
     DEADLOCK: "deadlock", 409, "The wait would cause a deadlock";
     FORBIDDEN: "forbidden", 403, "Permission denied";
+    FREEZE_UNKNOWN: "freeze-unknown", 404, "The freeze is unknown";
     FREEZES_FULL: "freezes-full", 429, "A limit is reached";
     FROZEN: "frozen", 409, "The lock is frozen";
     GRANT_SHARED: "grant-shared", 409, "The session holds this lock more than once";
     HEAD_TIMEOUT: "head-timeout", 408, "The head of the request was too slow";
     HEAD_TOO_LARGE: "head-too-large", 431, "The head of the request is too large";
+    HELD_IN_OTHER_MODE: "held-in-other-mode", 409, "The holder has the lock in another mode";
+    HOLDER_UNKNOWN: "holder-unknown", 404, "The holder is unknown";
     HOLDERS_FULL: "holders-full", 429, "A limit is reached";
     LEASE_GONE: "lease-gone", 410, "The lease ended";
     LEASE_OF_ANOTHER_LOCK: "lease-of-another-lock", 409, "The lease holds another lock";
@@ -57,6 +60,7 @@ kinds! {
     NO_LEADER: "no-leader", 503, "No leader is reachable";
     NO_VALUE: "no-value", 404, "The lock has no value";
     NOT_FOUND: "not-found", 404, "The path does not exist";
+    NOT_HELD: "not-held", 409, "The holder does not have the lock";
     PLAN_UNKNOWN: "plan-unknown", 404, "The planned freeze is unknown";
     NOT_READY: "not-ready", 503, "This node is not ready";
     NOT_TRANSFERRED: "not-transferred", 409, "The leader did not transfer its leadership";

@@ -5,14 +5,49 @@ use std::time::Duration;
 use oarlock_client::wire;
 use oarlock_core::command::Mode;
 use oarlock_core::history::PastGrant;
-use oarlock_core::ids::Metadata;
+use oarlock_core::ids::{Metadata, Owner};
 use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, ValueInfo};
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::called::node_state::NodeState;
 use oarlock_service::labels;
+use serde::Serialize;
 
 use crate::net::http::rfc3339;
+
+/// The key of metadata under which nodes note the identity of a named holder, for the history. No answer has it.
+pub(crate) const IDENTITY_KEY: &str = "oarlock.identity";
+
+/// An answer with the name of its holder, if it has one.
+#[derive(Serialize)]
+pub(crate) struct WithHolder<T> {
+    #[serde(flatten)]
+    body: T,
+    #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
+}
+
+impl<T> WithHolder<T> {
+    pub(crate) fn new(body: T, grant: &Grant) -> Self {
+        Self { body, holder: text_of(&grant.metadata, wire::HOLDER_KEY) }
+    }
+}
+
+/// A lease as its own client gets it.
+pub(crate) fn named_lease(grant: &Grant, now: LeaseTime) -> WithHolder<wire::Lease> {
+    WithHolder::new(lease(grant, now), grant)
+}
+
+pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
+    let mut shown = wire::Metadata::from(metadata.clone());
+    shown.remove(IDENTITY_KEY);
+    shown
+}
+
+/// Who holds or waits, for people.
+pub(crate) fn who(owner: &Owner, texts: &Metadata) -> String {
+    wire::who(owner.as_str(), &metadata(texts)).into_owned()
+}
 
 /// A mode, and the permits and their limit if it has any.
 pub(crate) fn mode(mode: Mode) -> (wire::Mode, Option<u32>, Option<u32>) {
@@ -39,7 +74,7 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> wire::Lease {
         remaining_ms: remaining(grant.deadline, now),
         waited_ms: grant.waited_ms,
         session_id: grant.session_id.map(|id| id.to_string()),
-        metadata: grant.metadata.clone().into(),
+        metadata: metadata(&grant.metadata),
     }
 }
 
@@ -56,7 +91,7 @@ pub(crate) fn holder(holder: &Holder, now: LeaseTime) -> wire::Holder {
         renewed_ms_ago: now.ms_since(holder.renewed_at),
         remaining_ms: remaining(holder.deadline, now),
         in_session: holder.in_session,
-        metadata: holder.metadata.clone().into(),
+        metadata: metadata(&holder.metadata),
     }
 }
 
@@ -79,7 +114,7 @@ pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,
         attached: waiter.attached,
-        metadata: waiter.metadata.clone().into(),
+        metadata: metadata(&waiter.metadata),
     }
 }
 
@@ -114,7 +149,7 @@ pub(crate) fn session(info: &SessionInfo, now: LeaseTime) -> wire::Session {
         ttl_ms: info.ttl_ms,
         remaining_ms: info.deadline.ms_since(now),
         leases: info.lease_count,
-        metadata: info.metadata.clone().into(),
+        metadata: metadata(&info.metadata),
     }
 }
 
@@ -166,7 +201,7 @@ pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
         mode,
         permits,
         limit,
-        metadata: grant.metadata.clone().into(),
+        metadata: metadata(&grant.metadata),
         since: rfc3339(grant.granted_wall_ms),
         until: end.map(|end| rfc3339(end.wall_ms)),
         waited_ms: grant.waited_ms,

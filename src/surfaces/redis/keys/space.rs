@@ -56,7 +56,7 @@ impl<'a> Space<'a> {
     pub(crate) fn changes(self) -> Changes {
         let changes = self.changed.into_iter().map(|(name, (_, change))| (name, change));
         let by_name = changes.filter(|(_, change)| *change != Change::Nothing).collect();
-        Changes { by_name, messages: self.messages }
+        Changes { by_name, messages: self.messages, bound_to: None }
     }
 
     pub(crate) fn publish(&mut self, message: Message) {

@@ -28,6 +28,10 @@ pub(super) fn schemas() -> Map<String, Value> {
     requests.subschema_for::<wire::Terms>();
     requests.subschema_for::<wire::FreezeRequest>();
     requests.subschema_for::<wire::LiftRequest>();
+    requests.subschema_for::<wire::EditFreezeRequest>();
+    requests.subschema_for::<wire::EditLeaseRequest>();
+    requests.subschema_for::<wire::RenewHolderRequest>();
+    requests.subschema_for::<wire::ReleaseHolderRequest>();
     requests.subschema_for::<wire::HandOverRequest>();
     requests.subschema_for::<wire::SessionRequest>();
     requests.subschema_for::<wire::FenceRequest>();
@@ -49,7 +53,8 @@ pub(super) fn schemas() -> Map<String, Value> {
     bound(&mut all, "Problem", "type", json!({ "enum": types }));
     // `null` deletes, so it must be said; serde takes an `Option` for optional.
     all["ValueRequest"]["required"] = json!(["lease_id", "value"]);
-    all["FreezeRequest"]["required"] = json!(["name", "owner"]);
+    all["FreezeRequest"]["required"] = json!(["name"]);
+    all["FreezeRequest"]["anyOf"] = json!([{ "required": ["owner"] }, { "required": ["as"] }]);
     let schema = |name: &str| json!({ "$ref": format!("#/components/schemas/{name}") });
     let either = json!({ "anyOf": [schema("Frozen"), schema("Plan")] });
     all.insert("FrozenOrPlanned".to_owned(), either);
@@ -59,11 +64,26 @@ pub(super) fn schemas() -> Map<String, Value> {
         let terms = terms["properties"].as_object().expect("fields").clone();
         all[request]["properties"].as_object_mut().expect("fields").extend(terms);
     }
-    for request in ["AcquireRequest", "AcquireManyRequest", "HandOverRequest"] {
-        all[request]["anyOf"] =
-            json!([{ "required": ["owner", "ttl_ms"] }, { "required": ["session_id"] }]);
-    }
+    add_holders(&mut all, &terms["properties"]["as"]);
     all
+}
+
+/// Adds `as` to the bodies whose wire types cannot have it, and says what a request needs with and without it.
+fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
+    all["HandOverRequest"]["properties"]["as"] = holder.clone();
+    for answer in ["Lease", "Frozen"] {
+        all[answer]["properties"]["as"] =
+            json!({ "description": "The name of the holder.", "type": "string" });
+    }
+    for request in ["AcquireRequest", "AcquireManyRequest", "HandOverRequest"] {
+        bound(all, request, "ttl_ms", json!({ "maximum": limits::HOLDER_TTL_MS_MAX }));
+        let ttl = json!({ "ttl_ms": { "maximum": limits::TTL_MS_MAX } });
+        all[request]["anyOf"] = json!([
+            { "required": ["owner", "ttl_ms"], "properties": ttl },
+            { "required": ["session_id"] },
+            { "required": ["as"] },
+        ]);
+    }
 }
 
 fn answered(answers: &mut SchemaGenerator) {
@@ -78,6 +98,10 @@ fn answered(answers: &mut SchemaGenerator) {
     answers.subschema_for::<AfterForce>();
     answers.subschema_for::<wire::Released>();
     answers.subschema_for::<wire::LeaseState>();
+    answers.subschema_for::<wire::Queued>();
+    answers.subschema_for::<wire::NamedHolder>();
+    answers.subschema_for::<wire::HolderReleased>();
+    answers.subschema_for::<wire::WhoAmI>();
     answers.subschema_for::<wire::Session>();
     answers.subschema_for::<wire::SessionClosed>();
     answers.subschema_for::<wire::Value>();
@@ -255,6 +279,19 @@ fn bounds_of_terms() -> Vec<(&'static str, &'static str, Value)> {
         ),
         ("FreezeRequest", "request_id", uuid()),
         ("FreezeRequest", "metadata", metadata()),
+        ("Terms", "as", text(limits::OWNER_BYTES_MAX)),
+        ("Terms", "take_over", text(limits::REASON_BYTES_MAX)),
+        ("FreezeRequest", "as", text(limits::OWNER_BYTES_MAX)),
+        ("RenewHolderRequest", "as", text(limits::OWNER_BYTES_MAX)),
+        ("RenewHolderRequest", "lock", name()),
+        ("ReleaseHolderRequest", "as", text(limits::OWNER_BYTES_MAX)),
+        ("ReleaseHolderRequest", "lock", name()),
+        ("ReleaseHolderRequest", "freeze", covered()),
+        ("EditLeaseRequest", "for_ms", json!({ "minimum": limits::MAX_HOLD_MS_MIN })),
+        ("EditLeaseRequest", "reason", text(limits::REASON_BYTES_MAX)),
+        ("EditFreezeRequest", "name", covered()),
+        ("EditFreezeRequest", "for_ms", json!({ "minimum": limits::MAX_HOLD_MS_MIN })),
+        ("EditFreezeRequest", "reason", text(limits::REASON_BYTES_MAX)),
         ("LiftRequest", "name", covered()),
         ("LiftRequest", "reason", text(limits::REASON_BYTES_MAX)),
     ]

@@ -1,6 +1,9 @@
 //! Rejections of the core as refusals: answers of the log, which changed nothing.
 
 use oarlock_client::wire;
+use oarlock_core::command::Mode;
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::LockName;
 use oarlock_core::limits;
 use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rejection};
 use oarlock_core::time::LeaseTime;
@@ -8,10 +11,11 @@ use oarlock_service::labels;
 
 use super::{Refusal, unexpected};
 use crate::http::wire::problems::{
-    ANSWERS_FULL, DEADLOCK, FREEZES_FULL, FROZEN, GRANT_SHARED, HOLDERS_FULL, LEASE_GONE,
-    LEASE_OF_ANOTHER_LOCK, LEASE_UNKNOWN, LEASE_WAITING, LEASES_FULL, LOCK_HELD,
-    PERMIT_LIMIT_DIFFERS, QUEUE_FULL, REQUEST_ID_REUSED, SESSION_GONE, SESSION_LEASES_FULL,
-    SESSION_UNKNOWN, SESSIONS_FULL, SUPERSEDED, TOKENS_EXHAUSTED, VALUES_FULL, WAIT_TIMEOUT,
+    ANSWERS_FULL, DEADLOCK, FREEZES_FULL, FROZEN, GRANT_SHARED, HELD_IN_OTHER_MODE, HOLDER_UNKNOWN,
+    HOLDERS_FULL, LEASE_GONE, LEASE_OF_ANOTHER_LOCK, LEASE_UNKNOWN, LEASE_WAITING, LEASES_FULL,
+    LOCK_HELD, NOT_HELD, PERMIT_LIMIT_DIFFERS, QUEUE_FULL, REQUEST_ID_REUSED, SESSION_GONE,
+    SESSION_LEASES_FULL, SESSION_UNKNOWN, SESSIONS_FULL, SUPERSEDED, TOKENS_EXHAUSTED, VALUES_FULL,
+    WAIT_TIMEOUT,
 };
 use crate::http::wire::{contention, translate};
 
@@ -25,9 +29,9 @@ impl Refusal {
                 full(HOLDERS_FULL, "shared holders of this lock", limit)
             }
             Rejection::LeasesFull { limit } => full(LEASES_FULL, "leases in the cluster", limit),
-            Rejection::SessionsFull { limit } => full(SESSIONS_FULL, "open sessions", limit),
+            Rejection::SessionsFull { limit } => full(SESSIONS_FULL, "open sessions and holders with a name", limit),
             Rejection::SessionLeasesFull { limit } => {
-                full(SESSION_LEASES_FULL, "leases in this session", limit)
+                full(SESSION_LEASES_FULL, "leases in this session or holder", limit)
             }
             Rejection::AnswersFull { limit } => {
                 full(ANSWERS_FULL, "remembered answers to request ids", limit)
@@ -45,22 +49,19 @@ impl Refusal {
             ),
             Rejection::SessionGone { how } => Self::session_gone(*how),
             Rejection::SessionUnknown => Self::session_unknown(),
-            Rejection::PermitLimitDiffers { limit } => {
-                let detail = format!(
-                    "clients hold or wait for permits of this lock under a limit of {limit}; send the \
-                     same limit, or try again once they are gone"
-                );
-                let refusal = PERMIT_LIMIT_DIFFERS.refuse(detail);
-                refusal.with(|problem| problem.limit = Some(*limit))
-            }
+            Rejection::PermitLimitDiffers { limit } => Self::permit_limit_differs(*limit),
             Rejection::ClaimsInvalid => Self::bad_request(format!(
                 "`locks` has to name 1 to {} locks, each of them once",
                 limits::LOCKS_PER_ACQUIRE_MAX
             )),
             Rejection::GrantShared => GRANT_SHARED.refuse(
-                "the session holds this lock by several leases; release the others before you \
+                "the session or holder has this lock by several leases; release the others before you \
                  hand this one over",
             ),
+            Rejection::HolderUnknown => Self::holder_unknown(),
+            Rejection::NotHeld(contention) => Self::not_held(contention, None, now),
+            Rejection::HeldInOtherMode { name, mode } => Self::held_in_other_mode(name, *mode),
+            Rejection::MetadataFull { limit } => Self::metadata_full(*limit),
             Rejection::Deadlock(cycle) => Self::deadlock(cycle),
             Rejection::LeaseOfOtherLock => LEASE_OF_ANOTHER_LOCK.refuse(
                 "this lease does not hold the lock in the path; send the lease of that lock",
@@ -77,10 +78,6 @@ impl Refusal {
             | Rejection::RecordsFull { .. }
             | Rejection::Unexpected { .. }
             | Rejection::TransactInvalid
-            | Rejection::HolderUnknown
-            | Rejection::NotHeld(_)
-            | Rejection::HeldInOtherMode { .. }
-            | Rejection::MetadataFull { .. }
             | Rejection::PayloadsFull { .. }
             | Rejection::OverQuota { .. } => unexpected(),
         }
@@ -112,6 +109,67 @@ impl Refusal {
     pub(in crate::http) fn session_unknown() -> Self {
         let detail = "the cluster has no session with this id and remembers none; open a new one";
         SESSION_UNKNOWN.refuse(detail)
+    }
+
+    fn permit_limit_differs(limit: u64) -> Self {
+        let detail = format!(
+            "clients hold or wait for permits of this lock under a limit of {limit}; send the same limit, or try again \
+             once they are gone"
+        );
+        PERMIT_LIMIT_DIFFERS.refuse(detail).with(|problem| problem.limit = Some(limit))
+    }
+
+    pub(in crate::http) fn holder_unknown() -> Self {
+        HOLDER_UNKNOWN.refuse(
+            "your identity has no holder of this name: it has released all that it had, its TTL ran out, or it never \
+             acquired a lock",
+        )
+    }
+
+    /// A holder does not have a lock. `last` is its last grant of that lock, if the history has it.
+    pub(in crate::http) fn not_held(
+        contention: &Contention,
+        last: Option<&PastGrant>,
+        now: LeaseTime,
+    ) -> Self {
+        let ended = last.and_then(|grant| Some((grant.token.0, grant.end.as_ref()?)));
+        let before = ended.map(|(token, end)| {
+            let (_, how) = labels::lease_end_with_sentence(end.how);
+            let given = end.reason.as_ref().filter(|reason| contention::is_given(reason));
+            let reason = given.map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
+            format!(" any more (token {token} ended: {how}{reason})")
+        });
+        let detail = format!(
+            "this holder does not have the lock `{}`{}; now: {}",
+            contention.name,
+            before.unwrap_or_default(),
+            contention::why(contention, now, None).text,
+        );
+        NOT_HELD.refuse(detail).about(contention, now).with(|problem| {
+            problem.token = ended.map(|(token, _)| token);
+            problem.how = ended.map(|(_, end)| labels::lease_end(end.how).to_owned());
+        })
+    }
+
+    fn held_in_other_mode(name: &LockName, mode: Mode) -> Self {
+        let held = match mode {
+            Mode::Exclusive => "exclusively".to_owned(),
+            Mode::Shared => "shared".to_owned(),
+            Mode::Permits(permits) => {
+                format!("with {} of {} permits", permits.count(), permits.limit())
+            }
+        };
+        let detail = format!(
+            "this holder has or awaits the lock `{name}` {held}, which is less than this request asks for, and it \
+             would wait for itself; release the lock first, or ask for the same mode"
+        );
+        HELD_IN_OTHER_MODE.refuse(detail).with(|problem| problem.lock = Some(name.to_string()))
+    }
+
+    fn metadata_full(limit: u64) -> Self {
+        Self::bad_request(format!(
+            "with this `reason` the metadata of the lease would have more than {limit} bytes"
+        ))
     }
 
     /// A repeat that does not wait, of a request that does.
@@ -146,7 +204,9 @@ impl Refusal {
     fn frozen(frozen: &Frozen, now: LeaseTime) -> Self {
         let freezes: Vec<_> = frozen.freezes.iter().map(|it| translate::freeze(it, now)).collect();
         let holder = frozen.lock.holders.first();
-        let held = holder.map(|it| format!("; {} still holds it", it.owner)).unwrap_or_default();
+        let held = holder
+            .map(|it| format!("; {} still holds it", translate::who(&it.owner, &it.metadata)))
+            .unwrap_or_default();
         let detail = format!(
             "the lock `{}` is frozen: {}{held}; pass wait_ms to wait for its end, or `override` with a \
              reason if you have the right `force`",

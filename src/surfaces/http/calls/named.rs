@@ -1,0 +1,133 @@
+//! The fields of a request that name its holder or take a lock over, as parts of a command.
+//!
+//! The identity of a holder comes from the credential, never from the request. Its name is also written into the metadata of
+//! each lease, where people read it.
+
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs};
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{HolderName, Metadata, Reason};
+use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
+use oarlock_core::time::HolderTtl;
+use oarlock_service::caller::Caller;
+
+use crate::http::wire::error::Refusal;
+use crate::http::wire::translate::{self, IDENTITY_KEY};
+
+/// The fields of a request that say how long its lease lives, and whose it is.
+pub(crate) struct LeaseFields<'a> {
+    pub(crate) owner: &'a mut Option<String>,
+    pub(crate) ttl_ms: &'a mut TtlMs,
+    pub(crate) session_id: Option<&'a str>,
+    pub(crate) wait_ms: Option<u64>,
+}
+
+/// The holder that the caller is under this name.
+pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, Refusal> {
+    let name = HolderName::new(name).map_err(|why| Refusal::bad_request(format!("`as`: {why}")))?;
+    Ok(caller.holder(name))
+}
+
+/// The holder that a request names. Leaves the fields as those of an ordinary request for the new lease: with an owner, and
+/// without the TTL if that belongs to the holder.
+pub(crate) fn holder(
+    caller: &Caller,
+    terms: &wire::Terms,
+    fields: LeaseFields<'_>,
+) -> Result<Option<AsHolder>, Refusal> {
+    let refused = |why: &str| Err(Refusal::bad_request(why));
+    let is_inside = terms.inside == Some(true);
+    let only_if_held = terms.held == Some(true);
+    let is_background = terms.background == Some(true);
+    let Some(name) = &terms.holder else {
+        let flags = [("inside", is_inside), ("held", only_if_held), ("background", is_background)];
+        return match flags.iter().find(|(_, is_set)| *is_set) {
+            Some((field, _)) => refused(&format!("`{field}` needs `as` with the name of a holder")),
+            None => Ok(None),
+        };
+    };
+    let id = holder_id(caller, name)?;
+    let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
+    if session_id.is_some() {
+        return refused("send either `as` or `session_id`: each of them keeps the lease alive");
+    }
+    if is_background && is_inside {
+        return refused("send either `background` or `inside`: an inside lease needs its client");
+    }
+    if is_background && wait_ms.is_some_and(|ms| ms > 0) {
+        return refused(
+            "send either `background` or `wait_ms`: the TTL of the holder ends the wait",
+        );
+    }
+    let kind = match (is_inside, *ttl_ms) {
+        (true, TtlMs::Ms(_)) => LeaseKind::Inside,
+        (true, TtlMs::Absent | TtlMs::Forever) => {
+            return refused("`inside` needs `ttl_ms` with a number of milliseconds");
+        }
+        (false, TtlMs::Absent) if !only_if_held => {
+            return refused(
+                "`ttl_ms` is missing: send how long the holder lives without a use of its name, or null for no expiry",
+            );
+        }
+        (false, ttl) => {
+            *ttl_ms = TtlMs::Forever;
+            LeaseKind::Kept { ttl: holder_ttl(ttl)?, is_background }
+        }
+    };
+    owner.get_or_insert_with(|| name.clone());
+    Ok(Some(AsHolder { id, kind, only_if_held }))
+}
+
+pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, Refusal> {
+    Ok(match ttl_ms {
+        TtlMs::Absent => NewHolderTtl::Keep,
+        TtlMs::Forever => NewHolderTtl::Never,
+        TtlMs::Ms(ms) => NewHolderTtl::Ms(HolderTtl::new(ms)?),
+    })
+}
+
+/// The take-over that a request for this many locks asks for.
+pub(crate) fn take_over(
+    terms: &wire::Terms,
+    lock_count: usize,
+) -> Result<Option<TakeOver>, Refusal> {
+    let refused = |why: &str| Err(Refusal::bad_request(why));
+    let is_now = terms.now == Some(true);
+    let Some(reason) = &terms.take_over else {
+        return if is_now { refused("`now` needs `take_over` with a reason") } else { Ok(None) };
+    };
+    if lock_count > 1 || terms.any == Some(true) {
+        return refused("`take_over` is for one lock");
+    }
+    if terms.held == Some(true) {
+        return refused(
+            "send either `take_over` or `held`: with `held` a request takes no lock anew",
+        );
+    }
+    let reason =
+        Reason::new(reason).map_err(|why| Refusal::bad_request(format!("`take_over`: {why}")))?;
+    Ok(Some(TakeOver { reason, is_now }))
+}
+
+/// The metadata of a client with those that nodes add for a holder.
+pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata, Refusal> {
+    let mut map = wire::Metadata::from(metadata);
+    map.insert(HOLDER_KEY.to_owned(), holder.id.name.to_string());
+    map.extend(identity_mark(&holder.id).map(|mark| (IDENTITY_KEY.to_owned(), mark)));
+    if let LeaseKind::Kept { is_background: true, .. } = holder.kind {
+        map.insert(BACKGROUND_KEY.to_owned(), "true".to_owned());
+    }
+    Metadata::try_from(map).map_err(|why| {
+        Refusal::bad_request(format!("`metadata` has no room for the name in `as`: {why}"))
+    })
+}
+
+/// Whether a grant in the history was that of this holder, and not of another identity that used the same name.
+pub(crate) fn was_of(grant: &PastGrant, holder: &HolderId) -> bool {
+    let text = |key| translate::text_of(&grant.metadata, key);
+    text(HOLDER_KEY).as_deref() == Some(holder.name.as_str())
+        && text(IDENTITY_KEY) == identity_mark(holder)
+}
+
+fn identity_mark(holder: &HolderId) -> Option<String> {
+    holder.identity.map(|identity| format!("{:016x}", identity.0 >> 64))
+}

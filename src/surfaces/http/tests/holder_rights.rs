@@ -1,0 +1,148 @@
+//! A holder belongs to the name of a credential: others never reach it, and each call keeps to the rights of its caller.
+
+use serde_json::{Value, json};
+
+use super::Node;
+use super::holders::text;
+
+/// A node that requires tokens, with its administrator.
+struct Guarded {
+    node: Node,
+    admin: String,
+}
+
+impl Guarded {
+    async fn new() -> Self {
+        let node = Node::new();
+        let admin = node.close().await;
+        Self { node, admin }
+    }
+
+    async fn token(&self, name: &str, rights: &[&str]) -> String {
+        self.node.token(&self.admin, rights, json!({ "name": name })).await.0
+    }
+
+    async fn post(&self, token: &str, path: &str, body: Value) -> (u16, Value) {
+        self.node.ask("POST", path, body, token).await
+    }
+}
+
+fn kept() -> Value {
+    json!({ "as": "run 17", "ttl_ms": 900_000 })
+}
+
+fn named() -> Value {
+    json!({ "as": "run 17" })
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_identity_with_the_same_name_is_another_holder() {
+    let it = Guarded::new().await;
+    let ci = it.token("ci", &["acquire"]).await;
+    let other = it.token("other", &["acquire"]).await;
+    let held = json!({ "as": "run 17", "held": true });
+    let answers = async || {
+        let renewed = it.post(&other, "/v1/holders/renew", named()).await;
+        let released = it.post(&other, "/v1/holders/release", named()).await;
+        let seen = it.node.ask("GET", "/v1/holders?as=run+17", Value::Null, &other).await;
+        [renewed, released, seen]
+    };
+    let without_holder = answers().await;
+    let (_, lease) = it.post(&ci, "/v1/locks/a", kept()).await;
+    assert_eq!(lease["metadata"], json!({ "oarlock.as": "run 17" }));
+    assert_eq!(answers().await, without_holder);
+    assert_eq!(it.post(&other, "/v1/locks/a", kept()).await.1["type"], "lock-held");
+
+    let rotated = it.token("ci", &["acquire"]).await;
+    assert_eq!(it.post(&rotated, "/v1/locks/a", kept()).await.1["lease_id"], lease["lease_id"]);
+    assert_eq!(it.post(&rotated, "/v1/holders/release", named()).await.0, 200);
+    assert_eq!(it.post(&ci, "/v1/locks/a", held.clone()).await.1["how"], "released");
+    assert_eq!(it.post(&other, "/v1/locks/a", held).await.1["how"], Value::Null);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_narrower_token_of_the_same_name_neither_sees_nor_ends_other_locks() {
+    let it = Guarded::new().await;
+    let wide = it.token("ci", &["acquire"]).await;
+    let narrow = it.token("ci", &["acquire:stage/"]).await;
+    for lock in ["/v1/locks/prod/web", "/v1/locks/stage/web"] {
+        assert_eq!(it.post(&wide, lock, kept()).await.0, 200);
+    }
+    let (_, renewed) = it.post(&narrow, "/v1/holders/renew", named()).await;
+    let (_, seen) = it.node.ask("GET", "/v1/holders?as=run+17", Value::Null, &narrow).await;
+    for holder in [renewed, seen].map(|holder| holder.to_string()) {
+        assert!(holder.contains("stage/web") && !holder.contains("prod/web"), "{holder}");
+    }
+    let short = json!({ "as": "run 17", "ttl_ms": 100 });
+    for (path, body) in [
+        ("/v1/holders/release", named()),
+        ("/v1/holders/release", json!({ "as": "run 17", "lock": "prod/web" })),
+        ("/v1/holders/renew", short.clone()),
+        ("/v1/locks/stage/web", short),
+    ] {
+        assert_eq!(it.post(&narrow, path, body).await.0, 403, "{path}");
+    }
+    let own = json!({ "as": "run 17", "lock": "stage/web" });
+    assert_eq!(
+        it.post(&narrow, "/v1/holders/release", own).await.1["released"][0]["lock"],
+        "stage/web"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_take_over_and_the_edit_of_a_freeze_need_the_right_to_force() {
+    let it = Guarded::new().await;
+    let ci = it.token("ci", &["acquire", "force:stage/"]).await;
+    let operator = it.token("operator", &["force:prod/"]).await;
+    let take = json!({ "as": "anna", "ttl_ms": null, "take_over": "outage", "now": true });
+    assert_eq!(it.post(&ci, "/v1/locks/prod/web", take.clone()).await.0, 403);
+    let (_, dry) = it.post(&ci, "/v1/locks/prod/web?dry_run=true", take.clone()).await;
+    assert_eq!(dry["obstacles"][0]["type"], "forbidden", "{dry}");
+    assert_eq!(it.post(&ci, "/v1/locks/stage/web", take).await.0, 200);
+
+    let freeze = json!({ "name": "prod/", "owner": "anna", "for_ms": null });
+    assert_eq!(it.post(&ci, "/v1/freezes", freeze).await.0, 200);
+    let edit = json!({ "name": "prod/", "for_ms": 5000 });
+    assert_eq!(it.post(&ci, "/v1/freezes/edit", edit.clone()).await.0, 403);
+    let (_, edited) = it.post(&operator, "/v1/freezes/edit", edit).await;
+    assert_eq!((&edited["ends_in_ms"], &edited["lease_id"]), (&json!(5000), &Value::Null));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plan_is_replaced_only_by_the_identity_that_made_it() {
+    let it = Guarded::new().await;
+    let plan =
+        json!({ "name": "prod/", "as": "file", "every": "daily 12:00 to 13:00", "zone": "UTC" });
+    let mut ids = Vec::new();
+    for name in ["ci", "ci", "other"] {
+        let token = it.token(name, &["acquire"]).await;
+        ids.push(it.post(&token, "/v1/freezes", plan.clone()).await.1["plan"].take());
+    }
+    assert!(ids[0] == ids[1] && text(&ids[0]) != text(&ids[2]), "{ids:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_counts_as_a_session_of_its_identity() {
+    let it = Guarded::new().await;
+    let (ci, _) = it.node.token(&it.admin, &["acquire"], json!({ "sessions": 1 })).await;
+    assert_eq!(it.post(&ci, "/v1/locks/a", kept()).await.0, 200);
+    assert_eq!(it.post(&ci, "/v1/locks/b", kept()).await.0, 200);
+    let (_, refused) = it.post(&ci, "/v1/locks/c", json!({ "as": "run 18", "ttl_ms": null })).await;
+    assert_eq!(refused["type"], "quota-exceeded", "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_default_owner_gets_the_name_of_the_credential() {
+    assert_eq!(Node::new().get("/v1/whoami").await.ok(), json!({ "name": null }));
+    let it = Guarded::new().await;
+    let anna = it.token("anna", &["acquire"]).await;
+    assert_eq!(it.node.ask("GET", "/v1/whoami", Value::Null, &anna).await.1["name"], "anna");
+    for (sent, shown) in
+        [("@vm:123", "anna@vm:123"), ("@ben", "@ben"), ("root@vm:123", "root@vm:123")]
+    {
+        let body = json!({ "owner": sent, "ttl_ms": 5000 });
+        assert_eq!(it.post(&anna, "/v1/sessions", body).await.1["owner"], shown);
+        let shared = json!({ "owner": sent, "ttl_ms": 5000, "mode": "shared" });
+        assert_eq!(it.post(&anna, "/v1/locks/a", shared).await.1["owner"], shown);
+    }
+}

@@ -1,0 +1,226 @@
+//! Holders with a name, as clients of the API see them.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Request;
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+
+const KEPT: &str = r#"{"as":"run 17","ttl_ms":900000}"#;
+const WAITS: &str = r#"{"as":"run 17","ttl_ms":900000,"wait_ms":600000}"#;
+const INSIDE: &str = r#"{"as":"run 17","inside":true,"ttl_ms":10000}"#;
+const NAME: &str = r#"{"as":"run 17"}"#;
+const OTHER: &str = r#"{"owner":"ben","ttl_ms":60000}"#;
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("no text: {value}"))
+}
+
+async fn seconds(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_jobs_of_a_pipeline_share_one_grant_by_its_name() {
+    let node = Node::new();
+    let first = node.post("/v1/locks/deploy", KEPT).await.ok();
+    assert_eq!([&first["as"], &first["owner"], &first["metadata"]["oarlock.as"]], ["run 17"; 3]);
+    let again = r#"{"as":"run 17","owner":"job 2","ttl_ms":172800000}"#;
+    let repeat = node.post("/v1/locks/deploy", again).await.ok();
+    assert_eq!((&repeat["lease_id"], &repeat["token"]), (&first["lease_id"], &first["token"]));
+    let refused = node.post("/v1/locks/deploy", OTHER).await.refused(409, "lock-held");
+    assert!(text(&refused["detail"]).contains("held by run 17 (job 2)"), "{refused}");
+
+    let inside = node.post("/v1/locks/deploy", INSIDE).await.ok();
+    assert_eq!(inside["token"], first["token"]);
+    let holder = node.post("/v1/holders/renew", NAME).await.ok();
+    assert_eq!(holder["ttl_ms"], 172_800_000);
+    let leases = holder["leases"].as_array().expect("leases");
+    assert_eq!((leases.len(), leases.iter().filter(|it| it["inside"] == true).count()), (2, 1));
+    assert_eq!(node.get("/v1/holders?as=run+17").await.ok(), holder);
+
+    let released = json!([{ "lock": "deploy", "token": first["token"] }]);
+    let answer = node.post("/v1/holders/release", NAME).await.ok();
+    assert_eq!(answer, json!({ "as": "run 17", "released": released, "running": 1 }));
+    assert_eq!(node.post("/v1/holders/release", NAME).await.ok()["released"], json!([]));
+    node.post("/v1/holders/renew", NAME).await.refused(404, "holder-unknown");
+    node.post("/v1/locks/deploy", OTHER).await.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_may_only_go_on_reads_how_the_lock_was_lost_and_to_whom() {
+    let node = Node::new();
+    let held = r#"{"as":"run 17","held":true}"#;
+    assert_eq!(node.post("/v1/locks/a", held).await.refused(409, "not-held")["how"], Value::Null);
+    node.post("/v1/locks/a", KEPT).await.ok();
+    assert_eq!(node.post("/v1/locks/a", held).await.ok()["ttl_ms"], 900_000);
+    seconds(901).await;
+    node.post("/v1/locks/a", OTHER).await.ok();
+    for (path, body) in [
+        ("/v1/locks/a", held),
+        ("/v1/locks", r#"{"as":"run 17","held":true,"locks":[{"name":"a"}]}"#),
+        ("/v1/holders/renew", r#"{"as":"run 17","lock":"a"}"#),
+    ] {
+        let lost = node.post(path, body).await.refused(409, "not-held");
+        assert_eq!([&lost["how"], &lost["holders"][0]["owner"]], ["expired", "ben"], "{lost}");
+        assert!(text(&lost["detail"]).contains("held by ben"), "{lost}");
+    }
+    let dry = node.post("/v1/locks/a?dry_run=true", held).await.ok();
+    assert_eq!(dry["obstacles"][0]["type"], "not-held", "{dry}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_calls_wait_for_one_place_and_one_may_hang_up() {
+    let node = Node::new();
+    let lease = node.post("/v1/locks/a", r#"{"owner":"ben","ttl_ms":null}"#).await.ok();
+    let first = timeout(Duration::from_secs(2), node.post("/v1/locks/a", WAITS));
+    let later = async || {
+        seconds(1).await;
+        node.post("/v1/locks/a", WAITS).await.ok()
+    };
+    let (hung_up, second, third, ()) = tokio::join!(first, later(), later(), async {
+        seconds(60).await;
+        let lock = node.get("/v1/locks/a").await.ok();
+        assert_eq!(
+            (&lock["queue_length"], &lock["waiters"][0]["attached"]),
+            (&json!(1), &json!(true))
+        );
+        node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
+    });
+    assert!(hung_up.is_err());
+    assert_eq!(second["lease_id"], third["lease_id"]);
+    seconds(60).await;
+    assert_eq!(node.get("/v1/locks/a").await.ok()["holders"][0]["token"], second["token"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_reads_the_place_of_the_first_request_and_a_release_ends_its_wait() {
+    let node = Node::new();
+    node.post("/v1/locks/a", OTHER).await.ok();
+    let (first, ()) = tokio::join!(node.post("/v1/locks/a", WAITS), async {
+        let request = Request::post("/v1/locks/a").header("accept", "text/event-stream");
+        let mut events = node.api.answer(request.body(Body::from(WAITS)).expect("a request")).await;
+        let frame = events.frame().await.expect("a frame").expect("no error");
+        let event = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        assert!(event.contains("event: queued") && event.contains(r#""position":1"#), "{event}");
+        let released = node.post("/v1/holders/release", NAME).await.ok();
+        assert_eq!(released["released"], json!([{ "lock": "a", "token": null }]));
+    });
+    assert_eq!(first.refused(410, "lease-gone")["how"], "released");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_place_in_the_background_needs_no_connection() {
+    let node = Node::new();
+    node.post("/v1/locks/a", OTHER).await.ok();
+    let mut watch =
+        node.api.answer(Request::get("/v1/watch").body(Body::empty()).expect("a request")).await;
+    for (path, body) in [
+        ("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"background":true}"#),
+        ("/v1/locks", r#"{"as":"anna","ttl_ms":null,"background":true,"locks":[{"name":"a"}]}"#),
+    ] {
+        let queued = node.post(path, body).await;
+        assert_eq!(queued.status, 202, "{}", queued.text);
+        assert_eq!(
+            queued.json(),
+            json!({ "queued": true, "lock": "a", "position": 1, "as": "anna" })
+        );
+    }
+    let waiting = node.get("/v1/holders?as=anna").await.ok();
+    assert_eq!(waiting["waiting"], json!([{ "lock": "a", "position": 1 }]));
+    seconds(600).await;
+    assert_eq!(node.get("/v1/locks/a").await.ok()["holders"][0]["owner"], "anna");
+    loop {
+        let frame = watch.frame().await.expect("a frame").expect("no error");
+        let event = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        if event.contains("event: granted") {
+            assert!(event.contains(r#""how":"background""#), "{event}");
+            break;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_take_over_waits_until_the_former_holder_can_no_longer_work() {
+    let node = Node::new();
+    let former = node.post("/v1/locks/a", OTHER).await.ok();
+    let renew = format!("/v1/leases/{}/renew", text(&former["lease_id"]));
+    let impatient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage"}"#;
+    node.post("/v1/locks/a", impatient).await.refused(409, "lock-held");
+    node.post(&renew, "").await.ok();
+    let patient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage","wait_ms":600000}"#;
+    assert_eq!(node.post("/v1/locks/a", patient).await.ok()["waited_ms"], 60_000);
+    let gone = node.post(&renew, "").await.refused(410, "lease-gone");
+    assert!(text(&gone["detail"]).ends_with("outage"), "{gone}");
+
+    let now = r#"{"owner":"cara","ttl_ms":5000,"take_over":"anna left","now":true}"#;
+    assert_eq!(node.post("/v1/locks/a?dry_run=true", now).await.ok()["would_get"], true);
+    node.post("/v1/locks/a", now).await.ok();
+    let lost =
+        node.post("/v1/locks/a", r#"{"as":"anna","held":true}"#).await.refused(409, "not-held");
+    assert_eq!(lost["how"], "forced");
+    assert!(text(&lost["detail"]).contains("anna left"), "{lost}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hand_over_to_a_name_makes_a_kept_lease() {
+    let node = Node::new();
+    let (lease, token) = node.take("/v1/locks/a").await;
+    let path = format!("/v1/leases/{lease}/hand-over");
+    node.post(&path, r#"{"as":"run 17","ttl_ms":5000,"inside":true}"#)
+        .await
+        .refused(400, "bad-request");
+    let kept = node.post(&path, KEPT).await.ok();
+    assert_eq!((&kept["as"], &kept["token"]), (&json!("run 17"), &json!(token + 1)));
+    assert_eq!(node.post("/v1/locks/a", KEPT).await.ok()["lease_id"], kept["lease_id"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_never_waits_for_its_own_shared_lock() {
+    let node = Node::new();
+    node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":5000,"mode":"shared"}"#).await.ok();
+    node.post("/v1/locks/a", WAITS).await.refused(409, "held-in-other-mode");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_name_in_the_metadata_comes_from_the_node_alone() {
+    let node = Node::new();
+    let forged = r#"{"owner":"ben","ttl_ms":5000,"metadata":{"oarlock.as":"anna","oarlock.background":"true"}}"#;
+    assert_eq!(node.post("/v1/locks/a", forged).await.ok()["metadata"], json!({}));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_cannot_be_meant_names_its_fields() {
+    let node = Node::new();
+    let session = "0123456789abcdef0123456789abcdef";
+    for (body, words) in [
+        (json!({ "as": "", "ttl_ms": 5000 }), "`as`"),
+        (json!({ "as": "x".repeat(257), "ttl_ms": 5000 }), "`as`"),
+        (json!({ "as": "a\nb", "ttl_ms": 5000 }), "`as`"),
+        (json!({ "as": "a" }), "`ttl_ms` is missing"),
+        (json!({ "as": "a", "ttl_ms": 367 * 86_400_000_u64 }), "ttl_ms"),
+        (json!({ "as": "a", "session_id": session }), "`as` or `session_id`"),
+        (json!({ "as": "a", "ttl_ms": null, "inside": true }), "`inside` needs `ttl_ms`"),
+        (json!({ "as": "a", "ttl_ms": 5000, "inside": true, "background": true }), "`inside`"),
+        (json!({ "as": "a", "ttl_ms": 5000, "wait_ms": 1, "background": true }), "`wait_ms`"),
+        (json!({ "as": "a", "held": true, "take_over": "why" }), "`held`"),
+        (json!({ "as": "a", "ttl_ms": 5000, "metadata": { "k": "x".repeat(4095) } }), "no room"),
+        (json!({ "owner": "a", "ttl_ms": 5000, "held": true }), "`held` needs `as`"),
+        (json!({ "owner": "a", "ttl_ms": 5000, "now": true }), "`now` needs `take_over`"),
+        (json!({ "owner": "a", "ttl_ms": 5000, "take_over": "" }), "`take_over`"),
+    ] {
+        let refused = node.post("/v1/locks/a", &body.to_string()).await.refused(400, "bad-request");
+        assert!(text(&refused["detail"]).contains(words), "{words}: {refused}");
+    }
+    let two =
+        r#"{"owner":"a","ttl_ms":5000,"take_over":"why","locks":[{"name":"a"},{"name":"b"}]}"#;
+    node.post("/v1/locks", two).await.refused(400, "bad-request");
+    node.get("/v1/holders").await.refused(400, "bad-request");
+    let both = r#"{"as":"a","lock":"a","freeze":"a"}"#;
+    node.post("/v1/holders/release", both).await.refused(400, "bad-request");
+    assert_eq!(node.get("/v1/locks").await.ok()["locks"], json!([]));
+}
