@@ -40,10 +40,7 @@ type attempt struct {
 
 // acquire takes the locks, or waits for them as long as the spec allows.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
-	until := forever
-	if spec.wait < forever-sinceBoot() {
-		until = sinceBoot() + spec.wait
-	}
+	until := spec.waitsUntil()
 	for {
 		held, err := c.attempt(ctx, spec, until)
 		if err != nil {
@@ -98,20 +95,31 @@ func (a *attempt) follow(ctx context.Context) {
 	for {
 		select {
 		case place := <-a.places:
-			if a.spec.onWait != nil {
-				a.spec.onWait(Place{
-					Lock:     place.Lock,
-					Position: place.Position,
-					Estimate: time.Duration(place.EstimateMs) * time.Millisecond,
-					Reason:   place.Why.Text,
-				})
-			}
+			a.spec.report(place)
 		case <-ctx.Done():
 			return
 		case <-a.done:
 			return
 		}
 	}
+}
+
+// report passes a place to OnWait.
+func (s *lockSpec) report(place place) {
+	if s.onWait != nil {
+		s.onWait(Place{
+			Lock:     place.Lock,
+			Position: place.Position,
+			Estimate: time.Duration(place.EstimateMs) * time.Millisecond,
+			Reason:   place.Why.Text,
+		})
+	}
+}
+
+// waitsUntil returns when a wait that begins now ends, by the clock of leases.
+func (s *lockSpec) waitsUntil() time.Duration {
+	now := sinceBoot()
+	return now + least(s.wait, forever-now)
 }
 
 func (s *lockSpec) givenUp(err error) error {
@@ -185,11 +193,18 @@ func (a *attempt) ask(wait time.Duration) (*holding, error) {
 }
 
 func (a *attempt) answered(ctx context.Context, request *request, wait time.Duration) (*answer, error) {
-	nodes := a.client.nodes
 	if wait > 0 {
-		return nodes.wait(ctx, request, a.recordPlace)
+		return a.client.nodes.wait(ctx, request, a.recordPlace)
 	}
-	answer, err := nodes.ask(ctx, request, nodes.patience, a.client.giveBackLate)
+	return a.client.askOnce(ctx, a.spec, request, a.client.giveBackLate)
+}
+
+// askOnce asks for locks without a wait, and makes a refusal final for all copies of the request.
+func (c *Client) askOnce(
+	ctx context.Context, spec *lockSpec, request *request, late func(*answer),
+) (*answer, error) {
+	nodes := c.nodes
+	answer, err := nodes.ask(ctx, request, nodes.patience, late)
 	var refused *Refused
 	isRefused := errors.As(err, &refused) && (refused.Type == typeHeld || refused.Type == typeFrozen)
 	if !isRefused || request.sends.Load() < 2 {
@@ -197,7 +212,7 @@ func (a *attempt) answered(ctx context.Context, request *request, wait time.Dura
 	}
 	// The cluster does not remember a request that it refused at once: a slow node could send a copy
 	// to the leader when the lock is free again.
-	answer, err = nodes.ask(ctx, request.settling(), nodes.patience, a.client.giveBackLate)
+	answer, err = nodes.ask(ctx, request.settling(), nodes.patience, late)
 	switch {
 	case err == nil:
 		return answer, nil
@@ -205,7 +220,7 @@ func (a *attempt) answered(ctx context.Context, request *request, wait time.Dura
 		return nil, refused
 	}
 	return nil, explain(ErrUnknown, "%s was held, and a node that is silent may still take it: %v",
-		a.spec.names(), err)
+		spec.names(), err)
 }
 
 func (a *attempt) recordPlace(place place) {

@@ -16,6 +16,8 @@ type Client struct {
 	nodes   *nodes
 	timeout time.Duration
 	log     *log.Logger
+	// who has what OARLOCK_OWNER and OARLOCK_AS say.
+	who who
 	// lines are the warnings that wait for the log.
 	lines chan struct{}
 }
@@ -30,6 +32,7 @@ func New(options Options) (*Client, error) {
 		return nil, err
 	}
 	client := &Client{timeout: options.Timeout, log: options.ErrorLog, lines: make(chan struct{}, linesMost)}
+	client.who = who{owner: clean(os.Getenv("OARLOCK_OWNER")), holder: clean(os.Getenv("OARLOCK_AS"))}
 	client.nodes = newNodes(settings, client.warn)
 	if client.timeout < 0 {
 		return nil, explain(ErrSettings, "Timeout is not negative, as %v is", client.timeout)
@@ -61,7 +64,7 @@ func (c *Client) warn(format string, values ...any) {
 // When ctx ends, the client leaves the queue at once, and gives back what was granted meanwhile. The
 // context of the lock is a child of ctx; the lock itself is held until Release.
 func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
-	spec, err := newLockSpec([]Claim{{Name: name}}, false, options)
+	spec, err := newLockSpec(c.who, []Claim{{Name: name}}, false, options)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +74,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 // Locks takes several locks together or none of them. The order of the names cannot cause a
 // deadlock.
 func (c *Client) Locks(ctx context.Context, claims []Claim, options ...LockOption) (*Lock, error) {
-	spec, err := newLockSpec(claims, true, options)
+	spec, err := newLockSpec(c.who, claims, true, options)
 	if err != nil {
 		return nil, err
 	}
@@ -103,7 +106,7 @@ func (c *Client) Do(
 	return err
 }
 
-// call asks for something that changes no lease, within the timeout.
+// call sends a request that needs no clean-up, within the timeout.
 func (c *Client) call(ctx context.Context, request *request, into any) error {
 	limited, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()

@@ -15,6 +15,9 @@ var (
 	ErrHeld = errors.New("oarlock: another client holds the lock")
 	// ErrWaitTimeout means that the lock was not free within the wait. It is an ErrHeld, too.
 	ErrWaitTimeout = errors.New("oarlock: the lock was not free in time")
+	// ErrNotHeld means that a named holder does not hold the lock that it should hold, or does not
+	// exist any more.
+	ErrNotHeld = errors.New("oarlock: the holder does not hold the lock")
 	// ErrLost means that the lock was held and is not held any more, though it was not released.
 	ErrLost = errors.New("oarlock: the lock was lost")
 	// ErrReleased is what Lock.Err says after a release.
@@ -43,11 +46,13 @@ func explain(kind error, format string, values ...any) error {
 
 // Types of problems that this package looks at.
 const (
-	typeHeld         = "lock-held"
-	typeFrozen       = "frozen"
-	typeWaitTimeout  = "wait-timeout"
-	typeLeaseGone    = "lease-gone"
-	typeLeaseUnknown = "lease-unknown"
+	typeHeld          = "lock-held"
+	typeFrozen        = "frozen"
+	typeWaitTimeout   = "wait-timeout"
+	typeLeaseGone     = "lease-gone"
+	typeLeaseUnknown  = "lease-unknown"
+	typeNotHeld       = "not-held"
+	typeHolderUnknown = "holder-unknown"
 	// typeUnauthenticated is for a token that is unknown, expired or revoked.
 	typeUnauthenticated = "unauthenticated"
 	// typeCertificate is made by this package when no node accepts the client certificate.
@@ -111,14 +116,15 @@ func (r *Refused) Error() string {
 	return "oarlock: " + detail
 }
 
-// Is makes a refusal an ErrHeld or ErrWaitTimeout where it is one.
+// Is makes a refusal an ErrHeld, ErrWaitTimeout or ErrNotHeld where it is one.
 func (r *Refused) Is(target error) bool {
 	timedOut := r.Type == typeWaitTimeout || r.placeLost
 	return target == ErrWaitTimeout && timedOut ||
+		target == ErrNotHeld && (r.Type == typeNotHeld || r.Type == typeHolderUnknown) ||
 		target == ErrHeld && (timedOut || r.Type == typeHeld || r.Type == typeFrozen)
 }
 
-// Owners names those who hold the lock.
+// Owners names those who hold the lock: each by its owner, its name, or as "name (owner)".
 func (r *Refused) Owners() []string { return ownersOf(r.Holders) }
 
 // isOfOneCopy says that an error is a refusal which says nothing of other copies of the request:

@@ -15,11 +15,6 @@ func TTL(ttl time.Duration) LockOption { return func(s *lockSpec) { s.ttl = ttl 
 // Wait is how long to stand in the queue if the lock is held. Without it, ErrHeld comes at once.
 func Wait(wait time.Duration) LockOption { return func(s *lockSpec) { s.wait = wait } }
 
-// Owner is the holder that others see. The default is user@host:pid.
-func Owner(owner string) LockOption {
-	return func(s *lockSpec) { s.text("owner", owner); s.owner = owner }
-}
-
 // Metadata adds texts that others see with the holder.
 func Metadata(metadata map[string]string) LockOption {
 	return func(s *lockSpec) {

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/url"
-	"os"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -28,7 +27,8 @@ const (
 	grace = 20 * time.Second
 )
 
-// Forever is a wait without an end, as for the election of a leader.
+// Forever is a wait without an end, as for the election of a leader, or the TTL of a NamedHolder that
+// never expires.
 const Forever = forever
 
 // Claim is one of several locks that are taken together.
@@ -95,16 +95,17 @@ type lockSpec struct {
 	// together says that several locks were asked for, even if there is one.
 	together  bool
 	ttl, wait time.Duration
-	owner     string
-	metadata  map[string]string
-	terms     terms
-	onWait    func(Place)
+	who
+	metadata map[string]string
+	terms    terms
+	onWait   func(Place)
 	// err reports an option with an invalid value.
 	err error
 }
 
-func newLockSpec(claims []Claim, together bool, options []LockOption) (*lockSpec, error) {
+func newLockSpec(who who, claims []Claim, together bool, options []LockOption) (*lockSpec, error) {
 	spec := &lockSpec{
+		who:      who,
 		claims:   append([]Claim(nil), claims...),
 		together: together,
 		ttl:      defaultTTL,
@@ -124,8 +125,11 @@ func newLockSpec(claims []Claim, together bool, options []LockOption) (*lockSpec
 			return nil, err
 		}
 	}
-	if spec.ttl < ttlLeast || spec.ttl > ttlMost {
-		return nil, explain(ErrSettings, "a TTL is %v to %v, not %v", ttlLeast, ttlMost, spec.ttl)
+	if err := spec.checkTTL(); err != nil {
+		return nil, err
+	}
+	if spec.isHeld && spec.holder == "" {
+		return nil, explain(ErrSettings, "Held needs the name of a holder: pass As, or set OARLOCK_AS")
 	}
 	if spec.wait < 0 {
 		return nil, explain(ErrSettings, "a wait is not negative, as %v is", spec.wait)
@@ -133,11 +137,28 @@ func newLockSpec(claims []Claim, together bool, options []LockOption) (*lockSpec
 	if spec.terms.Under != nil && spec.terms.Override != nil {
 		return nil, explain(ErrSettings, "Under passes one freeze and Override all of them: give one")
 	}
-	spec.ttl = most(spec.ttl, ttlKeptLeast)
-	if spec.owner == "" {
-		spec.owner = defaultOwner()
-	}
 	return spec, nil
+}
+
+// checkTTL checks the TTL, and raises one that is too short for renewals in the background.
+func (s *lockSpec) checkTTL() error {
+	if s.isKept {
+		return checkHolderTTL(s.ttl)
+	}
+	if s.ttl < ttlLeast || s.ttl > ttlMost {
+		return explain(ErrSettings, "a TTL is %v to %v, not %v", ttlLeast, ttlMost, s.ttl)
+	}
+	s.ttl = most(s.ttl, ttlKeptLeast)
+	return nil
+}
+
+// ttlField returns a TTL as the API has it: null for Forever.
+func ttlField(ttl time.Duration) *int64 {
+	if ttl == Forever {
+		return nil
+	}
+	milliseconds := ttl.Milliseconds()
+	return &milliseconds
 }
 
 // names returns the names of the locks, for messages.
@@ -151,31 +172,14 @@ func (s *lockSpec) names() string {
 
 func quoted(names []string) string { return "`" + strings.Join(names, "`, `") + "`" }
 
-// defaultOwner is what others see of a holder that gives no name: user@host:pid.
-func defaultOwner() string {
-	user := os.Getenv("USER")
-	if user == "" {
-		user = os.Getenv("USERNAME")
-	}
-	if user == "" {
-		user = "oarlock"
-	}
-	host, err := os.Hostname()
-	if err != nil {
-		host = "unknown"
-	}
-	return fmt.Sprintf("%s@%s:%d", user, host, os.Getpid())
-}
-
 // acquireBody is the body of a request for locks.
 type acquireBody struct {
-	Owner     string            `json:"owner"`
-	RequestID string            `json:"request_id"`
-	TTLMs     int64             `json:"ttl_ms"`
-	Metadata  map[string]string `json:"metadata"`
-	WaitMs    int64             `json:"wait_ms,omitempty"`
-	GraceMs   int64             `json:"grace_ms,omitempty"`
-	Locks     []claimFields     `json:"locks,omitempty"`
+	RequestID string        `json:"request_id"`
+	TTLMs     *int64        `json:"ttl_ms"`
+	WaitMs    int64         `json:"wait_ms,omitempty"`
+	GraceMs   int64         `json:"grace_ms,omitempty"`
+	Locks     []claimFields `json:"locks,omitempty"`
+	whoFields
 	*claimFields
 	terms
 }
@@ -183,7 +187,7 @@ type acquireBody struct {
 // request returns a new request for the locks, whose repeats have one effect.
 func (s *lockSpec) request(wait time.Duration) *request {
 	body := acquireBody{
-		Owner: s.owner, RequestID: newUUID(), TTLMs: s.ttl.Milliseconds(), Metadata: s.metadata, terms: s.terms,
+		whoFields: s.who.fields(s.metadata), RequestID: newUUID(), TTLMs: ttlField(s.ttl), terms: s.terms,
 	}
 	if wait > 0 {
 		body.WaitMs = int64(most(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)

@@ -13,6 +13,9 @@ type Holder struct {
 	Metadata    map[string]string `json:"metadata"`
 }
 
+// Name returns the name of a named holder, or "".
+func (h Holder) Name() string { return h.Metadata[nameKey] }
+
 // Waiter stands in the queue of a lock.
 type Waiter struct {
 	Owner     string            `json:"owner"`
@@ -21,6 +24,9 @@ type Waiter struct {
 	WaitingMs int64             `json:"waiting_ms"`
 	Metadata  map[string]string `json:"metadata"`
 }
+
+// Name returns the name of a named holder, or "".
+func (w Waiter) Name() string { return w.Metadata[nameKey] }
 
 // Wanted says who waits for a lock that this program holds.
 type Wanted struct {
@@ -72,13 +78,16 @@ type LockState struct {
 	NewestBuild *uint64 `json:"newest_build"`
 }
 
-// Owners names those who hold the lock.
+// Owners names those who hold the lock: each by its owner, its name, or as "name (owner)".
 func (s *LockState) Owners() []string { return ownersOf(s.Holders) }
 
 func ownersOf(holders []Holder) []string {
 	owners := make([]string, len(holders))
 	for i, holder := range holders {
 		owners[i] = holder.Owner
+		if name := holder.Name(); name != "" && name != holder.Owner {
+			owners[i] = name + " (" + holder.Owner + ")"
+		}
 	}
 	return owners
 }

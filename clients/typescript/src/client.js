@@ -1,18 +1,20 @@
 // The calls of a program.
 
+import { NamedHolder } from "./holder.js";
 import { Lock } from "./lock.js";
-import { acquire } from "./locking.js";
+import { acquire, placeOf } from "./locking.js";
 import { Nodes } from "./nodes.js";
 import {
   checkFields,
   forceRelease,
+  holderName,
   inspection,
   milliseconds,
   page,
   wishOfOne,
   wishOfSeveral,
 } from "./requests.js";
-import { readSettings } from "./settings.js";
+import { clean, readSettings } from "./settings.js";
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
@@ -28,12 +30,18 @@ const STATUS_MOST = 3_000;
 export class Client {
   #nodes;
   #timeout;
+  /** What `OARLOCK_OWNER` and `OARLOCK_AS` say. */
+  #who;
 
   /** @param {import("./index.js").ClientOptions} [options] */
   constructor(options = {}) {
     checkFields(options, OPTIONS, "the options of a client");
     this.#timeout = milliseconds(options.timeout ?? 15, "timeout", 0.001, 86_400);
     this.#nodes = new Nodes(readSettings(options, process.env));
+    this.#who = {
+      owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
+      as: clean(process.env.OARLOCK_AS ?? "") || undefined,
+    };
   }
 
   /**
@@ -65,7 +73,7 @@ export class Client {
    * @param {LockOptions} [options]
    */
   async acquire(name, options = {}) {
-    return await this.#acquire(wishOfOne(name, options), options);
+    return await this.#acquire(wishOfOne(name, options, this.#who), options);
   }
 
   /**
@@ -73,7 +81,15 @@ export class Client {
    * @param {AcquireOptions} [options]
    */
   async acquireAll(names, options = {}) {
-    return await this.#acquire(wishOfSeveral(names, options), options);
+    return await this.#acquire(wishOfSeveral(names, options, this.#who), options);
+  }
+
+  /** @param {string | undefined} [name] */
+  holder(name = this.#who.as) {
+    if (name === undefined) {
+      throw new TypeError("pass the name of the holder, or set OARLOCK_AS");
+    }
+    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#who, as: holderName(name) });
   }
 
   /**
@@ -123,12 +139,7 @@ export class Client {
    */
   async #acquire(wish, { signal, onWait }) {
     const holding = await acquire(this.#nodes, wish, this.#timeout, signal, (event) => {
-      return onWait?.({
-        lock: event.lock,
-        position: event.position,
-        estimate: typeof event.estimate_ms === "number" ? event.estimate_ms / 1000 : null,
-        reason: event.why?.text ?? "",
-      });
+      return onWait?.(placeOf(event));
     });
     return new Lock(holding, this.#timeout);
   }

@@ -3,6 +3,8 @@
 // An error is of its own kind only if a caller would act differently. Every message says what to
 // do. Wrong arguments are `TypeError` and `RangeError`, thrown before anything is sent.
 
+import { shownHolder } from "./who.js";
+
 /** @typedef {import("./index.js").Problem} Problem */
 
 export class OarlockError extends Error {}
@@ -29,13 +31,15 @@ export class Refused extends OarlockError {
   get type() {
     return String(this.problem.type ?? "");
   }
-}
 
-export class LockHeld extends Refused {
   get owners() {
-    return (this.problem.holders ?? []).map((holder) => String(holder.owner));
+    return (this.problem.holders ?? []).map(shownHolder);
   }
 }
+
+export class LockHeld extends Refused {}
+
+export class NotHeld extends Refused {}
 
 export class WaitTimeout extends LockHeld {}
 
@@ -50,7 +54,7 @@ export function nameErrors(kinds) {
 }
 
 nameErrors({ OarlockError, SettingsError, Unreachable, UnknownOutcome, LockLost });
-nameErrors({ Refused, LockHeld, WaitTimeout });
+nameErrors({ Refused, LockHeld, NotHeld, WaitTimeout });
 
 /** Type of the problem that this package makes itself when no node accepts its certificate. */
 export const CERTIFICATE_REFUSED = "certificate-refused";
@@ -78,6 +82,9 @@ export function refusal(problem) {
   if (type === "wait-timeout") {
     const hint = `\`${lock}\` was not free in time: ${why?.text}; wait longer, or try again later`;
     return new WaitTimeout(why?.text ? hint : detail, problem);
+  }
+  if (type === "not-held" || type === "holder-unknown") {
+    return new NotHeld(detail, problem);
   }
   if (type === "unauthenticated") {
     return new Refused(`${detail} (token, OARLOCK_ACCESS_TOKEN; or cert and key)`, problem);

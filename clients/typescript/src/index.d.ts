@@ -52,7 +52,14 @@ export interface AcquireOptions {
    * `Infinity` waits without an end.
    */
   wait?: number | undefined;
-  /** Who holds the lock, for people. `user@host:pid` by default. */
+  /**
+   * The name of a holder, by default `OARLOCK_AS`; `false` for none. If that holder has the lock,
+   * this one shares its token at once, and a release leaves the holder its lock.
+   */
+  as?: string | false | undefined;
+  /** Throws `NotHeld` unless that holder has the lock already. */
+  held?: boolean | undefined;
+  /** Who holds the lock, for people. By default `OARLOCK_OWNER`, `as`, or `user@host:pid`. */
   owner?: string | undefined;
   /** Texts that others see with the owner. */
   metadata?: Readonly<Record<string, string>> | undefined;
@@ -116,6 +123,14 @@ export interface Claim extends ClaimOptions {
 /** How to take one lock. */
 export interface LockOptions extends AcquireOptions, ClaimOptions {}
 
+/** How a named holder takes a lock. */
+export interface HolderLockOptions extends Omit<LockOptions, "as" | "ttl" | "signal"> {
+  /** How long the holder lives after each use of its name: up to 366 days, or `Infinity`. */
+  ttl: number;
+  /** Ends a wait, and releases nothing: call `release` if the holder should not have the lock. */
+  signal?: AbortSignal | undefined;
+}
+
 /** A place in the queue of a lock. */
 export interface Place {
   lock: string;
@@ -156,6 +171,9 @@ export class Client {
   /** Takes several locks together or not at all. The order of the names cannot cause a deadlock. */
   acquireAll(names: Iterable<string | Claim>, options?: AcquireOptions): Promise<Lock>;
 
+  /** Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet. */
+  holder(name?: string): NamedHolder;
+
   /** Returns who holds a lock and who waits. `stale` takes the answer of any node. */
   inspect(name: string, options?: { stale?: boolean }): Promise<LockState>;
 
@@ -173,6 +191,44 @@ export class Client {
 
   /** Returns what a node knows of the cluster, from one that serves if there is any. */
   status(): Promise<ClusterState>;
+}
+
+/**
+ * A holder whose locks outlive this process. Each client with this name and the same access token
+ * or certificate is this holder. Its locks end when it releases them, or when no client has used
+ * the name for its TTL.
+ */
+export interface NamedHolder {
+  readonly name: string;
+  /**
+   * Takes a lock for the holder. Nothing renews it in the background. A repeat returns the same
+   * token, and its options replace the earlier ones.
+   */
+  acquire(lock: string, options: HolderLockOptions): Promise<Grant>;
+  /**
+   * Renews all locks of the holder, and returns what it has. `ttl` replaces its TTL. Throws
+   * `NotHeld` if the holder has ended, or does not hold `lock`.
+   */
+  renew(options?: { lock?: string | undefined; ttl?: number | undefined }): Promise<HolderState>;
+  /**
+   * Releases one lock of the holder, or all, leaves their queues, and returns their names. May be
+   * repeated. Programs that still work under these locks lose them.
+   */
+  release(lock?: string): Promise<string[]>;
+}
+
+/** A lock that a named holder holds. */
+export interface Grant {
+  lock: string;
+  token: number;
+}
+
+/** What a named holder has, as the HTTP API writes it. The times are `null` if it has no TTL. */
+export interface HolderState {
+  ttl_ms: number | null;
+  remaining_ms: number | null;
+  leases: (Grant | { freeze: string; lock?: undefined; token: number })[];
+  waiting: { lock: string; position: number }[];
 }
 
 /** A lock that is held, or several that were taken together. */
@@ -221,12 +277,13 @@ export class Refused extends OarlockError {
   readonly problem: Problem;
   /** The stable code of the problem, such as `forbidden`. */
   readonly type: string;
-}
-/** Another client holds the lock or waits for it first, or a freeze keeps new clients out. */
-export class LockHeld extends Refused {
-  /** Who holds the lock, as far as the cluster names them. */
+  /** Who holds the lock, as far as the cluster says: an owner, or the name of a holder. */
   readonly owners: string[];
 }
+/** Another client holds the lock or waits for it first, or a freeze keeps new clients out. */
+export class LockHeld extends Refused {}
+/** A named holder does not hold the lock that it should hold, or does not exist any more. */
+export class NotHeld extends Refused {}
 /** The lock was not free within `wait`. The place in the queue is given up. */
 export class WaitTimeout extends LockHeld {}
 
@@ -244,7 +301,7 @@ export interface Problem {
   [field: string]: unknown;
 }
 
-/** A holder of a lock, as others see it. */
+/** A holder of a lock, as others see it. `metadata["oarlock.as"]` is its name, if it has one. */
 export interface Holder {
   owner: string;
   mode: string;

@@ -4,6 +4,7 @@ export { Client } from "./client.js";
 export {
   LockHeld,
   LockLost,
+  NotHeld,
   OarlockError,
   Refused,
   SettingsError,

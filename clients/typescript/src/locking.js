@@ -21,7 +21,7 @@ import { warn } from "./warn.js";
  */
 const GRACE = 20_000;
 /** Longest wait of one request, in milliseconds. A longer one is asked for again. */
-const WAIT_ONCE_MOST = 3_600_000;
+export const WAIT_ONCE_MOST = 3_600_000;
 /** For how long a call that was given up waits until nothing of it is left behind. */
 const CLEANUP_MOST = 3_000;
 /**
@@ -90,7 +90,9 @@ class Asking {
    */
   async #take(wait, hear) {
     const request = identified(this.#wish);
-    const answer = await (wait > 0 ? this.#queue(request, wait, hear) : this.#askOnce(request));
+    const answer = wait > 0
+      ? await this.#queue(request, wait, hear)
+      : await askOnce(this.#nodes, request, this.#timeout);
     const holding = new Holding(this.#nodes, leasesOf(answer), this.#wish);
     try {
       await holding.confirm();
@@ -107,7 +109,6 @@ class Asking {
    * @param {(event: any) => void} hear
    */
   #queue(request, wait, hear) {
-    const body = { ...request.body, wait_ms: Math.max(Math.round(wait), 1), grace_ms: GRACE };
     const note = (/** @type {any} */ event) => {
       if (event.lease_id) {
         this.#places.set(event.lock, event.lease_id);
@@ -118,33 +119,69 @@ class Asking {
       hear(event);
     };
     const limit = wait + this.#timeout;
-    return this.#nodes.follow({ ...request, body }, limit, note, this.#stop.signal);
+    return this.#nodes.follow(withWait(request, wait), limit, note, this.#stop.signal);
   }
+}
 
-  /**
-   * Asks without a wait. Makes a refusal final whose copies may still be on their way: a slow node
-   * could send one to the leader when the lock is free again, for a client that has given up. The
-   * cluster remembers the id of a request that waited, however briefly, and answers all copies
-   * alike.
-   * @param {Request} request
-   * @returns {Promise<Result>}
-   */
-  async #askOnce(request) {
-    const tally = { sends: 0 };
-    try {
-      return await this.#nodes.ask(request, this.#timeout, { tally });
-    } catch (error) {
-      if (!(error instanceof LockHeld) || tally.sends < 2) {
-        throw error;
-      }
-      const again = { ...request, body: { ...request.body, wait_ms: 1 } };
-      return await this.#nodes.ask(again, this.#timeout).catch((failure) => {
-        throw failure instanceof Refused && !isOfOneCopy(failure) ? error : new UnknownOutcome(
-          `the lock was held, and a node that is silent may still take it: ${failure.message}`,
-        );
-      });
+/**
+ * Asks without a wait. Makes a refusal final whose copies may still be on their way: a slow node
+ * could send one to the leader when the lock is free again, for a client that has given up. The
+ * cluster remembers the id of a request that waited, however briefly, and answers all copies
+ * alike.
+ * @param {Nodes} nodes
+ * @param {Request} request
+ * @param {number} timeout
+ * @returns {Promise<Result>}
+ */
+export async function askOnce(nodes, request, timeout) {
+  const tally = { sends: 0 };
+  try {
+    return await nodes.ask(request, timeout, { tally });
+  } catch (error) {
+    if (!(error instanceof LockHeld) || tally.sends < 2) {
+      throw error;
     }
+    const again = { ...request, body: { ...request.body, wait_ms: 1 } };
+    return await nodes.ask(again, timeout).catch((failure) => {
+      throw failure instanceof Refused && !isOfOneCopy(failure) ? error : new UnknownOutcome(
+        `the lock was held, and a node that is silent may still take it: ${failure.message}`,
+      );
+    });
   }
+}
+
+/**
+ * Returns a request for locks that stands in their queues for so many milliseconds.
+ * @param {Request} request
+ * @param {number} wait
+ */
+export function withWait(request, wait) {
+  const body = { ...request.body, wait_ms: Math.max(Math.round(wait), 1), grace_ms: GRACE };
+  return { ...request, body };
+}
+
+/**
+ * Returns whether a request lost its place in the queue, and the program did not give it up.
+ * @param {unknown} error
+ * @returns {error is Refused}
+ */
+export function mayAskAnew(error) {
+  const isLost = error instanceof Refused && PLACE_LOST.includes(error.type);
+  return isLost && error.problem.how !== "released";
+}
+
+/**
+ * Returns the place that an event of the cluster reports.
+ * @param {any} event
+ * @returns {import("./index.js").Place}
+ */
+export function placeOf(event) {
+  return {
+    lock: event.lock,
+    position: event.position,
+    estimate: typeof event.estimate_ms === "number" ? event.estimate_ms / 1000 : null,
+    reason: event.why?.text ?? "",
+  };
 }
 
 /**
@@ -166,9 +203,7 @@ export async function acquire(nodes, wish, timeout, signal, onQueued) {
       if (error instanceof WaitTimeout && wait > WAIT_ONCE_MOST) {
         continue;
       }
-      const isLost = error instanceof Refused && PLACE_LOST.includes(error.type);
-      // A place that the program gave up by its lease id is not taken again.
-      if (!isLost || error.problem.how === "released") {
+      if (!mayAskAnew(error)) {
         throw error;
       }
       if (performance.now() >= ends) {

@@ -1,10 +1,12 @@
 // What is asked of a cluster, as values. Arguments are checked here, before anything is sent.
 
 import { randomUUID } from "node:crypto";
-import { hostname } from "node:os";
+
+import { whoFields } from "./who.js";
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
+/** @typedef {import("./who.js").Who} Who */
 
 /**
  * @typedef {object} Request One call of the HTTP API.
@@ -28,6 +30,7 @@ import { hostname } from "node:os";
 const TTL = { least: 0.1, most: 86_400 };
 /** A shorter TTL counts as this one: renewals need time, and a busy machine answers after 50 ms. */
 const TTL_KEPT_LEAST = 0.5;
+const HOLDER_TTL_MOST = 366 * 86_400;
 const LOCK_DELAY_MOST = 3_600;
 const LOCKS_MOST = 64;
 const MAX_HOLD = { least: 1, most: 366 * 86_400 };
@@ -35,7 +38,7 @@ const MIN_HOLD_MOST = 86_400;
 const PRIORITY_MOST = 9;
 
 const CLAIM_FIELDS = ["shared", "permits", "limit", "lockDelay"];
-const ACQUIRE_FIELDS = ["ttl", "wait", "owner", "metadata", "terms", "signal", "onWait"];
+const ACQUIRE_FIELDS = ["ttl", "wait", "held", "owner", "metadata", "terms", "signal", "onWait"];
 const TERMS = [
   "reason",
   "build",
@@ -106,6 +109,23 @@ function lockName(name) {
     throw new RangeError("the name of a lock is empty");
   }
   return /** @type {string} */ (name);
+}
+
+/** @param {unknown} name */
+export function holderName(name) {
+  if (text(name, "the name of a holder") === "") {
+    throw new RangeError("the name of a holder is empty");
+  }
+  return /** @type {string} */ (name);
+}
+
+/**
+ * Returns the TTL of a holder in milliseconds. With `Infinity`, which JSON writes as null, it never
+ * expires.
+ * @param {unknown} ttl
+ */
+function holderTtl(ttl) {
+  return ttl === Infinity ? Infinity : milliseconds(ttl, "ttl", TTL.least, HOLDER_TTL_MOST);
 }
 
 /**
@@ -187,8 +207,30 @@ function termFields(terms) {
   return Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== undefined));
 }
 
-/** @param {AcquireOptions} options */
-function acquireFields({ ttl = 30, wait = 0, owner, metadata = {}, terms = {}, signal, onWait }) {
+/**
+ * Returns who asks. An option wins over its variable.
+ * @param {AcquireOptions} options
+ * @param {Who} usual
+ * @returns {Who}
+ */
+function whoOf({ owner, as, held = false }, usual) {
+  const name = as === undefined ? usual.as : as === false ? undefined : holderName(as);
+  if (typeof held !== "boolean") {
+    throw new TypeError(`held is true or false, not ${shown(held)}`);
+  }
+  if (held && name === undefined) {
+    throw new RangeError("held needs the name of a holder: pass as, or set OARLOCK_AS");
+  }
+  const shownOwner = owner === undefined ? usual.owner : text(owner, "owner");
+  return { ...usual, owner: shownOwner, as: name, held };
+}
+
+/**
+ * @param {AcquireOptions} options
+ * @param {Who} usual
+ */
+function acquireFields(options, usual) {
+  const { ttl = 30, wait = 0, metadata = {}, terms = {}, signal, onWait } = options;
   if (typeof metadata !== "object" || metadata === null) {
     throw new TypeError(`metadata is an object of texts, not ${shown(metadata)}`);
   }
@@ -203,38 +245,35 @@ function acquireFields({ ttl = 30, wait = 0, owner, metadata = {}, terms = {}, s
   }
   const asked = termFields(terms);
   const { reason } = terms;
-  const lives = Math.max(milliseconds(ttl, "ttl", TTL.least, TTL.most), TTL_KEPT_LEAST * 1000);
+  const lives = usual.isKept
+    ? holderTtl(options.ttl)
+    : Math.max(milliseconds(ttl, "ttl", TTL.least, TTL.most), TTL_KEPT_LEAST * 1000);
   return {
     ttl: lives,
     wait: milliseconds(wait, "wait", 0, Infinity),
     maxHold: /** @type {number | undefined} */ (asked.max_hold_ms),
     body: {
       ...asked,
-      owner: owner === undefined ? self() : text(owner, "owner"),
-      ttl_ms: lives,
-      metadata: {
+      ...whoFields(whoOf(options, usual), {
         ...metadata,
         ...(reason === undefined ? {} : { reason: text(reason, "reason") }),
-      },
+      }),
+      ttl_ms: lives,
     },
   };
-}
-
-/** Returns who this process is, for people. */
-function self() {
-  const user = process.env.USER || process.env.USERNAME || "oarlock";
-  return `${user}@${hostname()}:${process.pid}`;
 }
 
 /**
  * Checks the name and terms of one lock.
  * @param {string} name
  * @param {import("./index.js").LockOptions} options
+ * @param {Who} [usual] Who asks, unless the options say otherwise.
  * @returns {Wish}
  */
-export function wishOfOne(name, options) {
-  checkFields(options, [...ACQUIRE_FIELDS, ...CLAIM_FIELDS], "the options of a lock");
-  const { body, ...rest } = acquireFields(options);
+export function wishOfOne(name, options, usual = {}) {
+  const known = [...ACQUIRE_FIELDS, ...CLAIM_FIELDS, ...(usual.isKept ? [] : ["as"])];
+  checkFields(options, known, "the options of a lock");
+  const { body, ...rest } = acquireFields(options, usual);
   const request = {
     method: "POST",
     path: lockPath(lockName(name)),
@@ -248,13 +287,14 @@ export function wishOfOne(name, options) {
  * Checks the names and terms of several locks.
  * @param {Iterable<string | Claim>} names
  * @param {AcquireOptions} options
+ * @param {Who} usual Who asks, unless the options say otherwise.
  * @returns {Wish}
  */
-export function wishOfSeveral(names, options) {
+export function wishOfSeveral(names, options, usual) {
   if (typeof names === "string" || typeof names?.[Symbol.iterator] !== "function") {
     throw new TypeError(`several locks are a list of names, not ${shown(names)}`);
   }
-  checkFields(options, ACQUIRE_FIELDS, "the options of several locks");
+  checkFields(options, [...ACQUIRE_FIELDS, "as"], "the options of several locks");
   const locks = Array.from(names, (one) => {
     const claim = typeof one === "string" ? { name: one } : one;
     checkFields(claim, ["name", ...CLAIM_FIELDS], "the fields of a claim");
@@ -263,7 +303,7 @@ export function wishOfSeveral(names, options) {
   if (locks.length < 1 || locks.length > LOCKS_MOST) {
     throw new RangeError(`1 to ${LOCKS_MOST} locks are taken together, not ${locks.length}`);
   }
-  const { body, ...rest } = acquireFields(options);
+  const { body, ...rest } = acquireFields(options, usual);
   const request = {
     method: "POST",
     path: "/v1/locks",
@@ -284,6 +324,30 @@ export function identified({ request }) {
     ...request,
     body: { ...request.body, request_id: randomUUID({ disableEntropyCache: true }) },
   };
+}
+
+/**
+ * Returns the request that renews a holder.
+ * @param {string} as
+ * @param {{ lock?: string | undefined, ttl?: number | undefined }} options
+ * @returns {Request}
+ */
+export function holderRenewal(as, options) {
+  checkFields(options, ["lock", "ttl"], "the options of a renewal");
+  const lock = options.lock === undefined ? undefined : lockName(options.lock);
+  const body = { as, lock, ttl_ms: options.ttl === undefined ? undefined : holderTtl(options.ttl) };
+  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body };
+}
+
+/**
+ * Returns the request that releases one lock of a holder, or all of them.
+ * @param {string} as
+ * @param {string | undefined} lock
+ * @returns {Request}
+ */
+export function holderRelease(as, lock) {
+  const body = { as, lock: lock === undefined ? undefined : lockName(lock) };
+  return { method: "POST", path: "/v1/holders/release", expects: "released", body };
 }
 
 /**

@@ -6,11 +6,12 @@ with Client().lock("deploy/prod", ttl=30, wait=300) as lock:
     deploy(token=lock.token)
 """
 
-from ._async import AsyncClient, AsyncLock, AsyncLost
-from ._client import Client, Lock, Lost
+from ._async import AsyncClient, AsyncLock, AsyncLost, AsyncNamedHolder
+from ._client import Client, Lock, Lost, NamedHolder
 from ._errors import (
     LockHeld,
     LockLost,
+    NotHeld,
     OarlockError,
     Refused,
     SettingsError,
@@ -21,22 +22,38 @@ from ._errors import (
 )
 from ._requests import Claim
 from ._terms import Terms
-from ._types import ClusterState, Holder, LockState, Member, Place, Waiter, Wanted
+from ._types import (
+    ClusterState,
+    Grant,
+    Holder,
+    HolderState,
+    LockState,
+    Member,
+    Place,
+    Waiter,
+    Waiting,
+    Wanted,
+)
 
 __all__ = [
     "AsyncClient",
     "AsyncLock",
     "AsyncLost",
+    "AsyncNamedHolder",
     "Claim",
     "Client",
     "ClusterState",
+    "Grant",
     "Holder",
+    "HolderState",
     "Lock",
     "LockHeld",
     "LockLost",
     "LockState",
     "Lost",
     "Member",
+    "NamedHolder",
+    "NotHeld",
     "OarlockError",
     "Place",
     "Refused",
@@ -47,5 +64,6 @@ __all__ = [
     "WaitEnded",
     "WaitTimeout",
     "Waiter",
+    "Waiting",
     "Wanted",
 ]

@@ -7,9 +7,9 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Callable, TypeVar, cast
+from typing import Any, Callable, Literal, TypeVar, cast
 
-from . import _requests
+from . import _holders, _requests
 from ._base import BaseClient, BaseLock, claims_of
 from ._durations import Duration
 from ._engine import Work
@@ -21,7 +21,7 @@ from ._once import Once
 from ._requests import Claim, Wish
 from ._terms import Terms
 from ._turn import Turn
-from ._types import ClusterState, LockState, Place
+from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
 
@@ -66,6 +66,8 @@ class AsyncClient(BaseClient):
         shared: bool = False,
         permits: int | None = None,
         limit: int | None = None,
+        holder: str | Literal[False] | None = None,
+        held: bool = False,
         owner: str | None = None,
         metadata: Mapping[str, str] | None = None,
         lock_delay: Duration | None = None,
@@ -78,7 +80,8 @@ class AsyncClient(BaseClient):
         `on_lost` and `on_wait` are functions or coroutine functions, and run in the event loop.
         """
         claim = Claim(name, shared, permits, limit, lock_delay)
-        wish = _requests.wish([claim], False, ttl, wait, owner, metadata, terms)
+        who = self._who(owner, holder, held)
+        wish = _requests.wish([claim], False, ttl, wait, who, metadata, terms)
         return AsyncLock(self, wish, on_lost, on_wait)
 
     def locks(
@@ -87,6 +90,8 @@ class AsyncClient(BaseClient):
         *,
         ttl: Duration = 30.0,
         wait: Duration = 0.0,
+        holder: str | Literal[False] | None = None,
+        held: bool = False,
         owner: str | None = None,
         metadata: Mapping[str, str] | None = None,
         terms: Terms | None = None,
@@ -94,8 +99,13 @@ class AsyncClient(BaseClient):
         on_wait: Callable[[Place], object] | None = None,
     ) -> AsyncLock:
         """Returns several locks, which are taken together or not at all. See `Client.locks`."""
-        wish = _requests.wish(claims_of(names), True, ttl, wait, owner, metadata, terms)
+        who = self._who(owner, holder, held)
+        wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
         return AsyncLock(self, wish, on_lost, on_wait)
+
+    def holder(self, name: str | None = None) -> AsyncNamedHolder:
+        """Returns the holder with this name. See `Client.holder`."""
+        return AsyncNamedHolder(self, self._holder_name(name))
 
     async def inspect(self, name: str, *, stale: bool = False) -> LockState:
         """Returns who holds a lock and who waits. `stale` takes the answer of any node."""
@@ -130,6 +140,52 @@ class AsyncClient(BaseClient):
     async def status(self) -> ClusterState:
         """Returns what a node knows of the cluster, from one that serves if there is any."""
         return await _finish(self._status())
+
+
+class AsyncNamedHolder:
+    """A holder whose locks outlive this process. See `NamedHolder`."""
+
+    def __init__(self, client: AsyncClient, name: str) -> None:
+        self._client = client
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"<AsyncNamedHolder {self.name!r}>"
+
+    async def acquire(
+        self,
+        lock: str,
+        ttl: Duration,
+        *,
+        wait: Duration = 0.0,
+        shared: bool = False,
+        permits: int | None = None,
+        limit: int | None = None,
+        held: bool = False,
+        owner: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        lock_delay: Duration | None = None,
+        terms: Terms | None = None,
+        on_wait: Callable[[Place], object] | None = None,
+    ) -> Grant:
+        """Takes a lock for the holder. See `NamedHolder.acquire`."""
+        claim = Claim(lock, shared, permits, limit, lock_delay)
+        who = self._client._who(owner, self.name, held)
+        work = self._client._keep(claim, ttl, wait, who, metadata, terms, _hear(on_wait))
+        try:
+            return await _finish(work)
+        finally:
+            work.cancel()
+
+    async def renew(self, lock: str | None = None, *, ttl: Duration | None = None) -> HolderState:
+        """Renews all locks of the holder. See `NamedHolder.renew`."""
+        answer = await _finish(self._client._ask(_holders.renewal(self.name, ttl, lock)))
+        return cast(HolderState, answer.data)
+
+    async def release(self, lock: str | None = None) -> list[str]:
+        """Releases one lock of the holder, or all. See `NamedHolder.release`."""
+        answer = await _finish(self._client._ask(_holders.release(self.name, lock)))
+        return _holders.released(answer)
 
 
 class AsyncLock(BaseLock):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Coroutine, Iterable
-from typing import Any, Callable, TypeVar
+from collections.abc import Coroutine, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, Callable, Literal, TypeVar
 
+from . import _holders, _requests
 from ._attempt import Answer
 from ._durations import Duration, seconds
 from ._engine import Work, engine
@@ -13,9 +15,11 @@ from ._holding import Holding
 from ._locking import Hear, lost
 from ._nodes import Nodes
 from ._requests import Claim, Request, Wish
-from ._settings import PathLike, read_settings
+from ._settings import PathLike, clean, read_settings
+from ._terms import Terms
 from ._turn import Turn, Watcher
-from ._types import ClusterState, Wanted
+from ._types import ClusterState, Grant, Wanted
+from ._who import Who
 
 T = TypeVar("T")
 
@@ -35,10 +39,24 @@ class BaseClient:
     ) -> None:
         self._timeout = seconds(timeout, "timeout", 0.001, 86_400)
         self._settings = read_settings(endpoints, token, ca, cert, key, insecure, os.environ)
+        self._owner = clean(os.environ.get("OARLOCK_OWNER", "")) or None
+        self._holder = clean(os.environ.get("OARLOCK_AS", "")) or None
 
     def __repr__(self) -> str:
         endpoints = ",".join(map(str, self._settings.endpoints))
         return f"{type(self).__name__}({endpoints!r})"
+
+    def _who(self, owner: str | None, holder: str | Literal[False] | None, held: bool) -> Who:
+        """Returns who asks. An argument wins over its variable."""
+        name = self._holder if holder is None else holder
+        return Who(self._owner if owner is None else owner, None if name is False else name, held)
+
+    def _holder_name(self, name: str | None) -> str:
+        name = self._holder if name is None else name
+        if name is None:
+            raise ValueError("pass the name of the holder, or set OARLOCK_AS")
+        _requests.check_holder(name)
+        return name
 
     def _start(self, call: Callable[[Nodes], Coroutine[Any, Any, T]]) -> Work[T]:
         background = engine()
@@ -53,6 +71,21 @@ class BaseClient:
 
     def _turn(self, wish: Wish, hear: Hear) -> Turn:
         return Turn(engine(), self._settings, wish, self._timeout, hear)
+
+    def _keep(
+        self,
+        claim: Claim,
+        ttl: Duration,
+        wait: Duration,
+        who: Who,
+        metadata: Mapping[str, str] | None,
+        terms: Terms | None,
+        hear: Hear,
+    ) -> Work[Grant]:
+        wish = _requests.wish(
+            [claim], False, ttl, wait, replace(who, is_kept=True), metadata, terms
+        )
+        return self._start(lambda nodes: _holders.acquire(nodes, wish, self._timeout, hear))
 
     def _status(self) -> Work[ClusterState]:
         async def status(nodes: Nodes) -> ClusterState:

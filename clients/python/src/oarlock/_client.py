@@ -8,9 +8,9 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, Callable, Optional, TypeVar, cast
+from typing import Any, Callable, Literal, Optional, TypeVar, cast
 
-from . import _requests
+from . import _holders, _requests
 from ._base import BaseClient, BaseLock, claims_of
 from ._durations import Duration
 from ._engine import Work
@@ -22,7 +22,7 @@ from ._once import Once
 from ._requests import Claim, Wish
 from ._terms import Terms
 from ._turn import Turn
-from ._types import ClusterState, LockState, Place
+from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
 
@@ -62,8 +62,9 @@ class Client(BaseClient):
     """A client of one cluster. Safe to use from several threads, and cheap to make.
 
     Without arguments it reads the variables of the command line: `OARLOCK_ENDPOINTS`,
-    `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_CA`, `OARLOCK_CERT`, `OARLOCK_KEY` and
-    `OARLOCK_INSECURE`. `timeout` bounds each call, not counting the wait that it asks for.
+    `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_CA`, `OARLOCK_CERT`, `OARLOCK_KEY`,
+    `OARLOCK_INSECURE`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout` bounds each call, not counting
+    the wait that it asks for.
     """
 
     def lock(
@@ -75,6 +76,8 @@ class Client(BaseClient):
         shared: bool = False,
         permits: int | None = None,
         limit: int | None = None,
+        holder: str | Literal[False] | None = None,
+        held: bool = False,
         owner: str | None = None,
         metadata: Mapping[str, str] | None = None,
         lock_delay: Duration | None = None,
@@ -90,6 +93,9 @@ class Client(BaseClient):
             `math.inf` waits without an end.
         shared: share the lock with other shared holders.
         permits, limit: take so many of so many permits, as of a semaphore.
+        holder: the name of a holder, by default `OARLOCK_AS`; `False` for none. If that holder has
+            the lock, this one shares its token at once, and a release leaves the holder its lock.
+        held: raise `NotHeld` unless that holder has the lock already.
         owner, metadata: what others see of the holder.
         lock_delay: how long the lock stays closed if this holder is lost instead of releasing it.
         terms: a build number, a priority, limits to the hold, or how to pass a freeze.
@@ -97,7 +103,8 @@ class Client(BaseClient):
         on_wait: called with each `Place` in the queue.
         """
         claim = Claim(name, shared, permits, limit, lock_delay)
-        wish = _requests.wish([claim], False, ttl, wait, owner, metadata, terms)
+        who = self._who(owner, holder, held)
+        wish = _requests.wish([claim], False, ttl, wait, who, metadata, terms)
         return Lock(self, wish, on_lost, on_wait)
 
     def locks(
@@ -106,6 +113,8 @@ class Client(BaseClient):
         *,
         ttl: Duration = 30.0,
         wait: Duration = 0.0,
+        holder: str | Literal[False] | None = None,
+        held: bool = False,
         owner: str | None = None,
         metadata: Mapping[str, str] | None = None,
         terms: Terms | None = None,
@@ -116,8 +125,13 @@ class Client(BaseClient):
 
         The order of the names cannot cause a deadlock. A `Claim` says more about one of them.
         """
-        wish = _requests.wish(claims_of(names), True, ttl, wait, owner, metadata, terms)
+        who = self._who(owner, holder, held)
+        wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
         return Lock(self, wish, on_lost, on_wait)
+
+    def holder(self, name: str | None = None) -> NamedHolder:
+        """Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet."""
+        return NamedHolder(self, self._holder_name(name))
 
     def inspect(self, name: str, *, stale: bool = False) -> LockState:
         """Returns who holds a lock and who waits. `stale` takes the answer of any node."""
@@ -155,6 +169,71 @@ class Client(BaseClient):
     def status(self) -> ClusterState:
         """Returns what a node knows of the cluster, from one that serves if there is any."""
         return _finish(self._status())
+
+
+class NamedHolder:
+    """A holder whose locks outlive this process. Made by `Client.holder`.
+
+    Each client with this name and the same access token or certificate is this holder. Its locks
+    end when it releases them, or when no client has used the name for its TTL.
+    """
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"<NamedHolder {self.name!r}>"
+
+    def acquire(
+        self,
+        lock: str,
+        ttl: Duration,
+        *,
+        wait: Duration = 0.0,
+        shared: bool = False,
+        permits: int | None = None,
+        limit: int | None = None,
+        held: bool = False,
+        owner: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        lock_delay: Duration | None = None,
+        terms: Terms | None = None,
+        on_wait: Callable[[Place], object] | None = None,
+    ) -> Grant:
+        """Takes a lock for the holder. Nothing renews it in the background.
+
+        A repeat returns the same token, and its arguments replace the earlier ones. An interrupted
+        call releases nothing: call `release(lock)` if the holder should not have the lock.
+
+        ttl: how long the holder lives after each use of its name: up to 366 days, or `math.inf`.
+        The other arguments are those of `Client.lock`.
+        """
+        claim = Claim(lock, shared, permits, limit, lock_delay)
+        who = self._client._who(owner, self.name, held)
+        places: _Places = queue.SimpleQueue()
+        work = self._client._keep(claim, ttl, wait, who, metadata, terms, places.put)
+        try:
+            _wait(work, places, lambda event: on_wait and on_wait(Place.of(event)))
+        finally:
+            work.cancel()
+        return work.result()
+
+    def renew(self, lock: str | None = None, *, ttl: Duration | None = None) -> HolderState:
+        """Renews all locks of the holder, and returns what it has. `ttl` replaces its TTL.
+
+        Raises `NotHeld` if the holder has ended, or does not hold `lock`.
+        """
+        answer = _finish(self._client._ask(_holders.renewal(self.name, ttl, lock)))
+        return cast(HolderState, answer.data)
+
+    def release(self, lock: str | None = None) -> list[str]:
+        """Releases one lock of the holder, or all, and leaves their queues. May be repeated.
+
+        Returns the names of these locks. Programs that still work under them lose them.
+        """
+        answer = _finish(self._client._ask(_holders.release(self.name, lock)))
+        return _holders.released(answer)
 
 
 class Lock(BaseLock):

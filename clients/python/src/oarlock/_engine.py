@@ -52,6 +52,10 @@ class Work(Generic[T]):
             self._engine.working.add(self)
         return self._task
 
+    def cancel(self) -> None:
+        """Stops work that has begun, unless it has ended. Callable from any thread."""
+        self._engine.loop.call_soon_threadsafe(lambda: self.task().cancel())
+
     def _end(self, task: asyncio.Task[T]) -> None:
         if not task.cancelled():
             # Marks the error as seen: a caller that gave up does not ask for it.

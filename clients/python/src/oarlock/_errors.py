@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ._who import shown
+
 
 class OarlockError(Exception):
     """Any error that this package raises about a cluster or a lock."""
@@ -50,18 +52,22 @@ class Refused(OarlockError):
         """The stable code of the problem, such as `forbidden`."""
         return str(self.problem.get("type", ""))
 
+    @property
+    def owners(self) -> list[str]:
+        """Who holds the lock, as far as the cluster says: an owner, or the name of a holder."""
+        return [shown(holder) for holder in self.problem.get("holders") or []]
+
 
 class LockHeld(Refused):
     """Another client holds the lock or waits for it first, or a freeze keeps new clients out."""
 
-    @property
-    def owners(self) -> list[str]:
-        """Who holds the lock, as far as the cluster names them."""
-        return [str(holder.get("owner")) for holder in self.problem.get("holders") or []]
-
 
 class WaitTimeout(LockHeld):
     """The lock was not free within `wait`. The place in the queue is given up."""
+
+
+class NotHeld(Refused):
+    """A named holder does not hold the lock that it should hold, or does not exist any more."""
 
 
 #: The type of the problem that this package makes itself when no node accepts its certificate.
@@ -86,6 +92,8 @@ def refusal(problem: Mapping[str, Any]) -> Refused:
     if kind == "wait-timeout":
         message = f"`{lock}` was not free in time: {reason}; wait longer, or try again later"
         return WaitTimeout(message if reason else detail, problem)
+    if kind in ("not-held", "holder-unknown"):
+        return NotHeld(detail, problem)
     if kind == "unauthenticated":
         return Refused(f"{detail} (token, OARLOCK_ACCESS_TOKEN; or cert and key)", problem)
     return Refused(detail, problem)

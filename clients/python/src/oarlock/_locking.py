@@ -44,13 +44,17 @@ async def acquire(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Holdi
                 raise
             waits = True
         except Refused as refused:
-            # A place that the program gave up by its lease id is not taken again.
-            if refused.type not in _PLACE_LOST or refused.problem.get("how") == "released":
+            if not may_ask_anew(refused):
                 raise
             if left + (0 if waits else timeout) <= 0:
                 message = f"{wish.names}: the place in the queue was lost; try again"
                 raise WaitTimeout(message, refused.problem) from refused
             warn("%s: the place in the queue was lost; asking anew", wish.names)
+
+
+def may_ask_anew(refused: Refused) -> bool:
+    """Whether a request lost its place in the queue, and the program did not give it up."""
+    return refused.type in _PLACE_LOST and refused.problem.get("how") != "released"
 
 
 async def _ask(nodes: Nodes, wish: Wish, timeout: float, wait: float, hear: Hear) -> Holding:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
-import socket
 import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -14,8 +12,10 @@ from urllib.parse import quote, urlencode
 
 from ._durations import Duration, milliseconds, seconds
 from ._terms import MAX_HOLD_MOST, Terms
+from ._who import Who
 
 TTL_LEAST, TTL_MOST = 0.1, 86_400.0
+HOLDER_TTL_MOST = 366 * 86_400.0
 #: A shorter TTL counts as this one: renewals need time, and a busy machine answers after 50 ms.
 TTL_KEPT_LEAST = 0.5
 #: Longest wait of one request. A longer one is asked for again.
@@ -102,7 +102,7 @@ class Wish:
     together: bool
     ttl: float
     wait: float
-    owner: str | None
+    who: Who
     metadata: Mapping[str, str] = field(default_factory=dict)
     terms: Terms | None = None
 
@@ -118,17 +118,10 @@ class Wish:
             return None
         return seconds(self.terms.max_hold, "max_hold", 0, MAX_HOLD_MOST)
 
-    def who(self) -> str:
-        """Returns the owner that others see: as given, or user@host:pid."""
-        if self.owner is not None:
-            return self.owner
-        user = os.environ.get("USER") or os.environ.get("USERNAME") or "oarlock"
-        return f"{user}@{socket.gethostname()}:{os.getpid()}"
-
     def request(self, wait: float = 0.0) -> Request:
         """Returns a new request for the locks, whose repeats have one effect."""
-        body: dict[str, Any] = {"owner": self.who(), "request_id": str(uuid.uuid4())}
-        body.update(ttl_ms=milliseconds(self.ttl), metadata=dict(self.metadata))
+        body = self.who.fields(self.metadata)
+        body.update(request_id=str(uuid.uuid4()), ttl_ms=ttl_field(self.ttl))
         if self.terms is not None:
             body.update(self.terms.fields())
         if wait:
@@ -145,7 +138,7 @@ def wish(
     together: bool,
     ttl: Duration,
     wait: Duration,
-    owner: str | None,
+    who: Who,
     metadata: Mapping[str, str] | None,
     terms: Terms | None = None,
 ) -> Wish:
@@ -153,8 +146,7 @@ def wish(
     claims = tuple(claims)
     if not 1 <= len(claims) <= LOCKS_MOST:
         raise ValueError(f"1 to {LOCKS_MOST} locks are taken together, not {len(claims)}")
-    if owner is not None:
-        _text(owner, "owner")
+    _check_who(who)
     if terms is not None and not isinstance(terms, Terms):
         raise TypeError(f"terms are oarlock.Terms, not {terms!r}")
     if metadata is not None:
@@ -167,15 +159,47 @@ def wish(
     if terms is not None and terms.reason is not None:
         _text(terms.reason, "reason")
         more["reason"] = terms.reason
+    if who.is_kept:
+        lives = holder_ttl(ttl)
+    else:
+        lives = max(seconds(ttl, "ttl", TTL_LEAST, TTL_MOST), TTL_KEPT_LEAST)
     return Wish(
         claims,
         together,
-        ttl=max(seconds(ttl, "ttl", TTL_LEAST, TTL_MOST), TTL_KEPT_LEAST),
+        ttl=lives,
         wait=seconds(wait, "wait", 0, math.inf),
-        owner=owner,
+        who=who,
         metadata={**(metadata or {}), **more},
         terms=terms,
     )
+
+
+def _check_who(who: Who) -> None:
+    if who.owner is not None:
+        _text(who.owner, "owner")
+    if who.holder is not None:
+        check_holder(who.holder)
+    if not isinstance(who.held, bool):
+        raise TypeError(f"held is True or False, not {who.held!r}")
+    if who.held and who.holder is None:
+        raise ValueError("held needs the name of a holder: pass holder, or set OARLOCK_AS")
+
+
+def check_holder(name: str) -> None:
+    """Raises unless the name of a holder can be sent."""
+    _text(name, "the name of a holder")
+    if not name:
+        raise ValueError("the name of a holder is empty")
+
+
+def holder_ttl(ttl: Duration) -> float:
+    """Returns the TTL of a holder in seconds. With `math.inf` it never expires."""
+    return math.inf if ttl == math.inf else seconds(ttl, "ttl", TTL_LEAST, HOLDER_TTL_MOST)
+
+
+def ttl_field(ttl: float) -> int | None:
+    """Returns a TTL as the API has it."""
+    return None if ttl == math.inf else milliseconds(ttl)
 
 
 def check_name(name: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 
 
 class Holder(TypedDict):
-    """A holder of a lock, as others see it."""
+    """A holder of a lock, as others see it. `metadata["oarlock.as"]` is its name, if it has one."""
 
     owner: str
     mode: str
@@ -45,6 +45,30 @@ class Wanted:
         if "wanted_by" not in renewal:
             return None
         return cls(renewal["waiting"], renewal["wanted_by"], renewal.get("waiting_build"))
+
+
+class Grant(TypedDict):
+    """A lock that a named holder holds."""
+
+    lock: str
+    token: int
+
+
+class Waiting(TypedDict):
+    """The place of a named holder in a queue."""
+
+    lock: str
+    position: int
+
+
+class HolderState(TypedDict):
+    """What a named holder has. The times are `None` if it has no TTL."""
+
+    ttl_ms: int | None
+    remaining_ms: int | None
+    #: A freeze of the holder has `freeze` in place of `lock`.
+    leases: list[Grant]
+    waiting: list[Waiting]
 
 
 class LockState(TypedDict):

@@ -1,0 +1,107 @@
+package oarlock
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"testing"
+	"time"
+)
+
+func TestOptionWinsOverItsVariable(t *testing.T) {
+	node := newNode(t, healthy)
+	for _, one := range []struct {
+		as, owner string
+		options   []LockOption
+		sent      fields
+	}{
+		{"run 7", "", []LockOption{Held()}, fields{"as": "run 7", "inside": true, "held": true}},
+		{"run 7\r\n", "anna", nil, fields{"as": "run 7", "inside": true, "owner": "anna"}},
+		{"run 7", "anna", []LockOption{Unnamed()}, fields{"owner": "anna"}},
+		{"run 7", "anna", []LockOption{As("b"), Owner("ben")}, fields{"as": "b", "inside": true, "owner": "ben"}},
+	} {
+		t.Setenv("OARLOCK_AS", one.as)
+		t.Setenv("OARLOCK_OWNER", one.owner)
+		mustLock(t, newClient(t, node.endpoint), one.options...)
+		asked := node.asked("POST", "/v1/locks/a")
+		found := fields{}
+		for _, name := range []string{"as", "inside", "held", "owner"} {
+			if value, ok := asked[len(asked)-1].body[name]; ok {
+				found[name] = value
+			}
+		}
+		if !reflect.DeepEqual(found, one.sent) {
+			t.Fatalf("sent %v, and should have sent %v", found, one.sent)
+		}
+	}
+}
+
+func TestBadCallsOfAHolderAreRefusedBeforeAnythingIsSent(t *testing.T) {
+	node := newNode(t, healthy)
+	client := newClient(t, node.endpoint)
+	_, err := client.Lock(ctx, "a", As(""))
+	wants(t, err, ErrSettings, "empty")
+	_, err = client.Lock(ctx, "a", Held())
+	wants(t, err, ErrSettings, "OARLOCK_AS")
+	_, err = client.Holder("").ReleaseAll(ctx)
+	wants(t, err, ErrSettings, "OARLOCK_AS")
+	_, err = client.Holder("b").Acquire(ctx, "a", 367*24*time.Hour)
+	wants(t, err, ErrSettings, "TTL")
+	_, err = client.Holder("b").Renew(ctx, Renewal{TTL: -1})
+	wants(t, err, ErrSettings, "TTL")
+	_, err = client.Holder("b").Release(ctx, "")
+	wants(t, err, ErrSettings, "empty")
+	if node.connected() > 0 {
+		t.Fatal("nothing was to be sent")
+	}
+}
+
+func TestWaitOfHoursIsRepeatedBeforeItEnds(t *testing.T) {
+	defer func(usual time.Duration) { repeatAfter = usual }(repeatAfter)
+	repeatAfter = 200 * time.Millisecond
+	node := newNode(t, nil)
+	node.set(func(*received) reply {
+		if len(requestIDs(node)) < 3 {
+			return node.queues(placeOne)
+		}
+		return streams("granted", grant(0))
+	})
+	got, err := newClient(t, node.endpoint).Holder("b").Acquire(ctx, "a", Forever, Wait(Forever))
+	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
+		t.Fatal(got, err)
+	}
+	for _, request := range node.asked("POST", "") {
+		if ttl, ok := request.body["ttl_ms"]; !ok || ttl != nil || request.body["wait_ms"] != 3_600_000.0 {
+			t.Fatalf("sent %v", request.body)
+		}
+	}
+}
+
+func TestCancelledAcquireOfAHolderReleasesNothing(t *testing.T) {
+	node := newNode(t, nil)
+	node.set(func(*received) reply { return node.queues(placeOne) })
+	waiting, cancel := context.WithCancel(ctx)
+	defer cancel()
+	holder := newClient(t, node.endpoint).Holder("b")
+	_, err := holder.Acquire(waiting, "a", time.Hour, Wait(time.Hour), OnWait(func(Place) { cancel() }))
+	wants(t, err, context.Canceled, "gave up")
+	if len(node.asked("DELETE", "")) > 0 {
+		t.Fatal("the lease may be that of an earlier job")
+	}
+}
+
+func TestRefusalNamesHolders(t *testing.T) {
+	named := fields{nameKey: "b"}
+	holders := []fields{{"owner": "b", "metadata": named}, {"owner": "ben", "metadata": named}, {"owner": "c"}}
+	node := newNode(t, func(*received) reply {
+		return refuses(problem(typeNotHeld, 409).with(fields{"holders": holders}))
+	})
+	_, err := newClient(t, node.endpoint).Lock(ctx, "a", As("d"), Held())
+	var refused *Refused
+	if !errors.Is(err, ErrNotHeld) || errors.Is(err, ErrHeld) || !errors.As(err, &refused) {
+		t.Fatal(err)
+	}
+	if owners := refused.Owners(); !reflect.DeepEqual(owners, []string{"b", "b (ben)", "c"}) {
+		t.Fatal(owners)
+	}
+}

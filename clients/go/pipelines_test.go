@@ -1,0 +1,81 @@
+package oarlock_test
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"testing"
+	"time"
+
+	"oarlock"
+)
+
+func TestJobsGoOnUnderOneLockAndTheLastReleasesIt(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	holder := client.Holder("run of " + t.Name())
+	grant, err := holder.Acquire(ctx, t.Name(), 15*time.Minute, oarlock.Wait(time.Minute))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if again, err := holder.Acquire(ctx, t.Name(), oarlock.Forever); err != nil || *again != *grant {
+		t.Fatal(again, err)
+	}
+	inside := take(t, client, oarlock.As(holder.Name()), oarlock.Held())
+	if err := inside.Release(ctx); err != nil || inside.Token() != grant.Token {
+		t.Fatal(inside.Token(), err)
+	}
+	if owners := state(t, client).Owners(); !reflect.DeepEqual(owners, []string{holder.Name()}) {
+		t.Fatal(owners)
+	}
+	has, err := holder.Renew(ctx, oarlock.Renewal{Lock: t.Name(), TTL: time.Hour})
+	if err != nil || *has.TTLMs != 3_600_000 || !reflect.DeepEqual(has.Leases, []oarlock.Grant{*grant}) {
+		t.Fatal(has, err)
+	}
+	for _, want := range [][]string{{t.Name()}, nil} {
+		if locks, err := holder.ReleaseAll(ctx); err != nil || !reflect.DeepEqual(locks, want) {
+			t.Fatal(locks, err)
+		}
+	}
+	take(t, client)
+}
+
+func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	holder := client.Holder("run of " + t.Name())
+	if _, err := holder.Acquire(ctx, t.Name(), 100*time.Millisecond); err != nil {
+		t.Fatal(err)
+	}
+	take(t, client, oarlock.Wait(time.Minute), oarlock.Owner("ben"))
+	if _, err := holder.Renew(ctx, oarlock.Renewal{}); !errors.Is(err, oarlock.ErrNotHeld) {
+		t.Fatal(err)
+	}
+	_, err := client.Lock(ctx, t.Name(), oarlock.As(holder.Name()), oarlock.Held())
+	var refused *oarlock.Refused
+	if !errors.Is(err, oarlock.ErrNotHeld) || !errors.As(err, &refused) || refused.Owners()[0] != "ben" {
+		t.Fatal(err)
+	}
+}
+
+func TestReleaseByNameEndsTheWorkUnderTheLock(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	holder := client.Holder("run of " + t.Name())
+	lock := take(t, client, oarlock.As(holder.Name()))
+	if ended, err := holder.Release(ctx, t.Name()); err != nil || !ended {
+		t.Fatal(ended, err)
+	}
+	if err := lock.Release(ctx); !errors.Is(err, oarlock.ErrLost) {
+		t.Fatal(err)
+	}
+}
+
+func TestReleaseByNameEndsAWait(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	holder := client.Holder("run of " + t.Name())
+	take(t, client)
+	giveUp := oarlock.OnWait(func(oarlock.Place) { _, _ = holder.ReleaseAll(ctx) })
+	_, err := holder.Acquire(ctx, t.Name(), time.Hour, oarlock.Wait(time.Minute), giveUp)
+	var refused *oarlock.Refused
+	if !errors.As(err, &refused) || refused.How != "released" {
+		t.Fatal(err)
+	}
+}

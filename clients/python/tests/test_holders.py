@@ -1,0 +1,148 @@
+"""Holders with a name: what the client sends, and pipelines against a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import unittest
+from unittest import mock
+
+from cluster import WithCluster
+from mock_node import Node, Reply, events, lease, problem
+
+from oarlock import AsyncClient, Client, LockHeld, LockLost, NotHeld, Refused, _holders
+
+QUEUED = events(("queued", {"lock": "a", "lease_id": "2e" * 16, "position": 1}), then="hang")
+
+
+class Requests(unittest.TestCase):
+    """What a node receives."""
+
+    def setUp(self) -> None:
+        self.node = Node(lambda heard: Reply(200, {**lease(), "released": True}))
+        self.addCleanup(self.node.stop)
+
+    def sent(self, variables: dict[str, str], **options) -> dict:
+        with mock.patch.dict(os.environ, variables):
+            with Client(self.node.endpoint).lock("a", **options):
+                body = self.node.asked("POST", "/locks/")[-1].body
+        return {name: body[name] for name in ("as", "inside", "held", "owner") if name in body}
+
+    def test_an_argument_wins_over_its_variable(self) -> None:
+        inside = {"as": "run 7", "inside": True}
+        both = {"OARLOCK_AS": "run 7\r\n", "OARLOCK_OWNER": "anna"}
+        self.assertEqual(self.sent({"OARLOCK_AS": "run 7"}, held=True), {**inside, "held": True})
+        self.assertEqual(self.sent(both), {**inside, "owner": "anna"})
+        self.assertEqual(self.sent(both, holder=False), {"owner": "anna"})
+        found = self.sent(both, holder="b", owner="ben")
+        self.assertEqual(found, {"as": "b", "inside": True, "owner": "ben"})
+        self.assertEqual(list(self.sent({"OARLOCK_AS": "", "OARLOCK_OWNER": ""})), ["owner"])
+
+    def test_bad_arguments_are_refused_before_anything_is_sent(self) -> None:
+        client = Client(self.node.endpoint)
+        for kind, part, call in [
+            (ValueError, "empty", lambda: client.lock("a", holder="")),
+            (TypeError, "text", lambda: client.lock("a", holder=True)),
+            (ValueError, "OARLOCK_AS", lambda: client.lock("a", held=True)),
+            (ValueError, "OARLOCK_AS", client.holder),
+            (ValueError, "ttl", lambda: client.holder("b").acquire("a", 367 * 86_400)),
+            (ValueError, "ttl", lambda: client.holder("b").renew(ttl=0)),
+            (ValueError, "empty", lambda: client.holder("b").release("")),
+        ]:
+            self.assertRaisesRegex(kind, part, call)
+        self.assertEqual(self.node.heard, [])
+
+    def test_a_wait_of_hours_is_repeated_before_it_ends(self) -> None:
+        self.node.answer = lambda _: events(("granted", lease())) if self.node.heard[2:] else QUEUED
+        with mock.patch.object(_holders, "_REPEAT_AFTER", 0.2):
+            grant = Client(self.node.endpoint).holder("b").acquire("a", math.inf, wait=math.inf)
+        self.assertEqual(grant, {"lock": "a", "token": 7})
+        bodies = [heard.body for heard in self.node.heard]
+        self.assertEqual({(it["wait_ms"], it["ttl_ms"]) for it in bodies}, {(3_600_000, None)})
+        self.assertEqual(len({it["request_id"] for it in bodies}), len(bodies))
+
+    def test_an_interrupted_acquire_releases_nothing(self) -> None:
+        self.node.answer = lambda _: QUEUED
+        with self.assertRaises(ZeroDivisionError):
+            Client(self.node.endpoint).holder("b").acquire(
+                "a", 60, wait=60, on_wait=lambda _: 1 / 0
+            )
+        self.assertEqual(self.node.asked("DELETE", ""), [])
+
+    def test_a_refusal_names_holders(self) -> None:
+        named = [{"owner": owner, "metadata": {"oarlock.as": "b"}} for owner in ("b", "ben")]
+        self.node.answer = lambda _: problem("not-held", 409, holders=[*named, {"owner": "c"}])
+        with self.assertRaises(NotHeld) as refused:
+            Client(self.node.endpoint).lock("a", holder="d", held=True, wait=60).acquire()
+        self.assertEqual(refused.exception.owners, ["b", "b (ben)", "c"])
+
+
+class Pipelines(WithCluster):
+    """Jobs that share nothing but a name."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.client = Client(self.endpoints, timeout=60)
+        self.holder = self.client.holder(f"run {self.name}")
+
+    def test_jobs_go_on_under_one_lock_and_the_last_releases_it(self) -> None:
+        grant = self.holder.acquire(self.name, 900)
+        self.assertEqual(self.holder.acquire(self.name, math.inf, metadata={"job": "2"}), grant)
+        with self.client.lock(self.name, holder=self.holder.name, held=True) as lock:
+            self.assertEqual(lock.token, grant["token"])
+        with self.assertRaises(LockHeld) as refused:
+            self.client.lock(self.name).acquire()
+        self.assertEqual(refused.exception.owners, [self.holder.name])
+        self.assertIsNone(self.holder.renew()["ttl_ms"])
+        state = self.holder.renew(self.name, ttl=600)
+        self.assertEqual((state["ttl_ms"], state["leases"][0]["token"]), (600_000, grant["token"]))
+        self.assertEqual([self.holder.release(), self.holder.release()], [[self.name], []])
+        self.assertFalse(self.client.inspect(self.name)["held"])
+
+    def test_a_later_job_learns_that_the_holder_has_expired(self) -> None:
+        self.holder.acquire(self.name, 0.1)
+        with self.client.lock(self.name, wait=60, owner="ben"):
+            self.assertRaises(NotHeld, self.holder.renew)
+            with self.assertRaises(NotHeld) as refused:
+                self.client.lock(self.name, holder=self.holder.name, held=True).acquire()
+        self.assertEqual(refused.exception.owners, ["ben"])
+
+    def test_a_release_by_name_ends_the_work_under_the_lock(self) -> None:
+        with self.assertRaises(LockLost), self.client.lock(self.name, holder=self.holder.name):
+            self.assertEqual(self.holder.release(self.name), [self.name])
+
+    def test_a_release_by_name_ends_a_wait(self) -> None:
+        def give_up(_place) -> None:
+            self.holder.release()
+
+        with self.client.lock(self.name):
+            with self.assertRaisesRegex(Refused, "released"):
+                self.holder.acquire(self.name, 900, wait=60, on_wait=give_up)
+            with self.assertRaisesRegex(Refused, "released"):
+                self.client.lock(
+                    self.name, holder=self.holder.name, wait=60, on_wait=give_up
+                ).acquire()
+
+    def test_a_repeated_wait_keeps_its_place_with_asyncio(self) -> None:
+        async def run() -> None:
+            client = AsyncClient(self.endpoints, timeout=60)
+            holder, places = client.holder(self.holder.name), asyncio.Queue()
+            async with client.lock(self.name) as first:
+                waits = asyncio.create_task(
+                    holder.acquire(self.name, 900, wait=math.inf, on_wait=places.put)
+                )
+                await places.get()
+                later = asyncio.create_task(client.lock(self.name, wait=600).acquire())
+                while (await client.inspect(self.name))["queue_length"] < 2:
+                    await asyncio.sleep(0.01)
+                while not places.empty():
+                    places.get_nowait()
+                self.assertEqual((await places.get()).position, 1)
+            self.assertGreater((await waits)["token"], first.token)
+            self.assertEqual(len((await holder.renew())["leases"]), 1)
+            self.assertEqual(await holder.release(), [self.name])
+            await (await later).release()
+
+        with mock.patch.object(_holders, "_REPEAT_AFTER", 1.0):
+            asyncio.run(run())

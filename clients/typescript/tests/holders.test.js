@@ -1,0 +1,130 @@
+// Holders with a name: what the client sends, and pipelines against a real cluster.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { test } from "node:test";
+
+import { repeat } from "../src/holder.js";
+import { Client, LockLost, NotHeld } from "../src/index.js";
+import { needsCluster, startCluster } from "./cluster.js";
+import { events, lease, problem, start } from "./mock-node.js";
+
+const endpoints = await startCluster();
+const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
+const nothing = () => {};
+
+/** Returns a client of the real cluster, a new lock name and a new holder. */
+function pipeline() {
+  const client = new Client({ endpoints, timeout: 60 });
+  const name = `test/${randomUUID()}`;
+  return { client, name, holder: client.holder(`run ${name}`) };
+}
+
+test("an option wins over its variable", async (t) => {
+  const node = await start(t);
+  const sent = async (OARLOCK_AS, OARLOCK_OWNER, options) => {
+    Object.assign(process.env, { OARLOCK_AS, OARLOCK_OWNER });
+    const client = new Client({ endpoints: node.endpoint });
+    delete process.env.OARLOCK_AS;
+    delete process.env.OARLOCK_OWNER;
+    await client.lock("a", options, nothing);
+    const fields = Object.entries(node.asked("POST", "/locks/a").at(-1).body);
+    return Object.fromEntries(fields.filter(([name]) => /^(as|inside|held|owner)$/.test(name)));
+  };
+  const inside = { as: "run 7", inside: true };
+  assert.deepEqual(await sent("run 7", "", { held: true }), { ...inside, held: true });
+  assert.deepEqual(await sent("run 7\r\n", "anna", {}), { ...inside, owner: "anna" });
+  assert.deepEqual(await sent("run 7", "anna", { as: false }), { owner: "anna" });
+  const ben = { as: "b", owner: "ben" };
+  assert.deepEqual(await sent("run 7", "anna", ben), { ...ben, inside: true });
+  assert.deepEqual(Object.keys(await sent("", "", {})), ["owner"]);
+});
+
+test("bad calls of a holder are refused before anything is sent", async (t) => {
+  const node = await start(t);
+  const client = new Client({ endpoints: node.endpoint });
+  const holder = client.holder("b");
+  assert.throws(() => client.holder(), /OARLOCK_AS/);
+  await assert.rejects(client.acquire("a", { as: "" }), /empty/);
+  await assert.rejects(client.acquire("a", { held: true }), /OARLOCK_AS/);
+  await assert.rejects(holder.acquire("a", {}), /ttl/);
+  await assert.rejects(holder.acquire("a", { ttl: 367 * 86_400 }), /ttl/);
+  await assert.rejects(holder.acquire("a", { ttl: 60, as: false }), /no `as`/);
+  await assert.rejects(holder.renew({ ttl: 0 }), /ttl/);
+  await assert.rejects(holder.release(""), /empty/);
+  assert.deepEqual(node.heard, []);
+});
+
+test("a wait of hours is repeated before it ends", async (t) => {
+  const usual = repeat.after;
+  repeat.after = 200;
+  t.after(() => repeat.after = usual);
+  const node = await start(t, () => node.heard[2] ? events([["granted", lease()]]) : QUEUED);
+  const holder = new Client({ endpoints: node.endpoint }).holder("b");
+  const grant = await holder.acquire("a", { ttl: Infinity, wait: Infinity });
+  assert.deepEqual(grant, { lock: "a", token: 7 });
+  for (const { body } of node.heard) {
+    assert.deepEqual([body.wait_ms, body.ttl_ms], [3_600_000, null]);
+  }
+  assert.equal(new Set(node.heard.map(({ body }) => body.request_id)).size, node.heard.length);
+});
+
+test("an acquire of a holder that is given up releases nothing", async (t) => {
+  const node = await start(t, () => QUEUED);
+  const holder = new Client({ endpoints: node.endpoint }).holder("b");
+  const stop = new AbortController();
+  const onWait = () => stop.abort(new Error("given up"));
+  const options = { ttl: 60, wait: 60, signal: stop.signal, onWait };
+  await assert.rejects(holder.acquire("a", options), /given up/);
+  assert.deepEqual(node.asked("DELETE", ""), []);
+});
+
+test("a refusal names holders", async (t) => {
+  const named = ["b", "ben"].map((owner) => ({ owner, metadata: { "oarlock.as": "b" } }));
+  const holders = [...named, { owner: "c" }];
+  const node = await start(t, () => problem("not-held", 409, { holders }));
+  const refused = new Client({ endpoints: node.endpoint }).acquire("a", { as: "d", held: true });
+  await assert.rejects(refused, { name: "NotHeld", owners: ["b", "b (ben)", "c"] });
+});
+
+test("jobs go on under one lock, and the last releases it", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  const grant = await holder.acquire(name, { ttl: 900, wait: 60 });
+  assert.deepEqual(await holder.acquire(name, { ttl: Infinity }), grant);
+  const token = await client.lock(name, { as: holder.name, held: true }, (lock) => lock.token);
+  assert.equal(token, grant.token);
+  await assert.rejects(client.acquire(name), { name: "LockHeld", owners: [holder.name] });
+  const state = await holder.renew({ lock: name, ttl: 600 });
+  assert.deepEqual([state.ttl_ms, state.leases[0].token], [600_000, token]);
+  assert.deepEqual([await holder.release(), await holder.release()], [[name], []]);
+  await client.lock(name, nothing);
+});
+
+test("a later job learns that the holder has expired", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  await holder.acquire(name, { ttl: 0.1 });
+  await client.lock(name, { wait: 60, owner: "ben" }, async () => {
+    await assert.rejects(holder.renew(), NotHeld);
+    const goesOn = client.acquire(name, { as: holder.name, held: true });
+    await assert.rejects(goesOn, { name: "NotHeld", owners: ["ben"] });
+  });
+});
+
+test("a release by name ends the work under the lock", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  await assert.rejects(
+    client.lock(name, { as: holder.name }, () => holder.release(name)),
+    LockLost,
+  );
+});
+
+test("a release by name ends a wait", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  await client.lock(name, async () => {
+    const options = { ttl: 900, wait: 60, onWait: () => holder.release() };
+    await assert.rejects(
+      holder.acquire(name, options),
+      ({ problem }) => problem.how === "released",
+    );
+  });
+});
