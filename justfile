@@ -115,6 +115,11 @@ conformance *drivers:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/clients/conformance/run full {{drivers}}
 
+# Twenty clients whose clocks differ by up to half a tick start a job of 10 ms in each tick; it has to run once in each.
+ticks count="500" seconds="10":
+    cargo build --locked --bin oarlock
+    OARLOCK_BIN=target/debug/oarlock OARLOCK_TICKS={{count}} OARLOCK_TICK_SECONDS={{seconds}} PYTHONPATH=clients/python/src python3 -m unittest discover clients/python/tests -p test_once.py -k twenty
+
 # Kills the leader every ten seconds, so many times, under clients of other lock systems.
 surface-kills kills="30":
     OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it surface_kills -- --nocapture

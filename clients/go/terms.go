@@ -4,7 +4,7 @@ import "time"
 
 const (
 	maxHoldLeast, maxHoldMost = time.Second, 366 * 24 * time.Hour
-	minHoldMost               = 24 * time.Hour
+	minHoldMost               = maxHoldMost
 	priorityMost              = 9
 )
 

@@ -1,5 +1,6 @@
 // The calls of a program.
 
+import { LockHeld } from "./errors.js";
 import { NamedHolder } from "./holder.js";
 import { Lock } from "./lock.js";
 import { acquire, placeOf } from "./locking.js";
@@ -10,6 +11,7 @@ import {
   holderName,
   inspection,
   milliseconds,
+  oncePer,
   page,
   wishOfOne,
   wishOfSeveral,
@@ -82,6 +84,27 @@ export class Client {
    */
   async acquireAll(names, options = {}) {
     return await this.#acquire(wishOfSeveral(names, options, this.#who), options);
+  }
+
+  /**
+   * @param {string} name
+   * @param {number} every
+   * @param {import("./index.js").OnceOptions | ((lock: Lock) => unknown)} options
+   * @param {(lock: Lock) => unknown} [work]
+   */
+  async once(name, every, options, work) {
+    const [given, run] = workOf(options, work);
+    let lock;
+    try {
+      lock = await this.acquire(name, oncePer(every, given));
+    } catch (error) {
+      if (error instanceof LockHeld && error.type === "lock-held") {
+        return false;
+      }
+      throw error;
+    }
+    await within(lock, run);
+    return true;
   }
 
   /** @param {string | undefined} [name] */

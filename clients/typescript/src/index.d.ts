@@ -123,6 +123,11 @@ export interface Claim extends ClaimOptions {
 /** How to take one lock. */
 export interface LockOptions extends AcquireOptions, ClaimOptions {}
 
+/** How to take the lock of a job that runs once per tick. */
+export interface OnceOptions extends Pick<AcquireOptions, "ttl" | "owner" | "metadata" | "signal"> {
+  terms?: Omit<Terms, "minHold"> | undefined;
+}
+
 /** How a named holder takes a lock. */
 export interface HolderLockOptions extends Omit<LockOptions, "as" | "ttl" | "signal"> {
   /** How long the holder lives after each use of its name: up to 366 days, or `Infinity`. */
@@ -170,6 +175,20 @@ export class Client {
 
   /** Takes several locks together or not at all. The order of the names cannot cause a deadlock. */
   acquireAll(names: Iterable<string | Claim>, options?: AcquireOptions): Promise<Lock>;
+
+  /**
+   * Calls `work` on one of several machines, once per tick, and returns whether this one did. The
+   * first caller holds the lock during `work`, and the lock stays closed for nine tenths of `every`,
+   * also if `work` fails. All others return `false` at once. A freeze throws `LockHeld`.
+   * `OARLOCK_AS` has no effect.
+   */
+  once(name: string, every: number, work: (lock: Lock) => unknown): Promise<boolean>;
+  once(
+    name: string,
+    every: number,
+    options: OnceOptions,
+    work: (lock: Lock) => unknown,
+  ): Promise<boolean>;
 
   /** Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet. */
   holder(name?: string): NamedHolder;

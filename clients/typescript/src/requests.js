@@ -34,7 +34,9 @@ const HOLDER_TTL_MOST = 366 * 86_400;
 const LOCK_DELAY_MOST = 3_600;
 const LOCKS_MOST = 64;
 const MAX_HOLD = { least: 1, most: 366 * 86_400 };
-const MIN_HOLD_MOST = 86_400;
+const MIN_HOLD_MOST = MAX_HOLD.most;
+/** A job that runs once per tick closes its lock for a part of it. The rest allows for drift. */
+const TICK = { least: 1, closedPart: 0.9 };
 const PRIORITY_MOST = 9;
 
 const CLAIM_FIELDS = ["shared", "permits", "limit", "lockDelay"];
@@ -312,6 +314,20 @@ export function wishOfSeveral(names, options, usual) {
   };
   const shownNames = locks.map((lock) => `\`${lock.name}\``).join(", ");
   return { names: shownNames, count: locks.length, ...rest, request };
+}
+
+/**
+ * Returns the options of a lock for a job that runs once in so many seconds.
+ * @param {number} every
+ * @param {import("./index.js").OnceOptions} options
+ * @returns {AcquireOptions}
+ */
+export function oncePer(every, options = {}) {
+  checkFields(options, ["ttl", "owner", "metadata", "terms", "signal"], "the options of once");
+  const { terms = {} } = options;
+  checkFields(terms, TERMS.filter((name) => name !== "minHold"), "the terms of once");
+  const minHold = milliseconds(every, "every", TICK.least, MIN_HOLD_MOST) * TICK.closedPart / 1000;
+  return { ...options, as: false, terms: { ...terms, minHold } };
 }
 
 /**

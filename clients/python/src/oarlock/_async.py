@@ -10,16 +10,16 @@ from types import TracebackType
 from typing import Any, Callable, Literal, TypeVar, cast
 
 from . import _holders, _requests
-from ._base import BaseClient, BaseLock, claims_of
+from ._base import BaseClient, BaseLock, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
-from ._errors import LockLost, OarlockError
+from ._errors import LockHeld, LockLost, OarlockError
 from ._holding import Holding
 from ._keeper import TICK
 from ._locking import CLEANUP_SECONDS_MAX
 from ._once import Once
 from ._requests import Claim, Wish
-from ._terms import Terms
+from ._terms import Terms, once_per
 from ._turn import Turn
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
@@ -102,6 +102,34 @@ class AsyncClient(BaseClient):
         who = self._who(owner, holder, held)
         wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
         return AsyncLock(self, wish, on_lost, on_wait)
+
+    async def once(
+        self,
+        name: str,
+        every: Duration,
+        work: Callable[[AsyncLock], object],
+        *,
+        ttl: Duration = 30.0,
+        owner: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        terms: Terms | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> bool:
+        """Calls `work` on one of several machines, once per tick. See `Client.once`."""
+        check_work(work)
+        who = self._who(owner, False, False)
+        wish = _requests.wish([Claim(name)], False, ttl, 0, who, metadata, once_per(every, terms))
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                lock = await stack.enter_async_context(AsyncLock(self, wish, on_lost, None))
+            except LockHeld as refused:
+                if refused.type == "lock-held":
+                    return False
+                raise
+            result = work(lock)
+            if inspect.isawaitable(result):
+                await result
+        return True
 
     def holder(self, name: str | None = None) -> AsyncNamedHolder:
         """Returns the holder with this name. See `Client.holder`."""

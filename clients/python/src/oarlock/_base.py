@@ -106,6 +106,12 @@ def claims_of(names: Iterable[str | Claim]) -> list[Claim]:
     return [one if isinstance(one, Claim) else Claim(one) for one in names]
 
 
+def check_work(work: object) -> None:
+    """Raises unless the work of a tick is a function: otherwise it would use up the tick."""
+    if not callable(work):
+        raise TypeError(f"work is a function that takes the lock, not {work!r}")
+
+
 class BaseLock:
     """One lock or several, and what is known of them.
 

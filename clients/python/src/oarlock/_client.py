@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import sys
 import threading
@@ -11,16 +12,16 @@ from types import TracebackType
 from typing import Any, Callable, Literal, Optional, TypeVar, cast
 
 from . import _holders, _requests
-from ._base import BaseClient, BaseLock, claims_of
+from ._base import BaseClient, BaseLock, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
-from ._errors import LockLost, OarlockError
+from ._errors import LockHeld, LockLost, OarlockError
 from ._holding import Holding
 from ._keeper import TICK
 from ._locking import CLEANUP_SECONDS_MAX
 from ._once import Once
 from ._requests import Claim, Wish
-from ._terms import Terms
+from ._terms import Terms, once_per
 from ._turn import Turn
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
@@ -128,6 +129,37 @@ class Client(BaseClient):
         who = self._who(owner, holder, held)
         wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
         return Lock(self, wish, on_lost, on_wait)
+
+    def once(
+        self,
+        name: str,
+        every: Duration,
+        work: Callable[[Lock], object],
+        *,
+        ttl: Duration = 30.0,
+        owner: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        terms: Terms | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> bool:
+        """Calls `work` on one of several machines, once per tick, and returns whether this one did.
+
+        The first caller holds the lock during `work`, and the lock stays closed for nine tenths of
+        `every`, also if `work` fails. All others return `False` at once. A freeze raises
+        `LockHeld`. `OARLOCK_AS` has no effect.
+        """
+        check_work(work)
+        who = self._who(owner, False, False)
+        wish = _requests.wish([Claim(name)], False, ttl, 0, who, metadata, once_per(every, terms))
+        with contextlib.ExitStack() as stack:
+            try:
+                lock = stack.enter_context(Lock(self, wish, on_lost, None))
+            except LockHeld as refused:
+                if refused.type == "lock-held":
+                    return False
+                raise
+            work(lock)
+        return True
 
     def holder(self, name: str | None = None) -> NamedHolder:
         """Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
 
 MAX_HOLD_LEAST, MAX_HOLD_MOST = 1.0, 366 * 86_400.0
-MIN_HOLD_MOST = 86_400.0
+MIN_HOLD_MOST = MAX_HOLD_MOST
+#: A job that runs once per tick closes its lock for this part of it. The rest allows for drift.
+TICK_CLOSED_PART = 0.9
+TICK_LEAST = 1.0
 PRIORITY_MOST = 9
 
 
@@ -65,3 +68,13 @@ class Terms:
                 seconds(self.min_hold, "min_hold", 0, MIN_HOLD_MOST)
             )
         return {name: value for name, value in found.items() if value is not None}
+
+
+def once_per(every: Duration, terms: Terms | None) -> Terms:
+    """Returns the terms of a job that runs once in so many seconds."""
+    if terms is not None and not isinstance(terms, Terms):
+        raise TypeError(f"terms are oarlock.Terms, not {terms!r}")
+    if terms is not None and terms.min_hold is not None:
+        raise ValueError("once sets min_hold itself, from every")
+    closed = seconds(every, "every", TICK_LEAST, MIN_HOLD_MOST) * TICK_CLOSED_PART
+    return replace(terms or Terms(), min_hold=closed)
