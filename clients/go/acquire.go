@@ -41,6 +41,9 @@ type attempt struct {
 // acquire takes the locks, or waits for them as long as the spec allows.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
+	if err := c.settleInheritedName(ctx, spec); err != nil {
+		return nil, err
+	}
 	for {
 		held, err := c.attempt(ctx, spec, until)
 		if err != nil {

@@ -32,7 +32,12 @@ func New(options Options) (*Client, error) {
 		return nil, err
 	}
 	client := &Client{timeout: options.Timeout, log: options.ErrorLog, lines: make(chan struct{}, linesMost)}
-	client.who = who{owner: clean(os.Getenv("OARLOCK_OWNER")), holder: clean(os.Getenv("OARLOCK_AS"))}
+	client.who = who{
+		owner:         clean(os.Getenv("OARLOCK_OWNER")),
+		holder:        clean(os.Getenv("OARLOCK_AS")),
+		isInherited:   true,
+		hasCredential: settings.token != "" || settings.tls != nil && len(settings.tls.Certificates) > 0,
+	}
 	client.nodes = newNodes(settings, client.warn)
 	if client.timeout < 0 {
 		return nil, explain(ErrSettings, "Timeout is not negative, as %v is", client.timeout)

@@ -3,6 +3,7 @@ package oarlock
 import (
 	"context"
 	"errors"
+	"net/url"
 	"sort"
 	"time"
 )
@@ -25,6 +26,8 @@ type NamedHolder struct {
 type Grant struct {
 	Lock  string `json:"lock"`
 	Token uint64 `json:"token"`
+	// Freeze is what is frozen, if the holder holds a freeze instead of a lock.
+	Freeze string `json:"freeze"`
 }
 
 // Waiting is the place of a named holder in a queue.
@@ -33,8 +36,7 @@ type Waiting struct {
 	Position int    `json:"position"`
 }
 
-// HolderState is what a named holder has. The times are nil if it has no TTL. The lease of a freeze
-// has no Lock.
+// HolderState is what a named holder has. The times are nil if it has no TTL.
 type HolderState struct {
 	TTLMs       *int64    `json:"ttl_ms"`
 	RemainingMs *int64    `json:"remaining_ms"`
@@ -154,14 +156,13 @@ func (h *NamedHolder) ReleaseAll(ctx context.Context) ([]string, error) {
 }
 
 func (h *NamedHolder) release(ctx context.Context, body map[string]any) ([]string, error) {
-	var ended struct{ Released []struct{ Lock string } }
+	var ended struct{ Released []Grant }
 	if err := h.call(ctx, "release", "released", body, &ended); err != nil {
 		return nil, err
 	}
 	var locks []string
 	for _, one := range ended.Released {
-		// A freeze has no lock, and several leases may have the same.
-		if one.Lock != "" && !contains(locks, one.Lock) {
+		if one.Freeze == "" && !contains(locks, one.Lock) {
 			locks = append(locks, one.Lock)
 		}
 	}
@@ -175,6 +176,34 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 	}
 	body["as"] = h.name
 	return h.client.call(ctx, newRequest("POST", "/v1/holders/"+verb, expects, body), into)
+}
+
+// settleInheritedName drops the name of OARLOCK_AS from a request, unless that holder has one of the
+// locks or waits for it. Goroutines that used the name for other locks would share them.
+func (c *Client) settleInheritedName(ctx context.Context, spec *lockSpec) error {
+	if spec.holder == "" || !spec.isInherited || spec.isHeld {
+		return nil
+	}
+	var state HolderState
+	path := "/v1/holders?as=" + url.QueryEscape(spec.holder)
+	err := c.call(ctx, newRequest("GET", path, "leases", nil), &state)
+	if err != nil && !errors.Is(err, ErrNotHeld) {
+		return err
+	}
+	has := map[string]bool{}
+	for _, lease := range state.Leases {
+		has[lease.Lock] = has[lease.Lock] || lease.Freeze == ""
+	}
+	for _, place := range state.Waiting {
+		has[place.Lock] = true
+	}
+	for _, claim := range spec.claims {
+		if has[claim.Name] {
+			return nil
+		}
+	}
+	spec.holder = ""
+	return nil
 }
 
 func checkHolderTTL(ttl time.Duration) error {

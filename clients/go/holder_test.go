@@ -4,12 +4,45 @@ import (
 	"context"
 	"errors"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 )
 
+// withHolder grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`.
+func withHolder(request *received) reply {
+	if request.method != "GET" {
+		return healthy(request)
+	}
+	return sends(200, "application/json", fields{
+		"leases": []fields{{"lock": "a"}, {"lock": "c", "freeze": "c"}}, "waiting": []fields{{"lock": "b"}}})
+}
+
+func TestInheritedNameCountsOnlyForLocksOfItsHolder(t *testing.T) {
+	t.Setenv("OARLOCK_AS", "run 7")
+	node := newNode(t, withHolder)
+	for lock, want := range map[string]any{"a": "run 7", "b": "run 7", "c": nil, "d": nil} {
+		err := newClient(t, node.endpoint).Do(ctx, lock, func(*Lock) error { return nil })
+		if err != nil || node.asked("POST", "/locks/"+lock)[0].body["as"] != want {
+			t.Fatal(lock, err)
+		}
+	}
+}
+
+func TestWithACredentialTheDefaultOwnerLeavesTheNameToTheNode(t *testing.T) {
+	t.Setenv("USER", "anna")
+	for token, want := range map[string]string{"": "anna@", "oarkey1-a": "@"} {
+		t.Setenv("OARLOCK_ACCESS_TOKEN", token)
+		node := newNode(t, healthy)
+		mustLock(t, newClient(t, node.endpoint))
+		if owner := node.asked("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
+			t.Fatal(owner)
+		}
+	}
+}
+
 func TestOptionWinsOverItsVariable(t *testing.T) {
-	node := newNode(t, healthy)
+	node := newNode(t, withHolder)
 	for _, one := range []struct {
 		as, owner string
 		options   []LockOption

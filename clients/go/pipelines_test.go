@@ -39,6 +39,20 @@ func TestJobsGoOnUnderOneLockAndTheLastReleasesIt(t *testing.T) {
 	take(t, client)
 }
 
+func TestInheritedNameJoinsItsHolderAndSharesNoOtherLock(t *testing.T) {
+	realEndpoints(t)
+	t.Setenv("OARLOCK_AS", "run + "+t.Name())
+	ctx, client := context.Background(), realClient(t)
+	first := take(t, client)
+	if _, err := client.Lock(ctx, t.Name()); !errors.Is(err, oarlock.ErrHeld) || first.Release(ctx) != nil {
+		t.Fatal(err)
+	}
+	grant, err := client.Holder("").Acquire(ctx, t.Name(), time.Hour)
+	if err != nil || take(t, client).Token() != grant.Token {
+		t.Fatal(grant, err)
+	}
+}
+
 func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())

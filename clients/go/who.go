@@ -16,6 +16,11 @@ type who struct {
 	isHeld bool
 	// isKept says that the lease belongs to the holder and outlives this process.
 	isKept bool
+	// isInherited says that the name comes from OARLOCK_AS, and not from the program.
+	isInherited bool
+	// hasCredential says that the client has an access token or a certificate, whose name nodes put
+	// before the "@" of the default owner.
+	hasCredential bool
 }
 
 // Owner is the holder that others see. The default is OARLOCK_OWNER, the name of the holder, or
@@ -29,15 +34,16 @@ func Owner(owner string) LockOption {
 	}
 }
 
-// As takes the lock under the name of a holder; the default is OARLOCK_AS. If that holder has the
-// lock, this one shares its token at once, and a release leaves the holder its lock. Clients with the
-// same name and the same access token or certificate do not exclude each other.
+// As takes the lock under the name of a holder. If that holder has the lock, this one shares its token
+// at once, and a release leaves the holder its lock. Clients with the same name and the same access
+// token or certificate do not exclude each other. The default is OARLOCK_AS, for locks that this
+// holder has or waits for.
 func As(holder string) LockOption {
 	return func(s *lockSpec) {
 		if err := checkHolder(holder); err != nil {
 			s.err = err
 		}
-		s.holder = holder
+		s.holder, s.isInherited = holder, false
 	}
 }
 
@@ -67,21 +73,25 @@ type whoFields struct {
 }
 
 func (w who) fields(metadata map[string]string) whoFields {
+	user, host := userAndHost()
 	if w.holder == "" {
+		if w.hasCredential {
+			user = ""
+		}
 		if w.owner == "" {
-			w.owner = fmt.Sprintf("%s:%d", userAtHost(), os.Getpid())
+			w.owner = fmt.Sprintf("%s@%s:%d", user, host, os.Getpid())
 		}
 		return whoFields{Owner: w.owner, Metadata: metadata}
 	}
-	all := map[string]string{"host": userAtHost()}
+	all := map[string]string{"host": user + "@" + host}
 	for key, value := range metadata {
 		all[key] = value
 	}
 	return whoFields{Owner: w.owner, As: w.holder, Inside: !w.isKept, Held: w.isHeld, Metadata: all}
 }
 
-func userAtHost() string {
-	user := os.Getenv("USER")
+func userAndHost() (user, host string) {
+	user = os.Getenv("USER")
 	if user == "" {
 		user = os.Getenv("USERNAME")
 	}
@@ -92,5 +102,5 @@ func userAtHost() string {
 	if err != nil {
 		host = "unknown"
 	}
-	return user + "@" + host
+	return user, host
 }

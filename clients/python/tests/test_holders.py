@@ -20,12 +20,14 @@ class Requests(unittest.TestCase):
     """What a node receives."""
 
     def setUp(self) -> None:
-        self.node = Node(lambda heard: Reply(200, {**lease(), "released": True}))
+        holder = {"leases": [lease(), {"lock": "c", "freeze": "c"}], "waiting": [{"lock": "b"}]}
+        grant = {**lease(), "released": True}
+        self.node = Node(lambda heard: Reply(200, holder if heard.method == "GET" else grant))
         self.addCleanup(self.node.stop)
 
-    def sent(self, variables: dict[str, str], **options) -> dict:
+    def sent(self, variables: dict[str, str], lock: str = "a", **options) -> dict:
         with mock.patch.dict(os.environ, variables):
-            with Client(self.node.endpoint).lock("a", **options):
+            with Client(self.node.endpoint).lock(lock, **options):
                 body = self.node.asked("POST", "/locks/")[-1].body
         return {name: body[name] for name in ("as", "inside", "held", "owner") if name in body}
 
@@ -38,6 +40,14 @@ class Requests(unittest.TestCase):
         found = self.sent(both, holder="b", owner="ben")
         self.assertEqual(found, {"as": "b", "inside": True, "owner": "ben"})
         self.assertEqual(list(self.sent({"OARLOCK_AS": "", "OARLOCK_OWNER": ""})), ["owner"])
+
+    def test_an_inherited_name_counts_only_for_locks_of_its_holder(self) -> None:
+        named = [lock for lock in "abcd" if "as" in self.sent({"OARLOCK_AS": "run 7"}, lock)]
+        self.assertEqual(named, ["a", "b"])
+
+    def test_with_a_credential_the_default_owner_leaves_the_name_to_the_node(self) -> None:
+        self.assertRegex(self.sent({"OARLOCK_ACCESS_TOKEN": "oarkey1-a"})["owner"], r"^@.+:\d+$")
+        self.assertRegex(self.sent({"USER": "anna"})["owner"], r"^anna@.+:\d+$")
 
     def test_bad_arguments_are_refused_before_anything_is_sent(self) -> None:
         client = Client(self.node.endpoint)
@@ -99,6 +109,15 @@ class Pipelines(WithCluster):
         self.assertEqual((state["ttl_ms"], state["leases"][0]["token"]), (600_000, grant["token"]))
         self.assertEqual([self.holder.release(), self.holder.release()], [[self.name], []])
         self.assertFalse(self.client.inspect(self.name)["held"])
+
+    def test_an_inherited_name_joins_its_holder_and_shares_no_other_lock(self) -> None:
+        with mock.patch.dict(os.environ, OARLOCK_AS=self.holder.name):
+            client = Client(self.endpoints, timeout=60)
+        with client.lock(self.name):
+            self.assertRaises(LockHeld, client.lock(self.name).acquire)
+        grant = client.holder().acquire(self.name, 900)
+        with client.locks([self.name, self.name + "/more"]) as locks:
+            self.assertEqual(locks.tokens[self.name], grant["token"])
 
     def test_a_later_job_learns_that_the_holder_has_expired(self) -> None:
         self.holder.acquire(self.name, 0.1)

@@ -1,14 +1,16 @@
 // The calls of a program.
 
-import { LockHeld } from "./errors.js";
+import { LockHeld, NotHeld } from "./errors.js";
 import { NamedHolder } from "./holder.js";
 import { Lock } from "./lock.js";
 import { acquire, placeOf } from "./locking.js";
 import { Nodes } from "./nodes.js";
 import {
   checkFields,
+  claimsOf,
   forceRelease,
   holderName,
+  holderState,
   inspection,
   milliseconds,
   oncePer,
@@ -39,10 +41,12 @@ export class Client {
   constructor(options = {}) {
     checkFields(options, OPTIONS, "the options of a client");
     this.#timeout = milliseconds(options.timeout ?? 15, "timeout", 0.001, 86_400);
-    this.#nodes = new Nodes(readSettings(options, process.env));
+    const settings = readSettings(options, process.env);
+    this.#nodes = new Nodes(settings);
     this.#who = {
       owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
       as: clean(process.env.OARLOCK_AS ?? "") || undefined,
+      hasCredential: (settings.token ?? settings.source.cert) !== undefined,
     };
   }
 
@@ -75,7 +79,7 @@ export class Client {
    * @param {LockOptions} [options]
    */
   async acquire(name, options = {}) {
-    return await this.#acquire(wishOfOne(name, options, this.#who), options);
+    return await this.#acquire((who) => wishOfOne(name, options, who), options);
   }
 
   /**
@@ -83,7 +87,8 @@ export class Client {
    * @param {AcquireOptions} [options]
    */
   async acquireAll(names, options = {}) {
-    return await this.#acquire(wishOfSeveral(names, options, this.#who), options);
+    const claims = claimsOf(names);
+    return await this.#acquire((who) => wishOfSeveral(claims, options, who), options);
   }
 
   /**
@@ -157,10 +162,34 @@ export class Client {
   }
 
   /**
-   * @param {Wish} wish
+   * Returns whether a holder has one of the locks, or waits for it. Only then an inherited name
+   * counts: tasks that used it for other locks would share them.
+   * @param {string} as
+   * @param {string[]} locks
+   */
+  async #canJoin(as, locks) {
+    try {
+      const { data } = await this.#nodes.ask(holderState(as), this.#timeout);
+      return [...data.leases, ...data.waiting].some((it) => !it.freeze && locks.includes(it.lock));
+    } catch (error) {
+      if (error instanceof NotHeld) {
+        return false;
+      }
+      throw error;
+    }
+  }
+
+  /**
+   * @param {(usual: import("./who.js").Who) => Wish} wishOf
    * @param {AcquireOptions} options
    */
-  async #acquire(wish, { signal, onWait }) {
+  async #acquire(wishOf, options) {
+    let wish = wishOf(this.#who);
+    const { as, held, isInherited } = wish.who;
+    if (as !== undefined && isInherited && !held && !await this.#canJoin(as, wish.locks)) {
+      wish = wishOf({ ...this.#who, as: undefined });
+    }
+    const { signal, onWait } = options;
     const holding = await acquire(this.#nodes, wish, this.#timeout, signal, (event) => {
       return onWait?.(placeOf(event));
     });

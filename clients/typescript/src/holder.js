@@ -60,10 +60,9 @@ export class NamedHolder {
   /** @param {string} [lock] */
   async release(lock) {
     const { data } = await this.#nodes.ask(holderRelease(this.name, lock), this.#timeout);
-    /** @type {{ lock?: string }[]} */
+    /** @type {import("./index.js").Grant[]} */
     const ended = data.released;
-    // A freeze has no lock, and several leases may have the same.
-    return [...new Set(ended.flatMap((one) => one.lock ?? []))].sort();
+    return [...new Set(ended.filter((one) => !one.freeze).map((one) => one.lock))].sort();
   }
 
   /**

@@ -53,8 +53,9 @@ export interface AcquireOptions {
    */
   wait?: number | undefined;
   /**
-   * The name of a holder, by default `OARLOCK_AS`; `false` for none. If that holder has the lock,
-   * this one shares its token at once, and a release leaves the holder its lock.
+   * The name of a holder. If it has the lock, this one shares its token at once, and a release
+   * leaves the holder its lock. The default is `OARLOCK_AS`, for locks that this holder has or waits
+   * for; `false` turns that off.
    */
   as?: string | false | undefined;
   /** Throws `NotHeld` unless that holder has the lock already. */
@@ -240,13 +241,15 @@ export interface NamedHolder {
 export interface Grant {
   lock: string;
   token: number;
+  /** What is frozen, if the holder holds a freeze instead of a lock. */
+  freeze?: string;
 }
 
 /** What a named holder has, as the HTTP API writes it. The times are `null` if it has no TTL. */
 export interface HolderState {
   ttl_ms: number | null;
   remaining_ms: number | null;
-  leases: (Grant | { freeze: string; lock?: undefined; token: number })[];
+  leases: Grant[];
   waiting: { lock: string; position: number }[];
 }
 

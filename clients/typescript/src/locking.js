@@ -113,7 +113,7 @@ class Asking {
       if (event.lease_id) {
         this.#places.set(event.lock, event.lease_id);
       }
-      if (this.#places.size === this.#wish.count) {
+      if (this.#places.size === this.#wish.locks.length) {
         this.#known();
       }
       hear(event);

@@ -20,7 +20,8 @@ import { whoFields } from "./who.js";
 /**
  * @typedef {object} Wish Locks that a client wants, and on which terms. Durations are milliseconds.
  * @property {string} names For messages.
- * @property {number} count
+ * @property {string[]} locks Their names.
+ * @property {Who} who
  * @property {number} ttl
  * @property {number} wait
  * @property {number | undefined} maxHold
@@ -224,7 +225,7 @@ function whoOf({ owner, as, held = false }, usual) {
     throw new RangeError("held needs the name of a holder: pass as, or set OARLOCK_AS");
   }
   const shownOwner = owner === undefined ? usual.owner : text(owner, "owner");
-  return { ...usual, owner: shownOwner, as: name, held };
+  return { ...usual, owner: shownOwner, as: name, held, isInherited: as === undefined };
 }
 
 /**
@@ -250,13 +251,15 @@ function acquireFields(options, usual) {
   const lives = usual.isKept
     ? holderTtl(options.ttl)
     : Math.max(milliseconds(ttl, "ttl", TTL.least, TTL.most), TTL_KEPT_LEAST * 1000);
+  const who = whoOf(options, usual);
   return {
+    who,
     ttl: lives,
     wait: milliseconds(wait, "wait", 0, Infinity),
     maxHold: /** @type {number | undefined} */ (asked.max_hold_ms),
     body: {
       ...asked,
-      ...whoFields(whoOf(options, usual), {
+      ...whoFields(who, {
         ...metadata,
         ...(reason === undefined ? {} : { reason: text(reason, "reason") }),
       }),
@@ -282,22 +285,30 @@ export function wishOfOne(name, options, usual = {}) {
     expects: "lease_id",
     body: { ...body, ...claimFields(options) },
   };
-  return { names: `\`${name}\``, count: 1, ...rest, request };
+  return { names: `\`${name}\``, locks: [name], ...rest, request };
+}
+
+/**
+ * Returns what several locks are asked for by, as a list that can be read again.
+ * @param {Iterable<string | Claim>} names
+ */
+export function claimsOf(names) {
+  if (typeof names === "string" || typeof names?.[Symbol.iterator] !== "function") {
+    throw new TypeError(`several locks are a list of names, not ${shown(names)}`);
+  }
+  return [...names];
 }
 
 /**
  * Checks the names and terms of several locks.
- * @param {Iterable<string | Claim>} names
+ * @param {(string | Claim)[]} names
  * @param {AcquireOptions} options
  * @param {Who} usual Who asks, unless the options say otherwise.
  * @returns {Wish}
  */
 export function wishOfSeveral(names, options, usual) {
-  if (typeof names === "string" || typeof names?.[Symbol.iterator] !== "function") {
-    throw new TypeError(`several locks are a list of names, not ${shown(names)}`);
-  }
   checkFields(options, [...ACQUIRE_FIELDS, "as"], "the options of several locks");
-  const locks = Array.from(names, (one) => {
+  const locks = names.map((one) => {
     const claim = typeof one === "string" ? { name: one } : one;
     checkFields(claim, ["name", ...CLAIM_FIELDS], "the fields of a claim");
     return { name: lockName(claim.name), ...claimFields(claim) };
@@ -313,7 +324,7 @@ export function wishOfSeveral(names, options, usual) {
     body: { ...body, locks },
   };
   const shownNames = locks.map((lock) => `\`${lock.name}\``).join(", ");
-  return { names: shownNames, count: locks.length, ...rest, request };
+  return { names: shownNames, locks: locks.map(({ name }) => name), ...rest, request };
 }
 
 /**
@@ -340,6 +351,15 @@ export function identified({ request }) {
     ...request,
     body: { ...request.body, request_id: randomUUID({ disableEntropyCache: true }) },
   };
+}
+
+/**
+ * Returns the request for what a named holder has.
+ * @param {string} as
+ * @returns {Request}
+ */
+export function holderState(as) {
+  return { method: "GET", path: `/v1/holders?${encoded({ as })}`, expects: "leases" };
 }
 
 /**

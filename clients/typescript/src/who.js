@@ -11,6 +11,9 @@ import { hostname } from "node:os";
  * @property {string | undefined} [as] The name of a holder.
  * @property {boolean} [held] Whether the request fails unless the holder has the locks already.
  * @property {boolean} [isKept] Whether the lease belongs to the holder and outlives this process.
+ * @property {boolean} [isInherited] Whether the name comes from `OARLOCK_AS`, and not the program.
+ * @property {boolean} [hasCredential] Whether the client has an access token or a certificate, whose
+ *   name nodes put before the `@` of the default owner.
  */
 
 /** The key of the metadata under which nodes keep the name of a holder. */
@@ -21,17 +24,20 @@ const NAME_KEY = "oarlock.as";
  * @param {Who} who
  * @param {Record<string, string>} metadata
  */
-export function whoFields({ owner, as, held, isKept }, metadata) {
-  const host = `${process.env.USER || process.env.USERNAME || "oarlock"}@${hostname()}`;
+export function whoFields({ owner, as, held, isKept, hasCredential }, metadata) {
+  const user = process.env.USER || process.env.USERNAME || "oarlock";
   if (as === undefined) {
-    return { owner: owner ?? `${host}:${process.pid}`, metadata };
+    return {
+      owner: owner ?? `${hasCredential ? "" : user}@${hostname()}:${process.pid}`,
+      metadata,
+    };
   }
   return {
     as,
     owner,
     inside: isKept ? undefined : true,
     held: held || undefined,
-    metadata: { host, ...metadata },
+    metadata: { host: `${user}@${hostname()}`, ...metadata },
   };
 }
 

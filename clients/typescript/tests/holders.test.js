@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { repeat } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { events, lease, problem, start } from "./mock-node.js";
+import { events, healthy, lease, problem, start } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
@@ -20,13 +20,39 @@ function pipeline() {
   return { client, name, holder: client.holder(`run ${name}`) };
 }
 
-test("an option wins over its variable", async (t) => {
+/** Returns a client that was made while these variables were set. */
+function clientWith(variables, endpoints) {
+  Object.assign(process.env, variables);
+  const client = new Client({ endpoints, timeout: 60 });
+  Object.keys(variables).forEach((name) => delete process.env[name]);
+  return client;
+}
+
+/** Grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`. */
+function withHolder(heard) {
+  const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
+  return heard.method === "GET" ? { status: 200, body } : healthy(heard);
+}
+
+test("an inherited name counts only for locks of its holder", async (t) => {
+  const node = await start(t, withHolder);
+  for (const lock of "abcd") {
+    await clientWith({ OARLOCK_AS: "run 7" }, node.endpoint).lock(lock, nothing);
+  }
+  const names = node.asked("POST", "/locks/").map(({ body }) => body.as);
+  assert.deepEqual(names, ["run 7", "run 7", undefined, undefined]);
+});
+
+test("with a credential the default owner leaves the name to the node", async (t) => {
   const node = await start(t);
+  await clientWith({ OARLOCK_ACCESS_TOKEN: "oarkey1-a" }, node.endpoint).lock("a", nothing);
+  assert.match(node.heard[0].body.owner, /^@.+:\d+$/);
+});
+
+test("an option wins over its variable", async (t) => {
+  const node = await start(t, withHolder);
   const sent = async (OARLOCK_AS, OARLOCK_OWNER, options) => {
-    Object.assign(process.env, { OARLOCK_AS, OARLOCK_OWNER });
-    const client = new Client({ endpoints: node.endpoint });
-    delete process.env.OARLOCK_AS;
-    delete process.env.OARLOCK_OWNER;
+    const client = clientWith({ OARLOCK_AS, OARLOCK_OWNER }, node.endpoint);
     await client.lock("a", options, nothing);
     const fields = Object.entries(node.asked("POST", "/locks/a").at(-1).body);
     return Object.fromEntries(fields.filter(([name]) => /^(as|inside|held|owner)$/.test(name)));
@@ -98,6 +124,15 @@ test("jobs go on under one lock, and the last releases it", needsCluster, async 
   assert.deepEqual([state.ttl_ms, state.leases[0].token], [600_000, token]);
   assert.deepEqual([await holder.release(), await holder.release()], [[name], []]);
   await client.lock(name, nothing);
+});
+
+test("an inherited name joins its holder, and shares no other lock", needsCluster, async () => {
+  const { name, holder } = pipeline();
+  const client = clientWith({ OARLOCK_AS: holder.name }, endpoints);
+  await client.lock(name, () => assert.rejects(client.acquire(name), { name: "LockHeld" }));
+  const { token } = await client.holder().acquire(name, { ttl: 900 });
+  const names = [name, `${name}/more`].values();
+  assert.equal(await client.locks(names, (locks) => locks.tokens[name]), token);
 });
 
 test("a later job learns that the holder has expired", needsCluster, async () => {

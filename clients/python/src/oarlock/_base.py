@@ -49,7 +49,13 @@ class BaseClient:
     def _who(self, owner: str | None, holder: str | Literal[False] | None, held: bool) -> Who:
         """Returns who asks. An argument wins over its variable."""
         name = self._holder if holder is None else holder
-        return Who(self._owner if owner is None else owner, None if name is False else name, held)
+        return Who(
+            owner=self._owner if owner is None else owner,
+            holder=None if name is False else name,
+            held=held,
+            is_inherited=holder is None and name is not None,
+            has_credential=bool(self._settings.token or self._settings.source.cert),
+        )
 
     def _holder_name(self, name: str | None) -> str:
         name = self._holder if name is None else name

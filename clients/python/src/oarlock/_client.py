@@ -94,8 +94,9 @@ class Client(BaseClient):
             `math.inf` waits without an end.
         shared: share the lock with other shared holders.
         permits, limit: take so many of so many permits, as of a semaphore.
-        holder: the name of a holder, by default `OARLOCK_AS`; `False` for none. If that holder has
-            the lock, this one shares its token at once, and a release leaves the holder its lock.
+        holder: the name of a holder. If it has the lock, this one shares its token at once, and a
+            release leaves the holder its lock. The default is `OARLOCK_AS`, for locks that this
+            holder has or waits for; `False` turns that off.
         held: raise `NotHeld` unless that holder has the lock already.
         owner, metadata: what others see of the holder.
         lock_delay: how long the lock stays closed if this holder is lost instead of releasing it.

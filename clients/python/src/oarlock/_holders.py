@@ -61,7 +61,7 @@ def release(holder: str, lock: str | None) -> Request:
 
 def released(answer: Answer) -> list[str]:
     """Returns the names of the locks that a release ended, without those of freezes."""
-    return sorted({it["lock"] for it in answer.data["released"] if it.get("lock")})
+    return sorted({it["lock"] for it in answer.data["released"] if "freeze" not in it})
 
 
 def _body(holder: str, lock: str | None) -> dict[str, Any]:

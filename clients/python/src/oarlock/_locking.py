@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Coroutine, Iterable
+from dataclasses import replace
 from typing import Any, Callable
 
-from ._errors import LockHeld, LockLost, OarlockError, Refused, UnknownOutcome, WaitTimeout
+from ._errors import LockHeld, LockLost, NotHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout
 from ._holding import Holding, leases_of
 from ._log import warn
 from ._nodes import Nodes
-from ._requests import WAIT_ONCE_MOST, Request, Wish
+from ._requests import WAIT_ONCE_MOST, Request, Wish, holder_state
 
 #: For how long a cancelled call waits until nothing of it is left behind.
 CLEANUP_SECONDS_MAX = 3.0
@@ -34,6 +35,8 @@ Hear = Callable[[dict[str, Any]], None]
 async def acquire(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Holding:
     """Takes the locks, or waits for them as long as the wish says."""
     began, waits = time.monotonic(), False
+    if wish.who.is_inherited and not wish.who.held and not await _can_join(nodes, wish, timeout):
+        wish = replace(wish, who=replace(wish.who, holder=None))
     while True:
         left = began + wish.wait - time.monotonic()
         wait = min(max(left, 0.001), WAIT_ONCE_MOST) if waits else 0
@@ -50,6 +53,19 @@ async def acquire(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Holdi
                 message = f"{wish.names}: the place in the queue was lost; try again"
                 raise WaitTimeout(message, refused.problem) from refused
             warn("%s: the place in the queue was lost; asking anew", wish.names)
+
+
+async def _can_join(nodes: Nodes, wish: Wish, timeout: float) -> bool:
+    """Whether the holder has one of the locks, or waits for it.
+
+    Only then an inherited name counts: threads that used it for other locks would share them.
+    """
+    try:
+        state = (await nodes.ask(holder_state(str(wish.who.holder)), timeout)).data
+    except NotHeld:
+        return False
+    locks = {it["lock"] for it in state["leases"] + state["waiting"] if "freeze" not in it}
+    return any(claim.name in locks for claim in wish.claims)
 
 
 def may_ask_anew(refused: Refused) -> bool:

@@ -229,6 +229,11 @@ def inspect(name: str, stale: bool) -> Request:
     return Request("GET", lock_path(name) + ("?consistency=stale" if stale else ""), "lock")
 
 
+def holder_state(name: str) -> Request:
+    """Returns the request for what a named holder has."""
+    return Request("GET", "/v1/holders?as=" + quote(name, safe=""), "leases")
+
+
 def page(prefix: str, cursor: str | None) -> Request:
     """Returns the request for a page of the locks whose names begin with `prefix`."""
     _text(prefix, "prefix")

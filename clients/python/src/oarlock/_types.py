@@ -66,7 +66,7 @@ class HolderState(TypedDict):
 
     ttl_ms: int | None
     remaining_ms: int | None
-    #: A freeze of the holder has `freeze` in place of `lock`.
+    #: A freeze of the holder has the key `freeze`, too.
     leases: list[Grant]
     waiting: list[Waiting]
 

@@ -26,20 +26,25 @@ class Who:
     held: bool = False
     #: Whether the lease belongs to the holder and outlives this process.
     is_kept: bool = False
+    #: Whether the name comes from `OARLOCK_AS`, and not from the program.
+    is_inherited: bool = False
+    #: Whether the client has an access token or a certificate, whose name nodes put before the `@`.
+    has_credential: bool = False
 
     def fields(self, metadata: Mapping[str, str]) -> dict[str, Any]:
         """Returns the fields that the API has for this, with the metadata."""
         user = os.environ.get("USER") or os.environ.get("USERNAME") or "oarlock"
-        host = f"{user}@{socket.gethostname()}"
+        host = socket.gethostname()
         if self.holder is None:
-            owner = f"{host}:{os.getpid()}" if self.owner is None else self.owner
+            process = f"{'' if self.has_credential else user}@{host}:{os.getpid()}"
+            owner = process if self.owner is None else self.owner
             return {"owner": owner, "metadata": dict(metadata)}
         found = {
             "as": self.holder,
             "owner": self.owner,
             "inside": None if self.is_kept else True,
             "held": self.held or None,
-            "metadata": {"host": host, **metadata},
+            "metadata": {"host": f"{user}@{host}", **metadata},
         }
         return {name: value for name, value in found.items() if value is not None}
 
