@@ -175,7 +175,11 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 		return err
 	}
 	body["as"] = h.name
-	return h.client.call(ctx, newRequest("POST", "/v1/holders/"+verb, expects, body), into)
+	request := newRequest("POST", "/v1/holders/"+verb, expects, body)
+	// A late copy could undo a newer TTL, or end a lock that the next job took under the same name.
+	_, setsTTL := body["ttl_ms"]
+	request.once = setsTTL || verb == "release"
+	return h.client.call(ctx, request, into)
 }
 
 // settleInheritedName drops the name of OARLOCK_AS from a request, unless that holder has one of the

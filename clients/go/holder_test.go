@@ -123,6 +123,18 @@ func TestCancelledAcquireOfAHolderReleasesNothing(t *testing.T) {
 	}
 }
 
+func TestReleaseAndNewTTLAreSentOnce(t *testing.T) {
+	node := newNode(t, func(*received) reply { return cut })
+	holder := newClient(t, node.endpoint).Holder("b")
+	_, err := holder.ReleaseAll(ctx)
+	wants(t, err, ErrUnknown, "lost")
+	_, err = holder.Renew(ctx, Renewal{TTL: time.Hour})
+	wants(t, err, ErrUnknown, "lost")
+	if count := len(node.asked("POST", "")); count != 2 {
+		t.Fatal(count, "requests")
+	}
+}
+
 func TestRefusalNamesHolders(t *testing.T) {
 	named := fields{nameKey: "b"}
 	holders := []fields{{"owner": "b", "metadata": named}, {"owner": "ben", "metadata": named}, {"owner": "c"}}

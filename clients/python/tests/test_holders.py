@@ -9,9 +9,18 @@ import unittest
 from unittest import mock
 
 from cluster import WithCluster
-from mock_node import Node, Reply, events, lease, problem
+from mock_node import CUT, Node, Reply, events, lease, problem
 
-from oarlock import AsyncClient, Client, LockHeld, LockLost, NotHeld, Refused, _holders
+from oarlock import (
+    AsyncClient,
+    Client,
+    LockHeld,
+    LockLost,
+    NotHeld,
+    Refused,
+    UnknownOutcome,
+    _holders,
+)
 
 QUEUED = events(("queued", {"lock": "a", "lease_id": "2e" * 16, "position": 1}), then="hang")
 
@@ -79,6 +88,13 @@ class Requests(unittest.TestCase):
                 "a", 60, wait=60, on_wait=lambda _: 1 / 0
             )
         self.assertEqual(self.node.asked("DELETE", ""), [])
+
+    def test_a_release_and_a_new_ttl_are_sent_once(self) -> None:
+        self.node.answer = lambda _: CUT
+        holder = Client(self.node.endpoint).holder("b")
+        self.assertRaises(UnknownOutcome, holder.release)
+        self.assertRaises(UnknownOutcome, holder.renew, ttl=60)
+        self.assertEqual(len(self.node.heard), 2)
 
     def test_a_refusal_names_holders(self) -> None:
         named = [{"owner": owner, "metadata": {"oarlock.as": "b"}} for owner in ("b", "ben")]

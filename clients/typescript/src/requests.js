@@ -372,7 +372,9 @@ export function holderRenewal(as, options) {
   checkFields(options, ["lock", "ttl"], "the options of a renewal");
   const lock = options.lock === undefined ? undefined : lockName(options.lock);
   const body = { as, lock, ttl_ms: options.ttl === undefined ? undefined : holderTtl(options.ttl) };
-  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body };
+  // A late copy could undo a newer TTL.
+  const isOnce = options.ttl !== undefined;
+  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body, isOnce };
 }
 
 /**
@@ -383,7 +385,8 @@ export function holderRenewal(as, options) {
  */
 export function holderRelease(as, lock) {
   const body = { as, lock: lock === undefined ? undefined : lockName(lock) };
-  return { method: "POST", path: "/v1/holders/release", expects: "released", body };
+  // A late copy could end a lock that the next job took under the same name.
+  return { method: "POST", path: "/v1/holders/release", expects: "released", body, isOnce: true };
 }
 
 /**

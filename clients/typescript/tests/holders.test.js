@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { repeat } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { events, healthy, lease, problem, start } from "./mock-node.js";
+import { CUT, events, healthy, lease, problem, start } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
@@ -103,6 +103,14 @@ test("an acquire of a holder that is given up releases nothing", async (t) => {
   const options = { ttl: 60, wait: 60, signal: stop.signal, onWait };
   await assert.rejects(holder.acquire("a", options), /given up/);
   assert.deepEqual(node.asked("DELETE", ""), []);
+});
+
+test("a release and a new TTL are sent once", async (t) => {
+  const node = await start(t, () => CUT);
+  const holder = new Client({ endpoints: node.endpoint }).holder("b");
+  await assert.rejects(holder.release(), { name: "UnknownOutcome" });
+  await assert.rejects(holder.renew({ ttl: 60 }), { name: "UnknownOutcome" });
+  assert.equal(node.heard.length, 2);
 });
 
 test("a refusal names holders", async (t) => {

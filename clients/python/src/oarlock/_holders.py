@@ -51,12 +51,14 @@ def renewal(holder: str, ttl: Duration | None, lock: str | None) -> Request:
     body = _body(holder, lock)
     if ttl is not None:
         body["ttl_ms"] = ttl_field(holder_ttl(ttl))
-    return Request("POST", "/v1/holders/renew", "leases", body)
+    # A late copy could undo a newer TTL.
+    return Request("POST", "/v1/holders/renew", "leases", body, repeatable=ttl is None)
 
 
 def release(holder: str, lock: str | None) -> Request:
     """Returns the request that releases one lock of a holder, or all of them."""
-    return Request("POST", "/v1/holders/release", "released", _body(holder, lock))
+    # A late copy could end a lock that the next job took under the same name.
+    return Request("POST", "/v1/holders/release", "released", _body(holder, lock), repeatable=False)
 
 
 def released(answer: Answer) -> list[str]:
