@@ -24,7 +24,7 @@ var freshParts = []float64{0.9, 0.5, 0.25}
 var howEnded = map[string]string{
 	"forced":      "it was taken away by force",
 	"expired":     "it was not renewed in time",
-	"released":    "it was released by its lease id",
+	"released":    "it was released by its lease id or the name of its holder",
 	"handed-over": "it was handed over",
 }
 

@@ -56,7 +56,10 @@ func TestInheritedNameJoinsItsHolderAndSharesNoOtherLock(t *testing.T) {
 func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())
-	if _, err := holder.Acquire(ctx, t.Name(), 100*time.Millisecond); err != nil {
+	if _, err := holder.Acquire(ctx, t.Name(), time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := holder.Renew(ctx, oarlock.Renewal{TTL: 100 * time.Millisecond}); err != nil {
 		t.Fatal(err)
 	}
 	take(t, client, oarlock.Wait(time.Minute), oarlock.Owner("ben"))
@@ -73,9 +76,13 @@ func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
 func TestReleaseByNameEndsTheWorkUnderTheLock(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())
-	lock := take(t, client, oarlock.As(holder.Name()))
+	lock := take(t, client, oarlock.As(holder.Name()), oarlock.TTL(15*time.Second))
 	if ended, err := holder.Release(ctx, t.Name()); err != nil || !ended {
 		t.Fatal(ended, err)
+	}
+	select {
+	case <-lock.Context().Done():
+	case <-time.After(time.Minute):
 	}
 	if err := lock.Release(ctx); !errors.Is(err, oarlock.ErrLost) {
 		t.Fatal(err)

@@ -136,7 +136,8 @@ class Pipelines(WithCluster):
             self.assertEqual(locks.tokens[self.name], grant["token"])
 
     def test_a_later_job_learns_that_the_holder_has_expired(self) -> None:
-        self.holder.acquire(self.name, 0.1)
+        self.holder.acquire(self.name, 900)
+        self.holder.renew(ttl=0.1)
         with self.client.lock(self.name, wait=60, owner="ben"):
             self.assertRaises(NotHeld, self.holder.renew)
             with self.assertRaises(NotHeld) as refused:
@@ -144,8 +145,10 @@ class Pipelines(WithCluster):
         self.assertEqual(refused.exception.owners, ["ben"])
 
     def test_a_release_by_name_ends_the_work_under_the_lock(self) -> None:
-        with self.assertRaises(LockLost), self.client.lock(self.name, holder=self.holder.name):
-            self.assertEqual(self.holder.release(self.name), [self.name])
+        lock = self.client.lock(self.name, holder=self.holder.name, ttl=15).acquire()
+        self.holder.release(self.name)
+        self.assertTrue(lock.lost.wait(60))
+        self.assertRaises(LockLost, lock.release)
 
     def test_a_release_by_name_ends_a_wait(self) -> None:
         def give_up(_place) -> None:

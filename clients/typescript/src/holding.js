@@ -49,7 +49,7 @@ const FINAL = ["lease-gone", "lease-unknown"];
 const HOW = new Map([
   ["forced", "it was taken away by force"],
   ["expired", "it was not renewed in time"],
-  ["released", "it was released by its lease id"],
+  ["released", "it was released by its lease id or the name of its holder"],
   ["handed-over", "it was handed over"],
 ]);
 

@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { repeat } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { CUT, events, healthy, lease, problem, start } from "./mock-node.js";
+import { CUT, events, eventually, healthy, lease, problem, start } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
@@ -145,7 +145,8 @@ test("an inherited name joins its holder, and shares no other lock", needsCluste
 
 test("a later job learns that the holder has expired", needsCluster, async () => {
   const { client, name, holder } = pipeline();
-  await holder.acquire(name, { ttl: 0.1 });
+  await holder.acquire(name, { ttl: 900 });
+  await holder.renew({ ttl: 0.1 });
   await client.lock(name, { wait: 60, owner: "ben" }, async () => {
     await assert.rejects(holder.renew(), NotHeld);
     const goesOn = client.acquire(name, { as: holder.name, held: true });
@@ -155,10 +156,10 @@ test("a later job learns that the holder has expired", needsCluster, async () =>
 
 test("a release by name ends the work under the lock", needsCluster, async () => {
   const { client, name, holder } = pipeline();
-  await assert.rejects(
-    client.lock(name, { as: holder.name }, () => holder.release(name)),
-    LockLost,
-  );
+  const lock = await client.acquire(name, { as: holder.name, ttl: 15 });
+  await holder.release(name);
+  await eventually("the loss", () => lock.lost);
+  await assert.rejects(lock.release(), LockLost);
 });
 
 test("a release by name ends a wait", needsCluster, async () => {

@@ -54,7 +54,7 @@ _GONE = ("lease-gone", "lease-unknown")
 _HOW = {
     "forced": "it was taken away by force",
     "expired": "it was not renewed in time",
-    "released": "it was released by its lease id",
+    "released": "it was released by its lease id or the name of its holder",
     "handed-over": "it was handed over",
 }
 
