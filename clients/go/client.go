@@ -36,7 +36,7 @@ func New(options Options) (*Client, error) {
 		owner:         clean(os.Getenv("OARLOCK_OWNER")),
 		holder:        clean(os.Getenv("OARLOCK_AS")),
 		isInherited:   true,
-		hasCredential: settings.token != "" || settings.tls != nil && len(settings.tls.Certificates) > 0,
+		hasFixedToken: settings.token != "" && settings.tokenPath == "",
 	}
 	client.nodes = newNodes(settings, client.warn)
 	if client.timeout < 0 {

@@ -29,7 +29,7 @@ func TestInheritedNameCountsOnlyForLocksOfItsHolder(t *testing.T) {
 	}
 }
 
-func TestWithACredentialTheDefaultOwnerLeavesTheNameToTheNode(t *testing.T) {
+func TestWithAFixedTokenTheDefaultOwnerLeavesTheNameToTheNode(t *testing.T) {
 	t.Setenv("USER", "anna")
 	for token, want := range map[string]string{"": "anna@", "oarkey1-a": "@"} {
 		t.Setenv("OARLOCK_ACCESS_TOKEN", token)

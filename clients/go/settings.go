@@ -51,8 +51,10 @@ type settings struct {
 	// identity is the first one of the client.
 	*identity
 	// read returns the one that the files hold now.
-	read     func() (*identity, error)
-	insecure bool
+	read func() (*identity, error)
+	// tokenPath is the file of the access token, if it comes from one.
+	tokenPath string
+	insecure  bool
 	// isLoopback says whether an address is of this machine.
 	isLoopback func(net.IP) bool
 	// lookUp returns the addresses of a name.
@@ -107,6 +109,7 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 	if clean(tokenText) == "" {
 		tokenText, tokenPath = variable("OARLOCK_ACCESS_TOKEN"), clean(variable("OARLOCK_TOKEN_FILE"))
 	}
+	found.tokenPath = tokenPath
 	found.read = func() (*identity, error) { return readIdentity(tokenText, tokenPath, ca, cert, key) }
 	var err error
 	if found.identity, err = found.read(); err != nil {

@@ -18,9 +18,9 @@ type who struct {
 	isKept bool
 	// isInherited says that the name comes from OARLOCK_AS, and not from the program.
 	isInherited bool
-	// hasCredential says that the client has an access token or a certificate, whose name nodes put
-	// before the "@" of the default owner.
-	hasCredential bool
+	// hasFixedToken says that the client has an access token that no file can replace. Nodes put its
+	// name before the "@" of the default owner, and all repeats of a request need the same owner.
+	hasFixedToken bool
 }
 
 // Owner is the holder that others see. The default is OARLOCK_OWNER, the name of the holder, or
@@ -75,7 +75,7 @@ type whoFields struct {
 func (w who) fields(metadata map[string]string) whoFields {
 	user, host := userAndHost()
 	if w.holder == "" {
-		if w.hasCredential {
+		if w.hasFixedToken {
 			user = ""
 		}
 		if w.owner == "" {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import tempfile
 import unittest
 from unittest import mock
 
@@ -54,9 +55,12 @@ class Requests(unittest.TestCase):
         named = [lock for lock in "abcd" if "as" in self.sent({"OARLOCK_AS": "run 7"}, lock)]
         self.assertEqual(named, ["a", "b"])
 
-    def test_with_a_credential_the_default_owner_leaves_the_name_to_the_node(self) -> None:
+    def test_with_a_fixed_token_the_default_owner_leaves_the_name_to_the_node(self) -> None:
         self.assertRegex(self.sent({"OARLOCK_ACCESS_TOKEN": "oarkey1-a"})["owner"], r"^@.+:\d+$")
-        self.assertRegex(self.sent({"USER": "anna"})["owner"], r"^anna@.+:\d+$")
+        with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+            print("oarkey1-a", file=file)
+            owner = self.sent({"USER": "anna", "OARLOCK_TOKEN_FILE": file.name})["owner"]
+        self.assertRegex(owner, r"^anna@.+:\d+$")
 
     def test_bad_arguments_are_refused_before_anything_is_sent(self) -> None:
         client = Client(self.node.endpoint)

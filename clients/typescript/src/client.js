@@ -46,7 +46,7 @@ export class Client {
     this.#who = {
       owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
       as: clean(process.env.OARLOCK_AS ?? "") || undefined,
-      hasCredential: (settings.token ?? settings.source.cert) !== undefined,
+      hasFixedToken: settings.token !== undefined && settings.source.tokenFile === undefined,
     };
   }
 

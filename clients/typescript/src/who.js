@@ -12,8 +12,9 @@ import { hostname } from "node:os";
  * @property {boolean} [held] Whether the request fails unless the holder has the locks already.
  * @property {boolean} [isKept] Whether the lease belongs to the holder and outlives this process.
  * @property {boolean} [isInherited] Whether the name comes from `OARLOCK_AS`, and not the program.
- * @property {boolean} [hasCredential] Whether the client has an access token or a certificate, whose
- *   name nodes put before the `@` of the default owner.
+ * @property {boolean} [hasFixedToken] Whether the client has an access token that no file can
+ *   replace. Nodes put its name before the `@` of the default owner, and all repeats of a request
+ *   need the same owner.
  */
 
 /** The key of the metadata under which nodes keep the name of a holder. */
@@ -24,11 +25,11 @@ const NAME_KEY = "oarlock.as";
  * @param {Who} who
  * @param {Record<string, string>} metadata
  */
-export function whoFields({ owner, as, held, isKept, hasCredential }, metadata) {
+export function whoFields({ owner, as, held, isKept, hasFixedToken }, metadata) {
   const user = process.env.USER || process.env.USERNAME || "oarlock";
   if (as === undefined) {
     return {
-      owner: owner ?? `${hasCredential ? "" : user}@${hostname()}:${process.pid}`,
+      owner: owner ?? `${hasFixedToken ? "" : user}@${hostname()}:${process.pid}`,
       metadata,
     };
   }

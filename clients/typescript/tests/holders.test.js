@@ -43,7 +43,7 @@ test("an inherited name counts only for locks of its holder", async (t) => {
   assert.deepEqual(names, ["run 7", "run 7", undefined, undefined]);
 });
 
-test("with a credential the default owner leaves the name to the node", async (t) => {
+test("with a fixed token the default owner leaves the name to the node", async (t) => {
   const node = await start(t);
   await clientWith({ OARLOCK_ACCESS_TOKEN: "oarkey1-a" }, node.endpoint).lock("a", nothing);
   assert.match(node.heard[0].body.owner, /^@.+:\d+$/);

@@ -54,7 +54,7 @@ class BaseClient:
             holder=None if name is False else name,
             held=held,
             is_inherited=holder is None and name is not None,
-            has_credential=bool(self._settings.token or self._settings.source.cert),
+            has_fixed_token=bool(self._settings.token) and not self._settings.source.token_file,
         )
 
     def _holder_name(self, name: str | None) -> str:

@@ -28,15 +28,16 @@ class Who:
     is_kept: bool = False
     #: Whether the name comes from `OARLOCK_AS`, and not from the program.
     is_inherited: bool = False
-    #: Whether the client has an access token or a certificate, whose name nodes put before the `@`.
-    has_credential: bool = False
+    #: Whether the client has an access token that no file can replace. Nodes put its name before
+    #: the `@` of the default owner, and all repeats of a request need the same owner.
+    has_fixed_token: bool = False
 
     def fields(self, metadata: Mapping[str, str]) -> dict[str, Any]:
         """Returns the fields that the API has for this, with the metadata."""
         user = os.environ.get("USER") or os.environ.get("USERNAME") or "oarlock"
         host = socket.gethostname()
         if self.holder is None:
-            process = f"{'' if self.has_credential else user}@{host}:{os.getpid()}"
+            process = f"{'' if self.has_fixed_token else user}@{host}:{os.getpid()}"
             owner = process if self.owner is None else self.owner
             return {"owner": owner, "metadata": dict(metadata)}
         found = {
