@@ -188,4 +188,7 @@ class Node:
         if reply.content_type == "text/event-stream":
             chunk = b"%x\r\n%s\r\n" % (len(body), body)
             return (head + "Transfer-Encoding: chunked\r\n\r\n").encode() + chunk
+        if reply.content_type == "text/plain" and reply.then == "hang":
+            # A body without a length lasts as long as its connection.
+            return (head + "Connection: close\r\n\r\n").encode() + body
         return (head + f"Content-Length: {len(body)}\r\n\r\n").encode() + body

@@ -1,0 +1,150 @@
+"""The programs of docs/languages.md, with a `deploy` that lasts until its standard input ends."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import tempfile
+import unittest
+from dataclasses import dataclass
+from pathlib import Path
+
+from mock_node import PATIENCE, Node, Reply, eventually
+from oarlock import Client, LockHeld
+
+from cluster import WithCluster
+
+PAGE = Path(__file__).parents[2] / "docs/languages.md"
+
+
+@dataclass(frozen=True)
+class Language:
+    """How to build and run the program of one language."""
+
+    name: str
+    file: str
+    #: The statement that ends the `deploy` of the page, and what the test appends to it.
+    prints: str
+    waits: str
+    build: str
+    run: str
+
+
+LANGUAGES = [
+    Language("java", "Hold.java", '" + token);', "System.in.read();", "javac", "java Hold"),
+    Language("ruby", "hold.rb", '#{token}"', "; $stdout.flush; $stdin.read", "", "ruby hold.rb"),
+    Language(
+        "php",
+        "hold.php",
+        '$token\\n";',
+        "stream_set_blocking(STDIN, false);"
+        "while (!fgets(STDIN) && !feof(STDIN)) { $check(); usleep(50000); }",
+        "",
+        "php hold.php",
+    ),
+    Language(
+        "csharp",
+        "Hold.cs",
+        '" + token);',
+        "Console.In.Read();",
+        "mcs -r:System.Net.Http",
+        "mono Hold.exe",
+    ),
+]
+
+
+class Programs(WithCluster):
+    """Each test runs all languages at the same time, each with a lock of its own."""
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        folder = tempfile.TemporaryDirectory()
+        cls.addClassCleanup(folder.cleanup)
+        cls.folder = Path(folder.name)
+        blocks = dict(
+            re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+        )
+        assert list(blocks) == [language.name for language in LANGUAGES]
+        for language in LANGUAGES:
+            code = blocks[language.name].replace("deploy/prod", language.name)
+            assert code.count(language.prints) == 1, language.name
+            code = code.replace(language.prints, language.prints + language.waits)
+            (cls.folder / language.file).write_text(code)
+            if language.build:
+                subprocess.run([*language.build.split(), language.file], cwd=cls.folder, check=True)
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.client = Client(self.endpoints, timeout=PATIENCE)
+        self.node = self.endpoints.split(",")[0]
+
+    def start(self, endpoint: str) -> dict[str, subprocess.Popen[str]]:
+        """Starts all programs, and returns them by the names of their locks."""
+        programs = {}
+        for language in LANGUAGES:
+            program = subprocess.Popen(
+                language.run.split(),
+                cwd=self.folder,
+                env={**os.environ, "NODE": f"http://{endpoint}"},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+            self.addCleanup(program.__exit__, None, None, None)
+            self.addCleanup(program.kill)
+            programs[language.name] = program
+        return programs
+
+    def saying(self, lines: str, then: str) -> str:
+        """Starts a node that answers a hold with these lines, and returns its endpoint."""
+        stream = Reply(200, lines, "text/plain", then)
+        node = Node(lambda heard: stream if heard.method == "GET" else Reply(200, {}))
+        self.addCleanup(node.stop)
+        return node.endpoint
+
+    def token(self, program: subprocess.Popen[str]) -> int:
+        line = program.stdout.readline()
+        self.assertRegex(line, r"^deploying with token \d+$")
+        return int(line.split()[-1])
+
+    def test_a_program_waits_for_its_turn_excludes_others_and_releases_at_once(self) -> None:
+        first = self.client.locks([language.name for language in LANGUAGES]).acquire()
+        programs = self.start(self.node)
+        eventually("all wait", lambda: all(self.client.inspect(it)["waiters"] for it in programs))
+        first.release()
+        for name, program in programs.items():
+            with self.subTest(name):
+                token = self.token(program)
+                self.assertEqual(self.client.inspect(name)["holders"][0]["token"], token)
+                self.assertRaises(LockHeld, self.client.lock(name).acquire)
+                self.assertEqual(program.communicate(timeout=PATIENCE), ("", None))
+                self.assertEqual(program.returncode, 0)
+                self.assertFalse(self.client.inspect(name)["held"])
+
+    def test_a_program_stops_after_a_force_release_and_when_its_node_is_silent(self) -> None:
+        forced = self.start(self.node)
+        unheard = self.start(self.saying("granted\ntoken 7\nlease 1e\n", "hang"))
+        for name, program in forced.items():
+            self.client.force_release(
+                name, reason="a test", token=self.token(program), lock_delay=0
+            )
+        for programs, last in (forced, "lost forced a test"), (unheard, ""):
+            for name, program in programs.items():
+                with self.subTest(name, last=last):
+                    self.assertEqual(program.wait(PATIENCE), 1)
+                    self.assertIn(f"the lock is lost: {last}", program.stdout.read())
+
+    def test_a_program_that_is_refused_does_no_work(self) -> None:
+        programs = self.start(self.saying("queued 1\nrefused wait-timeout too late\n", "go on"))
+        for name, program in programs.items():
+            with self.subTest(name):
+                output, _ = program.communicate(timeout=PATIENCE)
+                self.assertIn("no lock: refused wait-timeout too late", output)
+                self.assertNotIn("deploying", output)
+                self.assertNotEqual(program.returncode, 0)
+
+
+if __name__ == "__main__":
+    unittest.main()
