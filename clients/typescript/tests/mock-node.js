@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { createServer as createSecureServer } from "node:https";
 import { syncBuiltinESMExports } from "node:module";
-import { connect, createServer as createSocketServer } from "node:net";
+import { connect, createServer as createSocketServer, isIP } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { pace } from "../src/attempt.js";
@@ -18,6 +18,7 @@ process.removeAllListeners("warning");
 const PATIENCE = 60_000;
 
 const usual = { ...pace };
+const realLookup = dns.lookup;
 
 /** Waits until the condition holds, and returns what it returned. */
 export async function eventually(what, condition) {
@@ -147,7 +148,10 @@ export async function named(test, answers, options = {}) {
     );
   }
   const found = nodes.map(({ endpoint }) => ({ address: endpoint.split(":")[0], family: 4 }));
-  const lookup = test.mock.method(dns, "lookup", (_name, _options, done) => done(null, found));
+  // A server looks up its own address, too: that of a test that `patiently` runs again.
+  const lookup = test.mock.method(dns, "lookup", (name, ...rest) => {
+    return isIP(name) ? realLookup(name, ...rest) : rest.at(-1)(null, found);
+  });
   syncBuiltinESMExports();
   test.after(() => {
     lookup.mock.restore();
