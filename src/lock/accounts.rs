@@ -88,9 +88,13 @@ impl<'a> Demand<'a> {
 }
 
 impl LockRequest<'_> {
-    /// How many of its leases count, from the first on. A request for any of several locks keeps only its first.
+    /// How many of its leases count, from the first on. A request for any of several locks keeps only as many as it needs.
     fn counted_leases(&self, level: u16) -> usize {
-        if self.is_any() && level >= LEVEL_OF_FAIR_QUOTAS { 1 } else { self.claims().len() }
+        if self.is_any() && level >= LEVEL_OF_FAIR_QUOTAS {
+            self.needed()
+        } else {
+            self.claims().len()
+        }
     }
 }
 

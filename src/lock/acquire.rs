@@ -54,9 +54,9 @@ impl Machine {
         let named = others.is_empty().then(|| self.table.locks.enter(&first.name));
         match self.decide(request, named.as_ref().map(|named| named.lock)) {
             Ok(Decision::Grant) => Ok(self.grant_at_once(request, named, step)),
-            Ok(Decision::GrantOnly(claim)) => {
+            Ok(Decision::GrantOnly(claims)) => {
                 let narrowed = LockRequest {
-                    claims: Claims::One(*claim),
+                    claims: Claims::List(&claims),
                     link: request.link.clone(),
                     ..*request
                 };
@@ -90,6 +90,7 @@ impl Machine {
                 return self.join_at_once(request, claim, &named, step);
             }
             self.replace_builds(&claim.name, request.terms, step);
+            self.set_limit(named.lock, claim);
             let token = self.next_token()?;
             let held = self.fresh_hold(token, request.term, request.terms, step);
             let more = More::of(request, claim);
@@ -112,16 +113,19 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Outcome {
         let rank = (step.level >= LEVEL_OF_TERMS).then(|| self.rank(request));
+        let mut has_new_limit = false;
         let mut join = |claim: &Claim| {
             let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
+            has_new_limit |=
+                self.joined_by(request, claim).is_none() && self.set_limit(named.lock, claim);
             self.join_queue(request, claim, &named, rank, step)
         };
         let outcome = match request.alone() {
             Some(claim) => Outcome::Queued(join(claim)),
             None => Outcome::QueuedMany(request.claims().iter().map(join).collect()),
         };
-        // With a greater priority, or an override, the request may be the first that fits.
-        if request.terms.is_some() {
+        // With a greater priority, or an override, the request may be the first that fits. A greater limit makes room.
+        if request.terms.is_some() || has_new_limit {
             for claim in request.claims() {
                 self.settle(&claim.name, step);
             }

@@ -96,6 +96,8 @@ impl Machine {
             let due = Due::Lock(name.clone());
             ensure(self.deadlines.contains(closed_until, due), "its lock-delay is not indexed")?;
         }
+        let is_closed = lock.rare().minimum_until <= lock.rare().closed_until;
+        ensure(is_closed, "it opens before the end of the shortest hold that it knows")?;
         if let Some(newest) = lock.newest_build() {
             let due = Due::Build(name.clone());
             ensure(self.deadlines.contains(newest.kept_until, due), "its build is not indexed")?;
@@ -126,12 +128,18 @@ impl Machine {
         let waiting = lock.queue.iter().filter_map(|(_, id)| mode(id));
         let sets = lock.holders.iter().filter_map(|(token, _)| self.table.shares.get(&token));
         let joined = sets.flatten().filter_map(|id| mode(*id));
+        let has_new_limit = lock.rare().new_limit.is_some();
         let mut pool = Pool { limit: 0, claims: 0 };
         for mode in held.iter().copied().chain(joined).chain(waiting) {
             if let Mode::Permits(permits) = mode {
-                ensure(pool.claims == 0 || pool.limit == permits.limit(), "permits of two limits")?;
+                let is_same = pool.claims == 0 || pool.limit == permits.limit();
+                ensure(is_same || has_new_limit, "permits of two limits")?;
                 pool = Pool { limit: permits.limit(), claims: pool.claims.saturating_add(1) };
             }
+        }
+        if has_new_limit {
+            ensure(pool.claims > 0, "it has a limit and no claim with permits")?;
+            pool.limit = lock.rare().pool.map_or(0, |kept| kept.limit);
         }
         let counted = (pool.claims > 0).then_some(pool);
         ensure(lock.rare().pool == counted, "its pool is wrong")?;
@@ -145,7 +153,7 @@ impl Machine {
         let alone = held.len() == 1;
         let shared = held.iter().all(|mode| *mode == Mode::Shared);
         let within = held.iter().all(|mode| matches!(mode, Mode::Permits(_)))
-            && permits <= u64::from(pool.limit);
+            && (has_new_limit || permits <= u64::from(pool.limit));
         ensure(alone || shared || within, "holders that cannot hold together (P1)")?;
         ensure(permits == u64::from(lock.holders.permits()), "permits miscounted")
     }

@@ -165,7 +165,7 @@ impl Command {
         match self {
             Self::Charged(charged) => match charged.request {
                 Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
-                Chargeable::AcquireAs(_) => LEVEL_OF_TERMS,
+                Chargeable::AcquireAs(ref asked) => asked.terms.level(),
                 Chargeable::AcquireWith(_)
                 | Chargeable::HandOverTo(_)
                 | Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
@@ -176,7 +176,7 @@ impl Command {
                 | Chargeable::Transact(_) => LEVEL_OF_QUOTAS,
             },
             Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
-            Self::AcquireAs(_) => LEVEL_OF_TERMS,
+            Self::AcquireAs(asked) => asked.terms.level(),
             Self::AcquireWith(_)
             | Self::HandOverTo(_)
             | Self::TransactAs(_)
@@ -466,7 +466,7 @@ pub enum Mode {
     Exclusive,
     /// Any number of shared holders.
     Shared,
-    /// Several holders whose permits together stay within the limit. All of them name the same limit.
+    /// Several holders whose permits together stay within the limit. The newest request that could wait sets it.
     Permits(Permits),
 }
 

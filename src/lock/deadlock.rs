@@ -52,6 +52,8 @@ struct Behind {
     exclusive: bool,
     shared: bool,
     permits_max: u32,
+    /// The limit of permits of the lock.
+    limit: u32,
 }
 
 impl Behind {
@@ -70,7 +72,7 @@ impl Behind {
             Mode::Exclusive => true,
             Mode::Shared => self.exclusive || self.permits_max > 0,
             Mode::Permits(permits) => {
-                let others = permits.limit().saturating_sub(permits.count());
+                let others = self.limit.saturating_sub(permits.count());
                 self.exclusive || self.shared || self.permits_max > others
             }
         }
@@ -116,7 +118,10 @@ impl Machine {
             (LeaseTerm::Ttl(_) | LeaseTerm::Forever, None) => return Ok(()),
         };
         let claims = request.claims();
-        if !self.may_be_waited_for(target, claims) {
+        // The search judges permits by the present limit.
+        let sets_limit =
+            |claim: &Claim| self.lock_of(claim, None).other_limit(claim.mode).is_some();
+        if !self.may_be_waited_for(target, claims) || claims.iter().any(sets_limit) {
             return Ok(());
         }
         let rank = request.terms.is_some().then(|| self.rank(request));
@@ -182,7 +187,7 @@ impl Machine {
             let lease = self.table.leases.get(&lease_id)?;
             let LeaseState::Waiting(waiting) = &lease.state else { return None };
             // A request for any of several locks waits for no single one.
-            if lease.terms().is_some_and(|terms| terms.is_any) {
+            if lease.is_any() {
                 return None;
             }
             Some(Want {
@@ -284,7 +289,8 @@ impl<'a> Search<'a> {
                 return Vec::new();
             }
         }
-        let mut behind = Behind::default().and(want.mode);
+        let mut behind =
+            Behind { limit: lock.permit_limit().unwrap_or(0), ..Behind::default() }.and(want.mode);
         let mut waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {
             let Some(lease) = table.leases.get(&lease_id) else { continue };

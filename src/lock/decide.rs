@@ -4,10 +4,11 @@
 //! whether a lock has room for a new request, `settle` whether it has room for a waiter.
 
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 
 use crate::command::{Acquire, AcquireAs, Claim, LeaseTerm};
 use crate::ids::{LeaseId, LockName, Subject};
-use crate::level::LEVEL_OF_TAKEN_TERMS;
+use crate::level::{LEVEL_OF_NEW_LIMITS, LEVEL_OF_TAKEN_TERMS};
 use crate::limits::count;
 use crate::lock_request::LockRequest;
 use crate::locks::Lock;
@@ -21,8 +22,8 @@ use crate::turns::Turn;
 #[derive(PartialEq, Eq)]
 pub(crate) enum Decision {
     Grant,
-    /// One of several locks is enough, and that of this claim is free.
-    GrantOnly(Box<Claim>),
+    /// Some of several locks are enough, and those of these claims are free.
+    GrantOnly(Vec<Claim>),
     Queue,
     /// The request adds a lease to the grant that its session holds by this lease.
     Share(LeaseId),
@@ -57,8 +58,8 @@ impl Machine {
             Some(lease_id) => Decision::Share(lease_id),
             None => self.decide_locks(request, place)?,
         };
-        let is_one = matches!(decision, Decision::GrantOnly(_));
-        let leases = if is_one { 1 } else { request.claims().len() };
+        let is_narrowed = matches!(decision, Decision::GrantOnly(_));
+        let leases = if is_narrowed { request.needed() } else { request.claims().len() };
         if let LeaseTerm::Session(session_id) = request.term {
             self.session_has_room(session_id, leases)?;
         }
@@ -89,14 +90,17 @@ impl Machine {
             return self.decide_take_over(request, take_over, claim, self.lock_of(claim, place));
         }
         let decide = |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, place));
-        let is_free = |claim: &&Claim| decide(claim) == Ok(Decision::Grant);
-        if request.is_any()
-            && let Some(first) = claims.first()
-            && let Some(free) = claims.iter().find(joins).or_else(|| claims.iter().find(is_free))
-        {
-            // The client knows the request by its first lease, whichever lock that holds.
-            let claim = Claim { lease_id: first.lease_id, ..free.clone() };
-            return Ok(Decision::GrantOnly(Box::new(claim)));
+        if request.is_any() {
+            let is_free = |claim: &&Claim| !joins(claim) && decide(claim) == Ok(Decision::Grant);
+            let free = claims.iter().filter(joins).chain(claims.iter().filter(is_free));
+            // The client knows the request by its first leases, whichever locks these hold.
+            let chosen = claims.iter().take(request.needed()).zip(free);
+            let narrowed: Vec<Claim> = chosen
+                .map(|(first, free)| Claim { lease_id: first.lease_id, ..free.clone() })
+                .collect();
+            if narrowed.len() == request.needed() {
+                return Ok(Decision::GrantOnly(narrowed));
+            }
         }
         let mut waits = false;
         for claim in claims {
@@ -136,7 +140,8 @@ impl Machine {
         let compatible = !is_frozen
             && self.turn(lock, None) == Turn::New
             && lock.rare().closed_until.is_none()
-            && lock.holders.compatible(claim.mode);
+            && lock.other_limit(claim.mode).is_none()
+            && lock.has_room_for(claim.mode);
         let room = lock.holders.len() < self.limits.holders_max;
         if compatible && room {
             return Ok(Decision::Grant);
@@ -150,14 +155,17 @@ impl Machine {
         Err(self.not_free(request, claim, lock))
     }
 
-    /// Rejects a claim with another permit limit or an older build than its lock has.
+    /// Rejects a claim with an older build than its lock has, or with another permit limit if it cannot wait.
     pub(crate) fn admits(
         &self,
         request: &LockRequest<'_>,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<(), Rejection> {
-        if let Some(limit) = lock.other_limit(claim.mode) {
+        let may_change_limit = request.may_wait() && self.level >= LEVEL_OF_NEW_LIMITS;
+        if let Some(limit) = lock.other_limit(claim.mode)
+            && !may_change_limit
+        {
             return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
         }
         request.terms.map_or(Ok(()), |terms| self.no_newer_build(&claim.name, lock, terms))

@@ -56,6 +56,7 @@ impl Machine {
         until: LeaseTime,
         step: &mut ApplyStep,
     ) {
+        self.forget_minimum(name);
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         let Some(before) = lock.rare().closed_until else { return };
         self.deadlines.remove(before, Due::Lock(name.clone()));
@@ -69,6 +70,7 @@ impl Machine {
     }
 
     pub(crate) fn reopen(&mut self, name: &LockName, step: &mut ApplyStep) {
+        self.forget_minimum(name);
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         if lock.change_rare(|rare| rare.closed_until.take()).is_some() {
             self.closed_count = self.closed_count.saturating_sub(1);

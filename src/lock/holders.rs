@@ -14,7 +14,7 @@ pub(crate) enum Holders {
     #[default]
     None,
     One(Token, Place, Mode),
-    /// Two or more, all shared or all with permits of one limit.
+    /// Two or more, all shared or all with permits.
     Many(Box<Crowd>),
 }
 
@@ -33,12 +33,11 @@ fn permits(mode: Mode) -> u32 {
 }
 
 /// Whether `mode` fits beside one or more holders of the mode `held` that have `taken` permits.
-fn fits_beside(held: Mode, taken: u32, mode: Mode) -> bool {
+fn fits_beside(held: Mode, taken: u32, mode: Mode, limit: u32) -> bool {
     match (held, mode) {
         (Mode::Shared, Mode::Shared) => true,
-        (Mode::Permits(held), Mode::Permits(asked)) => {
-            held.limit() == asked.limit()
-                && taken.checked_add(asked.count()).is_some_and(|all| all <= held.limit())
+        (Mode::Permits(_), Mode::Permits(asked)) => {
+            taken.checked_add(asked.count()).is_some_and(|all| all <= limit)
         }
         (Mode::Exclusive | Mode::Shared | Mode::Permits(_), _) => false,
     }
@@ -66,19 +65,19 @@ impl Holders {
         }
     }
 
-    /// Whether a claim with `mode` may hold the lock together with these holders (P1).
-    pub(crate) fn compatible(&self, mode: Mode) -> bool {
+    /// Whether a claim with `mode` may hold the lock together with these holders, under that limit of permits (P1).
+    pub(crate) fn compatible(&self, mode: Mode, limit: u32) -> bool {
         let held = match self {
             Self::None => return true,
             Self::One(_, _, held) => Some(held),
             Self::Many(crowd) => crowd.members.values().next().map(|(_, held)| held),
         };
-        held.is_none_or(|held| fits_beside(*held, self.permits(), mode))
+        held.is_none_or(|held| fits_beside(*held, self.permits(), mode, limit))
     }
 
     /// Adds a holder. Returns `false` and changes nothing if it is incompatible with these.
-    pub(crate) fn insert(&mut self, token: Token, lease: Place, mode: Mode) -> bool {
-        if !self.compatible(mode) || self.get(token).is_some() {
+    pub(crate) fn insert(&mut self, token: Token, lease: Place, mode: Mode, limit: u32) -> bool {
+        if !self.compatible(mode, limit) || self.get(token).is_some() {
             return false;
         }
         let all = self.permits().saturating_add(permits(mode));

@@ -15,7 +15,7 @@ use crate::changes::Changes;
 use crate::history::PastGrant;
 use crate::ids::{AccountId, LockName, Revision, Token};
 use crate::level::LEVEL;
-use crate::locks::{Lock, Newest};
+use crate::locks::{Lock, Newest, Rare};
 use crate::machine::{Machine, Thaw};
 use crate::outcome::ValueInfo;
 use crate::records::Record;
@@ -74,6 +74,10 @@ pub enum RowValue {
     Thaw(Thaw),
     /// Of [`RowKey::Holder`].
     Holder(HolderRow),
+    /// Of [`RowKey::PermitLimit`].
+    PermitLimit(u32),
+    /// Of [`RowKey::Minimum`]: when that hold is over.
+    Minimum(LeaseTime),
 }
 
 /// The part of a lock that does not follow from its leases. Persisted.
@@ -177,27 +181,33 @@ impl Machine {
     fn other_keys(&self) -> impl Iterator<Item = RowKey> {
         let chunks =
             |kind: LogKind| self.memory.log(kind).numbered().map(move |(no, _)| kind.row_key(no));
-        let with_value = self.table.locks.iter().filter(|(_, lock)| lock.rare().value.is_some());
         let sessions = self.sessions.open.keys().copied().map(RowKey::Session);
         let accounts = self.accounts.charged.keys().map(RowKey::account_of);
         let is_of_holder = |key: &RowKey| matches!(key, RowKey::HolderAccount(_));
-        let with_build = self.table.locks.iter().filter(|(_, lock)| lock.newest_build().is_some());
+        let has_build = |rare: &Rare| rare.builds.as_ref().is_some_and(|it| it.newest.is_some());
         let mut put_off: Vec<LockName> =
             self.deadlines.put_off.iter().map(|(_, name)| name.clone()).collect();
         put_off.sort_unstable();
         sessions
             .chain(chunks(LogKind::Answers))
             .chain(chunks(LogKind::Recent))
-            .chain(with_value.map(|(name, _)| RowKey::Value(name.clone())))
+            .chain(self.names_with(|rare| rare.value.is_some()).map(RowKey::Value))
             .chain(self.history.numbered().map(|(number, _)| RowKey::History(number)))
             .chain((self.records.revision > Revision(0)).then_some(RowKey::RecordRevision))
             .chain(self.records.kept.keys().cloned().map(RowKey::Record))
             .chain(accounts.clone().filter(move |key| !is_of_holder(key)))
             .chain(put_off.into_iter().map(RowKey::PutOff))
-            .chain(with_build.map(|(name, _)| RowKey::Build(name.clone())))
+            .chain(self.names_with(has_build).map(RowKey::Build))
             .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
             .chain(self.table.named.keys().map(|id| RowKey::Holder(id.clone().into())))
             .chain(accounts.filter(is_of_holder))
+            .chain(self.names_with(|rare| rare.new_limit.is_some()).map(RowKey::PermitLimit))
+            .chain(self.names_with(|rare| rare.minimum_until.is_some()).map(RowKey::Minimum))
+    }
+
+    fn names_with(&self, has: fn(&Rare) -> bool) -> impl Iterator<Item = LockName> {
+        let locks = self.table.locks.iter();
+        locks.filter(move |(_, lock)| has(lock.rare())).map(|(name, _)| name.clone())
     }
 
     fn meta(&self) -> Meta {
@@ -239,6 +249,12 @@ impl Machine {
             RowKey::ValueAccount(name) => account(Counted::Value(name.clone())),
             RowKey::HolderAccount(id) => account(Counted::Holder(id.clone())),
             RowKey::Holder(id) => self.table.named.get(id).map(|it| RowValue::Holder(it.row)),
+            RowKey::PermitLimit(name) => {
+                self.table.locks.get(name)?.rare().new_limit.map(RowValue::PermitLimit)
+            }
+            RowKey::Minimum(name) => {
+                self.table.locks.get(name)?.rare().minimum_until.map(RowValue::Minimum)
+            }
             RowKey::PutOff(name) => {
                 self.table.locks.get(name)?.rare().put_off_at.map(RowValue::PutOff)
             }

@@ -53,6 +53,8 @@ pub(crate) enum More {
     Placeholder,
     /// In a lease of a named holder, since level 6.
     Named(Box<WithLink>),
+    /// As [`More::First`], for a request that needs `count` of its locks, since level 6.
+    FirstOfAny { all: Vec<LeaseId>, count: u8 },
 }
 
 /// The holder of a lease. Persisted within it.
@@ -204,7 +206,9 @@ impl Lease {
     pub(crate) fn together(&self) -> Option<&More> {
         match self.more()? {
             More::Terms(with) => with.together.as_ref(),
-            together @ (More::First(_) | More::Member(_)) => Some(together),
+            together @ (More::First(_) | More::FirstOfAny { .. } | More::Member(_)) => {
+                Some(together)
+            }
             More::Payload(_) | More::Placeholder | More::Named(_) => None,
         }
     }
@@ -214,10 +218,25 @@ impl Lease {
         matches!(self.together(), Some(More::Member(_)))
     }
 
-    /// Whether it stands for a request that needs all of several locks.
+    /// Whether it stands for a request that needs several locks at once.
     pub(crate) fn is_joint(&self) -> bool {
-        matches!(self.together(), Some(More::First(_)))
-            && !self.terms().is_some_and(|terms| terms.is_any)
+        match self.together() {
+            Some(More::First(_)) => !self.is_any(),
+            together => matches!(together, Some(More::FirstOfAny { .. })),
+        }
+    }
+
+    /// Whether its request needs only one of its locks, or a number of them.
+    pub(crate) fn is_any(&self) -> bool {
+        self.terms().is_some_and(|terms| terms.is_any)
+    }
+
+    /// All leases of its request, if it is the first of several.
+    pub(crate) fn members(&self) -> Option<&Vec<LeaseId>> {
+        let (More::First(all) | More::FirstOfAny { all, .. }) = self.together()? else {
+            return None;
+        };
+        Some(all)
     }
 
     /// What the request of the lease asked for besides the lock.

@@ -99,3 +99,9 @@ pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;
 
 /// The first level at which entries may carry the commands of [`named`](crate::named).
 pub const LEVEL_OF_NAMED_HOLDERS: u16 = 6;
+
+/// From this level on, a request for permits that names another limit and may wait sets that limit. Below it, it is rejected.
+pub(crate) const LEVEL_OF_NEW_LIMITS: u16 = 6;
+
+/// From this level on, a shortest hold may last longer than a day, and a lock knows that one closed it.
+pub(crate) const LEVEL_OF_LONG_MINIMUMS: u16 = 6;

@@ -42,9 +42,9 @@
 //!   holders leave room: one exclusive, or shared ones up to the next exclusive. One step lets in a
 //!   few: `GRANTS_PER_ADVANCE_MAX` at an `Advance`, `GRANTS_PER_COMMAND_MAX` at any other command.
 //!   The others keep their places, and the next `Advance` continues with them.
-//! - **Permits.** Holders may have some of a limit that all of them name. Another limit is
-//!   rejected while permits are held or waited for. Small requests do not overtake a large one
-//!   (P8).
+//! - **Permits.** Holders may have some of a limit that all of them name. While permits are held or waited for, a request
+//!   with another limit is rejected unless it may wait; then it joins the queue, and its limit counts for all. Small requests do
+//!   not overtake a large one (P8).
 //! - **Lock-delay.** A lock whose holder expired stays closed for the lease's lock-delay. A lock
 //!   whose holder was forced out stays closed for as long as that relies on the lease, unless the command
 //!   names another time. While the lock is closed no request is granted and waiters keep their
@@ -70,7 +70,8 @@
 //! - **Hold limits.** A grant ends after its longest hold, however often it is renewed. When it has ended before its
 //!   shortest hold, what it had stays taken for the rest of that: an exclusive lock closes, and a shared hold or a permit
 //!   passes to a *placeholder*, a grant that ends by itself.
-//! - **One of several.** Such a request waits in all its queues, and leaves the others when it is granted one lock.
+//! - **One of several.** Such a request waits in all its queues, and leaves the others when it is granted one lock. One
+//!   for a number of them gets that many in one step, once it is next at as many.
 //! - **Re-acquire.** A session that holds a lock may take it again in the same mode, past the
 //!   queue. That adds a lease to the same grant and token; the grant ends with its last lease.
 //! - **Several locks** of one request are granted in one step, with consecutive tokens. If they
@@ -110,7 +111,7 @@
 //! step.
 //!
 //! 1. The holders of a lock are one exclusive lease, or any number of shared ones, or leases whose
-//!    permits together are within the limit that all of them name (P1).
+//!    permits together are within the limit that all of them name, unless a request has changed it (P1).
 //! 2. Tokens only grow: none is above the ceiling, each lock's newest is its `last_token`, and none
 //!    is ever given twice (P2).
 //! 3. A lock that is remembered is held, waited for, closed, carries a value, or knows a build.
@@ -128,7 +129,7 @@
 //! 10. Every bound of [`limits`] is kept; leases and closed locks share one.
 //! 11. The rows are the state: drained changes add up to the image, and a machine made of the image
 //!     goes on like the one that wrote it (by test, not by `check`).
-//! 12. All claims for permits of one lock, held or waiting, name the same limit.
+//! 12. All claims for permits of one lock, held or waiting, name the same limit, unless a request has changed it.
 //! 13. A closed lock has its reopening in the index; a value's token was granted to its own lock.
 //! 14. A request for several locks waits in all their queues. Its first lease has the deadline and
 //!     is attached or detached.
@@ -188,6 +189,7 @@ mod minimum;
 pub mod named;
 pub mod outcome;
 mod parts;
+mod permits;
 pub mod query;
 mod queue;
 mod reacquire;

@@ -35,8 +35,10 @@ pub const LOCK_DELAY_MS_MAX: u64 = 3_600_000;
 pub const MAX_HOLD_MS_MIN: u64 = 1_000;
 /// Longest maximum of a hold, 366 days.
 pub const MAX_HOLD_MS_MAX: u64 = 366 * 86_400_000;
-/// Longest minimum of a hold, one day.
-pub const MIN_HOLD_MS_MAX: u64 = 86_400_000;
+/// Longest minimum of a hold, 366 days.
+pub const MIN_HOLD_MS_MAX: u64 = 366 * 86_400_000;
+/// Longest minimum of a hold below level 6, one day.
+pub const MIN_HOLD_MS_MAX_BELOW_LEVEL_6: u64 = 86_400_000;
 /// Highest priority of a request.
 pub const PRIORITY_MAX: u8 = 9;
 /// Names and prefixes that a freeze may leave out.
@@ -275,7 +277,8 @@ mod tests {
         assert_eq!(times, [100, 86_400_000, 3_600_000, 300_000, 3_600_000]);
         assert_eq!((PAYLOAD_TTL_MS_MAX, PERMITS_MAX), (315_360_000_000, 100_000));
         let holds = [MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX, MIN_HOLD_MS_MAX];
-        assert_eq!(holds, [1_000, 31_622_400_000, 86_400_000]);
+        assert_eq!(holds, [1_000, 31_622_400_000, 31_622_400_000]);
+        assert_eq!(MIN_HOLD_MS_MAX_BELOW_LEVEL_6, 86_400_000);
         assert_eq!((PRIORITY_MAX, EXCEPTIONS_MAX), (9, 16));
         let parts = [LOCKS_PER_ACQUIRE_MAX, STEPS_PER_TRANSACT_MAX, MESSAGES_PER_TRANSACT_MAX];
         assert_eq!((parts, TRANSACT_BYTES_MAX), ([64, 64, 8], 1_048_576));

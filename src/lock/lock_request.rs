@@ -35,6 +35,8 @@ pub(crate) struct LockRequest<'a> {
     /// Whether the holder has to have the locks already.
     pub(crate) only_if_held: bool,
     pub(crate) take_over: Option<&'a TakeOver>,
+    /// How many of the locks are enough, if more than one.
+    pub(crate) any_count: Option<u8>,
     /// Separates a repeat from another request with the same id.
     pub(crate) fingerprint: u64,
 }
@@ -69,6 +71,7 @@ impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
             holder_ttl: NewHolderTtl::Keep,
             only_if_held: false,
             take_over: None,
+            any_count: None,
             fingerprint: many_fingerprint(many),
         }
     }
@@ -90,6 +93,7 @@ impl<'a> From<&'a AcquireWith> for LockRequest<'a> {
             holder_ttl: with.holder.as_ref().map_or(NewHolderTtl::Keep, AsHolder::ttl),
             only_if_held: with.holder.as_ref().is_some_and(|holder| holder.only_if_held),
             take_over: with.take_over.as_ref(),
+            any_count: with.any_count,
             fingerprint: fingerprint_of_named(plain.fingerprint, with),
             ..plain
         }
@@ -112,6 +116,7 @@ impl<'a> LockRequest<'a> {
             holder_ttl: NewHolderTtl::Keep,
             only_if_held: false,
             take_over: None,
+            any_count: None,
             fingerprint: 0,
         }
     }
@@ -134,14 +139,14 @@ impl<'a> LockRequest<'a> {
         }
     }
 
-    /// Whether one of the locks is enough.
+    /// Whether one of the locks is enough, or a number of them.
     pub(crate) fn is_any(&self) -> bool {
         self.terms.is_some_and(|terms| terms.is_any)
     }
 
     /// How many of its locks the request needs.
     pub(crate) fn needed(&self) -> usize {
-        if self.is_any() { 1 } else { self.claims().len() }
+        if self.is_any() { self.any_count.map_or(1, usize::from) } else { self.claims().len() }
     }
 
     /// Whether it waits without a connection and without a deadline.
@@ -160,7 +165,7 @@ impl<'a> LockRequest<'a> {
 
     /// The answer with these grants.
     pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
-        if self.alone().is_some() || self.is_any() {
+        if self.alone().is_some() || (self.is_any() && self.any_count.is_none()) {
             return grants.next().map_or(Outcome::Done, Outcome::Granted);
         }
         Outcome::GrantedMany(grants.map(|grant| *grant).collect())
@@ -181,6 +186,9 @@ impl<'a> LockRequest<'a> {
             && ids.len() == claims.len()
             && self.terms.is_none_or(|terms| self.suits(terms))
             && self.suits_holder()
+            && self
+                .any_count
+                .is_none_or(|count| self.is_any() && (2..=claims.len()).contains(&count.into()))
             && (self.take_over.is_none() || (claims.len() == 1 && !self.is_freeze()))
     }
 
@@ -225,7 +233,11 @@ impl More {
         let together = match request.claims() {
             all @ [first, ..] if request.alone().is_none() => {
                 Some(if claim.lease_id == first.lease_id {
-                    Self::First(all.iter().map(|claim| claim.lease_id).collect())
+                    let all = all.iter().map(|claim| claim.lease_id).collect();
+                    match request.any_count {
+                        Some(count) => Self::FirstOfAny { all, count },
+                        None => Self::First(all),
+                    }
                 } else {
                     Self::Member(first.lease_id)
                 })

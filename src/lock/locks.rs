@@ -20,7 +20,7 @@ use crate::queue::Queue;
 use crate::slab::{NOWHERE, Place, Slab};
 use crate::time::LeaseTime;
 
-/// The permit limit of a lock. It applies as long as a claim names it.
+/// The permit limit that the claims of a lock name. It applies as long as there is one, unless a request changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pool {
     pub(crate) limit: u32,
@@ -60,6 +60,10 @@ pub(crate) struct Lock {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rare {
     pub(crate) pool: Option<Pool>,
+    /// The limit of permits, if a request has changed it. The claims may name different ones then.
+    pub(crate) new_limit: Option<u32>,
+    /// The end of the shortest hold that closed the lock, if one did.
+    pub(crate) minimum_until: Option<LeaseTime>,
     /// Set during a lock-delay.
     pub(crate) closed_until: Option<LeaseTime>,
     pub(crate) value: Option<Box<ValueInfo>>,
@@ -73,6 +77,8 @@ pub(crate) struct Rare {
 
 static NOTHING: Rare = Rare {
     pool: None,
+    new_limit: None,
+    minimum_until: None,
     closed_until: None,
     value: None,
     put_off_at: None,
@@ -138,10 +144,20 @@ impl Lock {
         self.holders.is_empty() && self.queue.is_empty() && self.rare.is_none()
     }
 
+    /// The limit of permits that is in force.
+    pub(crate) fn permit_limit(&self) -> Option<u32> {
+        self.rare().new_limit.or(self.rare().pool.map(|pool| pool.limit))
+    }
+
+    /// Whether the holders leave room for a claim with `mode` (P1).
+    pub(crate) fn has_room_for(&self, mode: Mode) -> bool {
+        self.holders.compatible(mode, self.permit_limit().unwrap_or(u32::MAX))
+    }
+
     /// The lock's permit limit, if `mode` names a different one.
     pub(crate) fn other_limit(&self, mode: Mode) -> Option<u32> {
         let Mode::Permits(asked) = mode else { return None };
-        Some(self.rare().pool?.limit).filter(|limit| *limit != asked.limit())
+        self.permit_limit().filter(|limit| *limit != asked.limit())
     }
 
     pub(crate) fn join_pool(&mut self, mode: Mode) {

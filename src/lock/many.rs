@@ -16,33 +16,58 @@ use crate::outcome::{EndReason, Grant, Outcome, Queued, Ruling};
 use crate::slab::Place;
 
 impl Machine {
-    /// Gives a request for any of several locks the one at which it is next, and takes it out of the other queues. The
-    /// lease that holds is the first of the request, by which its client knows it. Returns the other locks; the caller
-    /// settles those.
+    /// Gives a request for any of several locks as many as it needs, and takes it out of the other queues. `next` is a lease
+    /// whose turn it is. The leases that hold are the first ones of the request, by which its client knows it. Returns the
+    /// other locks; the caller settles those.
     pub(crate) fn grant_any(
         &mut self,
-        chosen: LeaseId,
+        next: LeaseId,
         all: &[LeaseId],
         attached: bool,
         step: &mut ApplyStep,
     ) -> Vec<(Place, LockName)> {
-        let Some(first) = all.first().copied() else { return Vec::new() };
-        if chosen != first {
-            self.swap_places(first, chosen);
+        let needed = self.table.needed_by(next);
+        let chosen: Vec<LeaseId> = if needed == 1 { alloc::vec![next] } else { self.ready_of(all) };
+        let (kept, spare) = all.split_at(needed.min(all.len()));
+        // Both are in the order of the request, so no swap moves a lease that is chosen later.
+        for (one, other) in kept.iter().zip(chosen).filter(|(one, other)| *one != other) {
+            self.swap_places(*one, other);
         }
         let mut left = Vec::new();
-        for lease_id in all.iter().filter(|lease_id| **lease_id != first) {
+        for lease_id in spare {
             let lock = self.table.leases.get(lease_id).map(|lease| lease.lock);
             let ended = self.end_lease(*lease_id, EndReason::Released, None, step);
             left.extend(lock.zip(ended).map(|(lock, ended)| (lock, ended.name)));
         }
-        if let Some(lease) = self.table.leases.get_mut(&first)
-            && let Some(More::Terms(with)) = lease.more.as_deref_mut().and_then(More::unlinked)
+        if let Some(first) = kept.first().and_then(|first| self.table.leases.get_mut(first))
+            && let Some(More::Terms(with)) =
+                first.lease.more.as_deref_mut().and_then(More::unlinked)
         {
-            with.together = None;
+            let count = u8::try_from(needed).unwrap_or(u8::MAX);
+            with.together = (needed > 1).then(|| More::FirstOfAny { all: kept.to_vec(), count });
         }
-        self.grant_waiter(first, attached, false, step);
+        for lease_id in kept {
+            self.grant_waiter(*lease_id, attached, needed > 1, step);
+        }
         left
+    }
+
+    /// The leases of a waiting request for a number of locks that could hold now, at most that many and in the order of the
+    /// request. Locks that its holder has count first.
+    pub(crate) fn ready_of(&self, all: &[LeaseId]) -> Vec<LeaseId> {
+        let needed = all.first().map_or(0, |first| self.table.needed_by(*first));
+        let mut ready: Vec<(bool, usize, LeaseId)> = Vec::new();
+        for (index, lease_id) in all.iter().enumerate() {
+            let Some(lease) = self.table.leases.get(lease_id) else { continue };
+            let joins = self.may_join(lease);
+            if joins || self.next_in_line(lease.lock, None) == Some(*lease_id) {
+                ready.push((!joins, index, *lease_id));
+            }
+        }
+        ready.sort_unstable();
+        ready.truncate(needed);
+        ready.sort_unstable_by_key(|(_, index, _)| *index);
+        ready.into_iter().map(|(_, _, lease_id)| lease_id).collect()
     }
 
     /// Exchanges the locks for which two leases of a request wait.

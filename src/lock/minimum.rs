@@ -7,11 +7,13 @@
 use alloc::collections::BTreeMap;
 
 use crate::command::{Claim, Mode};
-use crate::ids::{AccountId, LeaseId, Metadata, Subject};
+use crate::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
 use crate::lease::{Held, Lease, More};
 use crate::level::LEVEL_OF_KEPT_PARTS;
 use crate::lock_request::LockRequest;
 use crate::machine::{ApplyStep, Machine};
+use crate::row_key::RowKey;
+use crate::table::Seat;
 use crate::time::{LeaseTime, LockDelay};
 use crate::usage::Counted;
 
@@ -26,6 +28,31 @@ impl LeaseId {
 }
 
 impl Machine {
+    /// Whether a lock is closed at that moment because the shortest hold of a grant is not over. A force release that names
+    /// another time ends that.
+    pub fn is_in_shortest_hold(&self, name: &LockName, now: LeaseTime) -> bool {
+        self.table.locks.get(name).is_some_and(|lock| lock.rare().minimum_until > Some(now))
+    }
+
+    /// Notes that the shortest hold of an ended lease keeps its lock closed until then.
+    pub(crate) fn note_minimum(&mut self, ended: &Seat, until: Option<LeaseTime>) {
+        if let Some(lock) = self.table.locks.at_mut(ended.lock)
+            && until > lock.rare().minimum_until
+        {
+            lock.change_rare(|rare| rare.minimum_until = until);
+            self.changes.changed(RowKey::Minimum(ended.name.clone()));
+        }
+    }
+
+    /// Forgets that a shortest hold closed the lock.
+    pub(crate) fn forget_minimum(&mut self, name: &LockName) {
+        if let Some(lock) = self.table.locks.get_mut(name)
+            && lock.change_rare(|rare| rare.minimum_until.take()).is_some()
+        {
+            self.changes.deleted(RowKey::Minimum(name.clone()));
+        }
+    }
+
     /// Whether a placeholder keeps the minimum hold of this lease. Otherwise its lock closes.
     pub(crate) fn gets_placeholder(
         &self,

@@ -248,7 +248,7 @@ pub enum Rejection {
     SessionUnknown,
     /// No token is left below 2^53; nothing is granted any more.
     TokensExhausted,
-    /// Permits of this lock are held or waited for under another limit.
+    /// Permits of this lock are held or waited for under another limit, and the caller did not want to wait.
     PermitLimitDiffers {
         /// The limit that is in force.
         limit: u64,

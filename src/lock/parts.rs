@@ -19,7 +19,7 @@ use crate::image::{
 };
 use crate::level::LEVEL;
 use crate::limits::Limits;
-use crate::locks::Newest;
+use crate::locks::{Newest, Rare};
 use crate::machine::{Machine, Thaw};
 use crate::outcome::ValueInfo;
 use crate::records::{Record, Records};
@@ -67,6 +67,8 @@ struct Parts {
     builds: BTreeMap<LockName, Newest>,
     thaws: BTreeMap<LockName, Thaw>,
     holders: BTreeMap<HolderId, HolderRow>,
+    permit_limits: BTreeMap<LockName, u32>,
+    minimums: BTreeMap<LockName, LeaseTime>,
 }
 
 impl Parts {
@@ -115,6 +117,12 @@ impl Parts {
             (RowKey::HolderAccount(id), RowValue::Account(row)) => {
                 self.accounts.insert(Counted::Holder(id), row).is_some()
             }
+            (RowKey::PermitLimit(name), RowValue::PermitLimit(row)) => {
+                self.permit_limits.insert(name, row).is_some()
+            }
+            (RowKey::Minimum(name), RowValue::Minimum(row)) => {
+                self.minimums.insert(name, row).is_some()
+            }
             (key, _) => return Err(BadImage(format!("{key:?} holds a row of another kind"))),
         };
         if twice { Err(BadImage("a key comes twice".to_string())) } else { Ok(()) }
@@ -147,6 +155,8 @@ impl Parts {
             }
         }
         machine.restore_rare(self.values, self.builds)?;
+        machine.restore_field(self.permit_limits, |rare, limit| rare.new_limit = Some(limit))?;
+        machine.restore_field(self.minimums, |rare, until| rare.minimum_until = Some(until))?;
         machine.thaws = Thaws::new(self.thaws);
         machine.history = Chunks::from_rows(self.history)
             .map_err(|number| BadImage(format!("the history has a gap before chunk {number}")))?;
@@ -196,6 +206,21 @@ impl Machine {
             };
             lock.change_builds(|builds| builds.newest = Some(newest));
             self.deadlines.add(newest.kept_until, Due::Build(name));
+        }
+        Ok(())
+    }
+
+    /// Sets one field of each lock that has a row for it.
+    fn restore_field<T>(
+        &mut self,
+        rows: BTreeMap<LockName, T>,
+        set: fn(&mut Rare, T),
+    ) -> Result<(), BadImage> {
+        for (name, row) in rows {
+            let Some(lock) = self.table.locks.get_mut(&name) else {
+                return Err(BadImage(format!("a row has no lock {name}")));
+            };
+            lock.change_rare(|rare| set(rare, row));
         }
         Ok(())
     }

@@ -9,7 +9,8 @@ use crate::ids::{LeaseId, LockName, Reason};
 use crate::lease::LeaseState;
 use crate::level::{
     LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHOSEN_CLOSING, LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS,
-    LEVEL_OF_NAMED_OPENING, LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_PAST_EXCEPTIONS,
+    LEVEL_OF_WHOLE_QUOTAS,
 };
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
@@ -218,18 +219,21 @@ impl Machine {
                 let lock = self.table.locks.at(lease.lock);
                 lock.is_some_and(|lock| lock.holders.get(token).is_some())
             });
-        let mut closes_until = lease.delay_end(how, self.clock, step.level);
         let mut placeholder_until = None;
+        let mut minimum_until = None;
         match lease.minimum_end(how, step.level).filter(|end| *end > self.clock) {
             Some(end) if self.gets_placeholder(lease_id, &lease, step) => {
                 placeholder_until = Some(end);
             }
-            minimum_end => closes_until = closes_until.max(minimum_end),
+            minimum_end => minimum_until = minimum_end,
         }
-        if let Some(until) = closes_until
+        if let Some(until) = lease.delay_end(how, self.clock, step.level).max(minimum_until)
             && (!goes_on || how.loses_the_holder())
         {
             let closes = self.close(&lease.name, until);
+            if step.level >= LEVEL_OF_LONG_MINIMUMS {
+                self.note_minimum(&lease, minimum_until);
+            }
             // The closed lock counts for the lease that was lost or released early.
             if closes
                 && step.level >= LEVEL_OF_WHOLE_QUOTAS

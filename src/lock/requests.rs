@@ -354,6 +354,9 @@ pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireWith) -> u
     if let Some(holder) = &with.holder {
         print.holder(&holder.id);
     }
+    if let Some(count) = with.any_count {
+        print.bytes(&[count]);
+    }
     if matches!(with.holder.as_ref().map(|holder| holder.kind), Some(LeaseKind::Kept { .. })) {
         with.asked.request.claims.iter().for_each(|claim| print.text(claim.name.as_str()));
     } else {

@@ -51,6 +51,10 @@ pub enum RowKey {
     Holder(Box<HolderId>),
     /// The account that a named holder counts for.
     HolderAccount(Box<HolderId>),
+    /// The limit of permits of a lock, if a request has changed it.
+    PermitLimit(LockName),
+    /// A lock that a shortest hold has closed.
+    Minimum(LockName),
 }
 
 impl RowKey {

@@ -67,6 +67,7 @@ impl Machine {
         {
             others.extend(self.thaw(covered));
         }
+        self.forget_limit(lock, name);
         // The most frequent case.
         if self.forget_if_idle(lock, name) {
             return others;
@@ -76,7 +77,7 @@ impl Machine {
         while !is_put_off && let Some(lease_id) = self.next_in_line(lock, None) {
             let together = self.table.group(lease_id);
             let Some(lease) = self.table.leases.get(&lease_id) else { break };
-            let is_any = lease.terms().is_some_and(|terms| terms.is_any);
+            let is_any = lease.is_any();
             // A request for any of several locks leaves the other queues, which costs as much as to get all.
             let size = together.map_or(1, Vec::len);
             if !step.room.take(size.saturating_add(self.follower_count(lease))) {
@@ -84,9 +85,8 @@ impl Machine {
                 break;
             }
             // Without tokens nothing can be granted, so the waiter keeps its place.
-            if !together.is_none_or(|all| is_any || self.are_next(all))
-                || self.tokens_left() < count(if is_any { 1 } else { size })
-            {
+            let needed = together.map_or(1, |_| self.table.needed_by(lease_id));
+            if (needed > 1 && !self.has_enough(lease_id)) || self.tokens_left() < count(needed) {
                 break;
             }
             let is_joint = together.is_some() && !is_any;

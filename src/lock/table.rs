@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use core::ops::{Deref, DerefMut};
 
 use crate::by_id::ById;
+use crate::command::Mode;
 use crate::cover::Cover;
 use crate::holder_table::NamedHolders;
 use crate::ids::{LeaseId, Token};
@@ -46,7 +47,7 @@ pub(crate) struct Table {
     pub(crate) leases: Leases,
     /// Waiters whose connection is not known to be gone, so that `DetachAll` finds them.
     pub(crate) attached: BTreeSet<LeaseId>,
-    /// The first leases of requests that wait for all of several locks.
+    /// The first leases of requests that wait for several locks at once.
     pub(crate) joint: BTreeSet<LeaseId>,
     /// For a grant that one session or named holder has by several leases: all its leases except the one with the
     /// lowest id, which is among the holders.
@@ -75,13 +76,16 @@ impl Table {
         let Some(place) = self.leases.find(lease_id) else { return false };
         let Some(lease) = self.leases.at(place) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
-        if lock.other_limit(lease.mode).is_some() {
-            return false;
-        }
+        // After a change of the limit, the claims may name different ones and the holders may exceed it.
+        let limit = match (lock.rare().new_limit, lease.mode) {
+            (None, _) if lock.other_limit(lease.mode).is_some() => return false,
+            (None, Mode::Permits(permits)) => permits.limit(),
+            (Some(_), _) | (None, Mode::Exclusive | Mode::Shared) => u32::MAX,
+        };
         let entered = match &lease.state {
             LeaseState::Waiting(waiting) => lock.queue.insert(waiting.ticket, lease_id),
             LeaseState::Held(held) => match lock.holders.get(held.token) {
-                None => lock.holders.insert(held.token, place, lease.mode),
+                None => lock.holders.insert(held.token, place, lease.mode, limit),
                 Some(first) => {
                     let again = self.leases.at(first).is_some_and(|first| first.shares(lease));
                     if let (true, Some(first_id)) = (again, self.leases.id_at(first)) {
@@ -204,13 +208,24 @@ impl Table {
     /// All leases of the request that this lease belongs to, if it is for several locks and its
     /// first lease still exists.
     pub(crate) fn group(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
-        let first = match self.leases.get(&lease_id)?.together()? {
-            More::First(all) => return Some(all),
-            More::Member(first) => first,
-            More::Payload(_) | More::Terms(_) | More::Placeholder | More::Named(_) => return None,
-        };
-        let More::First(all) = self.leases.get(first)?.together()? else { return None };
-        Some(all)
+        self.first_of(lease_id)?.members()
+    }
+
+    /// The first lease of the request for several locks that this lease belongs to.
+    fn first_of(&self, lease_id: LeaseId) -> Option<&Seat> {
+        let lease = self.leases.get(&lease_id)?;
+        match lease.together()? {
+            More::Member(first) => self.leases.get(first),
+            _ => Some(lease),
+        }
+    }
+
+    /// How many locks the request of a waiter needs.
+    pub(crate) fn needed_by(&self, lease_id: LeaseId) -> usize {
+        match self.first_of(lease_id).and_then(|first| first.together()) {
+            Some(More::FirstOfAny { count, .. }) => usize::from(*count),
+            _ => self.all_of(lease_id).map_or(1, Vec::len),
+        }
     }
 
     /// All leases of a waiter's request, if it needs all of several locks.

@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Invalid, LeaseId, LockName, Reason};
-use crate::limits::PRIORITY_MAX;
+use crate::level::{LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_TERMS};
+use crate::limits::{MIN_HOLD_MS_MAX_BELOW_LEVEL_6, PRIORITY_MAX};
 use crate::time::{LeaseTime, MaxHold, MinHold};
 
 /// What a request asks for besides its locks. Persisted within its leases.
@@ -71,6 +72,12 @@ impl From<Priority> for u8 {
 }
 
 impl Terms {
+    /// The lowest level whose builds can read these terms.
+    pub(crate) fn level(&self) -> u16 {
+        let is_long = self.min_hold.is_some_and(|it| it.ms() > MIN_HOLD_MS_MAX_BELOW_LEVEL_6);
+        if is_long { LEVEL_OF_LONG_MINIMUMS } else { LEVEL_OF_TERMS }
+    }
+
     /// Whether the request overrides what would keep it out, for a reason.
     pub(crate) fn overrides(&self) -> bool {
         matches!(self.passes.as_deref(), Some(Passes::All(_)))

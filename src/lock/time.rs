@@ -156,7 +156,7 @@ impl MaxHold {
 }
 
 bounded_ms!(
-    MinHold(u32),
+    MinHold(u64),
     "min_hold_ms",
     0,
     limits::MIN_HOLD_MS_MAX,

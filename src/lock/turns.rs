@@ -2,7 +2,8 @@
 //!
 //! A freeze that covers one lock of a request keeps the request out of all its queues. So requests stand in one order
 //! wherever they meet, and no two of them wait for each other. Those that are kept out keep their places, and others pass
-//! over them. The turns of requests for one of several locks are decided for each lock alone.
+//! over them. The turns of requests for one of several locks are decided for each lock alone. A request for a number of
+//! them is kept out of all its queues once freezes leave it too few.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -79,11 +80,15 @@ impl Machine {
             let lease = self.table.leases.get(id);
             lease.is_some_and(|it| self.table.is_frozen(&it.name, it.terms()) && !self.may_join(it))
         };
-        let frozen = match self.table.all_of(lease_id) {
-            Some(all) => all.iter().position(is_frozen),
-            None => is_frozen(&lease_id).then_some(0),
-        };
-        frozen.map(|before| before.saturating_add(1))
+        if let Some(all) = self.table.all_of(lease_id) {
+            return all.iter().position(is_frozen).map(|before| before.saturating_add(1));
+        }
+        if is_frozen(&lease_id) {
+            return Some(1);
+        }
+        let needed = self.table.needed_by(lease_id);
+        let all = if needed > 1 { self.table.group(lease_id)? } else { return None };
+        (all.iter().filter(|id| !is_frozen(id)).count() < needed).then_some(all.len())
     }
 
     /// The tickets that go before all others, because a freeze covers the lock and their waiters may pass one.
@@ -123,7 +128,7 @@ impl Machine {
         }
         let Turn::Waiter(lease_id) = self.turn(lock, sure) else { return None };
         let mode = self.table.leases.get(&lease_id)?.mode;
-        lock.holders.compatible(mode).then_some(lease_id)
+        lock.has_room_for(mode).then_some(lease_id)
     }
 
     /// Whether all these waiters are next at their locks, or their holder has these. No freeze keeps them out.
@@ -138,8 +143,17 @@ impl Machine {
     /// The next waiter, if it can be granted. If it needs several locks, it must be next at all of them.
     pub(crate) fn grantable(&self, lock: Place) -> Option<LeaseId> {
         let lease_id = self.next_in_line(lock, None)?;
-        let all = self.table.all_of(lease_id);
-        all.is_none_or(|all| self.are_next(all)).then_some(lease_id)
+        self.has_enough(lease_id).then_some(lease_id)
+    }
+
+    /// Whether the request of a waiter that is next at its lock is next at all others that it needs.
+    pub(crate) fn has_enough(&self, lease_id: LeaseId) -> bool {
+        if let Some(all) = self.table.all_of(lease_id) {
+            return self.are_next(all);
+        }
+        let needed = self.table.needed_by(lease_id);
+        needed == 1
+            || self.table.group(lease_id).is_some_and(|all| self.ready_of(all).len() == needed)
     }
 
     /// Settles the locks of requests for several locks that a new freeze keeps out: others may pass over them now. A waiter
@@ -148,7 +162,7 @@ impl Machine {
         let mut left = CLAIMS_PASSED_AT_ONCE_MAX;
         let mut locks: BTreeMap<LockName, Place> = BTreeMap::new();
         for first in &self.table.joint {
-            let all = self.table.all_of(*first).map_or(&[][..], Vec::as_slice);
+            let all = self.table.group(*first).map_or(&[][..], Vec::as_slice);
             if all.len() > left {
                 // An `Advance` looks at all locks that are waited for.
                 self.thaw("/");

@@ -46,7 +46,7 @@ pub enum NewHolderTtl {
     Ms(HolderTtl),
 }
 
-/// A request for locks by a named holder, or one that takes a lock over, or both.
+/// A request for locks with what level 6 adds: a named holder, a take-over, or a number of locks from a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireWith {
     /// The locks and their terms.
@@ -55,6 +55,8 @@ pub struct AcquireWith {
     pub holder: Option<AsHolder>,
     /// Set if the present holders of the lock have to go.
     pub take_over: Option<TakeOver>,
+    /// How many locks a request for [any](crate::terms::Terms::is_any) of several needs, if more than one.
+    pub any_count: Option<u8>,
 }
 
 /// The part of a request that names its holder.

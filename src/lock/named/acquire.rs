@@ -191,6 +191,7 @@ impl Machine {
         let is_same = lease.role()?.is_kept()
             && lease.terms().map(in_line) == request.terms.map(in_line)
             && all.len() == request.claims().len()
+            && self.table.needed_by(lease_id) == request.needed()
             && all.iter().all(is_claimed);
         is_same.then_some(all)
     }

@@ -52,9 +52,11 @@ impl Machine {
         ensure(self.mode_of(id, &lease.name) == Some(lease.mode), "its holder has two modes")?;
         let Some(held) = lease.held() else {
             let alone = [lease_id];
-            let all = self.table.all_of(lease_id).map_or(alone.as_slice(), Vec::as_slice);
-            let joins = |id| self.table.leases.get(id).is_some_and(|it| self.may_join(it));
-            return ensure(!all.iter().all(joins), "it waits for its own holder");
+            let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+            let joins =
+                |id: &&LeaseId| self.table.leases.get(id).is_some_and(|it| self.may_join(it));
+            let joined = all.iter().filter(joins).count();
+            return ensure(joined < self.table.needed_by(lease_id), "it waits for its own holder");
         };
         let token = self.grant_of(id, &lease.name).map(|grant| grant.token);
         ensure(token == Some(held.token), "its holder has two grants")?;

@@ -105,11 +105,8 @@ impl Machine {
             let alone = [lease_id];
             let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
             let leases = || all.iter().filter_map(|id| self.table.leases.get(id));
-            let joins = if lease.terms().is_some_and(|terms| terms.is_any) {
-                self.may_join(lease)
-            } else {
-                leases().all(|lease| self.may_join(lease))
-            };
+            let joined = leases().filter(|lease| self.may_join(lease)).count();
+            let joins = joined >= self.table.needed_by(lease_id) && self.may_join(lease);
             if !joins && all.len() == 1 {
                 continue;
             }

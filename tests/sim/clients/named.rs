@@ -148,6 +148,7 @@ fn request(
         asked: AcquireAs { request, terms: Terms::default() },
         holder: Some(AsHolder { id: holder_id(name), kind, only_if_held: false }),
         take_over: None,
+        any_count: None,
     }
 }
 

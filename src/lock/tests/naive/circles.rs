@@ -9,11 +9,11 @@ use super::{Claim, Naive};
 
 /// Whether a claim of mode `wanted` cannot be met while one of mode `there` holds, even if all
 /// others went.
-fn excludes(there: Mode, wanted: Mode) -> bool {
+fn excludes(there: Mode, wanted: Mode, limit: Option<u64>) -> bool {
     match (there, wanted) {
         (Mode::Shared, Mode::Shared) => false,
         (Mode::Permits(there), Mode::Permits(wanted)) => {
-            there.limit() - there.count() < wanted.count()
+            limit < Some(u64::from(there.count() + wanted.count()))
         }
         _ => true,
     }
@@ -38,6 +38,9 @@ struct Wish {
 impl Naive {
     pub(super) fn circle(&self, claims: &[Acquire], rank: Option<u8>) -> Option<Vec<CycleStep>> {
         let LeaseTerm::Session(session) = claims[0].term else { return None };
+        if claims.iter().any(|claim| self.other_limit(claim).is_some()) {
+            return None;
+        }
         let wishes = claims.iter().map(|claim| Wish {
             session,
             owner: claim.owner.clone(),
@@ -128,7 +131,9 @@ impl Naive {
         holders.sort_by_key(|claim| claim.holding().expect("a holder").token);
         let in_way = |there: &Claim, after: &[&Claim]| {
             let wanted = after.iter().map(|claim| claim.asked.mode).chain([wish.mode]);
-            wanted.into_iter().any(|wanted| excludes(there.asked.mode, wanted))
+            wanted
+                .into_iter()
+                .any(|wanted| excludes(there.asked.mode, wanted, self.permit_limit(&wish.name)))
         };
         let holders = holders.into_iter().filter(|there| in_way(there, &queue));
         let waiters = queue

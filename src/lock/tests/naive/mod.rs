@@ -62,6 +62,8 @@ pub(crate) struct Naive {
     /// The newest build that was granted a lock, and until when that is remembered.
     builds: Vec<(LockName, u64, LeaseTime)>,
     thaws: Vec<terms::Thaw>,
+    /// The limit of the newest request for permits of each lock.
+    permit_limits: std::collections::BTreeMap<LockName, u64>,
 }
 
 #[derive(Clone)]
@@ -204,6 +206,7 @@ impl Naive {
     pub(crate) fn new(limits: Limits) -> Self {
         Self {
             limits,
+            permit_limits: std::collections::BTreeMap::new(),
             clock: LeaseTime::default(),
             wall_ms: 0,
             level: 0,
@@ -349,9 +352,29 @@ impl Naive {
         let shared = modes.iter().all(|mode| *mode == Mode::Shared);
         let permits: Vec<(u64, u64)> = modes.iter().filter_map(|mode| permits(*mode)).collect();
         let taken: u64 = permits.iter().map(|(count, _)| count).sum();
-        let within = permits.len() == modes.len()
-            && permits.iter().all(|(_, limit)| *limit == permits[0].1 && taken <= *limit);
+        let within = permits.len() == modes.len() && Some(taken) <= self.permit_limit(name);
         modes.len() == 1 || shared || within
+    }
+
+    /// The limit of a lock while a claim for permits is there.
+    fn permit_limit(&self, name: &LockName) -> Option<u64> {
+        let mut claims = self.claims.iter().filter(|claim| claim.asked.name == *name);
+        let is_pool = claims.any(|claim| permits(claim.asked.mode).is_some());
+        if is_pool { self.permit_limits.get(name).copied() } else { None }
+    }
+
+    fn other_limit(&self, acquire: &Acquire) -> Option<u64> {
+        let (_, asked) = permits(acquire.mode)?;
+        self.permit_limit(&acquire.name).filter(|limit| *limit != asked)
+    }
+
+    /// Makes the limit of an accepted request that of its lock. Returns whether the lock had another one.
+    fn name_limit(&mut self, acquire: &Acquire) -> bool {
+        let is_other = self.other_limit(acquire).is_some();
+        if let Some((_, limit)) = permits(acquire.mode) {
+            self.permit_limits.insert(acquire.name.clone(), limit);
+        }
+        is_other
     }
 
     fn closed(&self, name: &LockName) -> bool {
@@ -414,17 +437,23 @@ impl Naive {
             return self.share(acquire, command, &first);
         }
         let at_once = self.fits_now(acquire, &Terms::default());
+        let has_new_limit = self.name_limit(acquire);
         self.push(acquire, command, Vec::new());
         if at_once {
             self.give(acquire.lease_id, false);
             return Outcome::Granted(Box::new(self.grant(acquire.lease_id).expect("granted")));
         }
-        Outcome::Queued(self.tell_queued(acquire))
+        let queued = self.tell_queued(acquire);
+        if has_new_limit {
+            self.settle(&acquire.name);
+        }
+        Outcome::Queued(queued)
     }
 
     fn fits_now(&self, acquire: &Acquire, terms: &Terms) -> bool {
         let name = &acquire.name;
         !self.is_frozen(name, terms)
+            && self.other_limit(acquire).is_none()
             && self.next_at(name).is_none()
             && !self.closed(name)
             && self.compatible(name, acquire.mode)
@@ -502,12 +531,10 @@ impl Naive {
         let full = |count: usize, limit: usize| count >= limit;
         let name = &acquire.name;
         let queue_length = self.queue_of(name).count();
-        let others = self.claims.iter().filter(|claim| claim.asked.name == *name);
-        let limits_named = others.filter_map(|claim| permits(claim.asked.mode));
-        let other = permits(acquire.mode).and_then(|(_, asked)| {
-            limits_named.map(|(_, limit)| limit).find(|limit| *limit != asked)
-        });
-        if let Some(limit) = other {
+        let other = self.other_limit(acquire);
+        if let Some(limit) = other
+            && (self.level < 6 || acquire.wait.ms() == 0)
+        {
             return Some(Rejection::PermitLimitDiffers { limit });
         }
         if let Some(rejection) = self.refusal_of_build(name, terms) {
@@ -526,7 +553,7 @@ impl Naive {
         if acquire.wait.ms() == 0 && crowded {
             return Some(Rejection::HoldersFull { limit: limits.holders_max as u64 });
         }
-        let fits = fits && !self.is_frozen(name, terms);
+        let fits = fits && !self.is_frozen(name, terms) && other.is_none();
         if (!fits || crowded) && full(queue_length, limits.queue_length_max) {
             return Some(Rejection::QueueFull { limit: limits.queue_length_max as u64 });
         }

@@ -368,6 +368,7 @@ impl Naive {
             let replaced =
                 terms.build.map(|it| self.replace_others(&claim.name, (it, Some(terms))));
             let replaced = replaced.unwrap_or_default();
+            self.name_limit(claim);
             self.push(claim, command, group.clone());
             let pushed = self.claim_mut(claim.lease_id).expect("just pushed");
             pushed.terms = terms.clone();

@@ -106,7 +106,9 @@ impl Naive {
         let at_once = claims.iter().all(|claim| self.fits_now(claim, &none));
         let ids: Vec<LeaseId> = claims.iter().map(|claim| claim.lease_id).collect();
         let (mut grants, mut places) = (Vec::new(), Vec::new());
+        let mut has_new_limit = false;
         for claim in &claims {
+            has_new_limit |= self.name_limit(claim);
             self.push(claim, command, ids.clone());
             if at_once {
                 self.give(claim.lease_id, false);
@@ -114,6 +116,9 @@ impl Naive {
             } else {
                 places.push(self.tell_queued(claim));
             }
+        }
+        if has_new_limit {
+            claims.iter().for_each(|claim| self.settle(&claim.name));
         }
         if at_once { Outcome::GrantedMany(grants) } else { Outcome::QueuedMany(places) }
     }

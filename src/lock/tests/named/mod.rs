@@ -4,6 +4,7 @@
 //! `OARLOCK_RUNS=2000 cargo test -p oarlock-core --release --test scripts` makes more of them.
 
 mod naive;
+mod pool;
 mod stored;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -141,16 +142,22 @@ impl Author {
     }
 
     fn wild_request(&mut self, lock: &str) -> String {
-        let mut claims = self.claim(lock);
+        let any = self.rarely(3, &["any=yes", "any=yes count=2"]);
+        let claim = |author: &mut Self, lock: &str| match (any, author.below(6)) {
+            ("", 0) => format!("{lock}:{}:{}", author.new_id(), author.pick(&["1/1", "2/5"])),
+            ("", _) => author.claim(lock),
+            _ => format!("{lock}:{}", author.new_id()),
+        };
+        let mut claims = claim(self, lock);
         for other in LOCKS {
             if other != lock && self.below(2) == 0 {
-                claims = format!("{claims} {}", self.claim(other));
+                claims = format!("{claims} {}", claim(self, other));
             }
         }
         let under = format!("under={}", self.recent_id());
         let request_id = format!("request={}", self.recent_id());
         let terms = [
-            self.rarely(5, &["any=yes"]),
+            any,
             self.rarely(5, &["build=1", "build=2", "build=3"]),
             self.rarely(5, &["priority=5"]),
             self.rarely(5, &["min=2s"]),

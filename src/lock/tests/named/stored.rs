@@ -46,11 +46,24 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
         "4 with a:6 take-over=why",
         "4 renew-holder as=7/run ttl=2s lock=a",
         "4 release-holder as=bob lock=a",
+        "5 with c:7:1/2 min=8784h",
+        "5 with c:8:2/3 wait=1s",
+        "5 with d:9 min=1m",
+        "5 release 9",
+        "5 with b:10 d:11 e:12 any=yes count=2 wait=1s",
     ];
     let commands: Vec<Command> = lines[1..].iter().map(|line| parse::command(line).1).collect();
-    assert!(commands.iter().all(|command| command.level() == 6));
+    let is_release = |command: &Command| matches!(command, Command::Release { .. });
+    assert!(commands.iter().all(|command| command.level() == 6 || is_release(command)));
     let is_new = |(key, _): &(RowKey, Row)| {
-        matches!(key, RowKey::Lease(_) | RowKey::Holder(_) | RowKey::HolderAccount(_))
+        matches!(
+            key,
+            RowKey::Lease(_)
+                | RowKey::Holder(_)
+                | RowKey::HolderAccount(_)
+                | RowKey::PermitLimit(_)
+                | RowKey::Minimum(_)
+        )
     };
     let machine = after(&lines);
     let rows =
@@ -94,4 +107,12 @@ fn a_holder_with_a_thousand_leases_takes_no_more_and_ends_whole() {
     let commands = vec![parse::command("10000 advance")];
     machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
     assert_eq!((machine.totals().leases_held, machine.totals().sessions), (0, 0));
+}
+
+#[test]
+fn a_shortest_hold_of_more_than_a_day_needs_level_6() {
+    for account in ["", "account=1:-:-"] {
+        let level = |min: &str| parse::command(&format!("0 as a:1 min={min} {account}")).1.level();
+        assert_eq!((level("24h"), level("86400001ms")), (5, 6));
+    }
 }

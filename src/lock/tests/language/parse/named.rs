@@ -63,7 +63,7 @@ fn reason(text: &str) -> Reason {
     Reason::new(text).expect("a reason")
 }
 
-/// Also reads `held=yes background=yes take-over=why now=yes`.
+/// Also reads `held=yes background=yes take-over=why now=yes count=2`.
 fn acquire_with(words: &mut Words) -> AcquireWith {
     let kind = match words.plain(0) {
         "keep" => Some(LeaseKind::Kept {
@@ -81,6 +81,7 @@ fn acquire_with(words: &mut Words) -> AcquireWith {
     let is_now = words.take("now").is_some();
     AcquireWith {
         asked,
+        any_count: words.take("count").map(number),
         holder: kind.map(|kind| AsHolder { id: holder(words), kind, only_if_held }),
         take_over: words.take("take-over").map(|why| TakeOver { reason: reason(why), is_now }),
     }

@@ -65,6 +65,9 @@ pub(crate) fn answer(machine: &Machine, question: &str) -> Vec<String> {
             let waiters_max = words.take("waiters").map_or(100, number);
             lock(&machine.lock(&name(words.plain(1)), holders_max, waiters_max))
         }
+        "minimum" => {
+            vec![machine.is_in_shortest_hold(&name(words.plain(1)), machine.now()).to_string()]
+        }
         "holder" => holder_named(machine, words.plain(1)),
         "locks" => locks(machine, &mut words),
         "key" => {
