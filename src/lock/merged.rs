@@ -4,6 +4,7 @@ use crate::ids::{LockName, Token};
 use crate::lease::Lease;
 use crate::limits::TTL_MS_MAX;
 use crate::machine::Machine;
+use crate::time::HolderTtl;
 
 impl Machine {
     /// Closes each lock that is held or closed in the state of another member and not, or for less time, in
@@ -14,8 +15,8 @@ impl Machine {
         let mut closed = 0_u64;
         let locks = other.table.locks.iter().filter(|(name, _)| name.frozen().is_none());
         for (name, lock) in locks {
-            let trusted = other.table.holders(lock).filter_map(|(token, lease_id)| {
-                let ms = other.trusted_ms(other.table.leases.get(&lease_id)?);
+            let trusted = other.table.holders(lock).filter_map(|(token, _)| {
+                let ms = other.held_ms(name, token)?;
                 (self.held_ms(name, token) < Some(ms)).then_some(ms)
             });
             let delayed = lock.rare().closed_until.map(|until| until.ms_since(other.clock));
@@ -29,16 +30,19 @@ impl Machine {
         closed
     }
 
-    /// For how long the holder with this token may trust its lease; `None` if there is none.
+    /// For how long the holder with this token may trust one of its leases; `None` if there is none.
     fn held_ms(&self, name: &LockName, token: Token) -> Option<u64> {
         let lease_id = self.table.holder(self.table.locks.get(name)?, token)?;
-        self.table.leases.get(&lease_id).map(|lease| self.trusted_ms(lease))
+        let leases =
+            self.leases_of_grant(token, lease_id).filter_map(|id| self.table.leases.get(&id));
+        leases.map(|lease| self.trusted_ms(lease)).max()
     }
 
     /// For how long the holder may trust its lease from now on, if it has just renewed it.
     fn trusted_ms(&self, lease: &Lease) -> u64 {
         let own = lease.own_deadline(self.clock).map(|deadline| deadline.ms_since(self.clock));
         let session = lease.session_id().and_then(|id| self.sessions.get(id));
-        own.or(session.map(|session| session.ttl.ms())).unwrap_or(TTL_MS_MAX)
+        let shared = session.map(|it| it.ttl.ms()).or(self.holder_ttl(lease).map(HolderTtl::ms));
+        own.or(shared).unwrap_or(TTL_MS_MAX)
     }
 }

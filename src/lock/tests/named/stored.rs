@@ -116,3 +116,13 @@ fn a_shortest_hold_of_more_than_a_day_needs_level_6() {
         assert_eq!((level("24h"), level("86400001ms")), (5, 6));
     }
 }
+
+/// The members of a cluster lost different rows.
+#[test]
+fn a_lock_that_another_member_knows_as_kept_is_closed_for_the_ttl_of_its_holder() {
+    let other = after(&["0 inside a:1 as=run ttl=5s", "0 keep a:2 as=run ttl=72h"]);
+    let mut machine = after(&["0 advance"]);
+    assert_eq!(machine.protect(&other), 1);
+    let closed_until = machine.lock(&parse::name("a"), 0, 0).closed_until;
+    assert_eq!(closed_until, Some(LeaseTime::default().plus_ms(72 * 3_600_000)));
+}
