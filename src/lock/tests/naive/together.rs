@@ -118,7 +118,9 @@ impl Naive {
             }
         }
         if has_new_limit {
-            claims.iter().for_each(|claim| self.settle(&claim.name));
+            for claim in &claims {
+                self.settle(&claim.name);
+            }
         }
         if at_once { Outcome::GrantedMany(grants) } else { Outcome::QueuedMany(places) }
     }

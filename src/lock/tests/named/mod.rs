@@ -7,7 +7,7 @@ mod naive;
 mod pool;
 mod stored;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oarlock_core::command::{Command, Entry, LEVEL};
 use oarlock_core::ids::Token;
@@ -179,10 +179,8 @@ fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
             now_ms: 0,
             last_id: 0,
         };
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut author))) {
-            println!("# seed {seed}\n{}", author.lines.join("\n"));
-            resume_unwind(panic);
-        }
+        let ran = catch_unwind(AssertUnwindSafe(|| test(&mut author)));
+        assert!(ran.is_ok(), "seed {seed}:\n{}", author.lines.join("\n"));
     }
 }
 

@@ -117,7 +117,7 @@ impl Naive {
             Command::Detach { lease_id } => self.detach(|it| it.id == *lease_id),
             Command::DetachAll => self.detach(|_| true),
             Command::ForceRelease { name, lock_delay, .. } => {
-                self.force(name, lock_delay.is_some())
+                self.force(name, lock_delay.is_some());
             }
             Command::Edit(edit) => {
                 let is_meant = |it: &&mut Lease| {
