@@ -419,12 +419,14 @@ impl Machine {
                 Outcome::Queued(Queued { lease_id, position })
             }
             LeaseState::Held(held) => {
+                let mut answering = lease_id;
                 if held.claim_until.take().is_some() {
                     self.lease_changed(lease_id);
                     self.note_claimed_build(lease_id, step);
                     self.note_use(lease_id);
+                    answering = self.survivor(lease_id);
                 }
-                self.grant(lease_id).map_or(Outcome::Done, Outcome::Granted)
+                self.grant(answering).map_or(Outcome::Done, Outcome::Granted)
             }
         })
     }

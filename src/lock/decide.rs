@@ -46,6 +46,7 @@ impl Machine {
         }
         if request.only_if_held {
             self.holds_enough(request)?;
+            self.has_an_end(request)?;
         }
         let may_share = request.alone().is_some() || self.level >= LEVEL_OF_TAKEN_TERMS;
         let held = match (request.term, request.claims()) {

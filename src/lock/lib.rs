@@ -88,8 +88,8 @@
 //!   out, and a request for those that it has, or waits for, is a repeat. The TTL stands still while the holder has an *inside*
 //!   lease or a waiter with a deadline. *Bound* leases hold with a payload and end with the holder, or with its last inside lease.
 //! - **Take-over.** The request goes to the front of the queue, and the holders end as by a force release. A request that is
-//!   rejected ends no grant.
-//! - **Edits** change the longest hold or the reason of a lease. Its token stays.
+//!   rejected ends no grant, and one whose wait would run out while the lock is closed is rejected.
+//! - **Edits** change the longest hold or the reason of a lease. Its token stays, and a hand-over keeps the new end.
 //! - **Deadlock.** A wait or hand-over of a session or a named holder that would close a cycle of waits is
 //!   rejected.
 //! - **Detached waiters** keep their place for their grace. If they are granted the lock in that

@@ -326,6 +326,8 @@ pub enum Rejection {
         /// The bound, in bytes.
         limit: u64,
     },
+    /// A request that only goes on would keep a lock for ever: it names no end, and its holder has no TTL.
+    TtlNeeded,
 }
 
 /// The state in which a step found its lock.

@@ -7,6 +7,7 @@ use alloc::boxed::Box;
 use crate::command::named::TakeOver;
 use crate::command::{Claim, ForceTarget};
 use crate::decide::Decision;
+use crate::limits::WAIT_MS_MAX;
 use crate::lock_request::LockRequest;
 use crate::locks::{Lock, Named};
 use crate::machine::{ApplyStep, Machine};
@@ -34,7 +35,9 @@ impl Machine {
         if take_over.is_now || closed_until <= Some(self.clock) {
             return Ok(Decision::TakeOver { is_open: true });
         }
-        if !request.may_wait() {
+        // The holders must not end for a request that cannot get the lock. A client repeats the longest wait.
+        let outwaits = Some(request.wait_until(self.clock)) > closed_until;
+        if !outwaits && request.wait.ms() < WAIT_MS_MAX {
             let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
             return Err(Rejection::LockHeld(Box::new(found)));
         }

@@ -92,6 +92,7 @@ impl Terms {
     pub(crate) fn inherited(&self, held_ms: u64) -> Self {
         let left = |it: MinHold| MinHold::new(it.ms().saturating_sub(held_ms)).ok();
         let min_hold = self.min_hold.and_then(left);
-        Self { passes: None, is_any: false, min_hold, ..self.clone() }
+        let max_hold = self.max_hold.map(|it| it.inherited(held_ms));
+        Self { passes: None, is_any: false, min_hold, max_hold, ..self.clone() }
     }
 }

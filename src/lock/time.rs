@@ -139,6 +139,9 @@ bounded_ms!(
 pub struct MaxHold(u64);
 
 impl MaxHold {
+    /// Marks a time that stands for a fixed end. It is a bit of the number, because the stored terms can get no new field.
+    const FIXED_END: u64 = 1 << 63;
+
     /// Checks the bounds; `ms` is in milliseconds.
     pub fn new(ms: u64) -> Result<Self, Invalid> {
         within("max_hold_ms", limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX, ms).map(Self)
@@ -146,12 +149,21 @@ impl MaxHold {
 
     /// The duration in milliseconds.
     pub fn ms(self) -> u64 {
-        self.0
+        self.0 & !Self::FIXED_END
     }
 
     /// The longest hold of a grant that goes on for this long from `now`, rounded up.
     pub(crate) fn after(self, granted_at: LeaseTime, now: LeaseTime) -> Self {
-        Self(self.0.saturating_add(now.0.saturating_sub(granted_at.0).div_ceil(1000)))
+        let held_ms = now.0.saturating_sub(granted_at.0).div_ceil(1000);
+        Self(self.ms().saturating_add(held_ms) | Self::FIXED_END)
+    }
+
+    /// The longest hold of a grant that follows one which held for so long. A fixed end stays, another time begins anew.
+    pub(crate) fn inherited(self, held_ms: u64) -> Self {
+        if self.0 & Self::FIXED_END == 0 {
+            return self;
+        }
+        Self(self.ms().saturating_sub(held_ms) | Self::FIXED_END)
     }
 }
 

@@ -61,6 +61,7 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
         Rejection::Frozen(_) => "frozen",
         Rejection::Superseded { .. } => "superseded",
         Rejection::FreezesFull { .. } => "freezes-full",
+        Rejection::TtlNeeded => "ttl-needed",
         Rejection::HolderUnknown => "holder-unknown",
         Rejection::NotHeld(_) => "not-held",
         Rejection::HeldInOtherMode { .. } => "held-in-other-mode",

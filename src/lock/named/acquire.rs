@@ -1,31 +1,21 @@
 //! Requests of named holders for locks.
 //!
-//! A request for kept leases that the holder has, or waits for, is a repeat, whatever its request id. Every other request
-//! goes the way of all acquires.
+//! A request that is no [repeat](super::repeat) goes the way of all acquires, in the modes that its holder has.
 
 use alloc::vec::Vec;
 
 use crate::command::named::{
-    AcquireWith, AsHolder, HolderId, LeaseKind, NewEnd, NewHolderTtl, Role,
+    AcquireWith, AsHolder, HolderId, LeaseKind, NewHolderTtl, Role,
 };
 use crate::command::{Claim, LeaseTerm, Mode};
 use crate::decide::Decision;
 use crate::holder_table::{Link, NamedHolder, Standing};
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{Lease, LeaseState};
-use crate::limits::{GRACE_MS_DEFAULT, count};
+use crate::ids::LockName;
+use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
 use crate::machine::{ApplyStep, Machine};
+use crate::named::repeat::Kept;
 use crate::outcome::{Outcome, Rejection, Ruling};
-use crate::terms::Terms;
-
-/// What the holder has already of a request for kept leases.
-enum Kept {
-    /// These leases hold the locks, in the order of the request.
-    Held(Vec<LeaseId>),
-    /// These leases wait for them. The first one stands for all.
-    Waiting(Vec<LeaseId>),
-}
 
 impl AsHolder {
     /// The TTL that the request gives its holder.
@@ -73,8 +63,7 @@ impl Machine {
         let claims = self.claims_in_holders_modes(with)?;
         let request = self.request_with(with, &claims);
         let outcome = match self.kept_before(&request) {
-            Some(Kept::Held(leases)) => self.repeat_held(&request, &leases, step),
-            Some(Kept::Waiting(leases)) => self.repeat_waiting(&request, &leases, step),
+            Some(kept) => self.repeat_kept(&request, &kept, step),
             None => self.acquire(&request, step),
         }?;
         Ok(match outcome {
@@ -147,118 +136,8 @@ impl Machine {
         request
     }
 
-    fn holder_of(&self, request: &LockRequest<'_>) -> Option<&NamedHolder> {
+    pub(super) fn holder_of(&self, request: &LockRequest<'_>) -> Option<&NamedHolder> {
         self.table.named.get(&request.link.as_ref()?.holder)
-    }
-
-    fn kept_before(&self, request: &LockRequest<'_>) -> Option<Kept> {
-        if !request.link.as_ref()?.role.is_kept() {
-            return None;
-        }
-        let holder = self.holder_of(request)?;
-        let claims = request.claims();
-        let kept = claims.iter().filter_map(|claim| self.newest_kept(holder, &claim.name));
-        let held: Vec<LeaseId> = kept.take(request.needed()).collect();
-        if held.len() == request.needed() {
-            return Some(Kept::Held(held));
-        }
-        if request.take_over.is_some() || request.only_if_held {
-            return None;
-        }
-        let mut waiters = holder.at(&claims.first()?.name, Standing::Waits);
-        waiters.find_map(|lease_id| self.waits_for_same(lease_id, request)).map(Kept::Waiting)
-    }
-
-    /// The kept lease with which a holder has a lock.
-    pub(crate) fn newest_kept(&self, holder: &NamedHolder, name: &LockName) -> Option<LeaseId> {
-        let leases = holder.at(name, Standing::Holds);
-        let newest = leases.filter_map(|lease_id| {
-            let lease = self.table.leases.get(&lease_id)?;
-            lease.role()?.is_kept().then_some((lease.acquired_at, lease_id))
-        });
-        newest.max().map(|(_, lease_id)| lease_id)
-    }
-
-    /// All leases of a kept waiter's request, if that is for the same locks and stands in line by the same terms.
-    fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
-        let lease = self.table.leases.get(&lease_id)?;
-        let in_line = |terms: &Terms| Terms { max_hold: None, min_hold: None, ..terms.clone() };
-        let all = self.table.group(lease_id).cloned().unwrap_or_else(|| alloc::vec![lease_id]);
-        let is_claimed = |id: &LeaseId| {
-            let name = self.table.leases.get(id).map(|lease| &lease.name);
-            request.claims().iter().any(|claim| Some(&claim.name) == name)
-        };
-        let is_same = lease.role()?.is_kept()
-            && lease.terms().map(in_line) == request.terms.map(in_line)
-            && all.len() == request.claims().len()
-            && self.table.needed_by(lease_id) == request.needed()
-            && all.iter().all(is_claimed);
-        is_same.then_some(all)
-    }
-
-    /// Gives held kept leases the texts and the end of the request, and claims them.
-    fn repeat_held(
-        &mut self,
-        request: &LockRequest<'_>,
-        leases: &[LeaseId],
-        step: &mut ApplyStep,
-    ) -> Ruling {
-        let terms = request.terms.ok_or(Rejection::ClaimsInvalid)?;
-        let end = terms.max_hold.map_or(NewEnd::Never, NewEnd::After);
-        let clock = self.clock;
-        self.open_holder(request);
-        for lease_id in leases {
-            self.edit_lease(*lease_id, step, |lease| {
-                lease.restate(request);
-                lease.end_anew(end, clock);
-                lease.change_terms(|own| {
-                    own.except.clone_from(&terms.except);
-                    own.build = own.build.max(terms.build);
-                });
-            });
-            self.renew(*lease_id, step)?;
-            self.note_build(*lease_id, step);
-        }
-        let grants = leases.iter().filter_map(|lease_id| self.grant(*lease_id));
-        Ok(request.granted(grants))
-    }
-
-    /// Gives waiting kept leases the texts and the wait of the request. They keep their places.
-    fn repeat_waiting(
-        &mut self,
-        request: &LockRequest<'_>,
-        leases: &[LeaseId],
-        step: &mut ApplyStep,
-    ) -> Ruling {
-        let first = *leases.first().ok_or(Rejection::ClaimsInvalid)?;
-        if !request.may_wait() {
-            return Err(self.in_the_way_of(request));
-        }
-        self.open_holder(request);
-        let wait_until = request.wait_until(self.clock);
-        // The leader attaches the waiter next. If the call ends before that, the grace ends the wait.
-        let is_detached = !request.is_background() && !self.table.attached.contains(&first);
-        let grace_until = self.clock.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
-        for lease_id in leases {
-            self.edit_lease(*lease_id, step, |lease| {
-                lease.restate(request);
-                lease.change_terms(|own| *own = request.terms.cloned().unwrap_or_default());
-                if let LeaseState::Waiting(waiting) = &mut lease.state {
-                    waiting.wait_until = wait_until;
-                    waiting.grace_until =
-                        (is_detached && *lease_id == first).then_some(grace_until);
-                }
-            });
-        }
-        self.resume(first, false, step)
-    }
-
-    /// The rejection of a request that does not wait, for the first lock that its holder lacks.
-    fn in_the_way_of(&self, request: &LockRequest<'_>) -> Rejection {
-        let mut lacking =
-            request.claims().iter().filter(|it| self.joined_by(request, it).is_none());
-        let Some(claim) = lacking.next() else { return Rejection::ClaimsInvalid };
-        self.not_free(request, claim, self.lock_of(claim, None))
     }
 
     /// Rejects a request that may only go on, unless its holder has enough of the locks.
@@ -272,6 +151,15 @@ impl Machine {
         }
     }
 
+    /// Rejects new kept leases that would have no end although no client asked for that.
+    pub(crate) fn has_an_end(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+        let is_endless = request.link.as_ref().is_some_and(|link| link.role.is_kept())
+            && request.holder_ttl == NewHolderTtl::Keep
+            && request.terms.is_none_or(|terms| terms.max_hold.is_none())
+            && self.holder_of(request).is_none_or(|holder| holder.row.ttl.is_none());
+        if is_endless { Err(Rejection::TtlNeeded) } else { Ok(()) }
+    }
+
     /// Rejects a new holder beyond the limit of sessions, and leases beyond the limit of one session.
     pub(crate) fn holder_has_room(&self, id: &HolderId, more: usize) -> Result<(), Rejection> {
         let holder = self.table.named.get(id);
@@ -283,18 +171,5 @@ impl Machine {
             return Err(Rejection::SessionLeasesFull { limit: count(limit) });
         }
         Ok(())
-    }
-}
-
-impl Lease {
-    /// Takes from a repeated request what does not decide about the grant.
-    fn restate(&mut self, request: &LockRequest<'_>) {
-        self.owner = request.owner.clone();
-        self.metadata = request.metadata.clone();
-        self.grace = request.grace;
-        if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
-            self.lock_delay = claim.lock_delay;
-        }
-        self.relink(request.link.clone());
     }
 }

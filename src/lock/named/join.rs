@@ -4,6 +4,7 @@
 //! line there. So it holds nothing while it waits, and keeps its place if the holder loses that lock.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use crate::command::Claim;
@@ -120,20 +121,32 @@ impl Machine {
         }
     }
 
-    /// Ends the claimed kept leases of a holder on one lock except the newest. The grant goes on.
-    pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
-        let Some(holder) = self.table.named.get(id) else { return };
+    /// The claimed kept leases of a holder on one lock, the newest last.
+    fn claimed_kept(&self, id: &HolderId, name: &LockName) -> Vec<LeaseId> {
+        let Some(holder) = self.table.named.get(id) else { return Vec::new() };
         let claimed = holder.at(name, Standing::Holds).filter_map(|lease_id| {
             let lease = self.table.leases.get(&lease_id)?;
             let is_claimed = lease.role()?.is_kept() && lease.held()?.claim_until.is_none();
             is_claimed.then_some((lease.acquired_at, lease_id))
         });
-        let mut older: Vec<(LeaseTime, LeaseId)> = claimed.collect();
-        older.sort_unstable();
+        claimed.collect::<BTreeSet<_>>().into_iter().map(|(_, lease_id)| lease_id).collect()
+    }
+
+    /// Ends the claimed kept leases of a holder on one lock except the newest. The grant goes on.
+    pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
+        let mut older = self.claimed_kept(id, name);
         older.pop();
-        for (_, lease_id) in older {
+        for lease_id in older {
             self.end_lease(lease_id, EndReason::Released, None, step);
         }
+    }
+
+    /// The lease that answers for a claimed one: itself, or the newer kept lease that replaces it after this command.
+    pub(crate) fn survivor(&self, lease_id: LeaseId) -> LeaseId {
+        let kept =
+            self.table.leases.get(&lease_id).filter(|it| it.role().is_some_and(Role::is_kept));
+        let newest = kept.and_then(|lease| self.claimed_kept(lease.holder()?, &lease.name).pop());
+        newest.unwrap_or(lease_id)
     }
 
     /// Passes the shortest hold of a lease that has left a grant to one that goes on with it.

@@ -5,7 +5,8 @@
 //!
 //! | file | subject |
 //! |---|---|
-//! | `acquire` | requests by name, and their repeats |
+//! | `acquire` | requests by name |
+//! | `repeat` | requests for kept leases that exist |
 //! | `join` | more leases on the grant of a holder |
 //! | `life` | renewal, release and expiry of a holder |
 //! | `view` | a holder as its clients see it |
@@ -15,6 +16,7 @@ mod acquire;
 mod check;
 mod join;
 mod life;
+mod repeat;
 mod view;
 
 pub use crate::command::named::{

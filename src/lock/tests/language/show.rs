@@ -247,6 +247,7 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         }
         Rejection::Superseded { build } => ("Superseded", format!("by build {build}")),
         Rejection::FreezesFull { limit } => ("FreezesFull", limit.to_string()),
+        Rejection::TtlNeeded => ("TtlNeeded", String::new()),
         Rejection::HolderUnknown => ("HolderUnknown", String::new()),
         Rejection::NotHeld(others) => ("NotHeld", contention(others)),
         Rejection::HeldInOtherMode { name, mode: held } => {
@@ -257,7 +258,7 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
 }
 
 /// Every name that [`rejection`] gives; some script must show each.
-pub(crate) const REJECTIONS: [&str; 33] = [
+pub(crate) const REJECTIONS: [&str; 34] = [
     "LockHeld",
     "QueueFull",
     "HoldersFull",
@@ -291,6 +292,7 @@ pub(crate) const REJECTIONS: [&str; 33] = [
     "NotHeld",
     "HeldInOtherMode",
     "MetadataFull",
+    "TtlNeeded",
 ];
 
 /// Every name that [`end_reason`] gives; some script must show each.

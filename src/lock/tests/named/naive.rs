@@ -217,7 +217,14 @@ impl Naive {
         };
         new.mode = mode;
         let holds = self.own(&new).any(|it| it.grant.is_some());
-        if !is_covered || (!holds && with.holder.as_ref().is_some_and(|it| it.only_if_held)) {
+        let goes_on = with.holder.as_ref().is_some_and(|it| it.only_if_held);
+        if !is_covered || (goes_on && !holds) {
+            return false;
+        }
+        let has_kept = self.own(&new).any(|it| it.kind == Kind::Kept && it.grant.is_some());
+        let has_ttl = new.holder.as_ref().is_some_and(|id| self.lives_until(id).is_some());
+        let has_end = ttl != NewHolderTtl::Keep || has_ttl || new.max_ms.is_some();
+        if goes_on && kind == Kind::Kept && !has_kept && !has_end {
             return false;
         }
         let is_now = with.take_over.as_ref().is_some_and(|it| it.is_now);
@@ -225,14 +232,14 @@ impl Naive {
         let has_taken = self.own(&new).any(|it| it.takes_over && it.grant.is_none());
         new.takes_over = with.take_over.is_some() && !holds && (!has_taken || only_opens);
         let holder = new.holder.clone();
-        let is_accepted = self.admit(new, is_now);
+        let is_accepted = self.admit(new, is_now, goes_on);
         if is_accepted {
             self.touch(holder.as_ref(), ttl);
         }
         is_accepted
     }
 
-    fn admit(&mut self, new: Lease, is_now: bool) -> bool {
+    fn admit(&mut self, new: Lease, is_now: bool, goes_on: bool) -> bool {
         let now = self.now;
         let may_wait = new.until != Some(now);
         let kept = || self.own(&new).filter(|it| it.kind == Kind::Kept && new.kind == Kind::Kept);
@@ -241,23 +248,25 @@ impl Naive {
         if let Some(first) = held.or(waiting).map(|it| it.id) {
             let old = self.leases.iter_mut().find(|it| it.id == first).expect("just found");
             if old.grant.is_some() {
-                old.latest_end = new.max_ms.map(|ms| now.plus_ms(ms));
+                let before = if goes_on { old.latest_end } else { None };
+                old.latest_end = new.max_ms.map(|ms| now.plus_ms(ms)).or(before);
                 old.grace_until = None;
             } else if may_wait {
                 let is_attached = old.until.is_some() && old.grace_until.is_none();
                 let waits_detached = new.until.is_some() && !is_attached;
                 old.grace_until = waits_detached.then(|| now.plus_ms(GRACE_MS));
                 old.until = new.until;
+                old.asked_at = now;
                 old.max_ms = new.max_ms;
             } else {
                 return false;
             }
-            old.delay_ms = new.delay_ms;
+            old.delay_ms = new.delay_ms.max(if goes_on { old.delay_ms } else { 0 });
             return true;
         }
         if new.takes_over {
             let closed = self.relied_on(&new.lock).max(self.closed.get(&new.lock).copied());
-            if !is_now && closed > Some(now) && !may_wait {
+            if !is_now && closed > Some(now) && new.until.is_some_and(|it| Some(it) <= closed) {
                 return false;
             }
             self.force(&new.lock, is_now);

@@ -54,6 +54,9 @@ impl Refusal {
                 "`locks` has to name 1 to {} locks, each of them once",
                 limits::LOCKS_PER_ACQUIRE_MAX
             )),
+            Rejection::TtlNeeded => Self::bad_request(
+                "this holder has no TTL, so the lock would never end; send `ttl_ms`, or `null` for no end",
+            ),
             Rejection::GrantShared => GRANT_SHARED.refuse(
                 "the session or holder has this lock by several leases; release the others before you \
                  hand this one over",
