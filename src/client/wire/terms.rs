@@ -30,6 +30,9 @@ pub struct Terms {
     /// One of the locks is enough: the first of the request that is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub any: Option<bool>,
+    /// With `any`: how many of the locks are enough. They are granted in one step, or none is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
     /// The lease id of a freeze, which does not keep this request out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<String>,
@@ -58,7 +61,7 @@ pub struct Terms {
 
 impl Terms {
     /// The fields that [`Self::read`] knows, for the error about an unknown field.
-    const NAMES: &str = "`any`, `as`, `background`, `build`, `held`, `inside`, `max_hold_ms`, `min_hold_ms`, `now`, \
+    const NAMES: &str = "`any`, `as`, `background`, `build`, `count`, `held`, `inside`, `max_hold_ms`, `min_hold_ms`, `now`, \
          `override`, `priority`, `take_over`, `under`";
 
     /// Reads the field with this name. Returns whether there is one.
@@ -69,6 +72,7 @@ impl Terms {
             "build" => once(&mut self.build, name, from)?,
             "priority" => once(&mut self.priority, name, from)?,
             "any" => once(&mut self.any, name, from)?,
+            "count" => once(&mut self.count, name, from)?,
             "under" => once(&mut self.under, name, from)?,
             "override" => once(&mut self.overrides, name, from)?,
             "as" => once(&mut self.holder, name, from)?,

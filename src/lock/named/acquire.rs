@@ -4,9 +4,7 @@
 
 use alloc::vec::Vec;
 
-use crate::command::named::{
-    AcquireWith, AsHolder, HolderId, LeaseKind, NewHolderTtl, Role,
-};
+use crate::command::named::{AcquireWith, AsHolder, HolderId, LeaseKind, NewHolderTtl, Role};
 use crate::command::{Claim, LeaseTerm, Mode};
 use crate::decide::Decision;
 use crate::holder_table::{Link, NamedHolder, Standing};

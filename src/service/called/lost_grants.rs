@@ -82,8 +82,8 @@ impl<R: Replicator> Service<R> {
         self.replicator.with_machine(|machine| last_loss_in(machine, name))
     }
 
-    /// Whether a lock is closed because its holders gave it back before its shortest hold was over. False if one of them was
-    /// lost, or if this node does not know.
+    /// Whether a lock is closed because its holders gave it back before its shortest hold was over. False if the history
+    /// says that one of them was lost, or if this node does not know.
     pub async fn is_in_shortest_hold(&self, lock: &LockView) -> bool {
         if lock.closed_until.is_none() || lock.holder_count > 0 {
             return false;
@@ -93,7 +93,11 @@ impl<R: Replicator> Service<R> {
         else {
             return false;
         };
-        let Some(last) = page.grants.first() else { return false };
+        let is_newest_known = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
+        let (Some(last), true) = (page.grants.first(), is_newest_known) else {
+            // A long hold may outlast the history of a busy cluster.
+            return self.replicator.with_machine(|it| it.is_in_shortest_hold(&lock.name, lock.now));
+        };
         let given_back = [EndReason::Released, EndReason::SessionClosed, EndReason::HandedOver];
         // Holders that share a lock end in any order.
         let was_lost = |grant: &PastGrant| {
@@ -102,8 +106,7 @@ impl<R: Replicator> Service<R> {
                 !given_back.contains(&end.how) && end.wall_ms >= last.granted_wall_ms
             })
         };
-        let is_newest_known = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
-        is_newest_known && !page.grants.iter().any(was_lost)
+        !page.grants.iter().any(was_lost)
     }
 
     /// The lock after a force release, if the caller may see it.

@@ -136,7 +136,9 @@ impl<R: Replicator> Service<R> {
     /// Whether a request would get its locks now, as far as this node knows.
     pub fn would_grant(&self, caller: &Caller, with: &AcquireWith) -> Result<bool, Rejection> {
         let answer = self.replicator.with_machine(|machine| match with {
-            AcquireWith { asked, holder: None, take_over: None, .. } => machine.would_grant(asked),
+            AcquireWith { asked, holder: None, take_over: None, any_count: None } => {
+                machine.would_grant(asked)
+            }
             with => machine.would_grant_with(with),
         });
         answer.map_err(|mut rejection| {

@@ -38,7 +38,12 @@ fn acquire_as(lease_id: u128, kind: LeaseKind) -> Call {
     };
     let asked = AcquireAs { request, terms: Terms::default() };
     let holder = Some(AsHolder { id: holder(), kind, only_if_held: false });
-    Call::Propose(Command::AcquireWith(Box::new(AcquireWith { asked, holder, take_over: None })))
+    Call::Propose(Command::AcquireWith(Box::new(AcquireWith {
+        asked,
+        holder,
+        take_over: None,
+        any_count: None,
+    })))
 }
 
 fn release_all() -> Call {

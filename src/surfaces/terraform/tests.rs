@@ -101,6 +101,7 @@ async fn begin_run(node: &Node) {
         asked: AcquireAs { request, terms: Terms::default() },
         holder,
         take_over: None,
+        any_count: None,
     };
     let taken =
         service.ask(&Request::default(), ask::take(Command::AcquireWith(Box::new(with)))).await;

@@ -77,7 +77,9 @@ pub(crate) async fn many<R: Replicator>(
 /// The command for a request that the oldest nodes know.
 pub(crate) fn oldest_form(with: AcquireWith) -> Command {
     match with {
-        AcquireWith { asked, holder: None, take_over: None } => Command::AcquireAs(Box::new(asked)),
+        AcquireWith { asked, holder: None, take_over: None, any_count: None } => {
+            Command::AcquireAs(Box::new(asked))
+        }
         with => Command::AcquireWith(Box::new(with_request_id(with))),
     }
 }
@@ -171,6 +173,7 @@ fn with_terms(
 ) -> Result<AcquireWith, Refusal> {
     let terms = terms_of(wanted)?;
     let take_over = named::take_over(wanted, request.claims.len())?;
+    let any_count = any_count(wanted, request.claims.len())?;
     let is_exclusive = request.claims.iter().all(|claim| claim.mode == Mode::Exclusive);
     if terms.build.is_some() && (terms.is_any || request.claims.len() > 1 || !is_exclusive) {
         return Err(Refusal::bad_request("`build` is for one lock that is held exclusively"));
@@ -184,7 +187,21 @@ fn with_terms(
     if let Some(Passes::All(reason)) = terms.passes.as_deref() {
         request.metadata = overriding(request.metadata, reason);
     }
-    Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over })
+    Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over, any_count })
+}
+
+/// How many locks a request for any of several needs, if more than one.
+fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, Refusal> {
+    let Some(count) = terms.count else { return Ok(None) };
+    if terms.any != Some(true) {
+        return Err(Refusal::bad_request("`count` needs `any`"));
+    }
+    match u8::try_from(count) {
+        Ok(count) if (1..=lock_count).contains(&count.into()) => Ok((count > 1).then_some(count)),
+        _ => Err(Refusal::bad_request(format!(
+            "`count` is 1 to {lock_count}, the number of locks that the request names, not {count}"
+        ))),
+    }
 }
 
 /// The metadata with the reason for an override, which others then see with the holder. Leaves the reason out if there is

@@ -126,7 +126,8 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     };
     let asked =
         AcquireAs { request: freeze, terms: Terms { max_hold, except, ..Terms::default() } };
-    let command = command::oldest_form(AcquireWith { asked, holder, take_over: None });
+    let command =
+        command::oldest_form(AcquireWith { asked, holder, take_over: None, any_count: None });
     let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();

@@ -92,6 +92,26 @@ async fn one_of_several_locks_is_enough() {
     assert_eq!(node.post("/v1/locks", any).await.refused(409, "lock-held")["lock"], "pixel");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_number_of_several_locks_is_granted_in_one_step() {
+    let node = Node::new();
+    let short = r#"{"owner":"ci","ttl_ms":1000}"#;
+    node.post("/v1/locks/a", CI).await.ok();
+    node.post("/v1/locks/c", short).await.ok();
+    let pool = |fields: &str| {
+        let locks = r#"[{"name":"a"},{"name":"b"},{"name":"c"}]"#;
+        format!(r#"{{"locks":{locks},"owner":"ci","ttl_ms":60000,{fields}}}"#)
+    };
+    for wrong in [r#""count":2"#, r#""any":true,"count":0"#, r#""any":true,"count":4"#] {
+        let refused = node.post("/v1/locks", &pool(wrong)).await.refused(400, "bad-request");
+        assert!(refused["detail"].as_str().is_some_and(|it| it.contains("`count`")), "{refused}");
+    }
+    node.post("/v1/locks", &pool(r#""any":true,"count":2"#)).await.refused(409, "lock-held");
+    let taken = node.post("/v1/locks", &pool(r#""any":true,"count":2,"wait_ms":5000"#)).await.ok();
+    let leases = taken["leases"].as_array().expect("leases");
+    assert_eq!(leases.iter().map(|lease| &lease["lock"]).collect::<Vec<_>>(), ["b", "c"]);
+}
+
 #[tokio::test]
 async fn terms_that_make_no_sense_are_refused_with_their_field() {
     let node = Node::new();

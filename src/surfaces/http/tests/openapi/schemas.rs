@@ -257,6 +257,7 @@ fn bounds_of_terms() -> Vec<(&'static str, &'static str, Value)> {
         ("Terms", "min_hold_ms", ms(limits::MIN_HOLD_MS_MAX)),
         ("Terms", "build", json!({ "minimum": 0, "maximum": u64::MAX })),
         ("Terms", "priority", json!({ "minimum": 0, "maximum": limits::PRIORITY_MAX })),
+        ("Terms", "count", json!({ "minimum": 1, "maximum": limits::LOCKS_PER_ACQUIRE_MAX })),
         ("Terms", "under", lease_or_session_id()),
         ("Terms", "override", text(limits::REASON_BYTES_MAX)),
         ("FreezeRequest", "name", covered()),
