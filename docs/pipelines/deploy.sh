@@ -12,6 +12,8 @@
 # OARLOCK_CA            the authority that signed the certificates of the nodes, a PEM file
 # OARLOCK_INSECURE      true sends the access token without TLS to another machine
 #
+# It ignores OARLOCK_AS, so it waits for a lock that its own pipeline keeps. `oarlock run` works under such a lock.
+#
 # Exit codes: the command's own; 75 if the lock could not be had in time; 79 if it was lost before the command
 # succeeded; 2 for wrong usage, which includes requests that the cluster refuses for good. A signal that ends the
 # wait ends the script.

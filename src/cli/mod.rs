@@ -21,8 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::target::Target;
 use crate::cli::commands::{
-    acquire, audit, backup, bench, completions, dev, doctor, fence, freezes, inspect, locks,
-    members, notify, pki, prove, ready, records, restore, serve, status, tokens, watch, why,
+    acquire, audit, backup, bench, completions, dev, doctor, fence, freezes, holders, inspect,
+    locks, members, notify, person, pki, prove, ready, records, restore, serve, status, tokens,
+    watch, why,
 };
 pub(crate) use crate::cli::output::failure::Failure;
 use crate::cli::output::stderr;
@@ -38,7 +39,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0  done
   1  refused for now, try again: the lock is held, the wait ran out, a limit of the cluster is
-     reached; or what you name is over: the lease is gone
+     reached; or what you name is over: the lease is gone, the holder does not have the lock
   2  refused for good, change the command: wrong usage or configuration, a bad name or duration,
      a missing right, a revoked or missing token, an unknown session, a reused --request-id;
      the cluster refuses this node, as after its removal (serve)
@@ -55,6 +56,8 @@ Examples:
   oarlock dev                                    start a cluster on this machine
   oarlock run deploy/prod -- ./deploy.sh         hold a lock while a command runs
   oarlock acquire deploy/prod --wait 5m          take a lock, or wait for it
+  oarlock acquire deploy/prod --as \"run 17\"      keep it for a pipeline, until `oarlock release --as`
+  oarlock lock stage/web --for 8h                reserve it for yourself, until `oarlock unlock`
   until oarlock acquire nightly; do sleep 5; done";
 
 /// A Raft-replicated distributed lock cluster
@@ -80,10 +83,10 @@ enum CliCommand {
     /// End the command of `run` when `run` itself cannot
     #[command(hide = true)]
     RunGuard,
-    /// Renew a lease, so that you keep its lock for another TTL
-    Renew(locks::OfLease),
-    /// Release a lock, or leave its queue
-    Release(locks::OfLease),
+    Renew(holders::Renew),
+    Release(holders::Release),
+    Lock(person::OfLock),
+    Unlock(person::OfUnlock),
     Inspect(inspect::Inspect),
     Why(why::OfWhy),
     List(locks::ListLocks),
@@ -228,8 +231,10 @@ fn run(target: Target, command: CliCommand) -> Result<(), Failure> {
         CliCommand::Freeze(of) => ask(1, target, freezes::freeze(target, of)),
         CliCommand::Thaw(of) => ask(1, target, freezes::thaw(target, of)),
         CliCommand::Freezes(of) => ask(1, target, freezes::list(target, of)),
-        CliCommand::Renew(of) => ask(1, target, locks::renew(target, of)),
-        CliCommand::Release(of) => ask(1, target, locks::release(target, of)),
+        CliCommand::Renew(of) => ask(1, target, holders::renew(target, of)),
+        CliCommand::Release(of) => ask(1, target, holders::release(target, of)),
+        CliCommand::Lock(of) => ask(1, target, person::lock(target, of)),
+        CliCommand::Unlock(of) => ask(1, target, person::unlock(target, of)),
         CliCommand::Inspect(of) => ask(1, target, inspect::inspect(target, of)),
         CliCommand::Why(of) => ask(1, target, why::why(target, of)),
         CliCommand::List(list) => ask(1, target, locks::list(target, list)),

@@ -7,7 +7,10 @@ use percent_encoding::utf8_percent_encode;
 use crate::call::{Repeat, encode};
 use crate::client::{Client, PATH, QUERY, request_id};
 use crate::error::ClientError;
-use crate::wire::{FreezeRequest, Freezes, Frozen, LiftRequest, Lifted, Plan, PlanRemoved};
+use crate::wire::{
+    EditFreezeRequest, Freeze, FreezeRequest, Freezes, Frozen, LiftRequest, Lifted, Plan,
+    PlanRemoved,
+};
 
 impl Client {
     /// Freezes a lock, or all below a prefix that ends in a slash. Releasing the lease in the answer lifts the freeze.
@@ -38,6 +41,12 @@ impl Client {
     pub async fn freezes_over(&self, lock: &str) -> Result<Freezes, ClientError> {
         let path = format!("/v1/freezes?lock={}", utf8_percent_encode(lock, QUERY));
         self.get(&path).await
+    }
+
+    /// Changes the end or the reason of a freeze of any client; needs the right `force`. The client that froze needs
+    /// only [`Client::edit_lease`].
+    pub async fn edit_freeze(&self, request: EditFreezeRequest) -> Result<Freeze, ClientError> {
+        self.send(Method::POST, "/v1/freezes/edit", encode(&request)?, Repeat::AfterLoss).await
     }
 
     /// Lifts the freezes of others. `name` is exactly what was frozen; needs the right `force`.

@@ -109,6 +109,12 @@ impl Identity {
         self
     }
 
+    /// Whether it has an access token or a client certificate.
+    pub(crate) fn has_credential(&self) -> bool {
+        let is_certified = |tls: &Arc<ClientConfig>| tls.client_auth_cert_resolver.has_certs();
+        self.authorization.is_some() || self.tls.as_ref().is_some_and(is_certified)
+    }
+
     /// Whether there is a token that a connection in clear, to another machine, would give away.
     pub(crate) fn would_leak(&self) -> bool {
         self.authorization.is_some() && self.tls.is_none() && !self.in_clear

@@ -15,9 +15,9 @@ use crate::take::{Way, of_several};
 use crate::time::{Trust, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{
-    AcquireRequest, Cluster, DryRun, ForceReleased, InspectedLock, Leader, LeaderRequest, Lease,
-    ListedLocks, Lock, Locks, Problem, Released, Session, SessionClosed, SessionRequest, Wanted,
-    WithTerms,
+    AcquireRequest, Cluster, DryRun, EditLeaseRequest, ForceReleased, InspectedLock, Leader,
+    LeaderRequest, Lease, ListedLocks, Lock, Locks, Problem, Released, Session, SessionClosed,
+    SessionRequest, Wanted, WithTerms,
 };
 
 /// The answer to a renewal.
@@ -112,6 +112,16 @@ impl Client {
         self.heed_ttl(renewed.lease.ttl_ms);
         let trust = Trust::of_repeat(sent_at, &renewed.lease);
         Ok((renewed, trust))
+    }
+
+    /// Changes the end or the reason of a lock or a freeze, without a gap and with the same token.
+    pub async fn edit_lease(
+        &self,
+        lease_id: &str,
+        request: EditLeaseRequest,
+    ) -> Result<Lease, ClientError> {
+        let path = format!("/v1/leases/{}", utf8_percent_encode(lease_id, QUERY));
+        self.send(Method::PATCH, &path, encode(&request)?, Repeat::AfterLoss).await
     }
 
     /// Gives a lease back, or leaves the queue.

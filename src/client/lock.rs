@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use crate::client::{Client, IdFrom, STAGGER, request_id};
 use crate::error::ClientError;
 use crate::guard::LockGuard;
+use crate::owner;
 use crate::returns::Pending;
 use crate::take::{Way, take};
 use crate::time::{ms, since_boot};
@@ -102,7 +103,8 @@ impl LockBuilder {
         self
     }
 
-    /// What others see as the holder. The default names program, host and process.
+    /// What others see as the holder. The default is `OARLOCK_OWNER`, or else the name of the access token or of the
+    /// program, with host and process.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.request.owner = Some(owner.into());
         self
@@ -175,6 +177,20 @@ impl LockBuilder {
         self
     }
 
+    /// Takes the lock as the [holder](Client::holder) with this name. If that holder has the lock, the guard shares its
+    /// grant and token at once, and releases only its own share. Guards with the same name do not exclude each other.
+    pub fn holder(mut self, name: impl Into<String>) -> Self {
+        self.terms.holder = Some(name.into());
+        self.terms.inside = Some(true);
+        self
+    }
+
+    /// Refuses with `not-held` unless the [holder](Self::holder) still has the lock, instead of taking it anew.
+    pub fn held(mut self) -> Self {
+        self.terms.held = Some(true);
+        self
+    }
+
     /// How long before the end of its trust [`LockGuard::lost`] completes, so that work can stop in good order.
     /// The default is a third of the TTL; more than a half counts as a half.
     pub fn stop_before(mut self, span: Duration) -> Self {
@@ -220,7 +236,7 @@ impl LockBuilder {
         if request.session_id.is_some() {
             request.ttl_ms = TtlMs::Absent;
         } else {
-            request.owner.get_or_insert_with(default_owner);
+            owner::sign(&mut request, self.terms.holder.is_some(), &self.client.options.identity);
         }
         let request = WithTerms { request, terms: self.terms.clone() };
         let mut pending =
@@ -254,17 +270,5 @@ async fn keep_session(client: &Client, request: &AcquireManyRequest, wait: Durat
         // If the session is over, the answer to the acquire says so.
         let pause = renewed.map_or(STAGGER, |it| Duration::from_millis(it.ttl_ms) / 3);
         sleep(pause).await;
-    }
-}
-
-/// `program@host:pid`, as far as it is known.
-fn default_owner() -> String {
-    let path = std::env::args_os().next().map(std::path::PathBuf::from);
-    let program = path.as_deref().and_then(|path| path.file_name()?.to_str());
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let owner = format!("{}@{host}:{}", program.unwrap_or("program"), std::process::id());
-    match oarlock_core::ids::Owner::new(&owner) {
-        Ok(_) => owner,
-        Err(_) => format!("process {}", std::process::id()),
     }
 }

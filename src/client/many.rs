@@ -65,7 +65,11 @@ impl Client {
         mut request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        let id_from = IdFrom::of(&mut request.request.request_id);
+        let mut id_from = IdFrom::of(&mut request.request.request_id);
+        // The lease that a holder keeps may be that of an earlier request, so it is never taken back.
+        if request.terms.holder.is_some() && request.terms.inside != Some(true) {
+            id_from = IdFrom::Program;
+        }
         request.request.grace_ms.get_or_insert(GRACE_MS);
         let mut pending = Pending::new(self, id_from, way, || request.clone());
         let on_queued = |queued: Queued| {
@@ -93,7 +97,9 @@ impl Client {
         let granted: Leases =
             read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         granted.leases.iter().for_each(|lease| self.heed_ttl(lease.ttl_ms));
-        let each = granted.leases.iter().map(|lease| id_from.trust(sent_at, lease));
+        // The wait of a holder with a name may have begun with an earlier request.
+        let waited_by = if request.terms.holder.is_some() { IdFrom::Program } else { id_from };
+        let each = granted.leases.iter().map(|lease| waited_by.trust(sent_at, lease));
         let all = each
             .reduce(Trust::or_sooner)
             .ok_or_else(|| ClientError::Protocol("no lease in it".to_owned()))?;
@@ -105,9 +111,22 @@ impl Client {
     pub async fn hand_over(
         &self,
         lease_id: &str,
-        mut request: HandOverRequest,
+        request: HandOverRequest,
     ) -> Result<(Lease, Trust), ClientError> {
-        request.request_id.get_or_insert_with(request_id);
+        self.hand_over_to(lease_id, None, request).await
+    }
+
+    /// Does what [`Client::hand_over`] does. With a name, that [holder](Client::holder) keeps the new lease, and `ttl_ms`
+    /// is the TTL of the holder.
+    pub async fn hand_over_to(
+        &self,
+        lease_id: &str,
+        holder: Option<&str>,
+        request: HandOverRequest,
+    ) -> Result<(Lease, Trust), ClientError> {
+        let mut request = WithTerms { request, terms: Terms::default() };
+        request.terms.holder = holder.map(str::to_owned);
+        request.request.request_id.get_or_insert_with(request_id);
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));
         let lease: Lease =

@@ -28,6 +28,8 @@ mod examples;
 mod fencing;
 mod first_day;
 mod hang_ups;
+mod holder_recipes;
+mod holders;
 mod http;
 mod kills;
 mod leaders;

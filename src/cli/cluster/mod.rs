@@ -1,5 +1,6 @@
 //! How commands reach a cluster: endpoints and identity, why no node answers, and the wait for locks.
 
+pub(super) mod caller;
 pub(super) mod diagnosis;
 pub(super) mod probe;
 pub(super) mod target;

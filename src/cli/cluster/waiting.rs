@@ -8,8 +8,8 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use oarlock_client::stream::{Cause, Place};
-use oarlock_client::wire::{AcquireManyRequest, Freeze, Lease, WithTerms};
-use oarlock_client::{AcquireError, Client, ClientError, Queued, Trust};
+use oarlock_client::wire::{AcquireManyRequest, Freeze, Lease, Leases, WithTerms, who};
+use oarlock_client::{AcquireError, Client, ClientError, HolderClient, Queued, Trust};
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -112,13 +112,41 @@ impl LockRequest {
         client: &Client,
         places: &Places,
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
-        let on_queued = |queued: Queued| {
-            let name = queued.place.lock.clone();
-            let at = Instant::now();
-            places.send_modify(|places| drop(places.insert(name, QueuePlace { queued, at })));
-        };
+        let on_queued = |queued| add_place(places, queued);
         let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
         Ok((granted.leases, trust))
+    }
+}
+
+fn add_place(places: &Places, queued: Queued) {
+    let name = queued.place.lock.clone();
+    let at = Instant::now();
+    places.send_modify(|places| drop(places.insert(name, QueuePlace { queued, at })));
+}
+
+/// Asks for locks that a holder with a name keeps, and waits for the answer.
+pub(crate) async fn acquire_kept(
+    holder: &HolderClient,
+    wanted: &LockRequest,
+) -> Result<Leases, AcquireError> {
+    let places = Places::default();
+    let asking = holder.acquire_locks(wanted.with.clone(), |queued| add_place(&places, queued));
+    let answer = tokio::select! {
+        answer = asking => answer,
+        never = report(&places, wanted) => match never {},
+    };
+    clear(&places);
+    answer.map(|(granted, _)| granted)
+}
+
+/// Shows the place in the queue for as long as the request waits.
+async fn report(places: &Places, wanted: &LockRequest) -> Infallible {
+    if is_terminal() {
+        show(places.subscribe(), wanted).await
+    } else if wanted.with.request.wait_ms > Some(0) {
+        log(places.subscribe(), wanted).await
+    } else {
+        std::future::pending().await
     }
 }
 
@@ -134,7 +162,6 @@ pub(crate) async fn acquire(
     let began = Instant::now();
     let remembered = is_new.then(|| wanted.remembered());
     let last = remembered.as_ref().unwrap_or(wanted);
-    let may_wait = wanted.with.request.wait_ms > Some(0);
     let signal = tokio::select! {
         biased;
         signal = interrupted => signal,
@@ -148,8 +175,7 @@ pub(crate) async fn acquire(
                 Err(failed) => WaitEnd::Failed(failed),
             };
         }
-        never = show(places.subscribe(), wanted), if is_terminal() => match never {},
-        never = log(places.subscribe(), wanted), if !is_terminal() && may_wait => match never {},
+        never = report(&places, wanted) => match never {},
     };
     clear(&places);
     let left = timeout(LEAVE_DEADLINE, leave(client, last, &places)).await;
@@ -232,7 +258,14 @@ fn write(text: &str) {
 }
 
 fn clear(places: &Places) {
-    if is_terminal() && !places.borrow().is_empty() {
+    if !places.borrow().is_empty() {
+        clear_line();
+    }
+}
+
+/// Removes the line of a wait from the terminal.
+pub(crate) fn clear_line() {
+    if is_terminal() {
         write(CLEAR);
     }
 }
@@ -310,8 +343,12 @@ fn line(
     };
     let held = match place.why.holders.as_slice() {
         [] => None,
-        [one] => Some(format!("held by {}", one.owner)),
-        [first, others @ ..] => Some(format!("held by {} and {} more", first.owner, others.len())),
+        [one] => Some(format!("held by {}", who(&one.owner, &one.metadata))),
+        [first, others @ ..] => Some(format!(
+            "held by {} and {} more",
+            who(&first.owner, &first.metadata),
+            others.len()
+        )),
     };
     let why = match (freezes, held) {
         // Only the sentence of an earlier release names its freezes.

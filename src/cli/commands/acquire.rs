@@ -8,21 +8,26 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::{
     AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, TtlMs, WithTerms,
+    who,
 };
-use oarlock_client::{Client, ClientError, request_id};
+use oarlock_client::{Client, ClientError, HolderClient, request_id};
 use oarlock_core::limits;
 use tokio::time::sleep;
 
 use crate::cli::Failure;
+use crate::cli::cluster::caller::{Caller, default_owner, settle_owner};
 use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
+use crate::cli::commands::kept;
 use crate::cli::flags::checks;
+use crate::cli::flags::holder::{OfHolder, needed_by, quoted};
 use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::terms::OfTerms;
 use crate::cli::flags::time::{self, for_people, ms};
 use crate::cli::signals::{Signals, TO_END};
 
+/// The TTL of a lease whose user names none.
+const TTL: Duration = Duration::from_secs(30);
 /// Shortest time between two renewals of a session.
 const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
 
@@ -30,7 +35,12 @@ const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
 ///
 /// Several locks are taken together or not at all: while the command waits, it holds none of them.
 ///
+/// With --as, a holder with that name keeps the lock: later commands with the name work under it (`oarlock run`), renew
+/// it and release it. A repeat returns the same lease. Each use of the name renews all its locks for --ttl.
+///
 /// Example: oarlock acquire deploy/prod --ttl 30s --wait 5m
+///
+/// Example: oarlock acquire deploy/prod --as "run 17" --ttl 15m --wait 2h
 #[derive(Debug, Args)]
 pub(crate) struct Acquire {
     /// Names of the locks; a name may hold slashes
@@ -38,10 +48,16 @@ pub(crate) struct Acquire {
     names: Vec<String>,
     #[command(flatten)]
     term: Term,
-    /// Wait in the queue for at most this long
-    #[arg(long, default_value = "0s", value_parser = time::between(0, limits::WAIT_MS_MAX))]
+    /// Wait in the queue for at most this long; without --as at most 1h
+    #[arg(long, default_value = "0s", value_parser = time::parse)]
     wait: Duration,
-    /// Name that other clients see as the owner
+    /// With --as: fail unless the holder still has the lock, instead of taking it anew
+    #[arg(long)]
+    held: bool,
+    /// With --as: take a place in the queue and return. The place lasts for --ttl, and `oarlock notify` posts the grant
+    #[arg(long, conflicts_with_all = ["wait", "held", "grace"])]
+    background: bool,
+    /// Name that other clients see as the owner [env: `OARLOCK_OWNER`]
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]
@@ -59,14 +75,16 @@ pub(crate) struct Acquire {
 /// How long the lease lives, and what is said about it.
 #[derive(Debug, Args)]
 struct Term {
-    /// Hold the lock for this long without a renewal
-    #[arg(long, default_value = "30s", value_parser = time::between(limits::TTL_MS_MIN, limits::TTL_MS_MAX), conflicts_with_all = ["forever", "session"])]
-    ttl: Duration,
+    #[command(flatten)]
+    holder: OfHolder,
+    /// Hold the lock for this long without a renewal [default: 30s; with --as the TTL that the holder has, or 15m]
+    #[arg(long, value_parser = time::parse, conflicts_with_all = ["forever", "session"])]
+    ttl: Option<Duration>,
     /// Hold the lock until it is released or forced, without expiry
     #[arg(long, conflicts_with = "session")]
     forever: bool,
     /// Keep the lock alive by this session instead of a TTL. The command renews the session while it waits
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", conflicts_with = "as")]
     session: Option<String>,
     /// Make the request repeatable: a repeat with the same UUID takes no second lock
     #[arg(long, value_name = "UUID")]
@@ -77,11 +95,18 @@ struct Term {
 }
 
 impl Term {
-    fn ttl_ms(&self) -> TtlMs {
-        match (self.forever, &self.session) {
-            (true, _) => TtlMs::Forever,
-            (false, Some(_)) => TtlMs::Absent,
-            (false, None) => TtlMs::Ms(ms(self.ttl)),
+    /// The name of the holder. A session takes the place of an inherited one.
+    fn holder(&self) -> Result<Option<String>, Failure> {
+        if self.session.is_some() { Ok(None) } else { self.holder.name() }
+    }
+
+    async fn ttl_ms(&self, holder: Option<&HolderClient>) -> Result<TtlMs, Failure> {
+        match (self.ttl, holder) {
+            _ if self.forever => Ok(TtlMs::Forever),
+            _ if self.session.is_some() => Ok(TtlMs::Absent),
+            (Some(ttl), Some(_)) => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
+            (None, Some(holder)) => kept::default_ttl(holder).await,
+            (ttl, None) => checked_ttl(ttl.unwrap_or(TTL), limits::TTL_MS_MAX),
         }
     }
 
@@ -95,53 +120,86 @@ pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-impl Acquire {
-    fn owner(&self) -> Option<String> {
-        // Under a session the session's owner is the default, and the server knows it.
-        let default = || self.term.session.is_none().then(default_owner);
-        self.owner.clone().or_else(default)
+/// Checks `--ttl`, whose upper bound depends on `--as`.
+fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, Failure> {
+    if (limits::TTL_MS_MIN..=max_ms).contains(&ms(ttl)) {
+        return Ok(TtlMs::Ms(ms(ttl)));
     }
+    let [min, max, longest, given] =
+        [limits::TTL_MS_MIN, limits::TTL_MS_MAX, limits::MAX_HOLD_MS_MAX, ms(ttl)].map(for_people);
+    Err(Failure::usage(format!("--ttl is {min} to {max}, or with --as to {longest}, not {given}")))
+}
 
-    fn wanted(self, request_id: String) -> LockRequest {
-        let owner = self.owner();
-        let ttl_ms = self.term.ttl_ms();
+impl Acquire {
+    fn wanted(self, ttl_ms: TtlMs) -> WithTerms<AcquireManyRequest> {
         let mode = Some(self.mode.mode());
         let lock_delay_ms = self.lock_delay.map(ms);
         let OfMode { permits, limit, .. } = self.mode;
         let claim = |name| ClaimRequest { name, mode, permits, limit, lock_delay_ms };
         let mut metadata = self.term.metadata();
-        let terms = self.terms.into_terms(&mut metadata);
+        let mut terms = self.terms.into_terms(&mut metadata);
+        terms.held = self.held.then_some(true);
+        terms.background = self.background.then_some(true);
 
         let request = AcquireManyRequest {
             locks: self.names.into_iter().map(claim).collect(),
-            owner,
+            owner: self.owner,
             ttl_ms,
             wait_ms: Some(ms(self.wait)),
             session_id: self.term.session,
-            request_id: Some(request_id),
+            request_id: self.term.request_id,
             grace_ms: self.grace.map(ms),
             metadata: Some(metadata),
         };
-        LockRequest { with: WithTerms { request, terms } }
+        WithTerms { request, terms }
     }
 }
 
 pub(crate) async fn acquire(target: &Target, acquire: Acquire) -> Result<(), Failure> {
-    // Chosen here, so that the error after a lost response can show it to the user.
-    let is_new = acquire.term.request_id.is_none();
-    let request_id = acquire.term.request_id.clone().unwrap_or_else(request_id);
-    let mut again = format!("--request-id {request_id}");
-    if let (None, Some(owner)) = (&acquire.owner, acquire.owner()) {
-        // The default may name this process, and a repeat has to be the same request.
-        let _ = write!(again, " --owner '{}'", owner.replace('\'', r"'\''"));
-    }
-    let session = if acquire.wait.is_zero() { None } else { acquire.term.session.clone() };
-    let wanted = acquire.wanted(request_id);
-    let mut signals = Signals::of(&TO_END);
     let client = target.client();
+    if let Some(name) = acquire.term.holder()? {
+        let holder = client.holder(&name);
+        let caller = Caller::new(target, acquire.owner.clone(), Some(name));
+        let ttl_ms = acquire.term.ttl_ms(Some(&holder)).await?;
+        let mut wanted = acquire.wanted(ttl_ms);
+        caller.sign(&mut wanted);
+        return kept::take(target, &holder, wanted, |it| kept::granted(it, holder.name())).await;
+    }
+    if acquire.held || acquire.background {
+        return Err(needed_by(if acquire.held { "--held" } else { "--background" }));
+    }
+    if ms(acquire.wait) > limits::WAIT_MS_MAX {
+        let max = for_people(limits::WAIT_MS_MAX);
+        return Err(Failure::usage(format!("--wait is at most {max}; with --as it may be longer")));
+    }
+    let ttl_ms = acquire.term.ttl_ms(None).await?;
+    acquire_lease(target, &client, LockRequest { with: acquire.wanted(ttl_ms) }).await
+}
+
+/// Takes locks that belong to no holder with a name.
+async fn acquire_lease(
+    target: &Target,
+    client: &Client,
+    mut wanted: LockRequest,
+) -> Result<(), Failure> {
+    let request = &mut wanted.with.request;
+    // Chosen here, so that the error after a lost response can show it to the user.
+    let is_new = request.request_id.is_none();
+    let mut again = format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+    // Under a session the session's owner is the default, and the server knows it.
+    if request.owner.is_none() && request.session_id.is_none() {
+        // The default may name this process, and a repeat has to be the same request.
+        let owner = request.owner.insert(default_owner(target));
+        if request.wait_ms > Some(0) {
+            settle_owner(client, owner).await;
+        }
+        let _ = write!(again, " --owner {}", quoted(owner));
+    }
+    let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
+    let mut signals = Signals::of(&TO_END);
     let answer = tokio::select! {
-        answer = waiting::acquire(&client, &wanted, is_new, signals.next()) => answer,
-        never = keep_alive(&client, session) => match never {},
+        answer = waiting::acquire(client, &wanted, is_new, signals.next()) => answer,
+        never = keep_alive(client, session) => match never {},
     };
     let leases = match answer {
         WaitEnd::Granted(leases, _) => leases,
@@ -202,7 +260,7 @@ fn all_granted(granted: &Leases) -> String {
 /// Hand a lock that you hold over to another owner, without a gap
 ///
 /// Your lease ends and the new one begins in one step, with a fencing token of its own. Pass the new lease id,
-/// which is printed, on to the new owner.
+/// which is printed, on to the new owner. With --as, the holder with that name keeps the lock and needs no lease id.
 ///
 /// Example: oarlock hand-over LEASE --owner blue --ttl 10m
 #[derive(Debug, Args)]
@@ -210,25 +268,35 @@ pub(crate) struct HandOver {
     /// Lease id, as `oarlock acquire` printed it
     #[arg(value_name = "LEASE", value_parser = checks::lease_id)]
     lease_id: String,
-    /// Name of the new owner
-    #[arg(long, required_unless_present = "session")]
+    /// Name of the new owner; needed without --as and --session
+    #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]
     term: Term,
 }
 
 pub(crate) async fn hand_over(target: &Target, hand_over: HandOver) -> Result<(), Failure> {
+    let client = target.client();
+    let term = &hand_over.term;
+    // An owner names the receiver, whatever name the job has.
+    let name = if hand_over.owner.is_some() { term.holder.given.clone() } else { term.holder()? };
+    if name.is_none() && hand_over.owner.is_none() && term.session.is_none() {
+        return Err(Failure::usage("name who gets the lock: --owner, --as or --session"));
+    }
+    let holder = name.as_ref().map(|name| client.holder(name));
     let request_id = hand_over.term.request_id.clone().unwrap_or_else(request_id);
     let request = HandOverRequest {
-        ttl_ms: hand_over.term.ttl_ms(),
+        ttl_ms: term.ttl_ms(holder.as_ref()).await?,
         metadata: Some(hand_over.term.metadata()),
         owner: hand_over.owner,
         session_id: hand_over.term.session,
         request_id: Some(request_id.clone()),
     };
-    let asked = target.client().hand_over(&hand_over.lease_id, request).await;
+    let asked = client.hand_over_to(&hand_over.lease_id, name.as_deref(), request).await;
     let (lease, _) =
         asked.map_err(|error| repeatable(error, &format!("--request-id {request_id}")))?;
-    target.show(&lease, |lease| described(lease, &format!("{}'s", lease.owner)));
+    target.show(&lease, |lease| {
+        described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
+    });
     Ok(())
 }

@@ -1,18 +1,25 @@
 //! `oarlock freeze`, `thaw` and `freezes`: no new client gets a lock while its holders finish their work.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use oarlock_client::wire::{Freeze as Shown, FreezeRequest, Freezes, Frozen, TtlMs};
+use oarlock_client::Client;
+use oarlock_client::wire::{
+    EditFreezeRequest, EditLeaseRequest, Freeze as Shown, FreezeRequest, Freezes, Frozen, TtlMs,
+    who,
+};
 use oarlock_core::limits;
 
 use crate::cli::Failure;
+use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::target::Target;
 use crate::cli::commands::plans::{self, OfPlan};
+use crate::cli::commands::{freeze_apply, holders};
 use crate::cli::flags::checks;
 use crate::cli::flags::checks::lease_id;
-use crate::cli::flags::owner::default_owner;
+use crate::cli::flags::holder::{holder_name, quoted};
 use crate::cli::flags::time::{self, for_people, ms};
 use crate::cli::output::visible::{in_one_line, of_part};
 
@@ -23,12 +30,16 @@ use crate::cli::output::visible::{in_one_line, of_part};
 /// Example: oarlock freeze prod/ --for 2h --reason "database migration"
 ///
 /// Example: oarlock freeze prod/ --every "fri 17:00 to mon 08:00" --zone Europe/Berlin --reason weekend
+///
+/// Example: oarlock freeze prod/ --edit --for 4h --reason "the migration takes longer"
+///
+/// Example: oarlock freeze --apply freezes.toml
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("end").required(true)))]
+#[command(group(ArgGroup::new("end")))]
 pub(crate) struct Freeze {
     /// Name of a lock; with a slash at its end, all below it; / for all locks
-    #[arg(value_name = "NAME", value_parser = checks::covered)]
-    name: String,
+    #[arg(value_name = "NAME", required_unless_present = "apply", value_parser = checks::covered)]
+    name: Option<String>,
     /// Lift it by itself after this long
     #[arg(long = "for", value_name = "TIME", group = "end", value_parser = time::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
     span: Option<Duration>,
@@ -41,67 +52,160 @@ pub(crate) struct Freeze {
     /// Leave this lock, or all below this prefix, open; may be repeated
     #[arg(long, value_name = "NAME", value_parser = checks::covered)]
     except: Vec<String>,
-    /// Name that other clients see as the owner of the freeze
+    /// Name that other clients see as the owner of the freeze [env: `OARLOCK_OWNER`]
     #[arg(long)]
     owner: Option<String>,
+    /// Freeze as the holder with this name: a repeat changes the freeze in place, and `oarlock thaw --as` lifts it.
+    /// `OARLOCK_AS` does not count, so that the end of a pipeline lifts no freeze by surprise
+    #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
+    holder: Option<String>,
     #[command(flatten)]
     plan: OfPlan,
+    #[command(flatten)]
+    change: OfChange,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Changing freezes")]
+struct OfChange {
+    /// Give a freeze in force a new end (--for, --until-lifted) or --reason; without --as or --lease it needs the right
+    /// `force`
+    #[arg(long, conflicts_with_all = ["except", "owner", "from", "until", "every", "zone"])]
+    edit: bool,
+    /// With --edit: the lease that `oarlock freeze` printed
+    #[arg(long, value_name = "LEASE", requires = "edit", conflicts_with_all = ["as", "token"], value_parser = lease_id)]
+    lease: Option<String>,
+    /// With --edit: the token of the freeze, if several have the name
+    #[arg(long, requires = "edit", conflicts_with = "as")]
+    token: Option<u64>,
+    /// Make the freezes of this TOML file, and lift those that have left it
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "end", "reason", "except", "owner", "as", "from", "zone", "edit"])]
+    apply: Option<PathBuf>,
+    /// With --apply: check the file and show the changes, without making them
+    #[arg(long, requires = "apply", conflicts_with = "name")]
+    dry_run: bool,
+}
+
+impl Freeze {
+    fn for_ms(&self) -> TtlMs {
+        match self.span {
+            Some(span) => TtlMs::Ms(ms(span)),
+            None if self.until_lifted => TtlMs::Forever,
+            None => TtlMs::Absent,
+        }
+    }
 }
 
 pub(crate) async fn freeze(target: &Target, freeze: Freeze) -> Result<(), Failure> {
+    if let Some(path) = &freeze.change.apply {
+        return freeze_apply::apply(target, path, freeze.change.dry_run).await;
+    }
+    if freeze.change.edit {
+        return edit(target, freeze).await;
+    }
     let mut request = FreezeRequest::default();
-    request.name = freeze.name;
-    request.owner = freeze.owner.unwrap_or_else(default_owner);
+    request.for_ms = freeze.for_ms();
+    let Caller { owner, holder, .. } = Caller::new(target, freeze.owner, freeze.holder);
+    request.name = freeze.name.unwrap_or_default();
+    request.owner = owner.unwrap_or_default();
+    request.holder.clone_from(&holder);
     request.reason = freeze.reason;
     request.except = freeze.except;
-    request.for_ms = match freeze.span {
-        Some(span) => TtlMs::Ms(ms(span)),
-        None if freeze.until_lifted => TtlMs::Forever,
-        None => TtlMs::Absent,
-    };
     if freeze.plan.add_to(&mut request)? {
         let plan = target.client().plan_freeze(request).await?;
         target.show(&plan, plans::planned_for_people);
         return Ok(());
     }
+    if request.for_ms == TtlMs::Absent && request.until.is_none() {
+        return Err(Failure::usage(
+            "say when the freeze ends: --for TIME, --until-lifted, --until TIME or --every WHEN",
+        ));
+    }
     let frozen = target.client().freeze(request).await?;
-    target.show(&frozen, frozen_for_people);
+    target.show(&frozen, |frozen| frozen_for_people(frozen, holder.as_deref()));
     Ok(())
 }
 
-fn frozen_for_people(frozen: &Frozen) -> String {
-    let end = frozen
-        .ends_in_ms
+async fn edit(target: &Target, freeze: Freeze) -> Result<(), Failure> {
+    let for_ms = freeze.for_ms();
+    if for_ms == TtlMs::Absent && freeze.reason.is_none() {
+        return Err(Failure::usage("--edit needs --for, --until-lifted or --reason"));
+    }
+    let client = target.client();
+    let name = freeze.name.unwrap_or_default();
+    let own = match &freeze.holder {
+        Some(holder) => Some(lease_of(&client, holder, &name).await?),
+        None => freeze.change.lease,
+    };
+    if let Some(lease_id) = own {
+        let mut request = EditLeaseRequest::default();
+        request.for_ms = for_ms;
+        request.reason = freeze.reason;
+        let lease = client.edit_lease(&lease_id, request).await?;
+        target.show(&lease, |lease| headline(&lease.lock, lease.remaining_ms));
+        return Ok(());
+    }
+    let mut request = EditFreezeRequest::default();
+    request.name = name;
+    request.token = freeze.change.token;
+    request.for_ms = for_ms;
+    request.reason = freeze.reason;
+    target.show(&client.edit_freeze(request).await?, line);
+    Ok(())
+}
+
+/// The lease with which a holder freezes a name.
+async fn lease_of(client: &Client, holder: &str, name: &str) -> Result<String, Failure> {
+    let mut leases = client.holder(holder).inspect().await?.into_iter().flat_map(|it| it.leases);
+    let found = leases.find(|it| it.freeze.as_deref() == Some(name)).ok_or_else(|| {
+        Failure::refused(format!("{holder} has no freeze of {name}; `oarlock freezes` shows all"))
+    })?;
+    Ok(found.lease.lease_id)
+}
+
+fn headline(name: &str, ends_in_ms: Option<u64>) -> String {
+    let end = ends_in_ms
         .map_or_else(|| "until it is lifted".to_owned(), |ms| format!("for {}", for_people(ms)));
-    let mut text = format!("{} is frozen {end}\n", frozen.name);
+    format!("{name} is frozen {end}\n")
+}
+
+fn frozen_for_people(frozen: &Frozen, holder: Option<&str>) -> String {
+    let mut text = headline(&frozen.name, frozen.ends_in_ms);
     let running = frozen
         .running
         .iter()
-        .map(|it| format!("{} ({})", it.lock, it.holder.owner))
+        .map(|it| format!("{} ({})", it.lock, who(&it.holder.owner, &it.holder.metadata)))
         .collect::<Vec<_>>()
         .join(", ");
     if !running.is_empty() {
         let _ = writeln!(text, "  still held: {}", in_one_line(&running));
     }
     let lease = &frozen.lease_id;
-    let _ = writeln!(text, "  lift it: oarlock thaw --lease {lease}");
+    let which = match holder {
+        Some(holder) => format!("{} --as {}", quoted(&frozen.name), quoted(holder)),
+        None => format!("--lease {lease}"),
+    };
+    let _ = writeln!(text, "  lift it: oarlock thaw {which}");
     let _ =
         writeln!(text, "  take a lock all the same: oarlock run LOCK --under {lease} -- COMMAND");
     text
 }
 
-/// Lift a freeze: your own by its lease, or that of others with a reason
+/// Lift a freeze: your own by its lease or with --as, or that of others with a reason
 ///
 /// Example: oarlock thaw prod/ --reason "the migration is done"
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("which").required(true)))]
+#[command(group(ArgGroup::new("which").required(true)), group(ArgGroup::new("why")))]
 pub(crate) struct Thaw {
-    /// What is frozen, exactly as it was named; needs the right `force`
-    #[arg(value_name = "NAME", group = "which", requires = "reason", value_parser = checks::covered)]
+    /// What is frozen, exactly as it was named; without --as it needs the right `force`
+    #[arg(value_name = "NAME", group = "which", requires = "why", value_parser = checks::covered)]
     name: Option<String>,
     /// Why you lift it, for the audit log
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", group = "why")]
     reason: Option<String>,
+    /// Lift only the freeze that `oarlock freeze --as` made for this holder
+    #[arg(long = "as", value_name = "HOLDER", group = "why", conflicts_with_all = ["lease", "plan"], value_parser = holder_name)]
+    holder: Option<String>,
     /// The lease that `oarlock freeze` printed
     #[arg(long, value_name = "LEASE", group = "which", value_parser = lease_id)]
     lease: Option<String>,
@@ -122,6 +226,10 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
         target.show(&released, |it| format!("{} is no longer frozen by you\n", it.lock));
         return Ok(());
     };
+    if let Some(holder) = thaw.holder {
+        target.show(&client.holder(holder).lift(&name).await?, holders::released);
+        return Ok(());
+    }
     let lifted = client.lift_freezes(&name, &thaw.reason.unwrap_or_default()).await?;
     target.show(&lifted, |it| match it.lifted {
         0 => format!("{} was not frozen; `oarlock freezes` shows what is\n", it.name),
@@ -166,6 +274,10 @@ fn line(freeze: &Shown) -> String {
     let reason = freeze.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     let open = freeze.except.join(", ");
     let except = if open.is_empty() { open } else { format!(", except {open}") };
-    let text = format!("{}{except}  by {}, {end}{reason}", freeze.name, freeze.owner);
+    let text = format!(
+        "{}{except}  by {}, {end}{reason}",
+        freeze.name,
+        who(&freeze.owner, &freeze.metadata)
+    );
     format!("{}\n", in_one_line(&text))
 }

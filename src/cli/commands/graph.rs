@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use oarlock_client::wire::Lock;
+use oarlock_client::wire::{Lock, who};
 use serde::Serialize;
 
 use crate::cli::Failure;
@@ -61,9 +61,10 @@ pub(crate) async fn show(target: &Target, prefix: &str) -> Result<(), Failure> {
 }
 
 fn edges_of(lock: &Lock) -> impl Iterator<Item = Edge> {
-    let held_by: Vec<String> = lock.holders.iter().map(|holder| holder.owner.clone()).collect();
+    let held_by: Vec<String> =
+        lock.holders.iter().map(|it| who(&it.owner, &it.metadata).into_owned()).collect();
     lock.waiters.iter().map(move |waiter| Edge {
-        owner: waiter.owner.clone(),
+        owner: who(&waiter.owner, &waiter.metadata).into_owned(),
         waits_for: lock.lock.clone(),
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,

@@ -4,7 +4,9 @@ use std::fmt::Write as _;
 
 use clap::Args;
 use oarlock_client::stream::Cause;
-use oarlock_client::wire::{Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Waiter};
+use oarlock_client::wire::{
+    HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Waiter, who,
+};
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
@@ -100,7 +102,7 @@ fn add_holder(text: &mut String, holder: &Holder) {
     let _ = writeln!(
         text,
         "  holder  {}  token {}  since {}  {left}{}",
-        holder.owner,
+        who(&holder.owner, &holder.metadata),
         holder.token,
         holder.since,
         permits(holder.permits)
@@ -116,7 +118,11 @@ fn add_waiter(text: &mut String, waiter: &Waiter) {
     };
     let position = waiter.position;
     let time = for_people(waiter.waiting_ms);
-    let _ = writeln!(text, "  waiter {position}  {}  for {time}{mode}", waiter.owner);
+    let _ = writeln!(
+        text,
+        "  waiter {position}  {}  for {time}{mode}",
+        who(&waiter.owner, &waiter.metadata)
+    );
     add_metadata(text, &waiter.metadata);
 }
 
@@ -129,7 +135,7 @@ fn permits(count: Option<u32>) -> String {
 }
 
 fn add_metadata(text: &mut String, metadata: &Metadata) {
-    for (key, value) in metadata {
+    for (key, value) in metadata.iter().filter(|(key, _)| *key != HOLDER_KEY) {
         let _ = writeln!(text, "          {}: {}", in_one_line(key), in_one_line(value));
     }
 }

@@ -1,40 +1,20 @@
-//! The commands that end leases, list locks and move leadership: `renew`, `release`, `list`, `force-release`,
-//! `transfer`. They ask through the client and print for people, or JSON for scripts.
+//! The commands `list`, `force-release` and `transfer`. They ask through the client and print for people, or JSON for
+//! scripts.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use oarlock_client::wire::ListedLocks;
+use oarlock_client::wire::{ListedLocks, who};
 use oarlock_core::limits;
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
-use crate::cli::commands::acquire::granted;
 use crate::cli::commands::graph;
-use crate::cli::flags::checks::{lease_id, lock_name};
+use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::time;
 use crate::cli::flags::time::ms;
 use crate::cli::output::visible::of_part;
-
-#[derive(Debug, Args)]
-pub(crate) struct OfLease {
-    /// Lease id, as `oarlock acquire` printed it
-    #[arg(value_parser = lease_id)]
-    lease_id: String,
-}
-
-pub(crate) async fn renew(target: &Target, of: OfLease) -> Result<(), Failure> {
-    let (lease, _) = target.client().renew(&of.lease_id).await?;
-    target.show(&lease, granted);
-    Ok(())
-}
-
-pub(crate) async fn release(target: &Target, of: OfLease) -> Result<(), Failure> {
-    let released = target.client().release(&of.lease_id).await?;
-    target.show(&released, |released| format!("{} is released\n", released.lock));
-    Ok(())
-}
 
 /// List locks with their first holder, or show who waits for whom (--graph)
 ///
@@ -64,7 +44,7 @@ pub(crate) async fn list(target: &Target, list: ListLocks) -> Result<(), Failure
     target.show(&listed, |ListedLocks { page, only, .. }| {
         let mut text = String::new();
         for lock in &page.locks {
-            let owner = lock.holders.first().map_or("-", |holder| holder.owner.as_str());
+            let owner = lock.holders.first().map_or("-".into(), |it| who(&it.owner, &it.metadata));
             let _ = writeln!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
         }
         if let Some(cursor) = &page.cursor {

@@ -5,7 +5,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use oarlock_client::Client;
-use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindow};
+use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindow, who};
 use oarlock_service::plans::zone::zone as time_zone;
 
 use crate::cli::output::visible::in_one_line;
@@ -76,11 +76,15 @@ fn zone(name: Option<&str>) -> Result<TimeZone, Failure> {
 /// Reads a time with an offset, or one of that zone, and returns it as the API has it.
 fn moment(flag: &str, text: &str, zone: &TimeZone) -> Result<String, Failure> {
     let text = text.trim();
-    let local = || text.parse::<DateTime>().ok()?.to_zoned(zone.clone()).ok();
-    let at = text.parse::<Timestamp>().ok().or_else(|| local().map(|local| local.timestamp()));
+    let at = text.parse::<Timestamp>().ok().or_else(|| local_moment(text, zone));
     let wrong =
         || Failure::usage(format!("{flag} {text}: a time is written like \"2026-12-24 18:00\""));
     at.map(|at| at.to_string()).ok_or_else(wrong)
+}
+
+/// Reads a time of that zone.
+pub(super) fn local_moment(text: &str, zone: &TimeZone) -> Option<Timestamp> {
+    Some(text.parse::<DateTime>().ok()?.to_zoned(zone.clone()).ok()?.timestamp())
 }
 
 fn is_later(from: &str) -> bool {
@@ -117,7 +121,7 @@ pub(crate) fn line(plan: &Plan) -> String {
     let open = plan.except.join(", ");
     let except = if open.is_empty() { open } else { format!(", except {open}") };
     let name = &plan.name;
-    let owner = &plan.owner;
+    let owner = who(&plan.owner, &plan.metadata);
     let id = &plan.plan;
     let text = format!("{name}{except}  planned by {owner}, {}{reason}  (plan {id})", times(plan));
     format!("{}\n", in_one_line(&text))

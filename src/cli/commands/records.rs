@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use oarlock_client::wire::{Metadata, PastGrant, Session, SessionRequest, Value};
+use oarlock_client::wire::{Metadata, PastGrant, Session, SessionRequest, Value, who};
 use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
 
 use crate::cli::Failure;
+use crate::cli::cluster::caller::default_owner;
 use crate::cli::cluster::target::Target;
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::timeline;
 use crate::cli::flags::checks::{covered, lease_id, lock_name, session_id};
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::time::{self, for_people, ms};
 
 /// Show who held a lock, when, and how it ended
@@ -83,7 +83,9 @@ fn grants(grants: &[&PastGrant]) -> String {
         let _ = writeln!(
             text,
             "{:>10}  {:<24} {:<26} {held:<14} {how}{reason}",
-            grant.token, grant.owner, grant.since
+            grant.token,
+            who(&grant.owner, &grant.metadata),
+            grant.since
         );
     }
     text
@@ -185,7 +187,7 @@ pub(crate) async fn session(target: &Target, of: OfSession) -> Result<(), Failur
         OfSession::Open { ttl, owner, request_id, metadata } => {
             let metadata: Metadata = metadata.into_iter().collect();
             let request = SessionRequest {
-                owner: owner.unwrap_or_else(default_owner),
+                owner: owner.unwrap_or_else(|| default_owner(target)),
                 ttl_ms: ms(ttl),
                 request_id,
                 metadata: Some(metadata),

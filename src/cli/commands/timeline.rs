@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ::time::{OffsetDateTime, UtcOffset};
-use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
+use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants, who};
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
@@ -35,7 +35,7 @@ const WAIT_MS: u64 = 1_000;
 pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Result<(), Failure> {
     let client = target.client();
     let prefix = if name == "/" { "" } else { name };
-    let locks = if name.ends_with('/') {
+    let mut locks = if name.ends_with('/') {
         client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
     } else {
         vec![client.inspect(name, false).await?]
@@ -47,12 +47,27 @@ pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Resu
     let width = size.ok().map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
     let width = width.unwrap_or(WIDTH).clamp(WIDTHS.start, WIDTHS.end);
     target.show(&recent, |recent| {
+        let mut recent = recent.clone();
+        show_holders(&mut recent, &mut locks);
+        let recent = &recent;
         let now_ms = u64::try_from(now.unix_timestamp()).unwrap_or(0) * 1_000;
         let picture =
             Picture { recent, locks: &locks, freezes: &freezes, now_ms, offset: now.offset() };
         picture.draw(name, ms(at_most), width) + &of_part(&recent.only)
     });
     Ok(())
+}
+
+/// Replaces each owner by the text that also has the name of its holder.
+fn show_holders(recent: &mut RecentGrants, locks: &mut [Lock]) {
+    let grants = recent.grants.iter_mut().map(|it| (&mut it.owner, &it.metadata));
+    let present = locks.iter_mut().flat_map(|lock| {
+        let holders = lock.holders.iter_mut().map(|it| (&mut it.owner, &it.metadata));
+        holders.chain(lock.waiters.iter_mut().map(|it| (&mut it.owner, &it.metadata)))
+    });
+    for (owner, metadata) in grants.chain(present) {
+        *owner = who(owner, metadata).into_owned();
+    }
 }
 
 /// What is known, and from where one looks at it.

@@ -75,7 +75,7 @@ fn line(event: &StreamEvent) -> String {
     if let Some(held_ms) = event.data["held_ms"].as_u64() {
         let _ = write!(line, "  held {}", for_people(held_ms));
     }
-    for field in ["owner", "how", "reason"] {
+    for field in ["as", "owner", "how", "reason"] {
         let text = text(field);
         if !text.is_empty() {
             let _ = write!(line, "  {field} {text}");

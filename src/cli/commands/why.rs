@@ -6,10 +6,11 @@ use clap::Args;
 use oarlock_client::wire::{AcquireRequest, DryRun, Metadata, TtlMs, WithTerms};
 
 use crate::cli::Failure;
+use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::target::Target;
 use crate::cli::flags::checks::lock_name;
+use crate::cli::flags::holder::OfHolder;
 use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::terms::OfTerms;
 use crate::cli::output::refusal;
 use crate::cli::output::visible::in_one_line;
@@ -29,15 +30,20 @@ pub(crate) struct OfWhy {
     #[arg(value_parser = lock_name)]
     name: String,
     #[command(flatten)]
+    holder: OfHolder,
+    #[command(flatten)]
     mode: OfMode,
     #[command(flatten)]
     terms: OfTerms,
 }
 
 pub(crate) async fn why(target: &Target, of: OfWhy) -> Result<(), Failure> {
-    let terms = of.terms.into_terms(&mut Metadata::new());
+    let Caller { owner, holder, .. } = Caller::new(target, None, of.holder.name()?);
+    let mut terms = of.terms.into_terms(&mut Metadata::new());
+    terms.inside = holder.is_some().then_some(true);
+    terms.holder = holder;
     let request = AcquireRequest {
-        owner: Some(default_owner()),
+        owner,
         ttl_ms: TtlMs::Ms(TTL_MS),
         mode: Some(of.mode.mode()),
         permits: of.mode.permits,

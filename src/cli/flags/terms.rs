@@ -30,7 +30,7 @@ pub(crate) struct OfTerms {
     pub(crate) max_hold: Option<Duration>,
     /// Keep the lock, the permits or the shared hold taken for this long after the grant, even if you release it before
     #[arg(long, value_name = "TIME", value_parser = time::between(0, limits::MIN_HOLD_MS_MAX))]
-    min_hold: Option<Duration>,
+    pub(crate) min_hold: Option<Duration>,
     /// Pass the freeze with this lease id, which `oarlock freeze` printed
     #[arg(long, value_name = "LEASE", value_parser = lease_id, conflicts_with = "overrides")]
     under: Option<String>,

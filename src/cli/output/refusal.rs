@@ -3,7 +3,7 @@
 //!
 //! Facts come from fields. The sentences of a node (`detail`, `why.text`) may change, so they are shown whole or not at all.
 
-use oarlock_client::wire::{Fate, Freeze, Problem, ProblemExtensions};
+use oarlock_client::wire::{Fate, Freeze, Problem, ProblemExtensions, who};
 
 use crate::cli::flags::time::for_people;
 use crate::cli::output::visible::in_one_line;
@@ -25,8 +25,11 @@ pub(crate) const TLS_ADVICE: &str =
 /// The exit code of a refusal. It follows from the HTTP status, except for the types that are named here.
 pub(crate) fn exit_code(problem: &Problem) -> u8 {
     let code = match problem.kind.as_str() {
-        "lease-unknown" | "no-value" | "token-unknown" => NOT_NOW,
-        "last-admin"
+        "freeze-unknown" | "holder-unknown" | "lease-unknown" | "no-value" | "token-unknown" => {
+            NOT_NOW
+        }
+        "held-in-other-mode"
+        | "last-admin"
         | "lease-of-another-lock"
         | "member-id-used"
         | "revision-gone"
@@ -74,6 +77,11 @@ fn fixed(kind: &str) -> Option<&'static str> {
         "access-token-unknown" => {
             "no access token has this id; `oarlock tokens list` shows them all"
         }
+        "freeze-unknown" => "no such freeze is in force; `oarlock freezes` shows what is",
+        "holder-unknown" => {
+            "this holder has no lock and waits for none: it released them, its TTL ran out, or it has another \
+             access token; `oarlock history LOCK` shows how a lock ended"
+        }
         "plan-unknown" => "no planned freeze has this id; `oarlock freezes` shows them all",
         "other-listener" => {
             "this address serves clients alone: name the admin_address of the node with --endpoint"
@@ -95,7 +103,9 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
         }
         "frozen" if !extensions.freezes.is_empty() => {
             let first = problem.holders.iter().flatten().next();
-            let held = first.map(|it| format!("; {} still holds it", it.owner)).unwrap_or_default();
+            let held = first
+                .map(|it| format!("; {} still holds it", who(&it.owner, &it.metadata)))
+                .unwrap_or_default();
             format!(
                 "{} is frozen: {}{held}; add --wait 5m to wait, or --override REASON if you may",
                 lock?,
@@ -155,7 +165,11 @@ pub(crate) fn frozen(freezes: &[Freeze]) -> String {
         );
         let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
         let reason = freeze.reason.as_ref().map(|it| format!(": \"{it}\"")).unwrap_or_default();
-        format!("`{}` by {} since {since} UTC, {end}{reason}", freeze.name, freeze.owner)
+        format!(
+            "`{}` by {} since {since} UTC, {end}{reason}",
+            freeze.name,
+            who(&freeze.owner, &freeze.metadata)
+        )
     };
     in_one_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
 }
@@ -174,9 +188,11 @@ mod tests {
         "access-tokens-full",
         "answers-full",
         "deadlock",
+        "freeze-unknown",
         "freezes-full",
         "frozen",
         "grant-shared",
+        "holder-unknown",
         "holders-full",
         "lease-gone",
         "lease-unknown",
@@ -186,6 +202,7 @@ mod tests {
         "member-behind",
         "members-busy",
         "no-value",
+        "not-held",
         "not-transferred",
         "permit-limit-differs",
         "queue-full",
@@ -207,6 +224,7 @@ mod tests {
         "body-too-large",
         "forbidden",
         "head-too-large",
+        "held-in-other-mode",
         "last-admin",
         "lease-of-another-lock",
         "member-id-used",

@@ -5,20 +5,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::wire::{FreezeRequest, Lease, Lock, TtlMs};
+use oarlock_client::wire::{FreezeRequest, Lock, TtlMs, who};
 use oarlock_client::{Client, ClientError, LockGuard, since_boot};
 use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::flags::checks;
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::time::ms;
 use crate::cli::run::finish::release;
 use crate::cli::run::ready::interruption;
-use crate::cli::run::terminal::Terminal;
+use crate::cli::run::take::{Asking, TakenLocks};
 use crate::cli::run::{Run, say};
-use crate::cli::signals::Signals;
 
 /// Time between two checks for holders of frozen locks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -43,17 +41,16 @@ impl OfFreeze {
     /// Freezes what the command needs. The guard keeps it frozen, and lifts it.
     pub(super) async fn begin(
         &self,
-        client: &Client,
         run: &Run,
-        lock: &LockGuard,
-        wait_until: Duration,
-        signals: &mut Signals,
-        terminal: Option<&Terminal>,
+        taken: &TakenLocks,
+        asking: &mut Asking<'_>,
     ) -> Result<Option<LockGuard>, Failure> {
         let Some(covers) = &self.covers else { return Ok(None) };
+        let client = asking.client;
         let mut request = FreezeRequest::default();
         request.name.clone_from(covers);
-        request.owner = run.owner.clone().unwrap_or_else(default_owner);
+        // The freeze ends with this command, so it belongs to no holder with a name.
+        request.owner = taken.caller.without_holder().owner.unwrap_or_default();
         request.reason.clone_from(&run.terms.reason);
         request.metadata = Some(run.metadata.iter().cloned().collect());
         // It is renewed at other moments than the locks, and has to last for as long as the command may run without them.
@@ -68,10 +65,10 @@ impl OfFreeze {
         }
         let drained = tokio::select! {
             biased;
-            signal = interruption(signals, terminal) => {
+            signal = interruption(asking.signals, asking.terminal) => {
                 Err(Failure::exit(0, "interrupted; the command did not run").by_signal(signal))
             }
-            drained = drained(client, covers, lock, wait_until) => drained,
+            drained = drained(client, covers, &taken.own_tokens, asking.until) => drained,
         };
         if let Err(failure) = drained {
             release(freeze).await;
@@ -85,12 +82,12 @@ impl OfFreeze {
 async fn drained(
     client: &Client,
     covers: &str,
-    lock: &LockGuard,
+    own_tokens: &[u64],
     until: Duration,
 ) -> Result<(), Failure> {
     let mut reported = BTreeSet::new();
     loop {
-        let held = in_use(client, covers, lock.leases()).await?;
+        let held = in_use(client, covers, own_tokens).await?;
         if held.is_empty() {
             return Ok(());
         }
@@ -114,12 +111,13 @@ async fn drained(
 async fn in_use(
     client: &Client,
     covers: &str,
-    own: &[Lease],
+    own_tokens: &[u64],
 ) -> Result<BTreeSet<String>, ClientError> {
     let other = |lock: &Lock| {
-        let mut others =
-            lock.holders.iter().filter(|it| !own.iter().any(|own| own.token == it.token));
-        others.next().map(|holder| format!("{} ({})", lock.lock, holder.owner))
+        let mut others = lock.holders.iter().filter(|it| !own_tokens.contains(&it.token));
+        others
+            .next()
+            .map(|holder| format!("{} ({})", lock.lock, who(&holder.owner, &holder.metadata)))
     };
     let mut held = BTreeSet::new();
     let mut free = Vec::new();

@@ -3,11 +3,12 @@
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use oarlock_client::wire::{HandOverRequest, Problem, TtlMs};
+use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, Problem, TtlMs};
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
 use crate::cli::run::finish::{Gone, as_end, release};
+use crate::cli::run::holder::OtherLeases;
 use crate::cli::run::say;
 use crate::cli::run::supervise::{CommandEnd, Ending};
 
@@ -34,9 +35,24 @@ pub(super) fn failure(ended: CommandEnd) -> Option<String> {
 }
 
 /// Hands the locks over to leases without an end. Returns how a lock ended if that was before.
-pub(super) async fn keep(client: &Client, lock: LockGuard, why: &str) -> Gone {
+///
+/// A holder with a name gives the locks up: the release at the end of its pipeline must not open them.
+pub(super) async fn keep(
+    client: &Client,
+    lock: LockGuard,
+    holder: Option<&str>,
+    why: &str,
+) -> Gone {
+    let others = match holder {
+        Some(name) => OtherLeases::read(&client.holder(name), lock.leases()).await.ok(),
+        None => None,
+    };
     for lease in lock.leases() {
+        if let Some(others) = &others {
+            others.release_kept(client, &lease.lock).await;
+        }
         let mut metadata = lease.metadata.clone();
+        metadata.retain(|key, _| ![HOLDER_KEY, BACKGROUND_KEY].contains(&key.as_str()));
         metadata.insert("reason".to_owned(), why.to_owned());
         metadata.insert(KEPT.to_owned(), "until it is released".to_owned());
         let request = HandOverRequest {

@@ -17,12 +17,14 @@ mod family;
 mod finish;
 mod freeze;
 mod guard;
+mod holder;
 mod keep;
 mod link;
 mod others;
 mod program;
 mod ready;
 mod supervise;
+mod take;
 mod terminal;
 
 use std::convert::Infallible;
@@ -30,32 +32,29 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use oarlock_client::stream::Cause;
-use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Lease, TtlMs, WithTerms};
-use oarlock_client::{Client, ClientError, LockGuard, request_id, since_boot};
-use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX, WAIT_MS_MAX};
+use oarlock_client::wire::Lease;
+use oarlock_client::{LockGuard, since_boot};
+use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
 
+use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::target::Target;
-use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::plans;
 use crate::cli::flags::checks;
+use crate::cli::flags::holder::{self as named, OfHolder};
 use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::terms::OfTerms;
 use crate::cli::flags::time::{self, for_people, ms};
-use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
-use crate::cli::signals::Signals;
 use crate::cli::{Failure, note};
 
 use finish::{give_back, release, result};
 use freeze::OfFreeze;
 pub(super) use guard::guard;
 use others::OfOthers;
-use ready::{Ready, interruption};
+use ready::Ready;
 use supervise::{Job, names};
-use terminal::Terminal;
+use take::{Asking, TakenLocks};
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -82,7 +81,7 @@ Exit codes:
    69  no node could be reached, or none confirmed the lock; the command did not run
    75  another client holds the lock, or it is frozen; the command did not run
    77  the cluster does not allow it; the command did not run
-   79  the lock was lost before the command had ended
+   79  the lock was lost before the command had ended; with --held also before it began
    80  a newer build was granted the lock or waits for it; the command did not run
   124  the command ran for longer than --at-most, and was ended
   126  the command cannot be executed
@@ -92,8 +91,9 @@ The command gets:
   OARLOCK_LOCK   the lock
   OARLOCK_TOKEN  its fencing token: send it with everything that the command writes
   OARLOCK_LEASE  its lease id, for `oarlock value set`
-  With several locks these are of the first one, whose token protects all; OARLOCK_LOCKS, OARLOCK_TOKENS and
-  OARLOCK_LEASES have one line for each.
+  OARLOCK_AS     the name of --as, so that an `oarlock run` inside the command works under the same locks
+  With several locks the first three are of the first lock, whose token protects all; OARLOCK_LOCKS,
+  OARLOCK_TOKENS and OARLOCK_LEASES have one line for each.
 
 If the machine itself was suspended, the command may run on for a moment after another client got the lock.
 Only the token protects then: let what the command writes to refuse smaller ones.";
@@ -106,7 +106,13 @@ Only the token protects then: let what the command writes to refuse smaller ones
 /// kept until they have ended. SIGHUP, SIGUSR1 and SIGUSR2 go to the command alone. Several locks are taken
 /// together or not at all.
 ///
+/// With --as, the command works under the lock of that holder if it has one, and releases only its own share. Commands
+/// with the same --as do not exclude each other. With a name from `OARLOCK_AS` they still do, unless `oarlock acquire` or
+/// an `oarlock run` around them holds the lock for that name.
+///
 /// Example: oarlock run deploy/prod --wait 5m -- ./deploy.sh
+///
+/// Example: oarlock run deploy/prod --as "run 17" --held -- ./deploy.sh
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Run {
@@ -124,7 +130,12 @@ pub(super) struct Run {
     ttl: Duration,
     #[command(flatten)]
     mode: OfMode,
-    /// Name that other clients see as the owner
+    #[command(flatten)]
+    holder: OfHolder,
+    /// With --as: run only if the holder still has the lock, instead of taking it anew
+    #[arg(long)]
+    held: bool,
+    /// Name that other clients see as the owner [env: `OARLOCK_OWNER`]
     #[arg(long)]
     owner: Option<String>,
     /// Show this to others, such as a link to the job; may be repeated
@@ -200,131 +211,43 @@ impl Run {
         }
         Ok(stop_before)
     }
-
-    fn request(&self, wait: Duration) -> WithTerms<AcquireManyRequest> {
-        let mode = self.mode.mode();
-        let claim = |name: &String| ClaimRequest {
-            name: name.clone(),
-            mode: Some(mode),
-            permits: self.mode.permits,
-            limit: self.mode.limit,
-            lock_delay_ms: self.lock_delay.map(ms),
-        };
-        let mut metadata = self.metadata.iter().cloned().collect();
-        let terms = self.terms.clone().into_terms(&mut metadata);
-        let request = AcquireManyRequest {
-            locks: self.names.iter().map(claim).collect(),
-            owner: Some(self.owner.clone().unwrap_or_else(default_owner)),
-            ttl_ms: TtlMs::Ms(ms(self.ttl)),
-            wait_ms: Some(ms(wait)),
-            session_id: None,
-            request_id: Some(request_id()),
-            grace_ms: None,
-            metadata: Some(metadata),
-        };
-        WithTerms { request, terms }
-    }
-
-    /// Takes the locks. Nodes accept waits of an hour; a longer one stands in the queue again.
-    async fn take(
-        &self,
-        client: &Client,
-        stop_before: Duration,
-        signals: &mut Signals,
-        terminal: Option<&Terminal>,
-    ) -> Result<LockGuard, Failure> {
-        let until = since_boot().saturating_add(self.wait);
-        loop {
-            let left = until.saturating_sub(since_boot());
-            let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let wanted = LockRequest { with: self.request(wait) };
-            let asked = waiting::acquire(client, &wanted, true, interruption(signals, terminal));
-            let failed = match asked.await {
-                WaitEnd::Granted(leases, trust) => {
-                    return Ok(client.keep(leases, trust, Some(stop_before)).await?);
-                }
-                WaitEnd::Failed(failed) => failed,
-                WaitEnd::Interrupted(failure) => return Err(failure),
-            };
-            match &failed.error {
-                ClientError::Refused(problem)
-                    if problem.kind == "wait-timeout" && wait < left
-                    // No node could be reached for longer than the place in the queue lasted.
-                    || problem.kind == "lease-gone" && since_boot() < until => {}
-                ClientError::Unknown(why) => {
-                    let ttl = for_people(ms(self.ttl));
-                    let text = format!("{why}; if the lock was granted, it is free after {ttl}");
-                    return Err(Failure::unknown(text));
-                }
-                _ => return Err(wanted.failure(failed)),
-            }
-        }
-    }
-
-    /// Gives a failure to take the locks the exit code that `run` has for it, apart from those of the command.
-    async fn not_taken(&self, client: &Client, failure: Failure) -> Failure {
-        let is_held = matches!(failure.kind(), Some("lock-held" | "wait-timeout"));
-        // While the lock of a lost holder is closed, or kept after a failure, no other machine does the job.
-        let why = failure.problem.as_ref().and_then(|problem| problem.why.as_deref());
-        let is_closed = why.is_some_and(|why| why.cause == Cause::LockDelay);
-        let is_kept = why.is_some_and(|why| {
-            why.holders.iter().any(|holder| holder.metadata.contains_key(keep::KEPT))
-        });
-        if is_held && !is_kept && self.if_held == IfHeld::Skip {
-            let lock = failure.problem.as_ref().and_then(|problem| problem.lock.clone());
-            if !is_closed || is_done(client, lock).await {
-                return Failure::status(0);
-            }
-        }
-        if failure.kind() == Some("superseded") {
-            if self.if_superseded == IfHeld::Fail {
-                return Failure { code: SUPERSEDED, ..failure };
-            }
-            // A person who runs an old job again has to see that it did nothing.
-            say(&format!("the command did not run: {}", failure.text));
-            return Failure::status(0);
-        }
-        let is_forbidden = matches!(failure.kind(), Some("forbidden" | "unauthenticated"));
-        let code = match failure.code {
-            _ if is_forbidden => NOT_ALLOWED,
-            NOT_NOW => HELD,
-            NOT_DONE | UNKNOWN => NO_CLUSTER,
-            code => code,
-        };
-        Failure { code, ..failure }
-    }
-}
-
-/// Whether a closed lock was given back by a machine that has done the work.
-async fn is_done(client: &Client, lock: Option<String>) -> bool {
-    let Some(lock) = lock else { return false };
-    client.inspect_all(&lock, false).await.is_ok_and(|lock| lock.in_shortest_hold)
 }
 
 /// Runs the command under the locks. Its status comes back as a failure without a text.
 pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let stop_before = run.stop_before()?;
+    let caller = run.caller(target)?;
     program::check(&run.command)?;
     let mut ready = Ready::new()?;
     let client = target.client();
-    let wait_until = since_boot().saturating_add(run.wait);
-    let take = run.take(&client, stop_before, &mut ready.signals, ready.terminal.as_ref());
-    let taken = ready.children.beside(diagnosis::explained(target, Box::pin(take))).await;
-    let lock = match taken {
-        Ok(lock) => lock,
+    let Ready { signals, terminal, children, .. } = &mut ready;
+    let until = since_boot().saturating_add(run.wait);
+    let mut asking =
+        Asking { client: &client, until, stop_before, signals, terminal: terminal.as_ref() };
+    let taking = diagnosis::explained(target, Box::pin(run.take(caller, &mut asking)));
+    let taken = match children.beside(taking).await {
+        Ok(taken) => taken,
         Err(failure) => return Err(run.not_taken(&client, failure).await),
     };
     let taken_at = since_boot();
-    let Ready { signals, terminal, children, .. } = &mut ready;
-    let freezing = run.freeze.begin(&client, &run, &lock, wait_until, signals, terminal.as_ref());
-    let freeze = match children.beside(Box::pin(freezing)).await {
+    let freezing = children.beside(Box::pin(run.freeze.begin(&run, &taken, &mut asking))).await;
+    let TakenLocks { lock, caller, .. } = taken;
+    let freeze = match freezing {
         Ok(freeze) => freeze,
         Err(failure) => {
             release(lock).await;
             return Err(run.not_taken(&client, failure).await);
         }
     };
-    let mut job = match Job::start(&run, stop_before, ready, &lock).await {
+    let mut job = match Job::start(
+        &run,
+        stop_before,
+        ready,
+        &lock,
+        variables(lock.leases(), &caller),
+    )
+    .await
+    {
         Ok(job) => job,
         Err(failure) => {
             release(lock).await;
@@ -348,7 +271,7 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let keep_until = taken_at.saturating_add(at_least);
     let failure = if run.others.keeps_after_failure() { keep::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
-        children.beside(keep::keep(&client, lock, &why)).await
+        children.beside(keep::keep(&client, lock, caller.holder.as_deref(), &why)).await
     } else {
         let give_back = give_back(&client, lock, keep_until, &mut signals, terminal.as_ref());
         children.beside(give_back).await
@@ -378,15 +301,21 @@ async fn lift(freeze: Option<LockGuard>) {
 }
 
 /// What the command learns about its locks, beside the variables that both processes have.
-fn variables(leases: &[Lease]) -> Vec<(OsString, OsString)> {
+fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
     let lists = [
         ("OARLOCK_LOCK", "OARLOCK_LOCKS", lines(|lease| lease.lock.clone())),
         ("OARLOCK_TOKEN", "OARLOCK_TOKENS", lines(|lease| lease.token.to_string())),
         ("OARLOCK_LEASE", "OARLOCK_LEASES", lines(|lease| lease.lease_id.clone())),
     ];
-    let pairs = lists.into_iter().flat_map(|(first, all, lines)| {
+    let of_locks = lists.into_iter().flat_map(|(first, all, lines)| {
         [(first, lines.first().cloned().unwrap_or_default()), (all, lines.join("\n"))]
     });
-    pairs.map(|(name, value)| (name.into(), value.into())).collect()
+    let mut pairs: Vec<(&str, String)> = of_locks.collect();
+    if let Some(name) = &caller.holder {
+        let enclosing = [holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];
+        pairs.push((named::VARIABLE, name.clone()));
+        pairs.push((holder::ENCLOSING, enclosing.concat().join("\n")));
+    }
+    pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
 }

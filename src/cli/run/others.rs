@@ -1,7 +1,7 @@
 //! The flags of `oarlock run` for people: it gives way to others, and keeps a lock after a failure.
 
 use clap::{Args, ValueEnum};
-use oarlock_client::wire::Wanted;
+use oarlock_client::wire::{Wanted, who};
 
 use crate::cli::Failure;
 use crate::cli::output::visible::in_one_line;
@@ -48,7 +48,11 @@ impl OfOthers {
         };
         let first = &wanted.wanted_by;
         let reason = first.metadata.get("reason").map(|reason| format!(": \"{reason}\""));
-        let text = format!("{names} is wanted by {}{}", first.owner, reason.unwrap_or_default());
+        let text = format!(
+            "{names} is wanted by {}{}",
+            who(&first.owner, &first.metadata),
+            reason.unwrap_or_default()
+        );
         let end = if gives_way { "; the command is asked to end" } else { "" };
         say(&format!("{}{end}", in_one_line(&text)));
         gives_way

@@ -1,5 +1,6 @@
 //! Watches over the command: signals, the terminal, the loss of the lock, the end.
 
+use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::cli::run::guard::{KILL_EVERY, ReachWarning, moment};
 use crate::cli::run::link::{Deadlines, GuardReport, Order};
 use crate::cli::run::ready::{MOMENT, Ready};
 use crate::cli::run::terminal::Terminal;
-use crate::cli::run::{LOST, OnLost, Run, say, variables};
+use crate::cli::run::{LOST, OnLost, Run, say};
 use crate::cli::signals::asks_to_end;
 
 /// How long the processes that a command leaves behind have, if a signal ended it.
@@ -87,6 +88,7 @@ impl<'a> Job<'a> {
         stop_before: Duration,
         mut ready: Ready,
         lock: &LockGuard,
+        variables: Vec<(OsString, OsString)>,
     ) -> Result<Self, Failure> {
         ready.check()?;
         let continues = signal(SignalKind::from_raw(Signal::CONT.as_raw()))
@@ -101,7 +103,6 @@ impl<'a> Job<'a> {
             return Err(Failure::exit(LOST, text));
         }
         let command = run.command.clone();
-        let variables = variables(lock.leases());
         ready.guard.order(Order::Start { command, variables }).await;
         let started = loop {
             match ready.guard.next().await {

@@ -26,8 +26,8 @@ use oarlock_client::{Client, LockGuard};
 use oarlock_core::limits::MAX_HOLD_MS_MAX;
 use tokio::time::{sleep, timeout};
 
+use crate::cli::cluster::caller::{default_owner, settle_owner};
 use crate::cli::cluster::target::Target;
-use crate::cli::flags::owner::default_owner;
 use crate::cli::flags::{checks, time};
 use crate::cli::output::refusal::NEVER;
 use crate::cli::{Failure, note, stop_signal};
@@ -67,7 +67,7 @@ pub(crate) struct Notify {
         value_name = "EVENTS",
         value_enum,
         value_delimiter = ',',
-        default_value = "frozen,thawed,forced,expired,override"
+        default_value = "frozen,thawed,forced,expired,override,granted"
     )]
     on: Vec<On>,
     /// Report locks for which a request has waited for this long
@@ -97,6 +97,8 @@ enum On {
     Expired,
     /// A client passes a freeze or a newer build
     Override,
+    /// A request that waited in the background gets its lock
+    Granted,
 }
 
 pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> {
@@ -126,7 +128,7 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
                 let _ = timeout(RELEASE_MAX, client.given_back()).await;
                 return Ok(());
             }
-            guard = turn(&client, &own) => guard?,
+            guard = turn(&client, &own, default_owner(target)) => guard?,
         };
         note(&format!("oarlock: this instance posts the notices, and holds {own}"));
         let lease_id =
@@ -148,12 +150,14 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
     }
 }
 
-/// Waits without an end for the lock of the instance that posts.
-async fn turn(client: &Client, own: &str) -> Result<LockGuard, Failure> {
+/// Waits without an end for the lock of the instance that posts. The lock has no holder with a name, whatever `OARLOCK_AS`
+/// says: instances with one name would all post.
+async fn turn(client: &Client, own: &str, mut owner: String) -> Result<LockGuard, Failure> {
+    settle_owner(client, &mut owner).await;
     loop {
         let name = own.to_owned();
         let mut is_logged = false;
-        let builder = client.lock(own).owner(default_owner()).ttl(TTL).wait(Duration::MAX);
+        let builder = client.lock(own).owner(&owner).ttl(TTL).wait(Duration::MAX);
         let asked = builder.on_queued(move |queued| {
             if !std::mem::replace(&mut is_logged, true) {
                 let why = &queued.place.why;

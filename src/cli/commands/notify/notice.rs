@@ -3,7 +3,7 @@
 use ::time::OffsetDateTime;
 use oarlock_client::Client;
 use oarlock_client::stream::WatchEvent;
-use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter};
+use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter, who};
 
 use super::On;
 use crate::cli::flags::time::{for_people, wall_ms};
@@ -51,6 +51,7 @@ impl On {
             "forced" => Some(Self::Forced),
             "expired" | "session-expired" => Some(Self::Expired),
             "granted" if how == Some("override") => Some(Self::Override),
+            "granted" if how == Some("background") => Some(Self::Granted),
             _ => None,
         }
     }
@@ -90,7 +91,11 @@ impl Details {
     }
 
     fn of_grant(grant: PastGrant, on: On) -> Self {
-        let at = if on == On::Override { Some(&grant.since) } else { grant.until.as_ref() };
+        let at = if matches!(on, On::Override | On::Granted) {
+            Some(&grant.since)
+        } else {
+            grant.until.as_ref()
+        };
         let at_ms = at.and_then(|at| wall_ms(at));
         Self { metadata: grant.metadata, at_ms, span_ms: None }
     }
@@ -103,7 +108,7 @@ pub(super) async fn of_event(client: &Client, on: On, event: &WatchEvent) -> Not
 
 fn with_details(on: On, event: &WatchEvent, details: &Details) -> Notice {
     let lock = name(&event.lock);
-    let owner = part(event.owner.as_deref().unwrap_or("a client"));
+    let owner = part(&who(event.owner.as_deref().unwrap_or("a client"), &details.metadata));
     let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", for_people(ms)));
     let span = details.span_ms.map_or_else(String::new, |ms| format!(" for {}", for_people(ms)));
     let (kind, text) = match on {
@@ -112,6 +117,7 @@ fn with_details(on: On, event: &WatchEvent, details: &Details) -> Notice {
         On::Forced => ("forced", format!("{lock} taken from {owner}{after}")),
         On::Expired => ("expired", format!("{lock} lost by {owner}{after}")),
         On::Override => ("override", format!("{lock} taken by {owner} with an override")),
+        On::Granted => ("granted", format!("{owner}, it is your turn: you hold {lock} now")),
     };
     Notice {
         kind,
@@ -134,7 +140,7 @@ pub(super) fn of_gap(prefix: &str) -> Notice {
 /// A lock that one client has held for long.
 pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
     let held = for_people(holder.held_ms);
-    let owner = part(&holder.owner);
+    let owner = part(&who(&holder.owner, &holder.metadata));
     let reason = why(holder.metadata.get("reason").map(String::as_str));
     Notice {
         kind: "held",
@@ -147,10 +153,11 @@ pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
 
 /// A lock for which one client has waited for long.
 pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notice {
-    let owner = part(&waiter.owner);
+    let owner = part(&who(&waiter.owner, &waiter.metadata));
     let since = for_people(waiter.waiting_ms);
-    let held_by =
-        |it: &Holder| format!("; held by {} for {}", part(&it.owner), for_people(it.held_ms));
+    let held_by = |it: &Holder| {
+        format!("; held by {} for {}", part(&who(&it.owner, &it.metadata)), for_people(it.held_ms))
+    };
     let held = holder.map_or_else(String::new, held_by);
     Notice {
         kind: "waiting",

@@ -1,0 +1,258 @@
+//! Reads the file of `oarlock freeze --apply`, and checks all of it.
+//!
+//! ```toml
+//! as = "shop"
+//! zone = "Europe/Berlin"
+//!
+//! [freeze.weekend]
+//! name = "prod/"
+//! every = "fri 17:00 to mon 08:00"
+//! ```
+//!
+//! The file means the same on every machine and on every day: it has no durations, and no time without a zone.
+
+use std::collections::BTreeMap;
+
+use jiff::{SignedDuration, Timestamp};
+use oarlock_client::wire::{FreezeRequest, TtlMs};
+use oarlock_core::ids::{LockName, Reason};
+use oarlock_core::limits::{EXCEPTIONS_MAX, MAX_HOLD_MS_MAX};
+use oarlock_service::plans::calendar::Recurrence;
+use oarlock_service::plans::zone::zone as time_zone;
+use oarlock_text::text;
+use serde::Deserialize;
+use toml::Value;
+
+use crate::cli::commands::plans;
+use crate::cli::flags::checks::covered;
+use crate::cli::flags::holder::holder_name;
+use crate::cli::flags::time::ms;
+
+/// A freeze that ends within this time counts as over: the cluster would refuse it by the time it is sent.
+const NEARLY_OVER: SignedDuration = SignedDuration::from_secs(5);
+
+/// The freezes of a file.
+#[derive(Debug)]
+pub(super) struct FreezeFile {
+    /// The names of the holders of all entries begin with this, those of earlier versions of the file too.
+    pub(super) prefix: String,
+    pub(super) entries: Vec<FileEntry>,
+}
+
+#[derive(Debug)]
+pub(super) struct FileEntry {
+    /// Each entry has a holder of its own, so that one name can have several freezes.
+    pub(super) holder: String,
+    pub(super) request: FreezeRequest,
+    pub(super) is_over: bool,
+}
+
+impl FileEntry {
+    pub(super) fn is_plan(&self) -> bool {
+        self.request.every.is_some() || self.request.from.is_some()
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenFile {
+    #[serde(rename = "as")]
+    holder: Option<String>,
+    zone: Option<String>,
+    #[serde(default)]
+    freeze: BTreeMap<String, WrittenEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenEntry {
+    name: String,
+    reason: Option<String>,
+    #[serde(default)]
+    except: Vec<String>,
+    every: Option<String>,
+    /// A text, or a date and time of TOML.
+    from: Option<Value>,
+    until: Option<Value>,
+    #[serde(default)]
+    until_lifted: bool,
+    zone: Option<String>,
+    #[serde(rename = "for")]
+    span: Option<Value>,
+}
+
+/// Reads the file, or returns all that is wrong with its entries.
+pub(super) fn read(bytes: &[u8], now: Timestamp) -> Result<FreezeFile, String> {
+    let text = text::decode(bytes).map_err(|error| error.to_string())?;
+    let written: WrittenFile = toml::from_str(text).map_err(|error| misread(text, &error))?;
+    // An empty or cut file must not lift anything.
+    let given = written.holder.ok_or(
+        "`as` is missing: the first line names this set of freezes, such as as = \"shop\"",
+    )?;
+    let holder = holder_name(&given).map_err(|why| format!("`as`: {why}"))?;
+    if holder.contains(':') {
+        return Err("`as` has no colon: one separates it from the name of each entry".to_owned());
+    }
+    let prefix = format!("{holder}: ");
+    let mut entries = Vec::new();
+    let mut errors = Vec::new();
+    for (key, mut entry) in written.freeze {
+        entry.zone = entry.zone.or_else(|| written.zone.clone());
+        match entry.checked(format!("{prefix}{key}"), now) {
+            Ok(entry) => entries.push(entry),
+            Err(why) => errors.push(format!("[freeze.{key}]: {why}")),
+        }
+    }
+    if errors.is_empty() { Ok(FreezeFile { prefix, entries }) } else { Err(errors.join("; ")) }
+}
+
+fn misread(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    format!("line {}: {}", before.split('\n').count(), error.message().trim_end())
+}
+
+impl WrittenEntry {
+    fn checked(self, holder: String, now: Timestamp) -> Result<FileEntry, String> {
+        if holder_name(&holder)? != holder {
+            return Err("the name of an entry is not empty, and ends with no space".to_owned());
+        }
+        if self.span.is_some() {
+            return Err(
+                "`for` would move the end each time the file is applied; write `from` and `until`"
+                    .to_owned(),
+            );
+        }
+        if self.except.len() > EXCEPTIONS_MAX {
+            return Err(format!("`except` has at most {EXCEPTIONS_MAX} names"));
+        }
+        if let Some(reason) = &self.reason {
+            Reason::new(reason).map_err(|invalid| invalid.0)?;
+        }
+        let name = |key: &str, given: &str| {
+            covered(given.trim()).map_err(|why| format!("`{key}` {given:?}: {why}"))
+        };
+        let mut request = FreezeRequest::default();
+        request.name = name("name", &self.name)?;
+        request.except =
+            self.except.iter().map(|it| name("except", it)).collect::<Result<_, _>>()?;
+        let covers = LockName::new(&request.name).map_err(|invalid| invalid.0)?;
+        let is_below = |name: &str| LockName::new(name).is_ok_and(|name| covers.covers(&name));
+        if let Some(outside) = request.except.iter().find(|it| !is_below(it)) {
+            return Err(format!("`except` {outside:?} is not below `name`"));
+        }
+        request.holder = Some(holder.clone());
+        request.reason.clone_from(&self.reason);
+        let is_over = self.add_times(&mut request, now)?;
+        Ok(FileEntry { holder, request, is_over })
+    }
+
+    /// Says in the request when the freeze is in force. Returns whether it is over.
+    fn add_times(&self, request: &mut FreezeRequest, now: Timestamp) -> Result<bool, String> {
+        match (&self.every, &self.from, &self.until, self.until_lifted) {
+            (None, None, None, true) => request.for_ms = TtlMs::Forever,
+            (Some(every), None, None, false) => {
+                let zone = self
+                    .zone
+                    .as_deref()
+                    .ok_or("`every` needs a `zone`, such as \"Europe/Berlin\"")?;
+                Recurrence::parse(every, zone.trim())?;
+                request.every = Some(every.clone());
+                request.zone = Some(zone.trim().to_owned());
+            }
+            (None, Some(from), Some(until), false) => {
+                let from = self.moment("from", from)?;
+                let until = self.moment("until", until)?;
+                if from >= until {
+                    return Err("`until` is not after `from`".to_owned());
+                }
+                let lasts = until.duration_since(from.max(now));
+                if lasts.is_positive() && ms(lasts.unsigned_abs()) > MAX_HOLD_MS_MAX {
+                    return Err(
+                        "a freeze lasts at most 366 days; write until_lifted = true".to_owned()
+                    );
+                }
+                request.from = Some(from.to_string());
+                request.until = Some(until.to_string());
+                return Ok(until.duration_since(now) < NEARLY_OVER);
+            }
+            _ => {
+                return Err(
+                    "write exactly one of `every`, `from` with `until`, and until_lifted = true"
+                        .to_owned(),
+                );
+            }
+        }
+        Ok(false)
+    }
+
+    fn moment(&self, key: &str, value: &Value) -> Result<Timestamp, String> {
+        let text = match value {
+            Value::String(text) => text.trim().to_owned(),
+            other => other.to_string(),
+        };
+        if let Ok(at) = text.parse() {
+            return Ok(at);
+        }
+        let name = self.zone.as_deref().ok_or_else(|| {
+            format!("`{key}` needs an offset, or the file a `zone` such as \"Europe/Berlin\"")
+        })?;
+        let zone = time_zone(name.trim()).ok_or_else(|| {
+            format!("`zone` {name:?}: time zones are called after cities, such as Europe/Berlin")
+        })?;
+        // A date alone leaves open whether that day is frozen.
+        let at = if text.contains(':') { plans::local_moment(&text, &zone) } else { None };
+        at.ok_or_else(|| format!("`{key}` {text:?}: a time is written like \"2026-12-24 18:00\""))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FROM: &str = "from = '2026-11-01 00:00'\n";
+
+    fn entries(text: &str) -> Result<Vec<FileEntry>, String> {
+        let now = "2026-12-01T00:00:00Z".parse().expect("a time");
+        read(text.as_bytes(), now).map(|file| file.entries)
+    }
+
+    fn one(lines: &str) -> Result<FileEntry, String> {
+        let text =
+            format!("as = 'shop'\nzone = 'Europe/Berlin'\n[freeze.a]\nname = 'prod/'\n{lines}");
+        entries(&text).map(|mut entries| entries.remove(0))
+    }
+
+    #[test]
+    fn a_time_is_a_text_or_a_time_of_toml_in_the_zone_of_the_file() {
+        for time in ["'2026-12-24 18:00'", "2026-12-24T18:00:00", "2026-12-24T17:00:00Z"] {
+            let entry = one(&format!("{FROM}until = {time}")).expect(time);
+            assert_eq!(entry.request.until.as_deref(), Some("2026-12-24T17:00:00Z"));
+            assert_eq!(entry.holder, "shop: a");
+            assert!(!entry.is_over && entry.is_plan());
+        }
+        assert!(one(&format!("{FROM}until = '2026-11-30 18:00'")).expect("a past freeze").is_over);
+    }
+
+    #[test]
+    fn an_entry_that_could_mean_something_else_tomorrow_or_elsewhere_is_refused() {
+        for (lines, advice) in [
+            ("for = '2h'", "write `from` and `until`"),
+            ("until = '2026-12-24 18:00'", "`from` with `until`"),
+            ("until_lifted = true\nexcept = ['stage/web']", "not below"),
+            ("", "exactly one"),
+            ("until_lifted = true\nevery = 'daily 01:00 to 02:00'", "exactly one"),
+            ("from = 2026-12-23\nuntil = 2026-12-24", "18:00"),
+            ("from = '23.12.2026 18:00'\nuntil = '24.12.2026 18:00'", "18:00"),
+            ("from = '2027-01-01 00:00'\nuntil = '2030-01-01 00:00'", "366 days"),
+            ("from = '2026-12-24 18:00'\nuntil = '2026-12-24 17:00'", "not after"),
+            ("untill = 1", "line 5: unknown field `untill`"),
+            ("every = 'weekends'", "[freeze.a]"),
+        ] {
+            let error = one(lines).expect_err(lines);
+            assert!(error.contains(advice), "{lines}: {error}");
+        }
+        let no_zone = "as = 'a'\n[freeze.a]\nname = 'a'\nfrom = '2026-12-23 18:00'\nuntil = '2026-12-24 18:00'";
+        assert!(entries(no_zone).expect_err("no zone").contains("`zone`"));
+        assert!(entries("").expect_err("an empty file").contains("`as` is missing"));
+    }
+}

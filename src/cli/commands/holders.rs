@@ -1,0 +1,140 @@
+//! `oarlock renew` and `release`, for one lease or for a holder with a name.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use oarlock_client::wire::{HolderReleased, NamedHolder, ReleasedLock, TtlMs};
+use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
+
+use crate::cli::Failure;
+use crate::cli::cluster::target::Target;
+use crate::cli::commands::acquire::granted;
+use crate::cli::flags::checks::{lease_id, lock_name};
+use crate::cli::flags::holder::{OfHolder, needed_by};
+use crate::cli::flags::time::{self, for_people, ms};
+
+/// Renew a lease, or all locks of a holder, for another TTL
+///
+/// With --as and a lock, it fails unless the holder still has that lock, and says who has it now.
+///
+/// Example: oarlock renew deploy/prod --as "run 17"
+#[derive(Debug, Args)]
+pub(crate) struct Renew {
+    #[command(flatten)]
+    subject: OfSubject,
+    /// With --as: the new TTL of the holder
+    #[arg(long, value_name = "TIME", value_parser = time::between(TTL_MS_MIN, MAX_HOLD_MS_MAX))]
+    ttl: Option<Duration>,
+}
+
+/// Release a lock, or leave its queue
+///
+/// With --as it releases the lock of that holder, and without a lock everything that the holder has or waits for.
+/// That may be repeated, and needs no right `force`. Commands that still run under these locks lose them.
+///
+/// Example: oarlock release --as "run 17"
+#[derive(Debug, Args)]
+pub(crate) struct Release {
+    #[command(flatten)]
+    subject: OfSubject,
+}
+
+#[derive(Debug, Args)]
+struct OfSubject {
+    /// Lease id, as `oarlock acquire` printed it; with --as the name of a lock
+    #[arg(value_name = "LEASE|LOCK")]
+    word: Option<String>,
+    #[command(flatten)]
+    holder: OfHolder,
+}
+
+/// What a command renews or releases.
+enum Subject {
+    Lease(String),
+    Holder { name: String, lock: Option<String> },
+}
+
+impl OfSubject {
+    /// A lease id stays one under an inherited name, so that scripts work inside a pipeline as they do outside.
+    fn read(&self) -> Result<Subject, Failure> {
+        let word = self.word.as_deref();
+        if let (None, Some(Ok(id))) = (&self.holder.given, word.map(lease_id)) {
+            return Ok(Subject::Lease(id));
+        }
+        match (self.holder.name()?, word) {
+            (Some(name), _) => {
+                let lock = word.map(lock_name).transpose().map_err(Failure::usage)?;
+                Ok(Subject::Holder { name, lock })
+            }
+            (None, Some(word)) => lease_id(word).map(Subject::Lease).map_err(|why| {
+                Failure::usage(format!("{why}; the name of your own lock needs --as HOLDER"))
+            }),
+            (None, None) => Err(needed_by("without a lease id, this command")),
+        }
+    }
+}
+
+pub(crate) async fn renew(target: &Target, of: Renew) -> Result<(), Failure> {
+    let client = target.client();
+    match of.subject.read()? {
+        Subject::Lease(_) if of.ttl.is_some() => {
+            return Err(Failure::usage("--ttl belongs to a holder with a name, not to a lease id"));
+        }
+        Subject::Lease(id) => target.show(&client.renew(&id).await?.0, granted),
+        Subject::Holder { name, lock } => {
+            let ttl_ms = of.ttl.map_or(TtlMs::Absent, |ttl| TtlMs::Ms(ms(ttl)));
+            let holder = client.holder(name).renew_with(lock.as_deref(), ttl_ms).await?;
+            target.show(&holder, renewed);
+        }
+    }
+    Ok(())
+}
+
+fn renewed(holder: &NamedHolder) -> String {
+    let left = holder
+        .remaining_ms
+        .map_or_else(|| "has no TTL".to_owned(), |ms| format!("is renewed for {}", for_people(ms)));
+    let mut lines: Vec<String> = Vec::new();
+    for held in &holder.leases {
+        let verb = if held.freeze.is_some() { "freezes" } else { "holds" };
+        lines.push(format!("  {verb} {}  token {}\n", held.lease.lock, held.lease.token));
+    }
+    // Several leases may share one grant.
+    lines.sort();
+    lines.dedup();
+    let places = holder.waiting.iter();
+    lines.extend(places.map(|it| format!("  waits for {}  place {}\n", it.lock, it.position)));
+    format!("{} {left}\n{}", holder.holder, lines.concat())
+}
+
+pub(crate) async fn release(target: &Target, of: Release) -> Result<(), Failure> {
+    let client = target.client();
+    match of.subject.read()? {
+        Subject::Lease(id) => {
+            target.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
+        }
+        Subject::Holder { name, lock } => {
+            target.show(&client.holder(name).release(lock.as_deref()).await?, released);
+        }
+    }
+    Ok(())
+}
+
+/// What a release by name ended.
+pub(crate) fn released(ended: &HolderReleased) -> String {
+    let holder = &ended.holder;
+    if ended.released.is_empty() {
+        return format!("{holder} had nothing to release\n");
+    }
+    let line = |ReleasedLock { lock, freeze, token, .. }: &ReleasedLock| match (freeze, token) {
+        (Some(_), _) => format!("{lock} is no longer frozen by {holder}\n"),
+        (None, Some(_)) => format!("{lock} is released\n"),
+        (None, None) => format!("{holder} no longer waits for {lock}\n"),
+    };
+    let mut text: String = ended.released.iter().map(line).collect();
+    if ended.running > 0 {
+        let _ = writeln!(text, "running commands that lost their lock: {}", ended.running);
+    }
+    text
+}

@@ -1,0 +1,220 @@
+//! How `oarlock run` takes its locks, and which exit code a refusal has.
+
+use std::time::Duration;
+
+use oarlock_client::stream::Cause;
+use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs, WithTerms};
+use oarlock_client::{Client, ClientError, LockGuard, request_id, since_boot};
+use oarlock_core::limits::WAIT_MS_MAX;
+
+use crate::cli::Failure;
+use crate::cli::cluster::caller::{Caller, settle_owner};
+use crate::cli::cluster::target::Target;
+use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
+use crate::cli::flags::holder::needed_by;
+use crate::cli::flags::time::{for_people, ms};
+use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
+use crate::cli::run::finish::release;
+use crate::cli::run::holder::OtherLeases;
+use crate::cli::run::ready::interruption;
+use crate::cli::run::terminal::Terminal;
+use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, keep, say};
+use crate::cli::signals::Signals;
+
+/// What all requests of one `oarlock run` share.
+pub(super) struct Asking<'a> {
+    pub(super) client: &'a Client,
+    /// End of `--wait`, on the clock since boot.
+    pub(super) until: Duration,
+    pub(super) stop_before: Duration,
+    pub(super) signals: &'a mut Signals,
+    pub(super) terminal: Option<&'a Terminal>,
+}
+
+/// The locks of the command.
+pub(super) struct TakenLocks {
+    pub(super) lock: LockGuard,
+    /// Who took them, which is not always who asked first.
+    pub(super) caller: Caller,
+    /// The tokens of these locks, and of all that their holder has for the command to work under.
+    pub(super) own_tokens: Vec<u64>,
+}
+
+impl TakenLocks {
+    fn new(lock: LockGuard, caller: Caller) -> Self {
+        let own_tokens = lock.leases().iter().map(|lease| lease.token).collect();
+        Self { lock, caller, own_tokens }
+    }
+}
+
+impl Run {
+    pub(super) fn caller(&self, target: &Target) -> Result<Caller, Failure> {
+        let holder = self.holder.name()?;
+        if self.held && holder.is_none() {
+            return Err(needed_by("--held"));
+        }
+        Ok(Caller::new(target, self.owner.clone(), holder))
+    }
+
+    /// Takes the locks, as the holder with a name where that lets no two commands work at once by surprise.
+    pub(super) async fn take(
+        &self,
+        caller: Caller,
+        asking: &mut Asking<'_>,
+    ) -> Result<TakenLocks, Failure> {
+        if let Some(name) = &caller.holder
+            && let Some(taken) = self.take_as(name, &caller, asking).await?
+        {
+            return Ok(taken);
+        }
+        let mut caller = caller.without_holder();
+        if let Some(owner) = &mut caller.owner
+            && !self.wait.is_zero()
+        {
+            settle_owner(asking.client, owner).await;
+        }
+        Ok(TakenLocks::new(self.wait_for_locks(&caller, asking).await?, caller))
+    }
+
+    /// Takes the locks under a name. Returns `None` if the command has to ask without it.
+    async fn take_as(
+        &self,
+        name: &str,
+        caller: &Caller,
+        asking: &mut Asking<'_>,
+    ) -> Result<Option<TakenLocks>, Failure> {
+        let holder = asking.client.holder(name);
+        let is_inherited = self.holder.given.is_none() && !self.held;
+        // Two commands that both gave a shared grant back would leave the lock closed, and the work undone.
+        if is_inherited && self.terms.min_hold.is_some() {
+            let others = OtherLeases::read(&holder, &[]).await?;
+            if !self.names.iter().any(|lock| others.cover(lock)) {
+                return Ok(None);
+            }
+        }
+        let lock = self.wait_for_locks(caller, asking).await?;
+        // Of two commands that share a grant, at least the later one sees the other.
+        let others = match OtherLeases::read(&holder, lock.leases()).await {
+            Ok(others) if is_inherited && others.are_parallel_to(lock.leases()) => {
+                release(lock).await;
+                return Ok(None);
+            }
+            Ok(others) => others,
+            Err(error) => {
+                release(lock).await;
+                return Err(error.into());
+            }
+        };
+        others.report_losses(asking.client, name, &lock).await;
+        let mut taken = TakenLocks::new(lock, caller.clone());
+        taken.own_tokens.extend(others.covering_tokens());
+        Ok(Some(taken))
+    }
+
+    fn request(&self, caller: &Caller, wait: Duration) -> WithTerms<AcquireManyRequest> {
+        let mode = self.mode.mode();
+        let claim = |name: &String| ClaimRequest {
+            name: name.clone(),
+            mode: Some(mode),
+            permits: self.mode.permits,
+            limit: self.mode.limit,
+            lock_delay_ms: self.lock_delay.map(ms),
+        };
+        let mut metadata = self.metadata.iter().cloned().collect();
+        let mut terms = self.terms.clone().into_terms(&mut metadata);
+        terms.inside = caller.holder.is_some().then_some(true);
+        terms.held = self.held.then_some(true);
+        let request = AcquireManyRequest {
+            locks: self.names.iter().map(claim).collect(),
+            owner: None,
+            ttl_ms: TtlMs::Ms(ms(self.ttl)),
+            wait_ms: Some(ms(wait)),
+            session_id: None,
+            request_id: Some(request_id()),
+            grace_ms: None,
+            metadata: Some(metadata),
+        };
+        let mut wanted = WithTerms { request, terms };
+        caller.sign(&mut wanted);
+        wanted
+    }
+
+    /// Nodes accept waits of an hour; a longer one stands in the queue again.
+    async fn wait_for_locks(
+        &self,
+        caller: &Caller,
+        asking: &mut Asking<'_>,
+    ) -> Result<LockGuard, Failure> {
+        let Asking { client, until, stop_before, terminal, .. } = *asking;
+        loop {
+            let left = until.saturating_sub(since_boot());
+            let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
+            let wanted = LockRequest { with: self.request(caller, wait) };
+            let asked =
+                waiting::acquire(client, &wanted, true, interruption(asking.signals, terminal));
+            let failed = match asked.await {
+                WaitEnd::Granted(leases, trust) => {
+                    return Ok(client.keep(leases, trust, Some(stop_before)).await?);
+                }
+                WaitEnd::Failed(failed) => failed,
+                WaitEnd::Interrupted(failure) => return Err(failure),
+            };
+            match &failed.error {
+                // A release by the name of the holder ends its waits.
+                ClientError::Refused(problem) if problem.how.as_deref() == Some("released") => {
+                    return Err(wanted.failure(failed));
+                }
+                ClientError::Refused(problem)
+                    if problem.kind == "wait-timeout" && wait < left
+                    // No node could be reached for longer than the place in the queue lasted.
+                    || problem.kind == "lease-gone" && since_boot() < until => {}
+                ClientError::Unknown(why) => {
+                    let ttl = for_people(ms(self.ttl));
+                    let text = format!("{why}; if the lock was granted, it is free after {ttl}");
+                    return Err(Failure::unknown(text));
+                }
+                _ => return Err(wanted.failure(failed)),
+            }
+        }
+    }
+
+    /// Gives a failure to take the locks the exit code that `run` has for it, apart from those of the command.
+    pub(super) async fn not_taken(&self, client: &Client, failure: Failure) -> Failure {
+        let is_held = matches!(failure.kind(), Some("lock-held" | "wait-timeout"));
+        // While the lock of a lost holder is closed, or kept after a failure, no other machine does the job.
+        let why = failure.problem.as_ref().and_then(|problem| problem.why.as_deref());
+        let is_closed = why.is_some_and(|why| why.cause == Cause::LockDelay);
+        let is_kept = why.is_some_and(|why| {
+            why.holders.iter().any(|holder| holder.metadata.contains_key(keep::KEPT))
+        });
+        if is_held && !is_kept && self.if_held == IfHeld::Skip {
+            let lock = failure.problem.as_ref().and_then(|problem| problem.lock.clone());
+            if !is_closed || is_done(client, lock).await {
+                return Failure::status(0);
+            }
+        }
+        if failure.kind() == Some("superseded") {
+            if self.if_superseded == IfHeld::Fail {
+                return Failure { code: SUPERSEDED, ..failure };
+            }
+            // A person who runs an old job again has to see that it did nothing.
+            say(&format!("the command did not run: {}", failure.text));
+            return Failure::status(0);
+        }
+        let is_forbidden = matches!(failure.kind(), Some("forbidden" | "unauthenticated"));
+        let code = match failure.code {
+            _ if is_forbidden => NOT_ALLOWED,
+            _ if failure.kind() == Some("not-held") => LOST,
+            NOT_NOW => HELD,
+            NOT_DONE | UNKNOWN => NO_CLUSTER,
+            code => code,
+        };
+        Failure { code, ..failure }
+    }
+}
+
+/// Whether a closed lock was given back by a machine that has done the work.
+async fn is_done(client: &Client, lock: Option<String>) -> bool {
+    let Some(lock) = lock else { return false };
+    client.inspect_all(&lock, false).await.is_ok_and(|lock| lock.in_shortest_hold)
+}

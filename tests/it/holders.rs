@@ -1,0 +1,268 @@
+//! Holders with a name on the command line: locks that outlive one process.
+
+use std::fs;
+use std::process::{Child, Command, Output, Stdio};
+
+use serde_json::Value;
+
+use crate::cluster::{Cluster, eventually};
+use crate::run::{is_held, pid, signal, text};
+use crate::shared::Shared;
+
+/// A shell with `oarlock`, in a directory of its own. Each script stands for a job on another machine.
+pub(crate) struct Shell {
+    pub(crate) cluster: Shared,
+}
+
+impl Shell {
+    pub(crate) fn new() -> Self {
+        let cluster = Cluster::shared();
+        let link = cluster.dir.path().join("oarlock");
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_oarlock"), link).expect("a link");
+        Self { cluster }
+    }
+
+    pub(crate) fn command(&self, script: &str) -> Command {
+        let dir = self.cluster.dir.path();
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a path"));
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(dir).env("PATH", path);
+        command.env("OARLOCK_ENDPOINTS", self.cluster.api(1));
+        command.env_remove("OARLOCK_AS").env_remove("OARLOCK_OWNER");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a script that ends with this code, and returns all that it printed.
+    pub(crate) fn says(&self, code: i32, script: &str) -> String {
+        said(code, self.command(script).output().expect("it runs"))
+    }
+
+    /// Starts one command, which a signal to the child reaches.
+    pub(crate) fn start(&self, command: &str) -> Child {
+        self.command(&format!("exec {command}")).spawn().expect("it runs")
+    }
+
+    pub(crate) fn json(&self, arguments: &str) -> Value {
+        let output = self.command(&format!("oarlock --output json {arguments}")).output();
+        let output = output.expect("it runs");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+    }
+
+    pub(crate) fn waits_for_queue(&self, lock: &str, length: u64) {
+        let path = format!("/v1/locks/{lock}");
+        eventually("the queue has its length", || {
+            (self.cluster.insist("GET", &path, "").number("queue_length") == length).then_some(())
+        });
+    }
+
+    pub(crate) fn waits_for_file(&self, name: &str) -> String {
+        pid(&self.cluster.dir.path().join(name))
+    }
+}
+
+pub(crate) fn said(code: i32, output: Output) -> String {
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    text(&[output.stdout, output.stderr].concat())
+}
+
+pub(crate) fn ended(code: i32, child: Child) -> String {
+    said(code, child.wait_with_output().expect("it ends"))
+}
+
+#[track_caller]
+pub(crate) fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+/// A command that writes the file `began`, and runs until the file `go` is there.
+pub(crate) const UNTIL_GO: &str = "sh -c 'echo $$ > began; until [ -e go ]; do sleep 0.05; done'";
+
+#[test]
+fn a_run_has_several_locks_in_all_its_jobs_and_the_next_one_waits_for_longer_than_its_ttl() {
+    let shell = Shell::new();
+    let all = "tenants/a tenants/b tenants/c";
+    let first = shell.json(&format!("acquire {all} --as 'tenants 1' --ttl 1h"));
+    let next = shell.start(&format!("oarlock acquire {all} --as 'tenants 2' --ttl 1s --wait 2h"));
+    eventually("the wait is longer than its TTL", || {
+        let waited = shell.json("inspect tenants/a")["waiters"][0]["waiting_ms"].as_u64()?;
+        (waited > 1_500).then_some(())
+    });
+    let again = shell.json(&format!("acquire {all} --as 'tenants 1' --reason 'job 2'"));
+    assert_eq!(again["leases"][1]["token"], first["leases"][1]["token"]);
+    assert_eq!(again["leases"][1]["ttl_ms"], 3_600_000, "a repeat without --ttl keeps the TTL");
+    has(&shell.says(0, "oarlock renew --as 'tenants 1'"), "holds tenants/c");
+    for command in
+        ["list tenants/", "inspect tenants/b", "history tenants/b", "list --graph tenants/"]
+    {
+        has(&shell.says(0, &format!("oarlock {command}")), "tenants 1");
+    }
+    has(&shell.says(1, "oarlock acquire tenants/a"), "tenants 1");
+    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "tenants/c is released");
+    has(&ended(0, next), "tenants/c is held by tenants 2");
+    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "nothing to release");
+}
+
+#[test]
+fn a_script_with_a_lock_of_its_own_works_under_that_of_its_pipeline() {
+    let shell = Shell::new();
+    let token = shell.json("acquire inside/a --as inside --ttl 1h")["token"].to_string();
+    let nested = "oarlock run inside/b --as inside -- oarlock run inside/b -- oarlock run inside/a -- \
+                  oarlock run inside/b inside/a -- sh -c 'echo \"$OARLOCK_TOKENS\" | tail -n 1'";
+    assert_eq!(shell.says(0, nested).trim(), token);
+    assert!(is_held(&shell.cluster, "inside/a") && !is_held(&shell.cluster, "inside/b"));
+    shell.says(0, "oarlock why inside/a --as inside");
+    shell.says(0, "OARLOCK_AS=inside oarlock run inside-job --freeze inside/ --drain -- true");
+    let lease = shell.json("acquire inside/c")["lease_id"].to_string();
+    has(
+        &shell.says(0, &format!("OARLOCK_AS=inside oarlock release {lease}")),
+        "inside/c is released",
+    );
+    assert!(is_held(&shell.cluster, "inside/a"), "a lease id releases that lease alone");
+}
+
+#[test]
+fn parallel_commands_with_an_inherited_name_exclude_each_other() {
+    let shell = Shell::new();
+    let run = "env OARLOCK_AS=parallel oarlock run parallel/a";
+    let first = shell.start(&format!("{run} -- {UNTIL_GO}"));
+    shell.waits_for_file("began");
+    has(&shell.says(75, &format!("{run} -- true")), "parallel");
+    assert_eq!(shell.says(0, &format!("{run} --if-held skip --min-hold 1h -- echo twice")), "");
+    assert_eq!(shell.says(0, &format!("{run} --as parallel -- echo shared")), "shared\n");
+    let second = shell.start(&format!("{run} --wait 1m -- test -e go"));
+    shell.waits_for_queue("parallel/a", 1);
+    shell.says(0, "touch go");
+    ended(0, first);
+    ended(0, second);
+}
+
+#[test]
+fn a_late_job_learns_that_its_pipeline_lost_the_lock() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
+    shell.says(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
+    let refused = shell.says(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
+    assert!(refused.contains("late 2") && !refused.contains("deployed"), "{refused}");
+    has(&shell.says(1, "oarlock renew late/a --as 'late 1'"), "late 2");
+    has(&shell.says(1, "oarlock renew --as 'late 1'"), "has no lock");
+    assert_eq!(shell.json("acquire late/a --as 'late 1' --held")["type"], "not-held");
+    shell.says(0, "oarlock release late/a --as 'late 2'");
+    has(
+        &shell.says(0, "oarlock run late/a --as 'late 1' -- true"),
+        "late 1 had lost late/a (expired)",
+    );
+}
+
+#[test]
+fn a_cancelled_or_refused_acquire_releases_nothing_of_an_earlier_job() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire cancel/a --as cancel; oarlock acquire cancel/b --ttl 1h");
+    shell.says(1, "oarlock acquire cancel/a cancel/b --as cancel");
+    let repeat = shell.start("oarlock acquire cancel/a cancel/b --as cancel --wait 1h");
+    shell.waits_for_queue("cancel/b", 1);
+    signal(&repeat, "TERM");
+    has(&ended(143, repeat), "nothing was released");
+    shell.says(0, "oarlock renew cancel/a --as cancel");
+}
+
+#[test]
+fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire ends/b --ttl 1h");
+    let running = shell.start(&format!("oarlock run ends/a --as ends --ttl 3s -- {UNTIL_GO}"));
+    let waiting = shell.start("oarlock run ends/b --as ends --wait 1h -- true");
+    shell.waits_for_file("began");
+    shell.waits_for_queue("ends/b", 1);
+    has(&shell.says(0, "oarlock release --as ends"), "ends no longer waits for ends/b");
+    ended(79, running);
+    ended(75, waiting);
+}
+
+#[test]
+fn a_lock_that_is_kept_after_a_failure_survives_the_last_job() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire failed/a --as failed");
+    has(
+        &shell.says(1, "oarlock run failed/a --as failed --on-failure keep -- false"),
+        "stays locked",
+    );
+    shell.says(0, "oarlock release --as failed");
+    assert!(is_held(&shell.cluster, "failed/a"));
+}
+
+#[test]
+fn a_lease_is_handed_over_to_a_holder() {
+    let shell = Shell::new();
+    let lease = shell.json("acquire handed/a")["lease_id"].to_string();
+    has(&shell.says(0, &format!("oarlock hand-over {lease} --as handed")), "handed's for 15m");
+    has(&shell.says(2, "oarlock lock handed/b --for 1h --as handed"), "with a TTL");
+    has(&shell.says(0, "oarlock release --as handed"), "handed/a is released");
+}
+
+#[test]
+fn people_lock_queue_in_the_background_and_take_over() {
+    let shell = Shell::new();
+    let by = |person: &str, code, arguments: &str| {
+        shell.says(code, &format!("OARLOCK_OWNER={person} oarlock {arguments}"))
+    };
+    has(&by("anna", 0, "lock people/web --for 8h --reason demo"), "locked by anna for ");
+    has(&by("anna", 0, "lock people/web --until-unlocked --reason board"), "until you unlock it");
+    has(&by("ben", 1, "lock people/web --for 1h"), "board");
+    has(&by("ben", 0, "unlock people/web"), "anna");
+    has(&by("ben", 0, "lock people/web --for 1h --background"), "place 1");
+    has(&by("eve", 0, "lock people/web --for 1h --take-over outage"), "locked by eve");
+    has(&shell.says(0, "oarlock history people/web"), "forced: outage");
+    let mut notify = shell.start("oarlock notify people/ --dry-run > notices");
+    // The command reports events from its start on, and does not say when that is.
+    eventually("ben is notified", || {
+        by("eve", 0, "unlock people/web");
+        by("eve", 0, "lock people/web --for 1h --take-over again --now");
+        by("ben", 0, "lock people/web --for 1h --background");
+        let notices = fs::read_to_string(shell.cluster.dir.path().join("notices")).ok()?;
+        notices.contains("ben, it is your turn: you hold people/web now").then_some(())
+    });
+    notify.kill().expect("it runs");
+    notify.wait().expect("it ends");
+}
+
+#[test]
+fn a_freeze_is_edited_in_place() {
+    let shell = Shell::new();
+    let frozen = shell.json("freeze edited/ --for 1h --as editor");
+    assert_eq!(shell.json("freeze edited/ --for 2h --as editor")["token"], frozen["token"]);
+    has(
+        &shell.says(0, "oarlock freeze edited/ --edit --as editor --for 30d"),
+        "edited/ is frozen for ",
+    );
+    shell.says(
+        0,
+        &format!("oarlock freeze edited/ --edit --lease {} --until-lifted", frozen["lease_id"]),
+    );
+    has(
+        &shell.says(0, "oarlock freeze edited/ --edit --reason longer"),
+        "until it is lifted: longer",
+    );
+    assert_eq!(shell.json("freezes edited/")["freezes"][0]["token"], frozen["token"]);
+    has(&shell.says(0, "oarlock thaw edited/ --as editor"), "no longer frozen by editor");
+    shell.says(1, "oarlock freeze edited/ --edit --as editor --for 1h");
+}
+
+#[test]
+fn wrong_usage_of_a_name_says_what_to_do() {
+    let shell = Shell::new();
+    for (script, advice) in [
+        ("oarlock acquire a --as ''", "is its variable set?"),
+        ("OARLOCK_AS= oarlock release", "add --as"),
+        ("OARLOCK_AS=$(printf '%0300d' 0) oarlock run a -- true", "OARLOCK_AS: "),
+        ("oarlock release a", "needs --as"),
+        ("oarlock run a --held -- true", "--held needs"),
+        ("oarlock acquire a --wait 2h", "with --as it may be longer"),
+        ("oarlock acquire a --as b --session c", "--session"),
+        ("oarlock lock a", "--until-unlocked"),
+        ("oarlock freeze a --edit", "--edit needs"),
+        ("oarlock freeze a --for 1h --dry-run", "--dry-run"),
+    ] {
+        has(&shell.says(2, script), advice);
+    }
+}
