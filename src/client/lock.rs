@@ -17,7 +17,7 @@ use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{AcquireManyRequest, ClaimRequest, Metadata, Mode, Terms, TtlMs, WithTerms};
 
 /// How long a lock lives without a renewal if the program does not say.
-const TTL: Duration = Duration::from_secs(30);
+pub(crate) const TTL: Duration = Duration::from_secs(30);
 /// Longest wait that nodes accept. A longer one stands in the queue again.
 const WAIT_MAX: Duration = Duration::from_millis(WAIT_MS_MAX);
 

@@ -56,6 +56,7 @@ mod sentences;
 mod services;
 mod shared;
 mod small_disks;
+mod standby;
 mod streams;
 mod surface_kills;
 mod surfaces;

@@ -152,19 +152,28 @@ async fn report(places: &Places, wanted: &LockRequest) -> Infallible {
 
 /// Asks for locks and waits for the answer. A signal that interrupts it takes the request back, so that the next in line
 /// need not wait for its grace. The request has a request id; with `is_new`, no other command uses it.
+/// `on_queued` is called when the request has its first place.
 pub(crate) async fn acquire(
     client: &Client,
     wanted: &LockRequest,
     is_new: bool,
+    on_queued: impl FnOnce(),
     interrupted: impl Future<Output = Signal>,
 ) -> WaitEnd {
     let places = Places::default();
     let began = Instant::now();
     let remembered = is_new.then(|| wanted.remembered());
     let last = remembered.as_ref().unwrap_or(wanted);
+    let reporting_first_place = async {
+        if places.subscribe().wait_for(|places| !places.is_empty()).await.is_ok() {
+            on_queued();
+        }
+        std::future::pending::<Infallible>().await
+    };
     let signal = tokio::select! {
         biased;
         signal = interrupted => signal,
+        never = reporting_first_place => match never {},
         answer = wanted.ask(client, &places) => {
             clear(&places);
             return match answer {

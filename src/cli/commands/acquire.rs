@@ -198,7 +198,7 @@ async fn acquire_lease(
     let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
     let mut signals = Signals::of(&TO_END);
     let answer = tokio::select! {
-        answer = waiting::acquire(client, &wanted, is_new, signals.next()) => answer,
+        answer = waiting::acquire(client, &wanted, is_new, || {}, signals.next()) => answer,
         never = keep_alive(client, session) => match never {},
     };
     let leases = match answer {

@@ -21,8 +21,10 @@ mod holder;
 mod keep;
 mod link;
 mod others;
+mod probe;
 mod program;
 mod ready;
+mod sidecar;
 mod supervise;
 mod take;
 mod terminal;
@@ -31,10 +33,11 @@ use std::convert::Infallible;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::builder::ArgPredicate;
+use clap::{ArgGroup, Args, ValueEnum};
 use oarlock_client::wire::Lease;
-use oarlock_client::{LockGuard, since_boot};
-use oarlock_core::limits::{LOCK_DELAY_MS_MAX, TTL_MS_MAX};
+use oarlock_client::{Client, LockGuard, since_boot};
+use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
 
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::diagnosis;
@@ -52,8 +55,9 @@ use finish::{give_back, release, result};
 use freeze::OfFreeze;
 pub(super) use guard::guard;
 use others::OfOthers;
+use probe::OfProbe;
 use ready::Ready;
-use supervise::{Job, names};
+use supervise::{CommandEnd, Job, names};
 use take::{Asking, TakenLocks};
 
 /// `EX_UNAVAILABLE` of sysexits.h.
@@ -113,17 +117,23 @@ Only the token protects then: let what the command writes to refuse smaller ones
 /// Example: oarlock run deploy/prod --wait 5m -- ./deploy.sh
 ///
 /// Example: oarlock run deploy/prod --as "run 17" --held -- ./deploy.sh
+///
+/// Example: oarlock run nightly --once-per 24h -- ./nightly.sh
+///
+/// Example: oarlock run service/worker --probe 0.0.0.0:8081 -- worker
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
+#[command(group(ArgGroup::new("about_the_command").multiple(true).requires("command").args(["at_least", "at_most", "covers", "give_way", "on_failure", "on_lost"])))]
 pub(super) struct Run {
     /// Names of the locks; a name may hold slashes
     #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name)]
     names: Vec<String>,
     /// The command and its arguments
-    #[arg(required = true, last = true, value_name = "COMMAND")]
+    #[arg(required_unless_present = "probe", last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-    /// Wait for the lock for at most this long. After each hour the request goes to the end of the queue
-    #[arg(long, default_value = "0s", value_name = "TIME", value_parser = time::parse)]
+    /// Wait for the lock for at most this long. After each hour the request goes to the end of the queue. With --probe the
+    /// default is to wait without an end
+    #[arg(long, default_value = "0s", default_value_if("probe", ArgPredicate::IsPresent, "10years"), value_name = "TIME", value_parser = time::parse)]
     wait: Duration,
     /// How long others wait after this machine died
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = time::between(1_000, TTL_MS_MAX))]
@@ -147,6 +157,10 @@ pub(super) struct Run {
     /// What to do if others hold the lock, after --wait
     #[arg(long, value_enum, default_value_t = IfHeld::Fail)]
     if_held: IfHeld,
+    /// Let one machine run the command in each period of this length; the others exit with 0. The lock stays closed for
+    /// nine tenths of it, however short the command is
+    #[arg(long, value_name = "TIME", value_parser = time::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe"])]
+    once_per: Option<Duration>,
     /// What to do with the command if the lock is lost
     #[arg(long, value_enum, default_value_t = OnLost::End)]
     on_lost: OnLost,
@@ -170,6 +184,8 @@ pub(super) struct Run {
     terms: OfTerms,
     #[command(flatten)]
     freeze: OfFreeze,
+    #[command(flatten)]
+    probe: OfProbe,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -217,13 +233,17 @@ impl Run {
 pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let stop_before = run.stop_before()?;
     let caller = run.caller(target)?;
+    let probe = &run.probe.listen().await?;
+    if run.command.is_empty() {
+        return Err(sidecar::stand(target, &run, caller, stop_before, probe).await);
+    }
     program::check(&run.command)?;
     let mut ready = Ready::new()?;
     let client = target.client();
     let Ready { signals, terminal, children, .. } = &mut ready;
     let until = since_boot().saturating_add(run.wait);
     let mut asking =
-        Asking { client: &client, until, stop_before, signals, terminal: terminal.as_ref() };
+        Asking { client: &client, until, stop_before, signals, terminal: terminal.as_ref(), probe };
     let taking = diagnosis::explained(target, Box::pin(run.take(caller, &mut asking)));
     let taken = match children.beside(taking).await {
         Ok(taken) => taken,
@@ -262,8 +282,25 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
         biased;
         ended = job.supervise(&lock) => ended,
         never = report_thaw(freeze.as_ref()) => match never {},
+        never = probe.lead(&lock) => match never {},
     };
-    let Ready { mut signals, mut children, terminal, .. } = job.ready;
+    probe.leave();
+    let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
+    lift(freeze).await;
+    Err(result)
+}
+
+/// Keeps or releases the locks of a command that has ended, and returns how this process ends.
+async fn conclude(
+    run: &Run,
+    client: &Client,
+    ready: Ready,
+    ended: CommandEnd,
+    lock: LockGuard,
+    caller: &Caller,
+    taken_at: Duration,
+) -> Failure {
+    let Ready { mut signals, mut children, terminal, .. } = ready;
     // A signal that ended the command also ends --at-least. Giving way to another client does not.
     let is_interrupted = ended.was_asked && !ended.gave_way;
     let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
@@ -271,13 +308,12 @@ pub(super) async fn run(target: &Target, run: Run) -> Result<(), Failure> {
     let keep_until = taken_at.saturating_add(at_least);
     let failure = if run.others.keeps_after_failure() { keep::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
-        children.beside(keep::keep(&client, lock, caller.holder.as_deref(), &why)).await
+        children.beside(keep::keep(client, lock, caller.holder.as_deref(), &why)).await
     } else {
-        let give_back = give_back(&client, lock, keep_until, &mut signals, terminal.as_ref());
+        let give_back = give_back(client, lock, keep_until, &mut signals, terminal.as_ref());
         children.beside(give_back).await
     };
-    lift(freeze).await;
-    Err(result(ended, gone, &names, run.on_lost))
+    result(ended, gone, &names, run.on_lost)
 }
 
 /// Says when the freeze ends before the command does. The locks of the command stay its own.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs, WithTerms};
-use oarlock_client::{Client, ClientError, LockGuard, request_id, since_boot};
+use oarlock_client::{Client, ClientError, LockGuard, request_id, shortest_hold, since_boot};
 use oarlock_core::limits::WAIT_MS_MAX;
 
 use crate::cli::Failure;
@@ -16,6 +16,7 @@ use crate::cli::flags::time::{for_people, ms};
 use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
 use crate::cli::run::finish::release;
 use crate::cli::run::holder::OtherLeases;
+use crate::cli::run::probe::Probe;
 use crate::cli::run::ready::interruption;
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, keep, say};
@@ -29,6 +30,7 @@ pub(super) struct Asking<'a> {
     pub(super) stop_before: Duration,
     pub(super) signals: &'a mut Signals,
     pub(super) terminal: Option<&'a Terminal>,
+    pub(super) probe: &'a Probe,
 }
 
 /// The locks of the command.
@@ -49,7 +51,9 @@ impl TakenLocks {
 
 impl Run {
     pub(super) fn caller(&self, target: &Target) -> Result<Caller, Failure> {
-        let holder = self.holder.name()?;
+        // Instances that shared a name would all work.
+        let is_singleton = self.once_per.is_some() || self.probe.probe.is_some();
+        let holder = if is_singleton { None } else { self.holder.name()? };
         if self.held && holder.is_none() {
             return Err(needed_by("--held"));
         }
@@ -123,6 +127,7 @@ impl Run {
         let mut metadata = self.metadata.iter().cloned().collect();
         let mut terms = self.terms.clone().into_terms(&mut metadata);
         terms.inside = caller.holder.is_some().then_some(true);
+        terms.min_hold_ms = terms.min_hold_ms.or(self.once_per.map(shortest_hold).map(ms));
         terms.held = self.held.then_some(true);
         let request = AcquireManyRequest {
             locks: self.names.iter().map(claim).collect(),
@@ -145,13 +150,18 @@ impl Run {
         caller: &Caller,
         asking: &mut Asking<'_>,
     ) -> Result<LockGuard, Failure> {
-        let Asking { client, until, stop_before, terminal, .. } = *asking;
+        let Asking { client, until, stop_before, terminal, probe, .. } = *asking;
         loop {
             let left = until.saturating_sub(since_boot());
             let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
             let wanted = LockRequest { with: self.request(caller, wait) };
-            let asked =
-                waiting::acquire(client, &wanted, true, interruption(asking.signals, terminal));
+            let asked = waiting::acquire(
+                client,
+                &wanted,
+                true,
+                || probe.wait(),
+                interruption(asking.signals, terminal),
+            );
             let failed = match asked.await {
                 WaitEnd::Granted(leases, trust) => {
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
@@ -187,9 +197,9 @@ impl Run {
         let is_kept = why.is_some_and(|why| {
             why.holders.iter().any(|holder| holder.metadata.contains_key(keep::KEPT))
         });
-        if is_held && !is_kept && self.if_held == IfHeld::Skip {
+        if is_held && !is_kept && (self.if_held == IfHeld::Skip || self.once_per.is_some()) {
             let lock = failure.problem.as_ref().and_then(|problem| problem.lock.clone());
-            if !is_closed || is_done(client, lock).await {
+            if !is_closed || failure.extensions.in_shortest_hold || is_done(client, lock).await {
                 return Failure::status(0);
             }
         }
@@ -213,7 +223,8 @@ impl Run {
     }
 }
 
-/// Whether a closed lock was given back by a machine that has done the work.
+/// Whether a closed lock was given back by a machine that has done the work. Nodes of earlier releases do not say so in
+/// their refusal.
 async fn is_done(client: &Client, lock: Option<String>) -> bool {
     let Some(lock) = lock else { return false };
     client.inspect_all(&lock, false).await.is_ok_and(|lock| lock.in_shortest_hold)

@@ -1,0 +1,225 @@
+//! `oarlock run --probe`: answers the probes of Kubernetes, a load balancer or a script over HTTP.
+//!
+//! | phase | `/live` | `/ready` | `/leader` |
+//! |---|---|---|---|
+//! | no node has queued the request yet | 200 | 503 | 503 |
+//! | waits in the queue | 200 | 200 | 503 |
+//! | holds the lock | 200 | 200 once the command is ready | 200 |
+//! | the lock is lost or released | 200 | 503 | 503 |
+//!
+//! An instance that waits counts as ready, because a rolling update ends the old leader only after that.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::{Empty, Full};
+use hyper::body::Incoming;
+use hyper::header::HOST;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use oarlock_client::{LockGuard, Trust, since_boot};
+use oarlock_text::text;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::cli::Failure;
+
+/// Maximum number of open connections. Further ones wait in the backlog.
+const CONNECTIONS_MAX: usize = 256;
+/// Longest life of a connection, so that silent ones make room.
+const CONNECTION_DEADLINE: Duration = Duration::from_secs(5);
+/// How long the command may take to say that it is ready.
+const CHECK_DEADLINE: Duration = Duration::from_secs(2);
+/// Pause after a connection could not be accepted, as without a free file descriptor.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "The one active instance")]
+pub(super) struct OfProbe {
+    /// Answer HTTP at this address, such as 0.0.0.0:8081: /ready while it waits in the queue, or leads with a command
+    /// that is ready; /leader while it leads; /live always. Without a command it only holds the lock
+    #[arg(long, value_name = "IP:PORT", value_parser = address, conflicts_with = "as")]
+    pub(super) probe: Option<SocketAddr>,
+    /// The command is ready while this URL answers with 2xx or 3xx [default: while it runs]
+    #[arg(long, value_name = "URL", group = "readiness", requires = "probe", value_parser = http_url)]
+    ready_url: Option<Uri>,
+    /// The command is ready while this port of 127.0.0.1 accepts connections
+    #[arg(long, value_name = "PORT", group = "readiness", requires = "probe")]
+    ready_port: Option<u16>,
+    /// The command is ready while this file exists
+    #[arg(long, value_name = "FILE", group = "readiness", requires = "probe")]
+    ready_file: Option<PathBuf>,
+}
+
+fn address(given: &str) -> Result<SocketAddr, String> {
+    let parsed = text::value(given).replace("localhost", "127.0.0.1").parse();
+    parsed.map_err(|_| {
+        "it is like 0.0.0.0:8081 for Kubernetes, or 127.0.0.1:8081 for this machine".to_owned()
+    })
+}
+
+fn http_url(given: &str) -> Result<Uri, String> {
+    let url = text::value(given).parse::<Uri>().ok();
+    url.filter(|url| url.scheme_str() == Some("http"))
+        .ok_or_else(|| "it is like http://127.0.0.1:8080/healthz, without TLS".to_owned())
+}
+
+#[derive(Debug, Clone, Copy)]
+enum ProbePhase {
+    Away,
+    Waiting,
+    Leading(Trust),
+}
+
+/// What the probes answer. Without `--probe` nothing reads it.
+pub(super) struct Probe(watch::Sender<ProbePhase>);
+
+impl OfProbe {
+    /// Listens for probes until the process ends.
+    pub(super) async fn listen(&self) -> Result<Probe, Failure> {
+        let (phase, reader) = watch::channel(ProbePhase::Away);
+        if let Some(address) = self.probe {
+            let bound = TcpListener::bind(address).await;
+            let listener =
+                bound.map_err(|error| Failure::usage(format!("--probe {address}: {error}")))?;
+            tokio::spawn(serve(
+                listener,
+                Arc::new(Responder { phase: reader, flags: self.clone() }),
+            ));
+        }
+        Ok(Probe(phase))
+    }
+
+    async fn is_command_ready(&self) -> bool {
+        match (&self.ready_url, self.ready_port, &self.ready_file) {
+            (Some(url), ..) => {
+                status_of(url).await.is_some_and(|it| it.is_success() || it.is_redirection())
+            }
+            (None, Some(port), _) => TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok(),
+            (None, None, Some(file)) => tokio::fs::try_exists(file).await.unwrap_or(false),
+            (None, None, None) => true,
+        }
+    }
+}
+
+impl Probe {
+    /// The request stands in the queue.
+    pub(super) fn wait(&self) {
+        self.0.send_replace(ProbePhase::Waiting);
+    }
+
+    /// The instance neither leads nor waits.
+    pub(super) fn leave(&self) {
+        self.0.send_replace(ProbePhase::Away);
+    }
+
+    /// Reports the instance as the leader until the lock is lost. The caller calls [`Self::leave`] before a release.
+    pub(super) async fn lead(&self, lock: &LockGuard) -> Infallible {
+        let mut renewals = lock.renewals();
+        let mut trust = lock.is_held().then(|| lock.trust());
+        while let Some(renewed) = trust {
+            self.0.send_replace(ProbePhase::Leading(renewed));
+            trust = renewals.next().await;
+        }
+        self.leave();
+        pending().await
+    }
+}
+
+struct Responder {
+    phase: watch::Receiver<ProbePhase>,
+    flags: OfProbe,
+}
+
+impl Responder {
+    fn phase(&self) -> ProbePhase {
+        match *self.phase.borrow() {
+            // A process that was suspended may answer before it notices the loss.
+            ProbePhase::Leading(trust)
+                if trust.until().is_some_and(|until| until <= since_boot()) =>
+            {
+                ProbePhase::Away
+            }
+            phase => phase,
+        }
+    }
+
+    async fn answer(&self, path: &str) -> (StatusCode, &'static str) {
+        const NO: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+        match (path, self.phase()) {
+            ("/live", _) => (StatusCode::OK, "live\n"),
+            ("/leader", ProbePhase::Leading(_)) => (StatusCode::OK, "leader\n"),
+            ("/leader", ProbePhase::Waiting) => (NO, "standby\n"),
+            ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
+            ("/ready", ProbePhase::Leading(_)) => {
+                match timeout(CHECK_DEADLINE, self.flags.is_command_ready()).await {
+                    Ok(true) => (StatusCode::OK, "leader\n"),
+                    Ok(false) | Err(_) => (NO, "leader, and the command is not ready\n"),
+                }
+            }
+            ("/ready" | "/leader", ProbePhase::Away) => (NO, "neither leader nor in the queue\n"),
+            _ => (StatusCode::NOT_FOUND, "the paths are /ready, /leader and /live\n"),
+        }
+    }
+
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
+        let (status, text) = self.answer(request.uri().path()).await;
+        let mut response = Response::new(Full::from(text));
+        *response.status_mut() = status;
+        Ok(response)
+    }
+}
+
+async fn serve(listener: TcpListener, responder: Arc<Responder>) {
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let responder = Arc::clone(&responder);
+        connections.spawn(async move {
+            let service = service_fn(|request| responder.respond(request));
+            let serving = http1::Builder::new()
+                .keep_alive(false)
+                .half_close(true)
+                .serve_connection(TokioIo::new(stream), service);
+            // A prober that gets no answer counts that as a failure.
+            let _ = timeout(CONNECTION_DEADLINE, serving).await;
+        });
+    }
+}
+
+/// The status of a `GET` of this URL.
+async fn status_of(url: &Uri) -> Option<StatusCode> {
+    let host = url.host()?.trim_matches(['[', ']']);
+    let stream = TcpStream::connect((host, url.port_u16().unwrap_or(80))).await.ok()?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
+    // Dropping the set closes the connection.
+    let mut driver = JoinSet::new();
+    driver.spawn(connection);
+    let path = url.path_and_query().map_or("/", |it| it.as_str());
+    let request = Request::get(path)
+        .header(HOST, url.authority()?.as_str())
+        .body(Empty::<Bytes>::new())
+        .ok()?;
+    sender.send_request(request).await.ok().map(|response| response.status())
+}
