@@ -136,7 +136,8 @@ enum CliCommand {
 
 /// Parses the arguments and runs the command.
 pub fn main() -> ExitCode {
-    let Arguments { target, command } = match Arguments::try_parse() {
+    let arguments = flags::terms::with_counts_joined(std::env::args_os().collect());
+    let Arguments { target, command } = match Arguments::try_parse_from(arguments) {
         Ok(arguments) => arguments,
         Err(error) => return misused(&error),
     };

@@ -152,6 +152,12 @@ impl LockBuilder {
         self
     }
 
+    /// Takes this many of the locks, all in one step, and holds none while it waits. The leases say which.
+    pub fn any_of(mut self, count: u64) -> Self {
+        self.terms.count = (count != 1).then_some(count);
+        self.any()
+    }
+
     /// Passes the freeze with this lease id.
     pub fn under(mut self, lease_id: impl Into<String>) -> Self {
         self.terms.under = Some(lease_id.into());

@@ -1,4 +1,4 @@
-//! The one active instance with its probes, and a job that runs once in each period.
+//! The one active instance with its probes, a job that runs once in each period, and two locks of a pool.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -128,4 +128,17 @@ fn one_of_several_machines_does_a_short_job_and_all_succeed() {
     assert!(once("once/rust").expect("it is done").is_none());
     assert!(once("once/frozen").is_err());
     shell.says(0, "oarlock thaw once/frozen --reason done");
+}
+
+#[test]
+fn a_job_takes_two_of_a_pool_and_holds_none_while_it_waits() {
+    let shell = Shell::new();
+    let two = "oarlock run --any 2 pool/a pool/b pool/c";
+    shell.says(0, "oarlock acquire pool/a pool/b --as pool");
+    has(&shell.says(75, &format!("{two} -- true")), "fewer than 2 of the 3 locks are free");
+    let waiting = shell.start(&format!("{two} --wait 1m -- sh -c 'echo $OARLOCK_LOCKS'"));
+    shell.waits_for_queue("pool/c", 1);
+    assert_eq!(shell.json("inspect pool/c")["held"], false);
+    shell.says(0, "oarlock release pool/b --as pool");
+    has(&ended(0, waiting), "pool/b pool/c\n");
 }

@@ -48,6 +48,13 @@ pub(crate) enum WaitEnd {
     Interrupted(Failure),
 }
 
+/// A request for some of several locks.
+#[derive(Clone, Copy)]
+struct Choice {
+    needed: u64,
+    offered: usize,
+}
+
 /// One place in one queue.
 struct QueuePlace {
     queued: Queued,
@@ -69,20 +76,27 @@ impl LockRequest {
         names.collect::<Vec<_>>().join(", ")
     }
 
-    /// How many locks there are to choose from, if the request is for one of several.
-    fn choice(&self) -> Option<usize> {
-        let count = self.with.request.locks.len();
-        (self.with.terms.any == Some(true) && count > 1).then_some(count)
+    /// What the request chooses from, if it is for a part of its locks.
+    fn choice(&self) -> Option<Choice> {
+        let offered = self.with.request.locks.len();
+        let needed = self.with.terms.count.unwrap_or(1);
+        (self.with.terms.any == Some(true) && offered > 1).then_some(Choice { needed, offered })
     }
 
     /// Explains why the locks were not granted. The refusal of a request for one of several names only one.
     pub(crate) fn failure(&self, failed: AcquireError) -> Failure {
         let failure = Failure::from(failed);
         match self.choice() {
-            Some(count)
+            Some(Choice { needed, offered })
                 if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
             {
-                let text = format!("none of the {count} locks is free; {}", failure.text);
+                let text = match needed {
+                    1 => format!("none of the {offered} locks is free; {}", failure.text),
+                    _ => format!(
+                        "fewer than {needed} of the {offered} locks are free; {}",
+                        failure.text
+                    ),
+                };
                 failure.saying(text)
             }
             _ => failure,
@@ -337,12 +351,12 @@ fn tokens_in_the_way(queued: &Queued) -> Vec<u64> {
     holders.chain(queued.freezes.iter().flatten().map(|freeze| freeze.token)).collect()
 }
 
-/// The place in the queue, the estimated wait, and the holder of the lock. `choice` is how many locks would do.
+/// The place in the queue, the estimated wait, and the holder of the lock.
 fn line(
     place: &Place,
     freezes: Option<&[Freeze]>,
     since: Duration,
-    choice: Option<usize>,
+    choice: Option<Choice>,
 ) -> String {
     let estimate = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
     let left = match estimate.map(|left| left.as_secs()) {
@@ -369,8 +383,11 @@ fn line(
     let lock = &place.lock;
     let position = place.position;
     let text = match choice {
-        Some(count) => {
-            format!("waiting for one of {count} locks: place {position} at {lock}{left}; {why}")
+        Some(Choice { needed, offered }) => {
+            let needed = if needed == 1 { "one".to_owned() } else { needed.to_string() };
+            format!(
+                "waiting for {needed} of {offered} locks: place {position} at {lock}{left}; {why}"
+            )
         }
         None => format!("waiting for {lock}: place {position}{left}; {why}"),
     };
@@ -405,7 +422,10 @@ mod tests {
         assert_eq!(line(&place(Some(4_000), &["ann", "bob", "eve"]), since, None), expected);
         assert_eq!(line(&place(None, &[]), since, None), "waiting for a: place 2; it is closed");
         let expected = "waiting for one of 4 locks: place 2 at a; held by ann";
-        assert_eq!(line(&place(None, &["ann"]), since, Some(4)), expected);
+        assert_eq!(
+            line(&place(None, &["ann"]), since, Some(Choice { needed: 1, offered: 4 })),
+            expected
+        );
         let reversed = line(&place(None, &["\u{202e}nna"]), since, None);
         assert!(reversed.ends_with("held by \\u{202e}nna"), "{reversed}");
     }

@@ -1,5 +1,6 @@
 //! The flags of `acquire` and `run` that coordinate deployments.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
@@ -22,9 +23,10 @@ pub(crate) struct OfTerms {
     /// Let this request be served before those with a smaller number; 0 to 9
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(limits::PRIORITY_MAX)))]
     priority: Option<u8>,
-    /// Take one of the locks, the first that is free
-    #[arg(long)]
-    any: bool,
+    /// Take one of the locks, the first that is free; with a number, that many in one step. If the names of the locks are
+    /// numbers, write --any=N
+    #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
+    any: Option<u64>,
     /// Lose the lock after this long, however often it is renewed
     #[arg(long, value_name = "TIME", value_parser = time::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
     pub(crate) max_hold: Option<Duration>,
@@ -48,9 +50,40 @@ impl OfTerms {
         terms.min_hold_ms = self.min_hold.map(ms);
         terms.build = self.build;
         terms.priority = self.priority;
-        terms.any = self.any.then_some(true);
+        terms.any = self.any.map(|_| true);
+        // Nodes of earlier releases know no count.
+        terms.count = self.any.filter(|count| *count > 1);
         terms.under = self.under;
         terms.overrides = self.overrides;
         terms
+    }
+}
+
+/// Writes `--any 2` as `--any=2`. A bare `--any` may stand before the name of a lock, so clap cannot give it the next word.
+/// A number stays a name if another number follows it, as in `--any 1 2 3`.
+pub(crate) fn with_counts_joined(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let number = |at: usize| arguments.get(at)?.to_str()?.parse::<u64>().ok();
+    let mut own = arguments.iter().take_while(|word| *word != "--");
+    if let Some(at) = own.position(|word| word == "--any")
+        && let (Some(count), None) = (number(at + 1), number(at + 2))
+    {
+        arguments[at] = format!("--any={count}").into();
+        arguments.remove(at + 1);
+    }
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_number_after_any_is_a_count() {
+        let joined = |line: &str| with_counts_joined(line.split(' ').map(Into::into).collect());
+        assert_eq!(joined("run a b c --any 2 -- x"), ["run", "a", "b", "c", "--any=2", "--", "x"]);
+        assert_eq!(joined("run --any 2 a b"), ["run", "--any=2", "a", "b"]);
+        for line in ["run --any a b", "run --any 1 2 3", "run a b --any", "run a -- x --any 2"] {
+            assert_eq!(joined(line), line.split(' ').collect::<Vec<_>>());
+        }
     }
 }
