@@ -167,3 +167,16 @@ func TestGreaterPriorityGoesFirst(t *testing.T) {
 		t.Fatalf("%d came before %d", one, two)
 	}
 }
+
+func TestAnyTwoOfAPoolAreTakenTogetherOrNotAtAll(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	pool := []oarlock.Claim{{Name: t.Name() + "/1"}, {Name: t.Name() + "/2"}, {Name: t.Name() + "/3"}}
+	two, err := client.Locks(ctx, pool, oarlock.AnyOf(2))
+	if err != nil || len(two.Tokens()) != 2 {
+		t.Fatal(err)
+	}
+	defer two.Release(ctx)
+	if _, err := client.Locks(ctx, pool, oarlock.AnyOf(2)); !errors.Is(err, oarlock.ErrHeld) {
+		t.Fatal(err)
+	}
+}

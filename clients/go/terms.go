@@ -16,6 +16,7 @@ type terms struct {
 	MaxHoldMs int64   `json:"max_hold_ms,omitempty"`
 	MinHoldMs int64   `json:"min_hold_ms,omitempty"`
 	Any       bool    `json:"any,omitempty"`
+	Count     int     `json:"count,omitempty"`
 	Under     *string `json:"under,omitempty"`
 	Override  *string `json:"override,omitempty"`
 }
@@ -56,6 +57,16 @@ func MinHold(span time.Duration) LockOption {
 
 // Any takes one of several locks, the first that is free. Lock.Tokens says which.
 func Any() LockOption { return func(s *lockSpec) { s.terms.Any = true } }
+
+// AnyOf takes so many of several locks, all in one step. Lock.Tokens says which.
+func AnyOf(count int) LockOption {
+	return func(s *lockSpec) {
+		if count < 1 {
+			s.err = explain(ErrSettings, "AnyOf takes at least 1 lock, not %d", count)
+		}
+		s.terms.Any, s.terms.Count = true, count
+	}
+}
 
 // Under passes the freeze with this lease id.
 func Under(leaseID string) LockOption {

@@ -41,7 +41,7 @@ func TestTermsThatCannotBeMetAreRefusedBeforeAnythingIsSent(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for part, option := range map[string]LockOption{
-		"priority": Priority(10), "MaxHold": MaxHold(time.Millisecond), "MinHold": MinHold(-1), "UTF-8": Under("\xff"),
+		"AnyOf": AnyOf(0), "priority": Priority(10), "MaxHold": MaxHold(time.Millisecond), "MinHold": MinHold(-1), "UTF-8": Under("\xff"),
 		"give one": func(s *lockSpec) { Under("1e")(s); Override("why")(s) },
 	} {
 		_, err := client.Lock(ctx, "a", option)

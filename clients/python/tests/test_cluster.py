@@ -55,6 +55,15 @@ class Locks(WithCluster):
         with self.client.lock(self.name) as again:
             self.assertGreater(again.token, lock.token)
 
+    def test_any_two_of_a_pool_are_taken_together_or_not_at_all(self) -> None:
+        pool = [f"{self.name}/{number}" for number in range(3)]
+        with self.client.locks(pool, terms=Terms(any=2)) as two:
+            self.assertEqual(len(two.tokens), 2)
+            self.assertRaises(LockHeld, self.client.locks(pool, terms=Terms(any=2)).acquire)
+            with self.client.locks(pool, terms=Terms(any=True)) as one:
+                self.assertEqual(sorted({**two.tokens, **one.tokens}), pool)
+        self.assertRaises(ValueError, Terms, any=0)
+
     @patiently(1, 5, 25)
     def test_a_waiter_learns_its_place_and_then_holds_on(self, ttl: float) -> None:
         first, places = self.client.lock(self.name).acquire(), []

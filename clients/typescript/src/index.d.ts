@@ -93,8 +93,11 @@ export interface Terms {
   maxHold?: number | undefined;
   /** How long after the grant no other client gets the lock, even if it is released before. */
   minHold?: number | undefined;
-  /** Takes one of several locks, the first that is free. `tokens` of the lock says which. */
-  any?: boolean | undefined;
+  /**
+   * `true` takes one of several locks, the first that is free. A number takes so many of them, all
+   * in one step. `tokens` of the lock says which.
+   */
+  any?: boolean | number | undefined;
   /** Passes the freeze with this lease id. */
   under?: string | undefined;
   /**

@@ -188,8 +188,8 @@ function termFields(terms) {
   if (priority !== undefined && priority > PRIORITY_MOST) {
     throw new RangeError(`priority is at most ${PRIORITY_MOST}, not ${priority}`);
   }
-  if (any !== undefined && typeof any !== "boolean") {
-    throw new TypeError(`any is true or false, not ${shown(any)}`);
+  if (any !== undefined && typeof any !== "boolean" && typeof any !== "number") {
+    throw new TypeError(`any is true, false or a number of locks, not ${shown(any)}`);
   }
   if (under !== undefined && override !== undefined) {
     throw new RangeError("under passes one freeze and override all of them: give one");
@@ -203,7 +203,8 @@ function termFields(terms) {
     min_hold_ms: minHold === undefined
       ? undefined
       : milliseconds(minHold, "minHold", 0, MIN_HOLD_MOST),
-    any: any || undefined,
+    any: any ? true : undefined,
+    count: typeof any === "number" ? count(any, "any") : undefined,
     under: under === undefined ? undefined : text(under, "under"),
     override: override === undefined ? undefined : text(override, "override"),
   };

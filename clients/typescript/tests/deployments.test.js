@@ -121,3 +121,11 @@ test("a greater priority goes first", needsCluster, async () => {
   await Promise.all(waiters);
   assert.deepEqual(order, [5, 0]);
 });
+
+test("any two of a pool are taken together or not at all", needsCluster, async () => {
+  const [pool, terms] = [["pool/1", "pool/2", "pool/3"], { any: 2 }];
+  await client.locks(pool, { terms }, async (two) => {
+    assert.equal(Object.keys(two.tokens).length, 2);
+    await assert.rejects(client.acquireAll(pool, { terms }), { name: "LockHeld" });
+  });
+});

@@ -40,7 +40,8 @@ test("terms that cannot be met are refused before anything is sent", async (t) =
     [{ build: "7" }, TypeError, /whole number/],
     [{ maxHold: 0.5 }, RangeError, /maxHold/],
     [{ minHold: -1 }, RangeError, /minHold/],
-    [{ any: 1 }, TypeError, /any/],
+    [{ any: "1" }, TypeError, /any/],
+    [{ any: 0 }, RangeError, /any/],
     [{ under: "1e", override: "why" }, RangeError, /give one/],
     [{ max_hold: 7 }, TypeError, /no `max_hold`/],
   ];

@@ -24,7 +24,8 @@ class Terms:
     priority: 0 to 9; greater ones are served first.
     max_hold, min_hold: in seconds; the lock is lost after the first, and closed to others until
         the second is over. The holder hears of the loss a third of the TTL before.
-    any: take one of the locks, the first that is free.
+    any: `True` takes one of the locks, the first that is free. A number takes so many of them, all
+        in one step.
     under: the lease id of a freeze, which then does not keep this client out.
     override: why the request passes all freezes and newer builds; needs the right `force`.
     reason: why the program wants the lock; others read it when they are refused or wait.
@@ -34,7 +35,7 @@ class Terms:
     priority: int | None = None
     max_hold: Duration | None = None
     min_hold: Duration | None = None
-    any: bool = False
+    any: bool | int = False
     under: str | None = None
     override: str | None = None
     reason: str | None = None
@@ -47,16 +48,23 @@ class Terms:
                 raise ValueError(f"{what} is at least 0, not {number}")
         if self.priority is not None and self.priority > PRIORITY_MOST:
             raise ValueError(f"priority is at most {PRIORITY_MOST}, not {self.priority}")
+        if self._count is not None and self._count < 1:
+            raise ValueError(f"any is True or a number of locks, at least 1, not {self.any}")
         if self.under is not None and self.override is not None:
             raise ValueError("under passes one freeze and override all of them: give one")
         self.fields()
+
+    @property
+    def _count(self) -> int | None:
+        return self.any if type(self.any) is int else None
 
     def fields(self) -> dict[str, Any]:
         """Returns the fields that the API has for this."""
         found: dict[str, Any] = {
             "build": self.build,
             "priority": self.priority,
-            "any": self.any or None,
+            "any": True if self.any else None,
+            "count": self._count,
             "under": self.under,
             "override": self.override,
         }
