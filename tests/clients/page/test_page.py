@@ -89,6 +89,13 @@ class Locks(Page):
             times[-1].append(self.browser.until(f"{row(lock)}[1] === 'bob'"))
         self.assertLess(min(max(round) for round in times), 1.0, times)
 
+    def test_a_holder_is_shown_by_its_name(self) -> None:
+        call("POST", "/v1/locks/named", {"as": "run 17", "owner": "job 2", "ttl_ms": 600_000})
+        call("POST", "/v1/locks/named", {"as": "anna", "ttl_ms": None, "background": True})
+        self.open()
+        self.browser.until(f"{row('named')}?.[1] === 'run 17 (job 2)'")
+        self.browser.until(f"{row('named')}[5] === 'anna'")
+
     def test_a_forced_release_asks_for_the_reason(self) -> None:
         token = take("stuck", "runner 7")["token"]
         self.open("#lock=stuck")
