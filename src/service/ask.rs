@@ -1,7 +1,7 @@
 //! Calls with the type of their answer.
 //!
 //! Between nodes every call is a [`Call`] and every answer a [`ReplyBody`]. The functions here pair the two, so that the
-//! code that asks gets a `LockView` or a `Grant`. Only [`Answer::of`] handles an answer of another kind.
+//! code that asks gets a `LockView` or a `Grant`. Only [`AnswerType::of`] handles an answer of another kind.
 
 use oarlock_core::command::{Command, ForceTarget, OpenSession};
 use oarlock_core::history::{HistoryPage, PastGrant};
@@ -56,7 +56,7 @@ impl<T> AnswerType<T> {
     }
 }
 
-/// The [`Answer`] that accepts these kinds of reply.
+/// The [`AnswerType`] that accepts these kinds of reply.
 macro_rules! answer {
     ($($kind:pat => $value:expr),+ $(,)?) => {
         AnswerType(|body| match body {
