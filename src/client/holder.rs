@@ -173,7 +173,8 @@ impl HolderClient {
     }
 
     /// Releases one lock, or without one all locks and freezes of the holder, and leaves their queues. Programs that work
-    /// under them lose them. After [`ClientError::Unknown`] the caller may repeat it.
+    /// under them lose them, and such a lock stays closed while they may still be at work. After [`ClientError::Unknown`] the
+    /// caller may repeat it.
     pub async fn release(&self, lock: Option<&str>) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);

@@ -3,7 +3,8 @@
 //!
 //! While a lock is closed it is granted to no client. Waiters keep their places; a request that
 //! does not wait is rejected. A grant that was never claimed closes nothing, because no client is at work then. A
-//! release and a closed session close it only for what is left of a [minimum hold](crate::minimum).
+//! release and a closed session close it only for what is left of a [minimum hold](crate::minimum). A release by the
+//! name of a holder also closes the locks under which its commands run.
 
 use crate::command::LeaseTerm;
 use crate::deadlines::Due;

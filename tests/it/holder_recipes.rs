@@ -3,9 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::Value;
 
+use crate::cluster::{Cluster, eventually};
 use crate::holders::{Shell, ended, has, said};
 use crate::requires::{TERRAFORM, lacks};
 use crate::run::is_held;
@@ -183,4 +185,29 @@ fn the_freezes_of_the_cluster_follow_their_file() {
     has(&apply(2, "", ""), "`as` is missing");
     has(&apply(0, "as = 'shop'", ""), "lifted   applied/billing-v1");
     assert_eq!(in_cluster(), (vec![], vec![]));
+}
+
+#[test]
+fn a_file_lifts_nothing_of_another_identity_with_the_same_name() {
+    let cluster = Cluster::start();
+    let path = cluster.dir.path().join("freezes.toml");
+    let by = |token: &Value, arguments: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.args(["--output", "json"]).args(arguments.split(' ')).current_dir(&cluster.dir);
+        command.env("OARLOCK_ENDPOINTS", cluster.api(1));
+        command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
+        let output = command.output().expect("it runs");
+        let answer = || serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
+        output.status.success().then(answer)
+    };
+    let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
+    let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
+    fs::write(&path, recipe("jobs/freezes.toml").replace("2027", "2127")).expect("written");
+    eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
+    fs::write(&path, "as = 'shop'").expect("written");
+    let lifted = |token| {
+        let report = by(token, "freeze --apply freezes.toml").expect("a report");
+        report["changes"].as_array().expect("changes").len()
+    };
+    assert_eq!((lifted(&admin), lifted(&team)), (0, 3));
 }

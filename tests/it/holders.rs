@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
+use oarlock_client::{Client, ClientError, Options, blocking};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, eventually};
@@ -170,19 +172,99 @@ fn a_cancelled_or_refused_acquire_releases_nothing_of_an_earlier_job() {
 fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire ends/b --ttl 1h");
-    let running = shell.start(&format!("oarlock run ends/a --as ends --ttl 3s -- {UNTIL_GO}"));
+    let running = shell
+        .start(&format!("oarlock run ends/a --as ends --ttl 3s --lock-delay 10m -- {UNTIL_GO}"));
     let waiting = shell.start("oarlock run ends/b --as ends --wait 1h -- true");
     shell.waits_for_file("began");
     shell.waits_for_queue("ends/b", 1);
-    has(&shell.says(0, "oarlock release --as ends"), "ends no longer waits for ends/b");
+    let released = shell.says(0, "oarlock release --as ends");
+    has(&released, "ends no longer waits for ends/b");
+    has(&released, "stays closed");
+    has(&shell.says(75, "oarlock run ends/a -- true"), "closed");
     ended(79, running);
     ended(75, waiting);
+}
+
+#[test]
+fn a_new_lock_under_an_inherited_name_does_not_shorten_the_ttl_of_the_holder() {
+    let shell = Shell::new();
+    let ttl_after = |arguments: &str| {
+        shell.says(0, &format!("OARLOCK_AS=shorter oarlock acquire {arguments}"));
+        shell.json("renew --as shorter")["ttl_ms"].clone()
+    };
+    assert_eq!(ttl_after("shorter/a --ttl 1h"), 3_600_000);
+    assert_eq!(ttl_after("shorter/b --ttl 2s"), 3_600_000);
+    assert_eq!(ttl_after("shorter/a --ttl 30m"), 1_800_000);
+    assert_eq!(ttl_after("shorter/c --ttl 20m --as shorter"), 1_200_000);
+}
+
+#[test]
+fn a_script_that_acquires_and_releases_takes_nothing_from_its_pipeline() {
+    let shell = Shell::new();
+    let token = shell.json("acquire script/a --as script --ttl 1h")["token"].clone();
+    let run = "oarlock run script/a --as script --held --";
+    for term in ["--ttl 10m", "--forever"] {
+        let joined = shell.says(0, &format!("{run} oarlock --output json acquire script/a {term}"));
+        let joined: Value = serde_json::from_str(&joined).expect("a lease");
+        assert_eq!(joined["token"], token);
+        shell.says(0, &format!("{run} oarlock release {}", joined["lease_id"]));
+    }
+    shell.says(0, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.says(1, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.says(0, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    shell.says(1, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    let unnamed = "OARLOCK_AS=script oarlock run script/tick --once-per 1h --";
+    shell.says(1, &format!("{unnamed} oarlock acquire script/b"));
+    assert_eq!(shell.json("renew script/a --as script")["ttl_ms"], 3_600_000);
+}
+
+#[test]
+fn an_acquire_without_a_ttl_makes_no_lock_endless() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock lock endless/a --for 8h --as endless");
+    for lock in ["endless/a", "endless/b"] {
+        has(&shell.says(2, &format!("oarlock acquire {lock} --as endless")), "would never end");
+    }
+    assert!(shell.json("acquire endless/a --as endless --held")["remaining_ms"].is_u64());
+    let first = shell.json("acquire endless/pr --as 'PR 12' --forever");
+    for flag in ["", "--wait 1m", "--background"] {
+        let again = shell.json(&format!("acquire endless/pr --as 'PR 12' {flag}"));
+        assert_eq!((&again["token"], &again["remaining_ms"]), (&first["token"], &Value::Null));
+    }
+}
+
+#[test]
+fn a_rust_program_keeps_a_lock_works_under_it_and_takes_two_of_a_pool() {
+    let cluster = Cluster::shared();
+    let endpoints = vec![cluster.api(1).to_owned()];
+    let client = Client::new(Options { endpoints, ..Options::default() });
+    blocking::wait(async {
+        let holder = client.holder("in rust");
+        let keep = || holder.acquire("in-rust/a", Duration::from_hours(1), Duration::ZERO);
+        let kept = keep().await.expect("it is free");
+        assert_eq!(keep().await.expect("a repeat").lease_id, kept.lease_id);
+        let go_on = || client.lock("in-rust/a").holder("in rust").held().acquire();
+        let inside = go_on().await.expect("the holder has it");
+        assert_eq!(inside.token(), kept.token);
+        inside.release().await.expect("it was held");
+
+        let pool = client.locks(["in-rust/a", "in-rust/b", "in-rust/c"]).any_of(2).acquire().await;
+        let pool = pool.expect("two are free");
+        let taken: Vec<&str> = pool.leases().iter().map(|lease| lease.lock.as_str()).collect();
+        assert_eq!(taken, ["in-rust/b", "in-rust/c"]);
+
+        assert_eq!(holder.release(None).await.expect("an answer").running, 0);
+        assert!(matches!(go_on().await, Err(ClientError::Refused(it)) if it.kind == "not-held"));
+    });
 }
 
 #[test]
 fn a_lock_that_is_kept_after_a_failure_survives_the_last_job() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire failed/a --as failed");
+    let nested =
+        "oarlock run failed/a --as failed -- oarlock run failed/a --on-failure keep -- false";
+    has(&shell.says(2, nested), "put --on-failure keep on the outer `oarlock run`");
     has(
         &shell.says(1, "oarlock run failed/a --as failed --on-failure keep -- false"),
         "stays locked",
@@ -259,6 +341,7 @@ fn wrong_usage_of_a_name_says_what_to_do() {
         ("oarlock run a --held -- true", "--held needs"),
         ("oarlock acquire a --wait 2h", "with --as it may be longer"),
         ("oarlock acquire a --as b --session c", "--session"),
+        ("oarlock run a --once-per 1h --freeze z/ --drain -- true", "--drain"),
         ("oarlock lock a", "--until-unlocked"),
         ("oarlock freeze a --edit", "--edit needs"),
         ("oarlock freeze a --for 1h --dry-run", "--dry-run"),

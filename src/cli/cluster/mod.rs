@@ -2,6 +2,7 @@
 
 pub(super) mod caller;
 pub(super) mod diagnosis;
+pub(super) mod holder;
 pub(super) mod probe;
 pub(super) mod target;
 pub(super) mod waiting;

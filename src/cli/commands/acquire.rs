@@ -10,12 +10,13 @@ use oarlock_client::wire::{
     AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, TtlMs, WithTerms,
     who,
 };
-use oarlock_client::{Client, ClientError, HolderClient, request_id};
+use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
 use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, default_owner, settle_owner};
+use crate::cli::cluster::holder::{OtherLeases, enclosing_leases};
 use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::commands::kept;
@@ -37,6 +38,9 @@ const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
 ///
 /// With --as, a holder with that name keeps the lock: later commands with the name work under it (`oarlock run`), renew
 /// it and release it. A repeat returns the same lease. Each use of the name renews all its locks for --ttl.
+///
+/// With a name from `OARLOCK_AS`, a new lock never shortens the TTL of the holder. Below an `oarlock run` such a name only
+/// joins the locks that the holder has, with a lease of its own; other locks are taken without the name.
 ///
 /// Example: oarlock acquire deploy/prod --ttl 30s --wait 5m
 ///
@@ -100,13 +104,14 @@ impl Term {
         if self.session.is_some() { Ok(None) } else { self.holder.name() }
     }
 
-    async fn ttl_ms(&self, holder: Option<&HolderClient>) -> Result<TtlMs, Failure> {
-        match (self.ttl, holder) {
+    /// The TTL by the flags. That of a kept lease is absent if they name none, because it depends on the holder.
+    fn ttl_ms(&self, is_kept: bool) -> Result<TtlMs, Failure> {
+        match self.ttl {
             _ if self.forever => Ok(TtlMs::Forever),
             _ if self.session.is_some() => Ok(TtlMs::Absent),
-            (Some(ttl), Some(_)) => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
-            (None, Some(holder)) => kept::default_ttl(holder).await,
-            (ttl, None) => checked_ttl(ttl.unwrap_or(TTL), limits::TTL_MS_MAX),
+            Some(ttl) if is_kept => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
+            None if is_kept => Ok(TtlMs::Absent),
+            ttl => checked_ttl(ttl.unwrap_or(TTL), limits::TTL_MS_MAX),
         }
     }
 
@@ -157,31 +162,79 @@ impl Acquire {
 
 pub(crate) async fn acquire(target: &Target, acquire: Acquire) -> Result<(), Failure> {
     let client = target.client();
-    if let Some(name) = acquire.term.holder()? {
-        let holder = client.holder(&name);
-        let caller = Caller::new(target, acquire.owner.clone(), Some(name));
-        let ttl_ms = acquire.term.ttl_ms(Some(&holder)).await?;
+    let name = acquire.term.holder()?;
+    let is_inherited = acquire.term.holder.given.is_none();
+    let needs_name = acquire.held || acquire.background;
+    // A script below `oarlock run` may know nothing of the name, and releases what it takes.
+    let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
+    if !only_joins && let Some(name) = &name {
+        let holder = client.holder(name);
+        let caller = Caller::new(target, acquire.owner.clone(), Some(name.clone()));
+        let ttl_ms = acquire.term.ttl_ms(true)?;
         let mut wanted = acquire.wanted(ttl_ms);
+        kept::settle_ttl(&holder, &mut wanted, is_inherited).await?;
         caller.sign(&mut wanted);
         return kept::take(target, &holder, wanted, |it| kept::granted(it, holder.name())).await;
     }
-    if acquire.held || acquire.background {
+    if needs_name {
         return Err(needed_by(if acquire.held { "--held" } else { "--background" }));
     }
     if ms(acquire.wait) > limits::WAIT_MS_MAX {
         let max = for_people(limits::WAIT_MS_MAX);
         return Err(Failure::usage(format!("--wait is at most {max}; with --as it may be longer")));
     }
-    let ttl_ms = acquire.term.ttl_ms(None).await?;
-    acquire_lease(target, &client, LockRequest { with: acquire.wanted(ttl_ms) }).await
+    let ttl_ms = acquire.term.ttl_ms(false)?;
+    let wanted = LockRequest { with: acquire.wanted(ttl_ms) };
+    let joined = match name {
+        Some(name) => join(target, &client, name, wanted.clone()).await?,
+        None => None,
+    };
+    let leases = match joined {
+        Some(leases) => leases,
+        None => acquire_lease(target, &client, wanted).await?,
+    };
+    match leases.as_slice() {
+        [lease] => target.show(lease, granted),
+        _ => target.show(&Leases { leases }, all_granted),
+    }
+    Ok(())
 }
 
-/// Takes locks that belong to no holder with a name.
+/// Takes inside leases, by the rule of `oarlock run` for an inherited name. Returns `None` if the command has to ask without it.
+async fn join(
+    target: &Target,
+    client: &Client,
+    name: String,
+    mut wanted: LockRequest,
+) -> Result<Option<Vec<Lease>>, Failure> {
+    let holder = client.holder(&name);
+    let WithTerms { request, terms } = &mut wanted.with;
+    let others = OtherLeases::read(&holder, &[]).await?;
+    if !request.locks.iter().any(|claim| others.cover(&claim.name)) {
+        return Ok(None);
+    }
+    terms.holder = Some(name);
+    terms.inside = Some(true);
+    if request.ttl_ms == TtlMs::Forever {
+        request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
+    }
+    let leases = acquire_lease(target, client, wanted).await?;
+    let others = OtherLeases::read(&holder, &leases).await;
+    if others.as_ref().is_ok_and(|others| !others.are_parallel_to(&leases)) {
+        return Ok(Some(leases));
+    }
+    for lease in &leases {
+        client.release(&lease.lease_id).await?;
+    }
+    Ok(others.map(|_| None)?)
+}
+
+/// Takes leases that no holder keeps.
 async fn acquire_lease(
     target: &Target,
     client: &Client,
     mut wanted: LockRequest,
-) -> Result<(), Failure> {
+) -> Result<Vec<Lease>, Failure> {
     let request = &mut wanted.with.request;
     // Chosen here, so that the error after a lost response can show it to the user.
     let is_new = request.request_id.is_none();
@@ -201,20 +254,15 @@ async fn acquire_lease(
         answer = waiting::acquire(client, &wanted, is_new, || {}, signals.next()) => answer,
         never = keep_alive(client, session) => match never {},
     };
-    let leases = match answer {
-        WaitEnd::Granted(leases, _) => leases,
+    match answer {
+        WaitEnd::Granted(leases, _) => Ok(leases),
         WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
-            return Err(repeatable(failed.error, &again));
+            Err(repeatable(failed.error, &again))
         }
-        WaitEnd::Failed(failed) => return Err(wanted.failure(failed)),
+        WaitEnd::Failed(failed) => Err(wanted.failure(failed)),
         // This process ends with the exit code alone, although a signal ended the wait.
-        WaitEnd::Interrupted(failure) => return Err(Failure { signal: None, ..failure }),
-    };
-    match leases.as_slice() {
-        [lease] => target.show(lease, granted),
-        _ => target.show(&Leases { leases }, all_granted),
+        WaitEnd::Interrupted(failure) => Err(Failure { signal: None, ..failure }),
     }
-    Ok(())
 }
 
 /// Renews the session with which a request waits: nothing else may do so before the command ends.
@@ -283,10 +331,15 @@ pub(crate) async fn hand_over(target: &Target, hand_over: HandOver) -> Result<()
     if name.is_none() && hand_over.owner.is_none() && term.session.is_none() {
         return Err(Failure::usage("name who gets the lock: --owner, --as or --session"));
     }
-    let holder = name.as_ref().map(|name| client.holder(name));
+    let ttl_ms = match (term.ttl_ms(name.is_some())?, &name) {
+        (TtlMs::Absent, Some(name)) => {
+            kept::default_ttl(client.holder(name).inspect().await?.as_ref(), name)?
+        }
+        (ttl_ms, _) => ttl_ms,
+    };
     let request_id = hand_over.term.request_id.clone().unwrap_or_else(request_id);
     let request = HandOverRequest {
-        ttl_ms: term.ttl_ms(holder.as_ref()).await?,
+        ttl_ms,
         metadata: Some(hand_over.term.metadata()),
         owner: hand_over.owner,
         session_id: hand_over.term.session,

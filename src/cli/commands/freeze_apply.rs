@@ -54,7 +54,8 @@ pub(super) async fn apply(target: &Target, path: &Path, dry_run: bool) -> Result
     Ok(())
 }
 
-/// The plans and freezes that an earlier version of the file made, and that this one does not have.
+/// The plans and freezes that an earlier version of the file made, and that this one does not have. Those of other
+/// identities belong to other files, whatever their `as`.
 async fn left_the_file(client: &Client, file: &FreezeFile) -> Result<Vec<FreezeChange>, Failure> {
     let Freezes { freezes, plans, .. } = client.freezes("").await?;
     let is_wanted = |holder: &str, name: &str, is_plan: bool| {
@@ -62,7 +63,7 @@ async fn left_the_file(client: &Client, file: &FreezeFile) -> Result<Vec<FreezeC
         in_force.any(|it| it.holder == holder && it.request.name == name)
     };
     let mut left = Vec::new();
-    for plan in plans {
+    for plan in plans.into_iter().filter(|plan| plan.own) {
         let Some(holder) = plan.holder.filter(|it| it.starts_with(&file.prefix)) else { continue };
         if !is_wanted(&holder, &plan.name, true) {
             left.push(FreezeChange {

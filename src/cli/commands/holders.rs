@@ -31,7 +31,8 @@ pub(crate) struct Renew {
 /// Release a lock, or leave its queue
 ///
 /// With --as it releases the lock of that holder, and without a lock everything that the holder has or waits for.
-/// That may be repeated, and needs no right `force`. Commands that still run under these locks lose them.
+/// That may be repeated, and needs no right `force`. Commands that still run under these locks lose them, and
+/// such a lock stays closed for the rest of their --ttl, or for their --lock-delay if that is longer.
 ///
 /// Example: oarlock release --as "run 17"
 #[derive(Debug, Args)]
@@ -134,7 +135,12 @@ pub(crate) fn released(ended: &HolderReleased) -> String {
     };
     let mut text: String = ended.released.iter().map(line).collect();
     if ended.running > 0 {
-        let _ = writeln!(text, "running commands that lost their lock: {}", ended.running);
+        let _ = writeln!(
+            text,
+            "running commands that lost their lock: {}\nsuch a lock stays closed while they may still be at work: \
+             for the rest of their --ttl, or for their --lock-delay if that is longer",
+            ended.running
+        );
     }
     text
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{AcquireManyRequest, Lease, Leases, Queued, TtlMs, WithTerms};
+use oarlock_client::wire::{
+    AcquireManyRequest, Lease, Leases, NamedHolder, Queued, TtlMs, WithTerms,
+};
 use oarlock_client::{AcquireError, ClientError, Enqueued, HolderClient};
 
 use crate::cli::Failure;
@@ -58,14 +60,59 @@ pub(super) async fn take(
     Ok(())
 }
 
-/// The TTL for a request that names none. It replaces that of the holder, so a holder that keeps locks keeps its TTL.
-pub(super) async fn default_ttl(holder: &HolderClient) -> Result<TtlMs, Failure> {
+/// The TTL of a holder that has one or keeps locks. Every request for a kept lease replaces it.
+fn present_ttl(state: Option<&NamedHolder>) -> Option<TtlMs> {
+    let state = state?;
+    state.ttl_ms.map(TtlMs::Ms).or_else(|| kept_locks(state).next().map(|_| TtlMs::Forever))
+}
+
+fn kept_locks(state: &NamedHolder) -> impl Iterator<Item = &Lease> {
+    state.leases.iter().filter(|it| !it.inside && it.freeze.is_none()).map(|it| &it.lease)
+}
+
+/// The TTL for a new lock of a holder, if the user names none.
+pub(super) fn default_ttl(state: Option<&NamedHolder>, name: &str) -> Result<TtlMs, Failure> {
+    match present_ttl(state) {
+        Some(TtlMs::Forever) => Err(Failure::usage(format!(
+            "{name} has no TTL, so this lock would never end: use `oarlock lock NAME --for TIME`, or add --ttl (for all \
+             locks of the holder), --forever, or --held to go on with a lock that it has"
+        ))),
+        present => Ok(present.unwrap_or(TtlMs::Ms(ms(TTL)))),
+    }
+}
+
+/// Chooses the TTL of a request so that it changes the other locks of the holder only if its user asked for that.
+pub(super) async fn settle_ttl(
+    holder: &HolderClient,
+    wanted: &mut WithTerms<AcquireManyRequest>,
+    is_inherited: bool,
+) -> Result<(), Failure> {
+    let WithTerms { request, terms } = wanted;
+    if request.ttl_ms == TtlMs::Forever || (request.ttl_ms != TtlMs::Absent && !is_inherited) {
+        return Ok(());
+    }
     let state = holder.inspect().await?;
-    let keeping = state.filter(|state| {
-        state.ttl_ms.is_some() || state.leases.iter().any(|it| !it.inside && it.freeze.is_none())
-    });
-    let ttl_ms = keeping.map_or(Some(ms(TTL)), |state| state.ttl_ms);
-    Ok(ttl_ms.map_or(TtlMs::Forever, TtlMs::Ms))
+    let is_asked = |lease: &&Lease| request.locks.iter().any(|claim| claim.name == lease.lock);
+    let had: Vec<&Lease> = state.iter().flat_map(kept_locks).filter(is_asked).collect();
+    let is_repeat = if terms.any == Some(true) {
+        usize::try_from(terms.count.unwrap_or(1)).is_ok_and(|needed| had.len() >= needed)
+    } else {
+        had.len() >= request.locks.len()
+    };
+    let is_endless_repeat = is_repeat && had.iter().all(|lease| lease.remaining_ms.is_none());
+    request.ttl_ms = match (request.ttl_ms, present_ttl(state.as_ref())) {
+        (TtlMs::Absent, Some(TtlMs::Forever)) if terms.held == Some(true) || is_endless_repeat => {
+            terms.held = Some(true);
+            terms.background = None;
+            TtlMs::Absent
+        }
+        (TtlMs::Absent, _) => default_ttl(state.as_ref(), holder.name())?,
+        // A script that knows nothing of the holder must not shorten its other locks.
+        (TtlMs::Ms(asked), Some(TtlMs::Ms(present))) if !is_repeat => TtlMs::Ms(asked.max(present)),
+        (_, Some(TtlMs::Forever)) if !is_repeat => TtlMs::Forever,
+        (asked, _) => asked,
+    };
+    Ok(())
 }
 
 /// A lease of a holder, for people.

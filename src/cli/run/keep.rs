@@ -7,8 +7,8 @@ use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, Problem,
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
+use crate::cli::cluster::holder::OtherLeases;
 use crate::cli::run::finish::{Gone, as_end, release};
-use crate::cli::run::holder::OtherLeases;
 use crate::cli::run::say;
 use crate::cli::run::supervise::{CommandEnd, Ending};
 

@@ -17,7 +17,6 @@ mod family;
 mod finish;
 mod freeze;
 mod guard;
-mod holder;
 mod keep;
 mod link;
 mod others;
@@ -40,8 +39,8 @@ use oarlock_client::{Client, LockGuard, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::target::Target;
+use crate::cli::cluster::{diagnosis, holder};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::plans;
 use crate::cli::flags::checks;
@@ -159,7 +158,7 @@ pub(super) struct Run {
     if_held: IfHeld,
     /// Let one machine run the command in each period of this length; the others exit with 0. The lock stays closed for
     /// nine tenths of it, however short the command is
-    #[arg(long, value_name = "TIME", value_parser = time::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe"])]
+    #[arg(long, value_name = "TIME", value_parser = time::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"])]
     once_per: Option<Duration>,
     /// What to do with the command if the lock is lost
     #[arg(long, value_enum, default_value_t = OnLost::End)]
@@ -348,9 +347,11 @@ fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
         [(first, lines.first().cloned().unwrap_or_default()), (all, lines.join("\n"))]
     });
     let mut pairs: Vec<(&str, String)> = of_locks.collect();
-    if let Some(name) = &caller.holder {
+    pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
+    // The command inherits the name also if this process took its locks without it.
+    if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
+    {
         let enclosing = [holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];
-        pairs.push((named::VARIABLE, name.clone()));
         pairs.push((holder::ENCLOSING, enclosing.concat().join("\n")));
     }
     pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect()

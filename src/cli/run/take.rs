@@ -9,13 +9,13 @@ use oarlock_core::limits::WAIT_MS_MAX;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, settle_owner};
+use crate::cli::cluster::holder::{OtherLeases, enclosing_leases};
 use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::{for_people, ms};
 use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN};
 use crate::cli::run::finish::release;
-use crate::cli::run::holder::OtherLeases;
 use crate::cli::run::probe::Probe;
 use crate::cli::run::ready::interruption;
 use crate::cli::run::terminal::Terminal;
@@ -88,6 +88,15 @@ impl Run {
         asking: &mut Asking<'_>,
     ) -> Result<Option<TakenLocks>, Failure> {
         let holder = asking.client.holder(name);
+        // A grant is handed over whole, and the outer command would still have its share.
+        if self.others.keeps_after_failure() && !enclosing_leases().is_empty() {
+            let others = OtherLeases::read(&holder, &[]).await?;
+            if let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) {
+                return Err(Failure::usage(format!(
+                    "an `oarlock run` around this one holds {lock}: put --on-failure keep on the outer `oarlock run`"
+                )));
+            }
+        }
         let is_inherited = self.holder.given.is_none() && !self.held;
         // Two commands that both gave a shared grant back would leave the lock closed, and the work undone.
         if is_inherited && self.terms.min_hold.is_some() {

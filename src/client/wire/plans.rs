@@ -18,6 +18,9 @@ pub struct Plan {
     /// The name of the holder, with which a repeat replaces the plan.
     #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
+    /// Whether the identity of the caller made the plan; true without access control.
+    #[serde(default)]
+    pub own: bool,
     /// Why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -100,6 +103,7 @@ impl Plan {
             name,
             owner,
             holder,
+            own: false,
             reason,
             except,
             metadata,

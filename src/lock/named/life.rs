@@ -175,7 +175,7 @@ impl Machine {
         Rejection::NotHeld(Box::new(self.contention(name, lock)))
     }
 
-    /// Ends the leases of a holder. A waiter takes all leases of its request with it.
+    /// Ends the leases of a holder. A waiter takes all leases of its request with it. The lock of a running command closes.
     pub(crate) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
@@ -183,18 +183,22 @@ impl Machine {
     ) -> Outcome {
         let holder = self.table.named.get(&release.holder);
         let mut leases: Vec<LeaseId> = Vec::new();
-        let mut running = 0_usize;
+        let mut running: Vec<LeaseId> = Vec::new();
         let mut chosen = BTreeSet::new();
         for lease_id in holder.into_iter().flat_map(NamedHolder::all) {
             let Some(lease) = self.table.leases.get(&lease_id) else { continue };
             if release.lock.as_ref().is_some_and(|name| *name != lease.name) {
                 continue;
             }
-            let is_running = lease.role() == Some(Role::Inside) && lease.token().is_some();
-            running = running.saturating_add(is_running.into());
+            if lease.role() == Some(Role::Inside) && lease.token().is_some() {
+                running.push(lease_id);
+            }
             let alone = [lease_id];
             let all = self.waiting_group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
             leases.extend(all.iter().filter(|id| chosen.insert(**id)));
+        }
+        for lease_id in &running {
+            self.close_behind(*lease_id, step.level);
         }
         // The last lease of a grant enters the history, and that should be the kept one.
         leases.sort_by_key(|id| {
@@ -203,7 +207,22 @@ impl Machine {
         let mut ended = self.end_all(&leases, |_| EndReason::Released, step);
         ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
         ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
-        Outcome::HolderReleased { ended, running: count(running) }
+        Outcome::HolderReleased { ended, running: count(running.len()) }
+    }
+
+    /// Closes the lock of an inside lease that is about to end without its client, which may work on until the lease would
+    /// have expired (P10). The closed lock counts for the account of the lease.
+    fn close_behind(&mut self, lease_id: LeaseId, level: u16) {
+        let Some(lease) = self.table.leases.get(&lease_id) else { return };
+        let name = lease.name.clone();
+        let delayed = self.clock.plus_ms(lease.lock_delay.ms());
+        let until = self.relied_on_until(lease_id, level).max(delayed);
+        let account = self.accounts.charged.get(&Counted::Lease(lease_id)).copied();
+        if self.close(&name, until)
+            && let Some(account) = account
+        {
+            self.charge(Counted::Closed(name), account);
+        }
     }
 
     /// Runs a transaction, and binds its new grants to a holder.

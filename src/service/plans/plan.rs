@@ -78,6 +78,11 @@ pub(crate) enum PlanStep {
 }
 
 impl Plan {
+    /// Whether the identity with this name made the plan. Without access control neither has a name.
+    pub fn is_made_by(&self, identity: Option<&str>) -> bool {
+        self.maker.as_deref() == identity
+    }
+
     /// The windows that are not over at that time, those of the next days at least.
     pub fn windows(&self, now_ms: u64) -> Vec<Window> {
         match &self.when {

@@ -106,7 +106,7 @@ impl Naive {
             Command::Renew { lease_id } => return self.claim(*lease_id, true),
             Command::TransactAs(it) => return self.bind(&it.holder, &it.transact.steps[0]),
             Command::Release { lease_id } => self.release(|it| it.id == *lease_id),
-            Command::ReleaseHolder(release) => self.release(|it| {
+            Command::ReleaseHolder(release) => self.release_by_name(|it| {
                 it.holder.as_ref() == Some(&release.holder)
                     && release.lock.as_ref().is_none_or(|lock| *lock == it.lock)
             }),
@@ -416,6 +416,15 @@ impl Naive {
             let closed = self.closed.entry(lock.clone()).or_default();
             *closed = until.max(*closed);
         }
+    }
+
+    fn release_by_name(&mut self, is_meant: impl Fn(&Lease) -> bool) {
+        let runs = |it: &&Lease| is_meant(it) && it.kind == Kind::Inside && it.grant.is_some();
+        for lease in self.leases.iter().filter(runs).cloned().collect::<Vec<_>>() {
+            self.close(&lease.lock, lease.deadline().expect("an inside lease has a TTL"));
+            self.close(&lease.lock, self.now.plus_ms(lease.delay_ms));
+        }
+        self.release(is_meant);
     }
 
     fn release(&mut self, is_meant: impl Fn(&Lease) -> bool) {

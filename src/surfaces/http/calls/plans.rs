@@ -5,6 +5,7 @@ use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 use oarlock_service::call::PlansRefusal;
+use oarlock_service::caller::Caller;
 use oarlock_service::plans::calendar::{Recurrence, Window, moment_ms};
 use oarlock_service::plans::plan::{Plan, Standing, When};
 use oarlock_service::replicator::Replicator;
@@ -73,7 +74,7 @@ pub(crate) async fn make<R: Replicator>(app: &App<R>, wanted: Plan) -> Result<wi
     let now_ms = app.service.wall_ms();
     let (plans, _) = app.service.plans(app.caller());
     let standing = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, standing)| *standing);
-    Ok(shown(&plan, standing.unwrap_or(Standing::Waits), now_ms))
+    Ok(shown(&plan, standing.unwrap_or(Standing::Waits), now_ms, app.caller()))
 }
 
 pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
@@ -98,12 +99,14 @@ pub(crate) fn list<R: Replicator>(
         Some(lock) => plan.covers.covers(lock) && !plan.except.iter().any(|it| it.covers(lock)),
         None => plan.covers.as_str().starts_with(prefix),
     };
-    let shown =
-        plans.iter().filter(concerns).map(|(plan, standing)| shown(plan, *standing, now_ms));
+    let shown = plans
+        .iter()
+        .filter(concerns)
+        .map(|(plan, standing)| shown(plan, *standing, now_ms, app.caller()));
     shown.filter(|plan| !plan.windows.is_empty() || plan.problem.is_some()).collect()
 }
 
-fn shown(plan: &Plan, standing: Standing, now_ms: u64) -> wire::Plan {
+fn shown(plan: &Plan, standing: Standing, now_ms: u64, caller: &Caller) -> wire::Plan {
     let unreadable = plan.unreadable();
     let mut windows = if unreadable.is_some() { Vec::new() } else { plan.windows(now_ms) };
     let (state, missing) = match standing {
@@ -127,9 +130,10 @@ fn shown(plan: &Plan, standing: Standing, now_ms: u64) -> wire::Plan {
     });
     let except = plan.except.iter().map(ToString::to_string).collect();
     let names = (plan.id.clone(), plan.covers.to_string(), plan.owner.to_string());
-    let shown =
+    let mut shown =
         wire::Plan::new(names, translate::metadata(&plan.metadata), except, windows.collect())
             .standing(state, problem.or(missing));
+    shown.own = plan.is_made_by(caller.credential_name());
     match &plan.when {
         When::Once(_) => shown,
         When::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),

@@ -119,6 +119,10 @@ async fn a_plan_is_replaced_only_by_the_identity_that_made_it() {
         ids.push(it.post(&token, "/v1/freezes", plan.clone()).await.1["plan"].take());
     }
     assert!(ids[0] == ids[1] && text(&ids[0]) != text(&ids[2]), "{ids:?}");
+    let ci = it.token("ci", &["acquire", "inspect"]).await;
+    let (_, listed) = it.node.ask("GET", "/v1/freezes", Value::Null, &ci).await;
+    let plans = listed["plans"].as_array().expect("plans");
+    assert!(plans.len() == 2 && plans.iter().all(|it| it["own"] == (it["plan"] == ids[0])));
 }
 
 #[tokio::test(start_paused = true)]

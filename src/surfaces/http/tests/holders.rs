@@ -48,6 +48,9 @@ async fn the_jobs_of_a_pipeline_share_one_grant_by_its_name() {
     assert_eq!(answer, json!({ "as": "run 17", "released": released, "running": 1 }));
     assert_eq!(node.post("/v1/holders/release", NAME).await.ok()["released"], json!([]));
     node.post("/v1/holders/renew", NAME).await.refused(404, "holder-unknown");
+    let closed = node.post("/v1/locks/deploy", OTHER).await.refused(409, "lock-held");
+    assert_eq!(closed["why"]["cause"], "lock-delay", "{closed}");
+    seconds(11).await;
     node.post("/v1/locks/deploy", OTHER).await.ok();
 }
 

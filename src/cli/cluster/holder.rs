@@ -1,4 +1,4 @@
-//! `oarlock run --as`: the command works under the locks of a holder with a name.
+//! The leases of a holder with a name, under which `oarlock run` and a script below it work.
 //!
 //! Commands with the same name are one holder and do not exclude each other. The user says so with `--as`. A name in
 //! `OARLOCK_AS` also reaches scripts that know nothing of it, and those rely on exclusion. Such a command therefore joins
@@ -11,8 +11,8 @@ use oarlock_client::wire::{HOLDER_KEY, HolderLease, Lease, PastGrant};
 use oarlock_client::{Client, ClientError, HolderClient, LockGuard};
 use tokio::time::timeout;
 
+use crate::cli::note;
 use crate::cli::output::visible::in_one_line;
-use crate::cli::run::say;
 
 /// Grants of a lock among which the last one of a holder is looked for.
 const HISTORY_MAX: u32 = 100;
@@ -22,10 +22,10 @@ const HISTORY_DEADLINE: Duration = Duration::from_secs(2);
 const LOSSES: [&str; 3] = ["expired", "session-expired", "forced"];
 
 /// The leases of a holder, without those of this process.
-pub(super) struct OtherLeases(Vec<HolderLease>);
+pub(crate) struct OtherLeases(Vec<HolderLease>);
 
 impl OtherLeases {
-    pub(super) async fn read(holder: &HolderClient, own: &[Lease]) -> Result<Self, ClientError> {
+    pub(crate) async fn read(holder: &HolderClient, own: &[Lease]) -> Result<Self, ClientError> {
         let mut leases = holder.inspect().await?.map(|state| state.leases).unwrap_or_default();
         let is_own = |it: &HolderLease| own.iter().any(|own| own.lease_id == it.lease.lease_id);
         leases.retain(|it| it.freeze.is_none() && !is_own(it));
@@ -37,23 +37,28 @@ impl OtherLeases {
     }
 
     /// Whether the holder keeps the lock, or an `oarlock run` around this process holds it.
-    pub(super) fn cover(&self, lock: &str) -> bool {
+    pub(crate) fn cover(&self, lock: &str) -> bool {
+        self.on(lock).any(|it| !it.inside) || self.enclose(lock)
+    }
+
+    /// Whether an `oarlock run` around this process holds the lock.
+    pub(crate) fn enclose(&self, lock: &str) -> bool {
         let around = enclosing_leases();
-        self.on(lock).any(|it| !it.inside || around.contains(&it.lease.lease_id))
+        self.on(lock).any(|it| around.contains(&it.lease.lease_id))
     }
 
     /// Whether only parallel commands hold one of the locks.
-    pub(super) fn are_parallel_to(&self, own: &[Lease]) -> bool {
+    pub(crate) fn are_parallel_to(&self, own: &[Lease]) -> bool {
         own.iter().any(|own| self.on(&own.lock).next().is_some() && !self.cover(&own.lock))
     }
 
     /// The tokens of the locks that are held for this process to work under.
-    pub(super) fn covering_tokens(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn covering_tokens(&self) -> impl Iterator<Item = u64> {
         self.0.iter().filter(|it| self.cover(&it.lease.lock)).map(|it| it.lease.token)
     }
 
     /// Says which locks the holder had lost before this process took them anew. Without the history it says nothing.
-    pub(super) async fn report_losses(&self, client: &Client, holder: &str, lock: &LockGuard) {
+    pub(crate) async fn report_losses(&self, client: &Client, holder: &str, lock: &LockGuard) {
         let report = async {
             for own in lock.leases().iter().filter(|own| self.on(&own.lock).next().is_none()) {
                 let Ok(history) = client.history(&own.lock, Some(own.token), HISTORY_MAX).await
@@ -61,7 +66,7 @@ impl OtherLeases {
                     continue;
                 };
                 if let Some(text) = loss(&history.grants, holder) {
-                    say(&in_one_line(&text));
+                    note(&format!("oarlock: {}", in_one_line(&text)));
                 }
             }
         };
@@ -69,7 +74,7 @@ impl OtherLeases {
     }
 
     /// Releases the kept leases on a lock that no other command works under, so that this process holds it alone.
-    pub(super) async fn release_kept(&self, client: &Client, lock: &str) {
+    pub(crate) async fn release_kept(&self, client: &Client, lock: &str) {
         if self.on(lock).any(|it| it.inside) {
             return;
         }
@@ -80,10 +85,10 @@ impl OtherLeases {
     }
 }
 
-/// The variable with the leases of all `oarlock run` around a process that have a holder, one in each line.
-pub(super) const ENCLOSING: &str = "OARLOCK_ENCLOSING_LEASES";
+/// The variable with the leases of all `oarlock run` around a process that have or inherit a name, one in each line.
+pub(crate) const ENCLOSING: &str = "OARLOCK_ENCLOSING_LEASES";
 
-pub(super) fn enclosing_leases() -> Vec<String> {
+pub(crate) fn enclosing_leases() -> Vec<String> {
     std::env::var(ENCLOSING).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
