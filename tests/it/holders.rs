@@ -180,7 +180,7 @@ fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
     let released = shell.says(0, "oarlock release --as ends");
     has(&released, "ends no longer waits for ends/b");
     has(&released, "stays closed");
-    has(&shell.says(75, "oarlock run ends/a -- true"), "closed");
+    has(&shell.says(75, "oarlock run ends/a --if-held skip -- true"), "closed");
     ended(79, running);
     ended(75, waiting);
 }

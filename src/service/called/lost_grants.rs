@@ -9,7 +9,7 @@ use std::time::Duration;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::machine::Machine;
-use oarlock_core::named::HolderId;
+use oarlock_core::named::{HOLDER_KEY, HolderId};
 use oarlock_core::outcome::{EndReason, Ended};
 use oarlock_core::query::{LeaseView, LockView};
 use oarlock_core::search::{HistorySearch, TokenSearch};
@@ -93,10 +93,12 @@ impl<R: Replicator> Service<R> {
         else {
             return false;
         };
+        let has_minimum =
+            || self.replicator.with_machine(|it| it.is_in_shortest_hold(&lock.name, lock.now));
         let is_newest_known = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
         let (Some(last), true) = (page.grants.first(), is_newest_known) else {
             // A long hold may outlast the history of a busy cluster.
-            return self.replicator.with_machine(|it| it.is_in_shortest_hold(&lock.name, lock.now));
+            return has_minimum();
         };
         let given_back = [EndReason::Released, EndReason::SessionClosed, EndReason::HandedOver];
         // Holders that share a lock end in any order.
@@ -106,7 +108,12 @@ impl<R: Replicator> Service<R> {
                 !given_back.contains(&end.how) && end.wall_ms >= last.granted_wall_ms
             })
         };
-        !page.grants.iter().any(was_lost)
+        // A release by name also closes the lock of a running command, and the history shows only a release.
+        let is_named = |grant: &PastGrant| {
+            grant.end.as_ref().is_some_and(|end| end.wall_ms >= last.granted_wall_ms)
+                && grant.metadata.entries().any(|(key, _)| key == HOLDER_KEY)
+        };
+        !page.grants.iter().any(was_lost) && (!page.grants.iter().any(is_named) || has_minimum())
     }
 
     /// The lock after a force release, if the caller may see it.

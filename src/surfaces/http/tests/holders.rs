@@ -50,6 +50,7 @@ async fn the_jobs_of_a_pipeline_share_one_grant_by_its_name() {
     node.post("/v1/holders/renew", NAME).await.refused(404, "holder-unknown");
     let closed = node.post("/v1/locks/deploy", OTHER).await.refused(409, "lock-held");
     assert_eq!(closed["why"]["cause"], "lock-delay", "{closed}");
+    assert_ne!(closed["in_shortest_hold"], true, "no client has done the work");
     seconds(11).await;
     node.post("/v1/locks/deploy", OTHER).await.ok();
 }

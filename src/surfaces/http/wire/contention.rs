@@ -97,7 +97,7 @@ pub(crate) fn in_the_way(
 /// How the last holder lost a closed lock.
 fn lost(loss: Option<&PastGrant>) -> String {
     let Some((grant, end)) = loss.and_then(|grant| Some((grant, grant.end.as_ref()?))) else {
-        return "its last holder was lost, or asked to keep others out for a minimum time"
+        return "its last holder was lost, may still be at work, or asked to keep others out for a minimum time"
             .to_owned();
     };
     if end.how != EndReason::Forced {
