@@ -111,7 +111,10 @@ impl<K: Id, V> ById<K, V> {
 
     #[inline]
     pub(crate) fn get_mut(&mut self, id: &K) -> Option<&mut V> {
-        let place = self.find(*id)?;
+        self.at_mut(self.find(*id)?)
+    }
+
+    pub(crate) fn at_mut(&mut self, place: Place) -> Option<&mut V> {
         self.nodes.get_mut(place).map(|node| &mut node.value)
     }
 

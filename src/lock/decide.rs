@@ -71,6 +71,16 @@ impl Machine {
         Ok(decision)
     }
 
+    /// Whether a request is plain, and [`Self::decide`] grants it a lock without holders, waiters or other state.
+    pub(crate) fn takes_unused_lock(&self, request: &LockRequest<'_>) -> bool {
+        request.is_plain()
+            && self.table.locks.freezes == 0
+            && self.tokens_left() > 0
+            && self.limits.holders_max > 0
+            && self.may_remember(request.request_id).is_ok()
+            && self.leases_have_room(1).is_ok()
+    }
+
     /// Decides from the locks whether the request is granted at once or waits.
     fn decide_locks(
         &self,

@@ -48,6 +48,7 @@ pub(crate) enum Claims<'a> {
 }
 
 impl<'a> From<&'a Acquire> for LockRequest<'a> {
+    #[inline]
     fn from(acquire: &'a Acquire) -> Self {
         let Acquire { lease_id, mode, lock_delay, term, wait, grace, request_id, .. } = *acquire;
         let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
@@ -137,6 +138,15 @@ impl<'a> LockRequest<'a> {
             Claims::List([claim]) if self.terms.is_some() => Some(claim),
             Claims::List(_) => None,
         }
+    }
+
+    /// Whether it asks for one exclusive lock, without terms, session or named holder.
+    pub(crate) fn is_plain(&self) -> bool {
+        matches!(&self.claims, Claims::One(claim) if claim.mode == Mode::Exclusive)
+            && !matches!(self.term, LeaseTerm::Session(_))
+            && self.terms.is_none()
+            && self.link.is_none()
+            && self.take_over.is_none()
     }
 
     /// Whether one of the locks is enough, or a number of them.

@@ -174,7 +174,9 @@ impl Machine {
             }
             self.advance(*at, command, &mut step);
             outcomes.push(self.run(command, &mut step));
-            self.tend_holders(&mut step);
+            if !self.untended.is_empty() {
+                self.tend_holders(&mut step);
+            }
         }
         Ok(Applied { outcomes, events: step.events })
     }

@@ -422,16 +422,25 @@ impl Machine {
 
     /// A held lease, as its holder sees it; `None` if the lease waits or has ended.
     pub(crate) fn grant(&self, lease_id: LeaseId) -> Option<Box<Grant>> {
-        let lease = self.table.leases.get(&lease_id)?;
+        self.grant_of_lease(lease_id, self.table.leases.get(&lease_id)?)
+    }
+
+    /// The grant of a lease that holds its lock.
+    pub(crate) fn grant_of_lease(&self, lease_id: LeaseId, lease: &Lease) -> Option<Box<Grant>> {
         let LeaseState::Held(held) = &lease.state else { return None };
-        let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
-        let ttl_ms = match lease.term {
-            LeaseTerm::Ttl(ttl) => Some(ttl.ms()),
-            LeaseTerm::Forever => match lease.attached() {
-                Some(attached) => attached.ttl.map(PayloadTtl::ms),
-                None => self.holder_ttl(lease).map(HolderTtl::ms),
-            },
-            LeaseTerm::Session(_) => session.map(|session| session.ttl.ms()),
+        // A lease without a TTL of its own may live with a session or a named holder.
+        let (ttl_ms, lives_until) = match lease.term {
+            LeaseTerm::Ttl(ttl) => (Some(ttl.ms()), None),
+            LeaseTerm::Forever => {
+                let ttl_ms = match lease.attached() {
+                    Some(attached) => attached.ttl.map(PayloadTtl::ms),
+                    None => self.holder_ttl(lease).map(HolderTtl::ms),
+                };
+                (ttl_ms, self.kept_until(lease))
+            }
+            LeaseTerm::Session(session_id) => {
+                self.sessions.get(session_id).map(|it| (it.ttl.ms(), it.deadline)).unzip()
+            }
         };
         Some(Box::new(Grant {
             lease_id,
@@ -443,10 +452,7 @@ impl Machine {
             ttl_ms,
             granted_at: held.granted_at,
             waited_ms: held.granted_at.ms_since(lease.acquired_at),
-            deadline: earlier(
-                lease.deadline(),
-                session.map(|it| it.deadline).or_else(|| self.kept_until(lease)),
-            ),
+            deadline: earlier(lease.deadline(), lives_until),
             metadata: lease.metadata.clone(),
         }))
     }

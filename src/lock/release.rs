@@ -24,7 +24,8 @@ impl Machine {
     /// grant. It proves that the client is alive, so it renews the lease's session or named holder too.
     pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
         let clock = self.clock;
-        let Some(lease) = self.table.leases.get_mut(&lease_id) else {
+        let place = self.table.leases.find(lease_id).ok_or_else(|| self.gone(lease_id))?;
+        let Some(lease) = self.table.leases.at_mut(place) else {
             return Err(self.gone(lease_id));
         };
         let own_deadline = lease.own_deadline(clock);
@@ -36,7 +37,7 @@ impl Machine {
         let was_unclaimed = held.claim_until.take().is_some();
         held.renewed_at = clock;
         held.expires_at = held.expires_at.max(own_deadline);
-        self.lease_changed(lease_id);
+        self.lease_changed_at(place, lease_id);
         if was_unclaimed {
             self.note_claimed_build(lease_id, step);
         }
@@ -274,12 +275,14 @@ impl Machine {
                 let end =
                     PastEnd { how: ended.how, wall_ms: step.wall_ms, reason: reason.cloned() };
                 let grant = PastGrant::new(lease, held, self.clock, Some(end));
-                let except =
-                    if step.level >= LEVEL_OF_PAST_EXCEPTIONS { lease.except() } else { &[] };
-                let exceptions: Vec<_> = except.iter().map(|open| grant.exception(open)).collect();
-                self.history.record(grant, &self.limits, &mut self.changes);
-                for exception in exceptions {
-                    self.history.record(exception, &self.limits, &mut self.changes);
+                if lease.except().is_empty() || step.level < LEVEL_OF_PAST_EXCEPTIONS {
+                    self.history.record(grant, &self.limits, &mut self.changes);
+                } else {
+                    let exceptions: Vec<_> =
+                        lease.except().iter().map(|open| grant.exception(open)).collect();
+                    for past in core::iter::once(grant).chain(exceptions) {
+                        self.history.record(past, &self.limits, &mut self.changes);
+                    }
                 }
                 self.clock.ms_since(held.granted_at)
             }
