@@ -1,4 +1,4 @@
-//! Taking locks: acquire, its repeats, attach and detach, and the grants that follow.
+//! Taking locks: acquire, its repeats, attach, and the grants that follow.
 //!
 //! [`crate::decide`] rules on a request, and this file carries the decision out.
 
@@ -9,10 +9,7 @@ use crate::decide::Decision;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::lease::{Held, Lease, LeaseState, More, Waiting, earlier, own_deadline};
-use crate::level::{
-    LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_BUILD_TURNS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS,
-    LEVEL_OF_TURNS,
-};
+use crate::level::{LEVEL_OF_BUILD_TURNS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS, LEVEL_OF_TURNS};
 use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
 use crate::locks::Named;
@@ -470,34 +467,6 @@ impl Machine {
             Some(ended) => Rejection::LeaseGone(ended.clone()),
             None => Rejection::LeaseUnknown,
         }
-    }
-
-    pub(crate) fn detach(&mut self, lease_id: LeaseId) -> Outcome {
-        let lease_id = self.stands_for(lease_id);
-        if self.table.attached.remove(&lease_id) {
-            self.begin_grace(lease_id);
-        }
-        Outcome::Done
-    }
-
-    /// Detaches all waiters, or as many as one step may. The outcome says whether others are left.
-    pub(crate) fn detach_all(&mut self, step: &ApplyStep) -> Outcome {
-        let is_bounded = step.level >= LEVEL_OF_BOUNDED_STEPS;
-        let limit = if is_bounded { self.limits.detached_per_command_max } else { usize::MAX };
-        for _ in 0..limit.max(1) {
-            let Some(lease_id) = self.table.attached.pop_first() else { return Outcome::Done };
-            self.begin_grace(lease_id);
-        }
-        if self.table.attached.is_empty() { Outcome::Done } else { Outcome::DetachedSome }
-    }
-
-    fn begin_grace(&mut self, lease_id: LeaseId) {
-        let Some(lease) = self.table.leases.get_mut(&lease_id) else { return };
-        let grace_until = self.clock.plus_ms(lease.grace.ms());
-        if let LeaseState::Waiting(waiting) = &mut lease.state {
-            waiting.grace_until = Some(grace_until);
-        }
-        self.lease_changed(lease_id);
     }
 
     /// Updates the deadline index and marks the row after a change of the lease.

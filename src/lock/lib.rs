@@ -163,6 +163,7 @@ mod deadlines;
 mod deadlock;
 mod decide;
 mod delay;
+mod detach;
 mod edit;
 pub mod effect;
 pub mod event;
