@@ -28,6 +28,8 @@ const NODE_ID: NodeId = 1;
 /// A cluster of one node, in memory.
 pub struct Solo {
     born: Instant,
+    /// The wall clock at `born`, in milliseconds since 1970.
+    born_wall_ms: AtomicU64,
     machine: Mutex<Machine>,
     upcalls: OnceLock<Weak<dyn Upcalls>>,
     leadership: watch::Sender<Leadership>,
@@ -59,6 +61,7 @@ impl Solo {
         let leadership = Leadership { leader_id: Some(NODE_ID), term: 1, serving_here: true };
         Arc::new(Self {
             born: Instant::now(),
+            born_wall_ms: AtomicU64::new(BORN_WALL_MS),
             machine: Mutex::new(Machine::new()),
             upcalls: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
@@ -68,6 +71,11 @@ impl Solo {
     /// Sets the service that receives events. Call it once, before the first proposal.
     pub fn attach(&self, upcalls: Weak<dyn Upcalls>) {
         let _ = self.upcalls.set(upcalls);
+    }
+
+    /// Moves the wall clock and no lease time, as an outage of the cluster does.
+    pub fn advance_wall_clock(&self, ms: u64) {
+        self.born_wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
     /// Simulates a change of leadership.
@@ -165,7 +173,7 @@ impl Replicator for Solo {
     }
 
     fn wall_ms(&self) -> u64 {
-        BORN_WALL_MS.saturating_add(self.lease_now().0 / 1000)
+        self.born_wall_ms.load(Ordering::Relaxed).saturating_add(self.lease_now().0 / 1000)
     }
 
     fn lease_now(&self) -> LeaseTime {

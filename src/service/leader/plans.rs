@@ -211,33 +211,43 @@ impl<R: Replicator> LeaderService<R> {
         let Some(record) = self.record(&key) else { return Ok(None) };
         let Some(plan) = read(&record) else { return Ok(None) };
         let expected = Expected::At(record.revision);
-        match plan.step(now_ms, |lease_id| is_held(self.replicator.as_ref(), lease_id)) {
-            None => {}
-            Some(PlanStep::End(lease_id)) => self.lift(lease_id, None).await?,
-            Some(PlanStep::Forget) => {
-                self.put(&key, None, expected).await?;
-            }
-            Some(PlanStep::Begin(window)) => {
-                if let Some(why) = plan.unreadable() {
-                    let covers = plan.covers.as_str();
-                    tracing::error!(
-                        plan = id,
-                        covers,
-                        why,
-                        "a planned freeze begins now, because this node cannot tell when"
-                    );
+        let is_held = |lease_id| is_held(self.replicator.as_ref(), lease_id);
+        let (window, outdated) = match plan.step(now_ms, is_held) {
+            None => return Ok(None),
+            Some(PlanStep::Forget) => return self.put(&key, None, expected).await.map(|_| None),
+            Some(PlanStep::Begin(window)) => (window, None),
+            // The freeze of an earlier window outlives an outage, because lease time stands still. The present one begins
+            // first, so that there is no gap.
+            Some(PlanStep::End(ended)) => {
+                match plan.step(now_ms, |id| id != ended && is_held(id)) {
+                    Some(PlanStep::Begin(window)) => (window, Some(ended)),
+                    Some(PlanStep::End(_) | PlanStep::Forget) | None => {
+                        return self.lift(ended, None).await.map(|()| None);
+                    }
                 }
-                let Some(freeze) = plan.freeze(window, now_ms) else { return Ok(None) };
-                match self.replicator.propose(freeze).await? {
-                    // An earlier leader has begun it, and it may be over.
-                    Outcome::Rejected(Rejection::RequestIdReused | Rejection::LeaseGone(_)) => {}
-                    Outcome::Rejected(rejection) => return Ok(Some(labels::rejection(&rejection))),
-                    _ => {}
-                }
-                let text = serde_json::to_string(&plan.begun(window)).unwrap_or_default();
-                self.put(&key, Some(&text), expected).await?;
             }
+        };
+        if let Some(why) = plan.unreadable() {
+            let covers = plan.covers.as_str();
+            tracing::error!(
+                plan = id,
+                covers,
+                why,
+                "a planned freeze begins now, because this node cannot tell when"
+            );
         }
+        let Some(freeze) = plan.freeze(window, now_ms) else { return Ok(None) };
+        match self.replicator.propose(freeze).await? {
+            // An earlier leader has begun it, and it may be over.
+            Outcome::Rejected(Rejection::RequestIdReused | Rejection::LeaseGone(_)) => {}
+            Outcome::Rejected(rejection) => return Ok(Some(labels::rejection(&rejection))),
+            _ => {}
+        }
+        if let Some(lease_id) = outdated {
+            self.lift(lease_id, None).await?;
+        }
+        let text = serde_json::to_string(&plan.begun(window)).unwrap_or_default();
+        self.put(&key, Some(&text), expected).await?;
         Ok(None)
     }
 }

@@ -94,3 +94,21 @@ async fn a_plan_that_cannot_be_read_names_the_field() {
         assert!(refused["detail"].as_str().expect("a text").contains(field), "{refused}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_freeze_has_no_gap_after_an_outage_into_the_next_window() {
+    let node = Node::new();
+    let daily = r#"{"name":"prod/","owner":"anna","every":"daily 01:00 to 23:00","zone":"UTC"}"#;
+    node.post("/v1/freezes", daily).await.ok();
+    hours(2).await;
+    let before = node.get("/v1/freezes").await.ok();
+    node.solo.advance_wall_clock(24 * 3_600_000);
+    // The leader reads its clock once a minute.
+    for _ in 0..180 {
+        node.post("/v1/locks/prod/web", CI).await.refused(409, "frozen");
+        sleep(Duration::from_secs(1)).await;
+    }
+    let after = node.get("/v1/freezes").await.ok();
+    assert_eq!(after["freezes"].as_array().map(Vec::len), Some(1), "{after}");
+    assert_ne!(after["freezes"][0]["token"], before["freezes"][0]["token"]);
+}
