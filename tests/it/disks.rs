@@ -292,16 +292,26 @@ fn locks_are_released_on_a_full_disk_with_btrfs() {
 }
 
 #[test]
-fn a_node_whose_disk_hangs_stops_all_the_same() {
+fn a_node_whose_disk_hangs_answers_and_stops_all_the_same() {
     if lacks(&[CC]) {
         return;
     }
+    // Closing the log blocks one worker.
+    for workers in ["worker_threads = 1", "worker_threads = 2"] {
+        hang_and_stop(workers);
+    }
+}
+
+fn hang_and_stop(settings: &str) {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured(0, settings);
     cluster.variables = vec![(3, slow_disk(dir.path()))];
     cluster.start_all();
-    fs::write(dir.path().join("sync_ms"), "1000000000").expect("written");
     fill(&cluster, 0..3);
+    fs::write(dir.path().join("sync_ms"), "1000000000").expect("written");
+    fill(&cluster, 3..6);
+    let read = cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("an answer");
+    assert_eq!(read.status, 200, "{read:?}");
     cluster.signal(3, "-TERM");
     assert_eq!(cluster.wait_exit(3), 70, "{}", cluster.log(3));
     fs::remove_file(dir.path().join("sync_ms")).expect("it was there");

@@ -111,10 +111,17 @@ fn raise_file_limit(config: &mut Config) {
 /// Longest time for a stop. It takes less than ten seconds, unless the disk hangs. systemd and Docker wait for 20.
 const STOP_MAX: Duration = Duration::from_secs(15);
 
-/// Ends this process if a stop does not come to its end.
+/// Ends this process if a stop does not come to its end. The time runs on a thread of its own: closing the log blocks a
+/// worker, which may be the only one.
 async fn cut_off(stop: CancellationToken) {
     stop.cancelled().await;
-    tokio::time::sleep(STOP_MAX).await;
+    tokio::task::spawn_blocking(exit_when_overdue);
+}
+
+fn exit_when_overdue() {
+    // Nothing is ever sent.
+    let (_sender_guard, never) = std::sync::mpsc::sync_channel::<()>(0);
+    let _ = never.recv_timeout(STOP_MAX);
     tracing::error!("this node does not come to its end and is cut off: look at its disk");
     #[expect(
         clippy::disallowed_methods,
