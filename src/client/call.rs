@@ -240,7 +240,8 @@ impl Client {
         let until = after(self.options.deadline);
         let mut report = TryReport::default();
         let mut pauses = Pauses::new();
-        loop {
+        let pace = self.pace(until, STAGGER, SILENCE_MAX, call.changes());
+        while !pace.is_too_late(&report, Instant::now()) {
             let (node, mut connection) = self.living(until, &mut report).await?;
             let began = Instant::now();
             let sent = Sent::default();
@@ -270,6 +271,7 @@ impl Client {
             self.nodes.put_last(node);
             pauses.after_failure(&self.nodes).await;
         }
+        Err(report.error(&self.nodes))
     }
 }
 
@@ -294,7 +296,7 @@ pub(crate) fn useful(answer: Answer) -> Result<Answer, Lost> {
     match serde_json::from_slice::<Problem>(&body) {
         Ok(_) if !(502..=504).contains(&status.as_u16()) => Ok((status, body)),
         Ok(problem) if problem.outcome == Fate::Unknown => Err(Lost::InDoubt(problem.detail)),
-        Ok(problem) if problem.kind == "overloaded" => {
+        Ok(problem) if matches!(problem.kind.as_str(), "overloaded" | "not-upgraded") => {
             Err(Lost::NotDone(format!("{OVERLOADED}{}", problem.detail)))
         }
         Ok(problem) => Err(Lost::NotDone(problem.detail)),

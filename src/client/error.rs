@@ -9,7 +9,7 @@ use crate::wire::{Fate, Problem, ProblemExtensions};
 /// The type of the problem that a client makes itself when no node accepts its certificate.
 const CERTIFICATE_REFUSED: &str = "certificate-refused";
 
-/// Begins the reason of a node that answered `overloaded`, in [`ClientError::Unreachable`].
+/// Begins the reason of a node that answered `overloaded` or `not-upgraded`, in [`ClientError::Unreachable`].
 pub(crate) const OVERLOADED: &str = "refused for now: ";
 
 /// Why a call brought no result.
@@ -34,7 +34,8 @@ impl ClientError {
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
     }
 
-    /// Whether a node was reached, and refused the call until the deadline because it or the cluster is at a limit.
+    /// Whether a node was reached, and refused the call until the deadline because it or the cluster is at a limit, or not
+    /// upgraded yet.
     pub fn is_overloaded(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why.contains(OVERLOADED))
     }

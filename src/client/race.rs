@@ -32,6 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const TRIES_MIN: usize = 3;
 /// Staggers before a node that is silent gets the request over a second connection.
 const AGAIN_AFTER: u32 = 4;
+/// Least time for a further try of a change, unless the stagger is shorter.
+const LAST_TRY: Duration = Duration::from_millis(200);
 
 /// How long the tries of one call may take.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +46,13 @@ pub(crate) struct Pace {
     pub(crate) silence_max: Duration,
     /// Whether the request may have an effect.
     pub(crate) changes: bool,
+}
+
+impl Pace {
+    /// Whether a further try would only be cut off by the deadline. That would turn a certain refusal into an unknown outcome.
+    pub(crate) fn is_too_late(&self, report: &TryReport, now: Instant) -> bool {
+        self.changes && !report.reasons.is_empty() && now + self.stagger.min(LAST_TRY) > self.until
+    }
 }
 
 /// One try, as the function that makes it sees it.
@@ -77,11 +86,14 @@ impl TryReport {
 
     /// The error of a call that no node answered.
     pub(crate) fn error(&self, nodes: &Nodes) -> ClientError {
-        let each = |(node, why): &(usize, String)| format!("{}: {why}", nodes.address(*node));
+        let each = |alike: &[(usize, String)]| {
+            let addresses: Vec<&str> = alike.iter().map(|(node, _)| nodes.address(*node)).collect();
+            format!("{}: {}", addresses.join(", "), alike[0].1)
+        };
         let why = match self.reasons.as_slice() {
             [] if nodes.count() == 0 => "no endpoint is given".to_owned(),
             [] => "the deadline ended before the first try".to_owned(),
-            reasons => reasons.iter().map(each).collect::<Vec<_>>().join("; "),
+            reasons => reasons.chunk_by(|a, b| a.1 == b.1).map(each).collect::<Vec<_>>().join("; "),
         };
         if self.in_doubt { ClientError::Unknown(why) } else { ClientError::Unreachable(why) }
     }
@@ -268,6 +280,10 @@ impl<F> Race<'_, F> {
     }
 
     fn start(&mut self, now: Instant, attempt: &impl Fn(Turn) -> F) {
+        if self.pace.is_too_late(self.report, now) {
+            self.next = None;
+            return;
+        }
         let mut node = self.nodes.first(|node| self.is_due(node));
         if node.is_none() {
             // The next round.
@@ -422,10 +438,34 @@ mod tests {
         };
         // The second try begins within the first pause.
         let until = after(PAUSE_MIN + Duration::from_millis(5));
-        let failed =
-            race(&nodes, Pace { until, ..pace() }, &mut TryReport::default(), attempt).await;
+        let reading = Pace { until, changes: false, ..pace() };
+        let failed = race(&nodes, reading, &mut TryReport::default(), attempt).await;
         let Err(ClientError::Unreachable(why)) = failed else { panic!("no node answers") };
         assert!(tries.get() == 2 && why.ends_with("its certificate has expired"), "{why}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_change_is_sent_so_late_that_a_refusal_becomes_an_unknown_outcome() {
+        for deadline_ms in (300..3_000).step_by(10) {
+            let attempt = async |turn: Turn| {
+                turn.sent.note();
+                sleep(Duration::from_millis(100)).await;
+                Err::<(), _>(Lost::NotDone("at a limit".to_owned()))
+            };
+            let pace = Pace { until: after(Duration::from_millis(deadline_ms)), ..pace() };
+            let failed = race(&nodes(1), pace, &mut TryReport::default(), attempt).await;
+            assert!(
+                matches!(failed, Err(ClientError::Unreachable(_))),
+                "{deadline_ms}: {failed:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reason_that_nodes_share_stands_once() {
+        let (error, _) = fail("down,down").await;
+        assert_eq!(error.to_string().matches("refused").count(), 1, "{error}");
+        assert!(error.to_string().contains("node0:1") && error.to_string().contains("node1:1"));
     }
 
     /// Silent nodes and nodes that answer at once, from a text such as `silent,good`.

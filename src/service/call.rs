@@ -92,13 +92,13 @@ impl Call {
     pub fn level_of_feature(&self) -> Option<u16> {
         match self {
             Self::Propose(command) | Self::InTurn { command, .. } => match command {
-                Command::AcquireAs(_) => Some(LEVEL_OF_TERMS),
-                Command::AcquireWith(_)
+                Command::AcquireAs(_)
+                | Command::AcquireWith(_)
                 | Command::HandOverTo(_)
                 | Command::TransactAs(_)
                 | Command::RenewHolder(_)
                 | Command::ReleaseHolder(_)
-                | Command::Edit(_) => Some(LEVEL_OF_NAMED_HOLDERS),
+                | Command::Edit(_) => Some(command.level()),
                 _ => None,
             },
             Self::Read(Query::Holder(_) | Query::FreezesOf(_))

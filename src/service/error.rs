@@ -79,10 +79,8 @@ impl fmt::Display for ServiceError {
                 write!(f, "this identity has used its quota of {limit} {what}; try again later")
             }
             Self::NotUpgraded => f.write_str(
-                "a node is away or runs an older release, which does not know what this request uses: holders with a name (`as`), \
-                 take-overs and edits, or freezes, build numbers, priorities and limits of a hold; upgrade all nodes first \
-                 (`oarlock doctor` names their builds), \
-                 and remove the setting `behaviour_level_max` if a node has it (`oarlock status` shows that)",
+                "this request uses a newer feature than the cluster may: a node is away, runs an older release or has the \
+                 setting `behaviour_level_max`; upgrade all nodes first (`oarlock status` and `oarlock doctor` name them)",
             ),
             Self::Leaving => f.write_str(
                 "this node is shutting down while the request waits; repeat the request with the same \

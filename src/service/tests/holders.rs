@@ -111,5 +111,5 @@ async fn no_call_of_a_holder_is_served_until_all_members_know_holders() {
         let answer = service.call_as(&Request::default(), call).await;
         assert_eq!(answer, Err(ServiceError::NotUpgraded));
     }
-    assert!(ServiceError::NotUpgraded.to_string().contains("holders with a name"));
+    assert!(ServiceError::NotUpgraded.to_string().contains("upgrade all nodes"));
 }
