@@ -154,8 +154,11 @@ fn a_folder_keeps_the_newest_backups_and_all_other_files() {
     assert_eq!(held["locks"], 1);
     assert!(refused(&oarlock(&["restore", path(dir.path()), "--inspect"])).contains(path(&new[0])));
 
+    let running = fs::File::create(dir.path().join(going[1])).expect("a part");
+    running.lock().expect("locked as by a backup that runs");
     shown(&into(dir.path(), endpoint, &["--keep", "1", "--output", "json"]));
-    assert_eq!(files().len(), 2, "{:?}", files());
+    assert_eq!(files().len(), 3, "{:?}", files());
+    assert!(dir.path().join(going[1]).exists(), "the part of a running backup stays");
     assert!(!dir.path().join(staying[1]).exists(), "a wrong date does not displace the new backup");
 }
 

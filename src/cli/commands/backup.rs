@@ -119,6 +119,8 @@ async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, Fail
     let _ = fs::remove_file(part);
     let mut out =
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(part).map_err(cannot)?;
+    // Keeps another backup from deleting it. Not every file system has locks.
+    let _ = out.try_lock();
     receive(copy, &mut out).await?;
     out.sync_all().map_err(cannot)?;
     let held = oarlock_node::inspect(&Source::Backup { file: part, others: &[] }, &|_| {})?;

@@ -1,6 +1,7 @@
 //! A folder of backups that have the time in their names. Files with other names are never touched.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +38,17 @@ fn dated(folder: &Path, end: &str) -> std::io::Result<Vec<PathBuf>> {
 /// others have later names, because a clock may have been wrong.
 pub(super) fn prune(folder: &Path, written: &Path, count: NonZeroUsize) -> std::io::Result<()> {
     let others = dated(folder, "")?.into_iter().rev().filter(|file| file != written);
-    others.skip(count.get() - 1).chain(dated(folder, PART)?).try_for_each(fs::remove_file)
+    let left = dated(folder, PART)?.into_iter().filter(|part| !is_being_written(part));
+    others.skip(count.get() - 1).chain(left).try_for_each(|file| match fs::remove_file(file) {
+        // Another backup has just renamed or deleted it.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    })
+}
+
+/// A backup locks its part until it ends.
+fn is_being_written(part: &Path) -> bool {
+    File::open(part).is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Refuses a folder in place of a backup, and lists its backups: a container without a shell has no other way.
