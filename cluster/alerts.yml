@@ -182,7 +182,7 @@ groups:
           summary: "the cluster uses {{ $value | humanizePercentage }} of its limit of {{ $labels.limit }}"
           description: >-
             At the limit requests are refused. For access-tokens and records, revoke unused tokens (`oarlock tokens list`).
-            For the others, find the client with `oarlock list`.
+            For join-tokens, find the script that repeats `oarlock members add`. For the others, find the client with `oarlock list`.
       - alert: OarlockCertificateRunsOut
         # A program renews a certificate that is made for a few days, before its last third.
         expr: >-

@@ -63,6 +63,21 @@ fn a_directory_that_cannot_be_written_to_fails() {
 }
 
 #[test]
+fn an_address_of_another_machine_fails() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let config = dir.path().join("node.toml");
+    let data = dir.path().join("data");
+    // This network is reserved for documentation. The doctor only tries to bind.
+    let text = format!(
+        "data_dir = {data:?}\ninsecure_bind = true\nauth_required = true\nadmin_address = \"192.0.2.1:7403\""
+    );
+    fs::write(&config, text).expect("written");
+    let (_, findings) = doctor(&["--config", config.to_str().expect("a path")]);
+    let (failed, found) = verdict(&findings, "listeners");
+    assert!(failed == "fail" && found.contains("admin_address"), "{findings}");
+}
+
+#[test]
 fn a_low_limit_of_open_files_fails_and_a_wrong_configuration_is_told() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let config = dir.path().join("node.toml");

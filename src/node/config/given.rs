@@ -68,14 +68,18 @@ pub(super) fn merge(
     problems
 }
 
-/// Says so if neither the file nor a variable configures the node. The image always names the data directory.
+/// Variables that images and operators set beside a whole configuration.
+const BESIDE_A_FILE: [&str; 4] =
+    ["OARLOCK_DATA_DIR", "OARLOCK_BEHAVIOUR_LEVEL_MAX", "OARLOCK_LOG_LEVEL", "OARLOCK_LOG_FORMAT"];
+
+/// Says so if neither the file nor a variable configures the node.
 pub(super) fn emptiness(
     path: &Path,
     text: &str,
     variables: &BTreeMap<String, String>,
 ) -> Option<String> {
     let counts = |(name, given): (&String, &String)| {
-        name != "OARLOCK_DATA_DIR" && !text::value(given).is_empty()
+        !BESIDE_A_FILE.contains(&name.as_str()) && !text::value(given).is_empty()
     };
     let is_empty = text.parse::<Table>().is_ok_and(|table| table.is_empty());
     (is_empty && !variables.iter().any(counts)).then(|| {

@@ -65,6 +65,7 @@ impl<R: Replicator> Service<R> {
             stoppages: if leadership.serving_here { self.leader.stoppages() } else { Vec::new() },
             fills: vec![
                 ("access-tokens", Fill::of(credentials.valid, CREDENTIALS_MAX)),
+                ("join-tokens", self.leader.invitations()),
                 ("records", fills.records),
                 ("leases", fills.leases),
                 ("sessions", fills.sessions),

@@ -20,6 +20,7 @@ mod moving;
 use std::time::Duration;
 
 use oarlock_core::command::Expected;
+use oarlock_core::fills::Fill;
 use oarlock_core::ids::Revision;
 
 use self::invitation::{Invitation, JoinCheck};
@@ -75,6 +76,13 @@ impl<R: Replicator> LeaderService<R> {
             }
         };
         Ok(Reply { now: self.replicator.lease_now(), body: ReplyBody::Members(reply) })
+    }
+
+    /// The join tokens that are valid or in use, against their limit.
+    pub(crate) fn invitations(&self) -> Fill {
+        let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
+        let expired = self.expired_invitations(Retention::NONE).len();
+        Fill::of(count.saturating_sub(expired), INVITATIONS_MAX)
     }
 
     async fn invite(

@@ -49,6 +49,8 @@ fn fills(pages: &[NodePage<'_>]) -> Finding {
     }
     let advice = if high.contains_key("access-tokens") || high.contains_key("records") {
         "at the limit no token is made: revoke unused ones (`oarlock tokens list`), and give those of jobs a --ttl"
+    } else if high.contains_key("join-tokens") {
+        "at the limit no node is invited: find the script that repeats `oarlock members add`"
     } else {
         "at the limit requests are refused: find the client that uses it with `oarlock list`, and give it a quota"
     };

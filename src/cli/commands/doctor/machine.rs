@@ -14,7 +14,7 @@ use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
 use rustix::process::{Resource, geteuid, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::disk::{self, DISK_DEADLINE, STATE_DIRECTORY};
@@ -55,6 +55,7 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     let addresses = others.map(|member| member.api_address.as_str()).collect();
     let date = dates::examine(addresses, !config.tls_cert.is_empty()).await;
     checks.extend(date.map(|finding| finding.named("date")));
+    checks.extend(foreign_addresses(&config).await.into_iter().map(|it| it.named("listeners")));
     checks.push(protection(&config).named("protection"));
     let answered = if config.is_open_to_anybody() {
         anonymous(&config, ca).await
@@ -246,6 +247,27 @@ fn access(config: &Config, anonymous: Anonymous) -> Finding {
     } else {
         pass("only this machine reaches the API; tokens close it once there are some")
     }
+}
+
+/// The listeners whose address is not one of this machine. Any port will do, because the node may be running.
+async fn foreign_addresses(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (setting, address) in [
+        ("api_address", &config.api_address),
+        ("admin_address", &config.admin_address),
+        ("redis_address", &config.redis_address),
+        ("peer_address", &config.peer_address),
+    ] {
+        let Some((host, _)) = address.rsplit_once(':') else { continue };
+        let bound = timeout(CONNECT_DEADLINE, TcpListener::bind(format!("{host}:0"))).await;
+        if matches!(bound, Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable) {
+            findings.push(fail(
+                format!("{setting} is {address}, which is no address of this machine"),
+                "correct it, or run the doctor on the machine of this configuration",
+            ));
+        }
+    }
+    findings
 }
 
 /// Whether the listeners are encrypted.

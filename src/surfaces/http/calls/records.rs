@@ -16,8 +16,8 @@ use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::{answer, rfc3339};
 
-const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all locks together, and forgets \
-                    older ones";
+const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all locks together, and of \
+                    older ones the last 16 of up to 1,024 locks";
 
 pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lock = request.lock()?;
