@@ -22,6 +22,7 @@ fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/page"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("OARLOCK_NODE", node)
+        .env("OARLOCK_BIN", env!("CARGO_BIN_EXE_oarlock"))
         .envs(variables.iter().copied())
         .stdin(Stdio::null())
         .output()

@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import signal
+import subprocess
 import unittest
 import urllib.request
 from datetime import UTC, datetime, timedelta
@@ -136,12 +137,21 @@ class Locks(Page):
             ("named", "what", r"run 17 \(job 2\)"),
             ("named", "queue", r"anna for \d+ \w+"),
             ("person", "what", r"demo ben · until .*\d\d:\d\d"),
-            ("job", "what", "build 41 acme/shop #9823412345"),
+            ("job", "what", "build 41 acme/shop #41"),
             ("process", "what", "anna on vm"),
             ("pool", "what", "3 of 4 permits taken e2e and 1 more"),
         ]:
             self.assertRegex(self.browser.evaluate(row(f"who/{lock}"))[column], f"^{pattern}$")
         self.shows("#numbers", r"5 held\s+1 waiting.*longest wait: anna for who/named")
+
+    def test_a_lock_that_a_failed_job_keeps_says_how_to_release_it(self) -> None:
+        program = [os.environ["OARLOCK_BIN"], "--endpoint", os.environ["OARLOCK_NODE"]]
+        failing = ["run", "failed", "--on-failure", "keep", "--", "false"]
+        self.assertEqual(subprocess.run(program + failing, check=False).returncode, 1)
+        self.open("#lock=failed")
+        self.shows("#advice", r"A failed job keeps it[^$]*oarlock release failed --as=\S+")
+        self.browser.until(row("failed"))
+        self.assertEqual(self.browser.evaluate(row("failed"))["state"], "kept")
 
     def test_a_forced_release_asks_for_the_reason(self) -> None:
         token = take("stuck", "runner 7")["token"]

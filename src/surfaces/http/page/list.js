@@ -5,7 +5,7 @@
 import { lockLink, shown } from './address.js';
 import { axis, drawTrack, scaled } from './bars.js';
 import { call, clusterNow, inMs, stamped } from './node.js';
-import { linked, marksOf, reasonOf, sharing, who, whoAndJob, whyClosed } from './people.js';
+import { keeperOf, linked, marksOf, reasonOf, sharing, who, whoAndJob, whyClosed } from './people.js';
 import { between, byId, fill, make, tell } from './show.js';
 import { stops } from './spans.js';
 import { pictureOf } from './timeline.js';
@@ -18,6 +18,8 @@ const SKIP_MAX = 100_000;
 const FORGOTTEN = 10;
 // Programs renew much sooner than this, so a holder with so much time means to keep the lock until then.
 const RESERVED_MS = 30 * 60_000;
+// Fewer earlier holds make no holder late.
+const USUAL_HOLDS = 3;
 
 let skip = 0;
 let forgottenCount = FORGOTTEN;
@@ -138,7 +140,7 @@ export function writeRows() {
 const lines = ([first, second]) => [make('div', 'first', first), make('div', 'second', second)];
 
 function pills(lock, freezes) {
-  const state = lock.reopens !== null ? 'closed' : lock.holder_count ? 'held' : 'free';
+  const state = lock.reopens !== null ? 'closed' : keeperOf(lock) ? 'kept' : lock.holder_count ? 'held' : 'free';
   const waiting = lock.queue_length > 0 && make('span', 'pill waits', `${number(lock.queue_length)} waiting`);
   // A frozen lock is not free, and the row of one that is held names its holder.
   const hidesState = freezes.length > 0 && (waiting || state === 'free');
@@ -167,15 +169,15 @@ function what(lock, { last }, [freeze], now) {
 
 function queue({ waiters, queue_length: length }, { longest }, now) {
   const [next, after] = waiters;
-  if (!next) return [null, longest && `longest wait ${span(longest.ms)}`];
+  if (!next) return [null, longest && `earlier: up to ${span(longest.ms)}`];
   const others = length > 2 ? ` · ${number(length - 1)} behind` : after && [' · then ', who(after)];
   return [who(next), [make('b', '', `for ${span(now - next.from)}`), others]];
 }
 
-function age({ holders: [holder] }, { usualMs }, now) {
+function age({ holders: [holder] }, { usualMs, holds }, now) {
   const usual = usualMs !== null && `usual ${span(usualMs)}`;
   if (!holder) return [null, usual];
   const heldMs = now - holder.from;
-  const isLate = usual && heldMs > Math.max(2 * usualMs, 60_000) && holder.remaining_ms + holder.renewed_ms_ago < RESERVED_MS;
+  const isLate = usual && holds.length > USUAL_HOLDS && heldMs > Math.max(2 * usualMs, 60_000) && holder.remaining_ms + holder.renewed_ms_ago < RESERVED_MS;
   return [make('span', isLate ? 'late' : '', span(heldMs)), usual];
 }

@@ -6,7 +6,7 @@ import { askForce, askOpen } from './dialogs.js';
 import { askLift } from './freeze-dialogs.js';
 import { endOf, stampedFreeze } from './freezes.js';
 import { call, clusterNow, pathOf, stamped } from './node.js';
-import { because, howOf, isLost, linked, marksOf, purposeOf, reasonOf, sharing, textsOf, who, whoText, whyClosed } from './people.js';
+import { because, howOf, isLost, keeperOf, linked, marksOf, nameOf, purposeOf, reasonOf, sharing, textsOf, who, whoText, whyClosed } from './people.js';
 import { may } from './rights.js';
 import { between, button, byId, fill, keyed, make, named, sentence } from './show.js';
 import { WAIT_MS } from './spans.js';
@@ -48,7 +48,7 @@ export function writeLock({ value: lock, problem }, me, isServing) {
   const now = clusterNow();
   byId('lock').hidden = !name;
   fill(byId('lock-title'), name && named(name));
-  fill(byId('why'), lock ? between(' ', state(lock, now)) : name && problem && sentence(problem.message));
+  fill(byId('why'), lock ? between(' ', state(lock, now)) : name && problem && problem.kind !== 'unauthenticated' && sentence(problem.message));
   byId('lock-details').hidden = !lock;
   fill(byId('advice'), lock && advice(lock, me, isServing));
   const mayForce = Boolean(lock) && may(me, 'force', name);
@@ -102,7 +102,8 @@ function state(lock, now) {
   const closed = lock.reopens !== null && [make('b', 'bad', `Closed ${until(lock.reopens, now)}.`), ' ', whyClosed(lock.grants[0]), '.'];
   const waiting = lock.queue_length > 0 && `${counted(lock.queue_length, 'client waits', 'clients wait')}.`;
   const isFree = !frozen.length && !held && !closed && !waiting;
-  const build = lock.newest_build !== undefined && `Builds before ${lock.newest_build} are refused.`;
+  const oldest = lock.waiting_build ?? lock.newest_build;
+  const build = oldest !== undefined && `Builds before ${oldest} are refused.`;
   return [...frozen, closed, held, waiting, isFree && make('b', '', 'Free.'), build];
 }
 
@@ -110,14 +111,26 @@ function state(lock, now) {
 function advice(lock, me, isServing) {
   if (!isServing) return make('p', '', 'Nothing, until the majority is back.');
   if (!may(me, 'acquire', lock.lock)) return make('p', '', 'Your access token lacks the right to take this lock.');
+  const keeper = keeperOf(lock);
+  if (keeper) return howToFree(lock, keeper);
   const isFree = lock.why.cause === 'free';
   const estimate = lock.why.estimate_ms > 0 && `, probably for ${span(lock.why.estimate_ms)}`;
   const behind = lock.queue_length > 0 && `, behind ${counted(lock.queue_length, 'client')}`;
   const text = isFree ? 'Reserve it now:' : [lock.freezes.length ? 'Wait for the end of the freeze' : 'Wait for it', behind, estimate, ':'];
-  const options = isFree ? '--for 1h' : '--for 1h --wait';
+  return [make('p', '', text), command('lock', lock, isFree ? '--for 1h' : '--for 1h --wait')];
+}
+
+/** A wait for a kept lock would not end. */
+function howToFree(lock, keeper) {
+  const text = 'A failed job keeps it until a person releases it';
+  if (nameOf(keeper) === undefined) return make('p', '', `${text}: by force, or with the command in the log of that job.`);
+  return [make('p', '', `${text}: by force, or with the access token of that job:`), command('release', lock, `--as=${quoted(nameOf(keeper))}`)];
+}
+
+function command(verb, { lock: name }, options) {
   // A name that begins with a dash would be an option.
-  const words = lock.lock.startsWith('-') ? `${options} -- ${quoted(lock.lock)}` : `${quoted(lock.lock)} ${options}`;
-  return [make('p', '', text), make('code', 'command name', `oarlock lock ${words}`)];
+  const words = name.startsWith('-') ? `${options} -- ${quoted(name)}` : `${quoted(name)} ${options}`;
+  return make('code', 'command name', `oarlock ${verb} ${words}`);
 }
 
 const unnamed = (count) => count > 0 && make('li', 'soft', `and ${number(count)} more`);

@@ -20,17 +20,17 @@ function target(text) {
 }
 
 /** A text of a client, in which addresses of http and https are links. */
-export function linked(text) {
+export function linked(text, build) {
   return named(text.split(LINK).map((part, at) => {
     const url = at % 2 ? target(part) : null;
     if (!url) return part;
-    return Object.assign(link(url.href, '', linkText(url)), { title: url.href, target: '_blank', rel: 'noopener noreferrer' });
+    return Object.assign(link(url.href, '', linkText(url, build)), { title: url.href, target: '_blank', rel: 'noopener noreferrer' });
   }));
 }
 
-function ownerOf(owner) {
+function ownerOf({ owner, metadata }) {
   const [, user, machine] = PROCESS.exec(owner) ?? [];
-  return user ? Object.assign(named(`${user} on ${machine}`), { title: owner }) : linked(owner);
+  return user ? Object.assign(named(`${user} on ${machine}`), { title: owner }) : linked(owner, metadata?.build);
 }
 
 /** The name of the holder, if the client has one. A plan has it in a field of its own. */
@@ -39,10 +39,10 @@ export const nameOf = (client) => client.as ?? client.metadata?.['oarlock.as'];
 /** Who holds or waits: the owner, the name of the holder, or `name (owner)` if they tell different things. */
 export function who(client) {
   const name = nameOf(client);
-  if (name === undefined || name === client.owner) return ownerOf(client.owner);
+  if (name === undefined || name === client.owner) return ownerOf(client);
   const [, user, machine] = PROCESS.exec(client.owner) ?? [];
   const isSame = user && [user, `${user}@${machine}`].includes(name);
-  return isSame ? ownerOf(client.owner) : make('span', '', linked(name), ' (', ownerOf(client.owner), ')');
+  return isSame ? ownerOf(client) : make('span', '', linked(name), ' (', ownerOf(client), ')');
 }
 
 /** `who` as plain text. */
@@ -51,7 +51,7 @@ export const whoText = (client) => who(client).textContent;
 /** Who holds or waits, with the job if that is not the owner. */
 export function whoAndJob(client) {
   const job = client.metadata?.job ?? client.metadata?.url;
-  return between(' · ', [who(client), job && job !== client.owner && linked(job)]);
+  return between(' · ', [who(client), job && job !== client.owner && linked(job, client.metadata.build)]);
 }
 
 /** What a client does: its reason, or else its build. */
@@ -64,6 +64,9 @@ export const reasonOf = (client) => purposeOf(client) && linked(purposeOf(client
 
 /** `: reason`, or nothing. */
 export const because = (reason) => reason && [': ', linked(reason)];
+
+/** The holder that keeps a lock after a failure, if one does. */
+export const keeperOf = ({ holders }) => holders.find(({ metadata = {} }) => metadata['oarlock.kept']);
 
 /** What nodes and commands note about a client, in words. */
 export function marksOf({ metadata = {} }) {

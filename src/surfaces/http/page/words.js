@@ -61,10 +61,10 @@ const JOBS = [
 ];
 const PATH_CHARS_MAX = 32;
 
-/** The short text of a link: `acme/shop #17` for a job, else the host and the beginning of the path. */
-export function linkText({ host, pathname, search }) {
+/** The short text of a link: `acme/shop #17` for a job, with its `build` if known; else the host and the beginning of the path. */
+export function linkText({ host, pathname, search }, build) {
   const [, project, run] = JOBS.map((job) => job.exec(pathname + search)).find(Boolean) ?? [];
-  if (project) return `${KNOWN_HOSTS.includes(host) ? '' : `${host}/`}${project.replaceAll('/job/', '/').replaceAll('%20', ' ')} #${run}`;
+  if (project) return `${KNOWN_HOSTS.includes(host) ? '' : `${host}/`}${project.replaceAll('/job/', '/').replaceAll('%20', ' ')} #${build ?? run}`;
   const path = pathname.replace(/\/$/, '');
   return host + (path.length > PATH_CHARS_MAX ? `${path.slice(0, PATH_CHARS_MAX)}…` : path);
 }
