@@ -152,11 +152,11 @@ redis-kills kills="30":
 
 # Simulates whole clusters, a seed each, in as many threads as there are cores: the long form.
 sim seeds="1..1001" seconds="20":
-    OARLOCK_SEEDS={{seeds}} OARLOCK_SIM_SECONDS={{seconds}} cargo test --release --locked --test sim seeds -- --nocapture
+    OARLOCK_SEEDS={{seeds}} OARLOCK_SIM_SECONDS={{seconds}} cargo test --profile=dist --locked --test sim seeds -- --nocapture
 
 # Simulates copies of a node's data and disks that go back to an earlier state, with so many seeds.
 images seeds="100":
-    OARLOCK_IMAGES={{seeds}} cargo test --release --locked --test sim images -- --nocapture
+    OARLOCK_IMAGES={{seeds}} cargo test --profile=dist --locked --test sim images -- --nocapture
 
 # Puts known bugs into a copy of the tree and runs the test that has to notice each: all, a number or by name.
 bugs *names:

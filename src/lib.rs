@@ -1,4 +1,4 @@
-//! The command line of oarlock, with its load generator.
+//! The command line of oarlock.
 //!
 //! ```text
 //!  oarlock                                             the commands
@@ -12,8 +12,7 @@
 //!  oarlock-core                                        the rules of locks, pure
 //! ```
 //!
-//! Each is a package in a folder of `src`. Beside them stand `oarlock-text`, `oarlock-tls`, `oarlock-observe` and
-//! `oarlock-client`.
+//! Each is a package in a folder of `src`. Beside them stand `oarlock-text`, `oarlock-tls`, `oarlock-observe`,
+//! `oarlock-client` and `oarlock-bench`.
 
-pub mod bench;
 pub mod cli;

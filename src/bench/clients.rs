@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::bench::plan::{BenchPlan, KEPT_TTL, Workload};
-use crate::bench::schedule::{Pacer, Schedule};
-use crate::bench::tally::{Tally, Timed, micros};
-use crate::bench::wire::{BenchConnection, Id, Keeper, Trouble};
+use crate::plan::{BenchPlan, KEPT_TTL, Workload};
+use crate::schedule::{Pacer, Schedule};
+use crate::tally::{Tally, Timed, micros};
+use crate::wire::{BenchConnection, Id, Keeper, Trouble};
 
 /// Pause of a client after an error. A dead node refuses connections at once, so the client would spin.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -21,24 +21,24 @@ const WAIT: Duration = Duration::from_mins(1);
 const SHARED_TTL: Duration = Duration::from_secs(10);
 const PAIR_TTL: Duration = Duration::from_mins(1);
 /// Maximum number of locks in one acquire request.
-pub(super) const LOCKS_PER_REQUEST: u64 = 64;
+pub(crate) const LOCKS_PER_REQUEST: u64 = 64;
 
 /// State that all clients of a run share.
-pub(super) struct Run {
-    pub(super) workload: Workload,
-    pub(super) tally: Tally,
-    pub(super) end: Option<Instant>,
+pub(crate) struct Run {
+    pub(crate) workload: Workload,
+    pub(crate) tally: Tally,
+    pub(crate) end: Option<Instant>,
     /// Operations that may still begin, if the run ends after a number of them.
     left: Option<AtomicU64>,
     /// Time of the last release request, in microseconds since the start.
     released_us: AtomicU64,
-    pub(super) pacer: Option<Pacer>,
-    pub(super) stop: Arc<AtomicBool>,
+    pub(crate) pacer: Option<Pacer>,
+    pub(crate) stop: Arc<AtomicBool>,
 }
 
 impl Run {
     /// Starts the run now, with the warm-up.
-    pub(super) fn new(plan: &BenchPlan, stop: &Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(plan: &BenchPlan, stop: &Arc<AtomicBool>) -> Self {
         let origin = Instant::now();
         let start = origin + plan.warmup;
         let operations = plan.operations;
@@ -79,7 +79,7 @@ impl Run {
 }
 
 /// One client with its connection.
-pub(super) struct Client {
+pub(crate) struct Client {
     number: usize,
     connection: BenchConnection,
     /// Prefix of all lock names of this run.
@@ -91,11 +91,11 @@ pub(super) struct Client {
     kept_lease: Option<Id>,
     kept_sessions: Vec<Id>,
     /// Measured operations.
-    pub(super) operations: u64,
+    pub(crate) operations: u64,
 }
 
 impl Client {
-    pub(super) fn new(number: usize, plan: &BenchPlan, prefix: &Arc<str>) -> Self {
+    pub(crate) fn new(number: usize, plan: &BenchPlan, prefix: &Arc<str>) -> Self {
         Self {
             number,
             connection: BenchConnection::of(plan, number),
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Acquires the leases and sessions that the client renews later.
-    pub(super) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), Trouble> {
+    pub(crate) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), Trouble> {
         let clients = usize::from(plan.clients);
         let (sessions, leases) = match plan.workload {
             Workload::RenewSessions => {
@@ -138,7 +138,7 @@ impl Client {
     }
 
     /// Releases what the client renewed.
-    pub(super) async fn finish(mut self) {
+    pub(crate) async fn finish(mut self) {
         if let Some(lease) = self.kept_lease {
             // If this fails, its TTL ends it.
             let _ = self.connection.release(lease).await;
@@ -150,7 +150,7 @@ impl Client {
     }
 
     /// Works until the end of the run.
-    pub(super) async fn work(mut self, run: Arc<Run>) -> Self {
+    pub(crate) async fn work(mut self, run: Arc<Run>) -> Self {
         while let Some(meant) = run.turn().await {
             self.round += 1;
             match self.operation(&run, meant).await {

@@ -13,7 +13,7 @@ const DOUBLINGS: usize = 25;
 const BUCKETS: usize = (DOUBLINGS + 1) * PER_DOUBLING;
 const VALUE_MAX_US: u64 = u32::MAX as u64;
 
-pub(super) struct Histogram {
+pub(crate) struct Histogram {
     buckets: Box<[AtomicU64]>,
     sum_us: AtomicU64,
     max_us: AtomicU64,
@@ -39,27 +39,27 @@ fn upper_us(bucket: usize) -> u64 {
 }
 
 impl Histogram {
-    pub(super) fn add(&self, value_us: u64) {
+    pub(crate) fn add(&self, value_us: u64) {
         let value_us = value_us.min(VALUE_MAX_US);
         self.buckets[bucket(value_us)].fetch_add(1, Relaxed);
         self.sum_us.fetch_add(value_us, Relaxed);
         self.max_us.fetch_max(value_us, Relaxed);
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.buckets.iter().map(|count| count.load(Relaxed)).sum()
     }
 
-    pub(super) fn max_us(&self) -> u64 {
+    pub(crate) fn max_us(&self) -> u64 {
         self.max_us.load(Relaxed)
     }
 
-    pub(super) fn mean_us(&self) -> u64 {
+    pub(crate) fn mean_us(&self) -> u64 {
         self.sum_us.load(Relaxed).checked_div(self.count()).unwrap_or(0)
     }
 
     /// Percentiles, given as ascending parts per million. The values are at most one per cent too high.
-    pub(super) fn percentiles_us<const N: usize>(&self, per_million: [u64; N]) -> [u64; N] {
+    pub(crate) fn percentiles_us<const N: usize>(&self, per_million: [u64; N]) -> [u64; N] {
         let count = self.count();
         let max_us = self.max_us();
         let mut filled = self.buckets.iter().map(|count| count.load(Relaxed)).enumerate();

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use oarlock_client::{Client, ClientError};
 use tokio::task::JoinSet;
 
-use crate::bench::clients::LOCKS_PER_REQUEST;
-use crate::bench::plan::BenchPlan;
-use crate::bench::wire::{BenchConnection, Id, Keeper, Trouble};
+use crate::clients::LOCKS_PER_REQUEST;
+use crate::plan::BenchPlan;
+use crate::wire::{BenchConnection, Id, Keeper, Trouble};
 
 /// Number of requests in flight while live locks are created or removed.
 const WORKERS: usize = 16;
@@ -39,7 +39,7 @@ struct Worker {
 
 /// Creates the live locks of the plan, or fewer after a stop. Returns their leases, or the sessions that hold them,
 /// and the error that ended the creation.
-pub(super) async fn create(
+pub(crate) async fn create(
     plan: &BenchPlan,
     prefix: &Arc<str>,
     done: &Arc<AtomicU64>,
@@ -125,7 +125,7 @@ impl Worker {
 }
 
 /// Ends the leases or sessions that [`create`] returned. The last cleanup removes what fails here.
-pub(super) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
+pub(crate) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
     let live = Arc::new(live);
     let in_sessions = plan.live_in_sessions;
     let mut workers = JoinSet::new();
@@ -150,7 +150,7 @@ pub(super) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64
 
 /// Releases all locks that are still held below the prefix: their lease ids were lost with the
 /// answers. Returns what it could not release.
-pub(super) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
+pub(crate) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
     let began = Instant::now();
     let failed = |error: ClientError| format!("clean up below {prefix}: {error}");
     loop {

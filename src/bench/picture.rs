@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::bench::report::{BenchReport, Latency};
+use crate::report::{BenchReport, Latency};
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 460.0;
@@ -96,8 +96,8 @@ pub fn short(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::plan::tests::plan;
-    use crate::bench::report::tests::report;
+    use crate::plan::tests::plan;
+    use crate::report::tests::report;
 
     /// Every element that is opened is closed in its turn, and nothing else is a bracket.
     fn assert_is_well_formed(svg: &str) {

@@ -19,9 +19,9 @@ pub const RATE_MAX: u32 = 200_000;
 /// Maximum number of sessions of the session workload.
 pub const SESSIONS_MAX: u32 = 100_000;
 /// Longest time between two renewals of one kept lease or session, a quarter of its TTL.
-pub(super) const RENEWAL_GAP_MAX: Duration = Duration::from_secs(150);
+pub(crate) const RENEWAL_GAP_MAX: Duration = Duration::from_secs(150);
 /// TTL of leases and sessions that are renewed again and again.
-pub(super) const KEPT_TTL: Duration = Duration::from_mins(10);
+pub(crate) const KEPT_TTL: Duration = Duration::from_mins(10);
 
 /// What the clients do. The help of the command line shows the texts of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -46,7 +46,7 @@ pub enum Workload {
 
 impl Workload {
     /// The name on the command line.
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |it| it.get_name().to_owned())
     }
 }
@@ -130,10 +130,10 @@ impl BenchPlan {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    pub(in crate::bench) fn plan() -> BenchPlan {
+    pub(crate) fn plan() -> BenchPlan {
         BenchPlan {
             options: Options {
                 endpoints: vec!["127.0.0.1:1".to_owned()],

@@ -16,13 +16,13 @@ const LISTENS: &str = "0A";
 
 /// CPU time and memory of some processes together.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ProcessSample {
-    pub(super) cpu_s: f64,
-    pub(super) memory_bytes: u64,
+pub(crate) struct ProcessSample {
+    pub(crate) cpu_s: f64,
+    pub(crate) memory_bytes: u64,
 }
 
 /// Samples these processes together. `None` if there are none, or if one has ended.
-pub(super) fn sample(pids: &[u32]) -> Option<ProcessSample> {
+pub(crate) fn sample(pids: &[u32]) -> Option<ProcessSample> {
     let samples = pids.iter().map(|pid| one(&pid.to_string())).collect::<Option<Vec<_>>>()?;
     let sum = |a: ProcessSample, b: ProcessSample| ProcessSample {
         cpu_s: a.cpu_s + b.cpu_s,
@@ -32,7 +32,7 @@ pub(super) fn sample(pids: &[u32]) -> Option<ProcessSample> {
 }
 
 /// Samples the load generator itself.
-pub(super) fn sample_self() -> Option<ProcessSample> {
+pub(crate) fn sample_self() -> Option<ProcessSample> {
     one("self")
 }
 

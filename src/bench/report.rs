@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::bench::histogram::Histogram;
-use crate::bench::plan::{BenchPlan, Workload};
-use crate::bench::processes::ProcessSample;
-use crate::bench::tally::{Tally, Timed};
+use crate::histogram::Histogram;
+use crate::plan::{BenchPlan, Workload};
+use crate::processes::ProcessSample;
+use crate::tally::{Tally, Timed};
 
 /// Fewest live locks for which the report shows the memory per lock. With fewer, the log entries that nodes cache
 /// outweigh the locks.
@@ -110,32 +110,32 @@ pub struct BenchReport {
 
 /// Values from the processes and metrics of the nodes at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Sample {
-    pub(super) nodes: Option<ProcessSample>,
-    pub(super) own: Option<ProcessSample>,
+pub(crate) struct Sample {
+    pub(crate) nodes: Option<ProcessSample>,
+    pub(crate) own: Option<ProcessSample>,
     /// Syncs of all nodes since they started.
-    pub(super) syncs: Option<u64>,
+    pub(crate) syncs: Option<u64>,
 }
 
 /// The data of a report.
-pub(super) struct Measured<'a> {
-    pub(super) plan: &'a BenchPlan,
-    pub(super) tally: &'a Tally,
+pub(crate) struct Measured<'a> {
+    pub(crate) plan: &'a BenchPlan,
+    pub(crate) tally: &'a Tally,
     /// Length of the measurement.
-    pub(super) took: Duration,
+    pub(crate) took: Duration,
     /// Number of measured operations of each client.
-    pub(super) by_client: Vec<u64>,
-    pub(super) missed: Option<u64>,
-    pub(super) before: Sample,
-    pub(super) after: Sample,
+    pub(crate) by_client: Vec<u64>,
+    pub(crate) missed: Option<u64>,
+    pub(crate) before: Sample,
+    pub(crate) after: Sample,
     /// Samples of the nodes before and after the live locks were created.
-    pub(super) growth: Option<(ProcessSample, ProcessSample)>,
-    pub(super) live_locks: u64,
+    pub(crate) growth: Option<(ProcessSample, ProcessSample)>,
+    pub(crate) live_locks: u64,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts and sizes are far below 2^52")]
 impl Measured<'_> {
-    pub(super) fn report(self) -> BenchReport {
+    pub(crate) fn report(self) -> BenchReport {
         let operations: u64 = self.by_client.iter().sum();
         let most = self.by_client.iter().max().copied().unwrap_or(0).max(1);
         let fewest = self.by_client.iter().min().copied().unwrap_or(0);
@@ -200,13 +200,13 @@ fn per_10000(cpu_s: f64, operations: u64) -> Option<f64> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::bench::plan::tests::plan;
+    use crate::plan::tests::plan;
 
-    pub(in crate::bench) fn report(plan: &BenchPlan) -> BenchReport {
+    pub(crate) fn report(plan: &BenchPlan) -> BenchReport {
         let tally = Tally::new(Instant::now());
         for ms in 1..=1_000 {
             tally.time(Timed::Acquire, Duration::from_millis(ms));

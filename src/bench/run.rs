@@ -4,6 +4,7 @@
 //!  live locks -> what clients keep -> warm-up -> [ measured ] -> last answers -> all given back
 //! ```
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -12,13 +13,13 @@ use oarlock_client::Options;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{interval, sleep_until};
 
-use crate::bench::clients::{Client, Run};
-use crate::bench::live;
-use crate::bench::plan::{BenchPlan, Workload};
-use crate::bench::processes::{self, ProcessSample};
-use crate::bench::report::{BenchReport, Measured, Sample};
-use crate::bench::tally::Timed;
-use crate::bench::wire::{BenchConnection, Id};
+use crate::clients::{Client, Run};
+use crate::live;
+use crate::plan::{BenchPlan, Workload};
+use crate::processes::{self, ProcessSample};
+use crate::report::{BenchReport, Measured, Sample};
+use crate::tally::Timed;
+use crate::wire::{BenchConnection, Id};
 
 /// Deadline for the metrics of a node. The report leaves out what a slow node does not send.
 const METRICS_DEADLINE: Duration = Duration::from_secs(1);
@@ -32,8 +33,15 @@ pub struct Outside<'a> {
     pub on_progress: &'a dyn Fn(&str),
 }
 
-/// Runs the plan. Cleans up also after a stop or an error.
-pub async fn run(plan: &BenchPlan, outside: &Outside<'_>) -> Result<BenchReport, String> {
+/// Runs the plan. Cleans up also after a stop or an error. The future is boxed, so that it is compiled with this package.
+pub fn run<'a>(
+    plan: &'a BenchPlan,
+    outside: &'a Outside<'_>,
+) -> Pin<Box<dyn Future<Output = Result<BenchReport, String>> + 'a>> {
+    Box::pin(run_all(plan, outside))
+}
+
+async fn run_all(plan: &BenchPlan, outside: &Outside<'_>) -> Result<BenchReport, String> {
     let number =
         getrandom::u32().map_err(|error| format!("the system gave no random number: {error}"))?;
     let prefix: Arc<str> = format!("bench/{number:08x}/").into();
@@ -295,7 +303,7 @@ fn syncs_on(page: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::plan::tests::plan;
+    use crate::plan::tests::plan;
 
     #[test]
     fn syncs_are_counted_from_the_page_of_metrics() {

@@ -28,20 +28,20 @@ const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// The times at which the operations of a fixed rate are due.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Schedule {
+pub(crate) struct Schedule {
     /// The time of the first operation.
-    pub(super) origin: Instant,
-    pub(super) per_s: u32,
+    pub(crate) origin: Instant,
+    pub(crate) per_s: u32,
 }
 
 impl Schedule {
-    pub(super) fn intended(&self, number: u64) -> Instant {
+    pub(crate) fn intended(&self, number: u64) -> Instant {
         let nanos = u128::from(number) * 1_000_000_000 / u128::from(self.per_s.max(1));
         self.origin + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
     /// Number of operations that are due by a moment.
-    pub(super) fn due_by(&self, moment: Instant) -> u64 {
+    pub(crate) fn due_by(&self, moment: Instant) -> u64 {
         let Some(since) = moment.checked_duration_since(self.origin) else { return 0 };
         // Rounded up to the nanosecond that `intended` rounds down to.
         let due = (since.as_nanos() + 1) * u128::from(self.per_s);
@@ -50,8 +50,8 @@ impl Schedule {
 }
 
 /// Admits operations when they are due.
-pub(super) struct Pacer {
-    pub(super) schedule: Schedule,
+pub(crate) struct Pacer {
+    pub(crate) schedule: Schedule,
     admitted: Semaphore,
     taken: AtomicU64,
     /// Operations of the whole run, if their number is bounded.
@@ -60,13 +60,13 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(schedule: Schedule, total: Option<u64>, end: Option<Instant>) -> Self {
+    pub(crate) fn new(schedule: Schedule, total: Option<u64>, end: Option<Instant>) -> Self {
         Self { schedule, admitted: Semaphore::new(0), taken: AtomicU64::new(0), total, end }
     }
 
     /// Waits for the next due operation. Returns when it was meant to begin, or `None` at the end
     /// of the run.
-    pub(super) async fn turn(&self) -> Option<Instant> {
+    pub(crate) async fn turn(&self) -> Option<Instant> {
         self.admitted.acquire().await.ok()?.forget();
         let number = self.taken.fetch_add(1, Relaxed);
         let is_one = self.total.is_none_or(|total| number < total);
@@ -74,7 +74,7 @@ impl Pacer {
     }
 
     /// Admits operations that are due, until the end of the run. Blocks its thread.
-    pub(super) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
+    pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
         let mut timer =
             File::from(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?);
         let mut admitted = 0;
@@ -99,7 +99,7 @@ impl Pacer {
     }
 
     /// The intended times of operations that were due before the end and never began.
-    pub(super) fn missed(&self, end: Instant) -> impl Iterator<Item = Instant> {
+    pub(crate) fn missed(&self, end: Instant) -> impl Iterator<Item = Instant> {
         let due = self.schedule.due_by(end).min(self.total.unwrap_or(u64::MAX));
         let begins = (self.taken.load(Relaxed)..due).map(|number| self.schedule.intended(number));
         begins.take_while(move |intended| *intended < end)

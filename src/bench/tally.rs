@@ -4,11 +4,11 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::bench::histogram::Histogram;
+use crate::histogram::Histogram;
 
 /// A kind of request with a latency of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Timed {
+pub(crate) enum Timed {
     Acquire,
     Release,
     Renew,
@@ -20,7 +20,7 @@ pub(super) enum Timed {
 
 impl Timed {
     /// All kinds, with their names in the JSON report.
-    pub(super) const ALL: [(Self, &'static str); 6] = [
+    pub(crate) const ALL: [(Self, &'static str); 6] = [
         (Self::Acquire, "acquire"),
         (Self::Release, "release"),
         (Self::Renew, "renew"),
@@ -30,14 +30,14 @@ impl Timed {
     ];
 }
 
-pub(super) struct Tally {
+pub(crate) struct Tally {
     /// Start of the measurement. Operations that begin earlier do not count.
-    pub(super) start: Instant,
+    pub(crate) start: Instant,
     latencies: [Histogram; Timed::ALL.len()],
     /// Number of all operations, for the progress. Includes those of the warm-up.
-    pub(super) done: AtomicU64,
-    pub(super) errors: AtomicU64,
-    pub(super) first_error: OnceLock<String>,
+    pub(crate) done: AtomicU64,
+    pub(crate) errors: AtomicU64,
+    pub(crate) first_error: OnceLock<String>,
     last_success_us: AtomicU64,
     /// The upper 32 bits hold the length, the lower 32 bits the start, both in microseconds.
     longest_gap: AtomicU64,
@@ -45,14 +45,14 @@ pub(super) struct Tally {
 
 /// The longest time in which no operation of any client succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Gap {
-    pub(super) us: u64,
+pub(crate) struct Gap {
+    pub(crate) us: u64,
     /// Start of the gap, in microseconds since the start of the measurement.
-    pub(super) began_us: u64,
+    pub(crate) began_us: u64,
 }
 
 impl Tally {
-    pub(super) fn new(start: Instant) -> Self {
+    pub(crate) fn new(start: Instant) -> Self {
         Self {
             start,
             latencies: Default::default(),
@@ -64,21 +64,21 @@ impl Tally {
         }
     }
 
-    pub(super) fn latency(&self, what: Timed) -> &Histogram {
+    pub(crate) fn latency(&self, what: Timed) -> &Histogram {
         &self.latencies[what as usize]
     }
 
-    pub(super) fn time(&self, what: Timed, took: Duration) {
+    pub(crate) fn time(&self, what: Timed, took: Duration) {
         self.latency(what).add(micros(took));
     }
 
-    pub(super) fn error(&self, why: &str) {
+    pub(crate) fn error(&self, why: &str) {
         self.errors.fetch_add(1, Relaxed);
         self.first_error.get_or_init(|| why.to_owned());
     }
 
     /// Records a success.
-    pub(super) fn success(&self, at: Instant) {
+    pub(crate) fn success(&self, at: Instant) {
         let Some(since) = at.checked_duration_since(self.start) else { return };
         let at_us = micros(since);
         let before_us = self.last_success_us.fetch_max(at_us, Relaxed);
@@ -87,7 +87,7 @@ impl Tally {
     }
 
     /// The longest time without success up to this moment.
-    pub(super) fn longest_gap(&self, end: Instant) -> Gap {
+    pub(crate) fn longest_gap(&self, end: Instant) -> Gap {
         self.success(end);
         let packed = self.longest_gap.load(Relaxed);
         Gap { us: packed >> 32, began_us: packed & u64::from(u32::MAX) }
@@ -95,7 +95,7 @@ impl Tally {
 }
 
 /// Microseconds, at most 71 minutes. A run is shorter.
-pub(super) fn micros(duration: Duration) -> u64 {
+pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX).min(u32::MAX.into())
 }
 

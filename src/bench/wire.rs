@@ -7,17 +7,17 @@ use oarlock_client::{ClientError, Options, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::bench::plan::BenchPlan;
+use crate::plan::BenchPlan;
 
 /// Longest response that is read. The longest ones are grants of 64 locks and pages of metrics.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The id of a lease or a session.
-pub(super) type Id = u128;
+pub(crate) type Id = u128;
 
 /// Why a request failed.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(crate) enum Trouble {
     /// The cluster rejected the request. Nothing changed.
     Refused(String),
     /// The outcome is unknown: the request may have had its effect.
@@ -25,14 +25,14 @@ pub(super) enum Trouble {
 }
 
 impl Trouble {
-    pub(super) fn why(&self) -> &str {
+    pub(crate) fn why(&self) -> &str {
         match self {
             Self::Refused(why) | Self::Lost(why) => why,
         }
     }
 }
 
-pub(super) struct BenchConnection {
+pub(crate) struct BenchConnection {
     /// The deadline covers each response, without the wait that the request asks for.
     options: Options,
     /// The `authorization` header with its line break. Empty for an anonymous caller.
@@ -44,18 +44,18 @@ pub(super) struct BenchConnection {
 
 impl BenchConnection {
     /// The connection of the client with this number. Clients spread over the endpoints.
-    pub(super) fn of(plan: &BenchPlan, client: usize) -> Self {
+    pub(crate) fn of(plan: &BenchPlan, client: usize) -> Self {
         Self::new(plan.options.clone(), if plan.leader_only { 0 } else { client })
     }
 
     /// Starts with the endpoint at this index. Connects at the first request.
-    pub(super) fn new(options: Options, at: usize) -> Self {
+    pub(crate) fn new(options: Options, at: usize) -> Self {
         let bearer = options.identity.bearer();
         let authorization = bearer.map(|it| format!("authorization: {it}\r\n")).unwrap_or_default();
         Self { options, authorization, at, stream: None, buffer: Vec::with_capacity(4096) }
     }
 
-    pub(super) async fn acquire(
+    pub(crate) async fn acquire(
         &mut self,
         name: &str,
         owner: usize,
@@ -72,7 +72,7 @@ impl BenchConnection {
     }
 
     /// Acquires all locks in one request, for a TTL or in a session.
-    pub(super) async fn acquire_many(
+    pub(crate) async fn acquire_many(
         &mut self,
         names: impl Iterator<Item = String>,
         keeper: Keeper,
@@ -91,33 +91,33 @@ impl BenchConnection {
         Err(Trouble::Lost(format!("{} leases for {} locks", leases.len(), locks.len())))
     }
 
-    pub(super) async fn open_session(&mut self, ttl: Duration) -> Result<Id, Trouble> {
+    pub(crate) async fn open_session(&mut self, ttl: Duration) -> Result<Id, Trouble> {
         let body = format!("{{\"owner\":\"bench\",\"ttl_ms\":{}}}", ttl.as_millis());
         let answer = self.ask("POST", "/v1/sessions", &body, Duration::ZERO).await?;
         ids(&answer, "session_id").next().ok_or_else(|| Trouble::Lost("no session id".to_owned()))
     }
 
-    pub(super) async fn renew(&mut self, lease: Id) -> Result<(), Trouble> {
+    pub(crate) async fn renew(&mut self, lease: Id) -> Result<(), Trouble> {
         self.simple("POST", &format!("/v1/leases/{lease:032x}/renew")).await
     }
 
-    pub(super) async fn renew_session(&mut self, session: Id) -> Result<(), Trouble> {
+    pub(crate) async fn renew_session(&mut self, session: Id) -> Result<(), Trouble> {
         self.simple("POST", &format!("/v1/sessions/{session:032x}/renew")).await
     }
 
-    pub(super) async fn release(&mut self, lease: Id) -> Result<(), Trouble> {
+    pub(crate) async fn release(&mut self, lease: Id) -> Result<(), Trouble> {
         self.simple("DELETE", &format!("/v1/leases/{lease:032x}")).await
     }
 
-    pub(super) async fn close_session(&mut self, session: Id) -> Result<(), Trouble> {
+    pub(crate) async fn close_session(&mut self, session: Id) -> Result<(), Trouble> {
         self.simple("DELETE", &format!("/v1/sessions/{session:032x}")).await
     }
 
-    pub(super) async fn read(&mut self, name: &str) -> Result<(), Trouble> {
+    pub(crate) async fn read(&mut self, name: &str) -> Result<(), Trouble> {
         self.simple("GET", &format!("/v1/locks/{name}")).await
     }
 
-    pub(super) async fn metrics(&mut self) -> Result<String, Trouble> {
+    pub(crate) async fn metrics(&mut self) -> Result<String, Trouble> {
         self.ask("GET", "/metrics", "", Duration::ZERO).await
     }
 
@@ -186,7 +186,7 @@ impl BenchConnection {
 
 /// What keeps leases alive.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Keeper {
+pub(crate) enum Keeper {
     Ttl(Duration),
     Session(Id),
 }

@@ -16,7 +16,6 @@ use std::sync::OnceLock;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::cluster::diagnosis;
@@ -282,28 +281,15 @@ fn ask(
     on_runtime(worker_threads, diagnosis::explained(target, Box::pin(work)))
 }
 
-/// Runs the work on this number of threads; 0 means one per core. With one thread, tasks, timers and sockets stay on
-/// the calling thread, which saves wake-ups.
+/// Runs the work on this number of threads; 0 means one per core.
 fn on_runtime(
     worker_threads: usize,
     work: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    // One type of future for all commands: the runtime is compiled once.
-    let work: LocalBoxFuture<'_, _> = Box::pin(work);
-    let mut builder = match worker_threads {
-        1 => tokio::runtime::Builder::new_current_thread(),
-        _ => tokio::runtime::Builder::new_multi_thread(),
-    };
-    if worker_threads > 1 {
-        builder.worker_threads(worker_threads);
-    }
-    let runtime = builder
-        .enable_all()
-        .build()
+    let mut result = Ok(());
+    let boxed = Box::pin(work);
+    oarlock_node::block_on(worker_threads, Box::pin(async { result = boxed.await }))
         .map_err(|error| Failure::node(format!("start the runtime: {error}")))?;
-    let result = runtime.block_on(work);
-    // Reads of standard input cannot be interrupted; nothing else is left.
-    runtime.shutdown_background();
     result
 }
 

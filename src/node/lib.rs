@@ -9,6 +9,7 @@ mod disk;
 mod error;
 mod listeners;
 mod neighbours;
+mod runtime;
 mod store;
 mod surfaces;
 mod systemd;
@@ -20,3 +21,8 @@ pub use listeners::{api_files, peer_files};
 pub use oarlock_storage::progress::RestoreStep;
 pub use oarlock_storage::restore::{Given, Prepared};
 pub use oarlock_storage::source::{Origin, Source, Summary};
+pub use runtime::block_on;
+
+/// Here and not in the program, whose own code a first build does not optimize.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

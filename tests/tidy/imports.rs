@@ -19,6 +19,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_raft::", "raft"),
     ("oarlock_surfaces::", "surfaces"),
     ("oarlock_node::", "node"),
+    ("oarlock_bench::", "bench"),
     ("oarlock_jepsen::", "jepsen"),
 ];
 

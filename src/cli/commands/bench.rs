@@ -9,13 +9,13 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::Cluster;
 
-use crate::bench::plan::{
-    BenchPlan, CLIENTS_MAX, OPERATIONS_MAX, RATE_MAX, SESSIONS_MAX, Workload,
-};
-use crate::bench::{BenchReport, Latency, Outside, draw, of_nodes, run as measure, short};
 use crate::cli::cluster::target::Target;
 use crate::cli::flags::time;
 use crate::cli::{Failure, note, stop_signal};
+use oarlock_bench::plan::{
+    BenchPlan, CLIENTS_MAX, OPERATIONS_MAX, RATE_MAX, SESSIONS_MAX, Workload,
+};
+use oarlock_bench::{BenchReport, Latency, Outside, draw, of_nodes, run as measure, short};
 
 const EXAMPLES: &str = "\
 Without --rate each client sends its next request once the last one is answered (closed loop). That finds
