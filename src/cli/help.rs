@@ -219,6 +219,11 @@ pub(super) fn advise(error: &mut clap::Error) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*advice).into()]));
     }
+    // clap names every similar command, the most similar last.
+    if let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand) {
+        let best = similar.iter().rev().take(2).cloned().collect();
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(best));
+    }
 }
 
 #[cfg(test)]
@@ -272,6 +277,7 @@ mod tests {
         assert!(cancel.contains("force-release") && !cancel.contains("fence"), "{cancel}");
         assert!(!answer("oarlock members cancel").contains("force-release"));
         assert!(answer("oarlock histroy").contains("history"));
+        assert!(answer("oarlock frezee").contains("exist: 'freeze', 'freezes'\n"));
         let all = for_people(Arguments::command());
         for (words, advice) in ADVICE {
             assert!(words.iter().all(|word| all.find_subcommand(word).is_none()), "{words:?}");

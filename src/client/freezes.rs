@@ -37,6 +37,12 @@ impl Client {
         self.get(&path).await
     }
 
+    /// Does the same from the state of one node, which needs no leader and may be old.
+    pub async fn stale_freezes(&self, prefix: &str) -> Result<Freezes, ClientError> {
+        let prefix = utf8_percent_encode(prefix, QUERY);
+        self.get(&format!("/v1/freezes?prefix={prefix}&consistency=stale")).await
+    }
+
     /// Shows the freezes that cover a lock, and those that are planned for it.
     pub async fn freezes_over(&self, lock: &str) -> Result<Freezes, ClientError> {
         let path = format!("/v1/freezes?lock={}", utf8_percent_encode(lock, QUERY));

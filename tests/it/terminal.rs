@@ -88,6 +88,10 @@ fn a_terminal_gets_a_board_that_follows_the_cluster_and_a_pipe_gets_plain_lines(
     assert!(screen.contains("FROZEN board/ until") && screen.contains("held, frozen"), "{screen}");
     assert_eq!(screen.matches("STATE").count(), 1, "{screen}");
 
+    window.piped(&["lock", "board-own", "--for", "8h", "--reason", "demo"]);
+    window.piped(&["lock", "board-own", "--for", "3h"]);
+    assert!(window.piped(&["inspect", "board-own"]).contains("demo"), "a new end keeps the reason");
+
     let others = "history board/old; oarlock freezes board/; oarlock status; oarlock members list";
     window.open("others", &format!("export NO_COLOR=1; oarlock {others}; cat"));
     let screen = window.showing("others", "BEHIND");

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
-use oarlock_client::ClientError;
 use oarlock_client::wire::{Cluster, Problem, ProblemExtensions, Stoppage};
+use oarlock_client::{ClientError, Options};
 use oarlock_tls::explain::explain;
 use oarlock_tls::material::authority;
 use rustls::Error;
@@ -189,14 +189,32 @@ pub(crate) async fn explained<T>(
         Some(mismatch) = soon => return Err(mismatch),
     };
     match done {
-        Err(failure) if failure.is_without_answer() => {
-            Err(mismatch(target).await.unwrap_or(failure))
-        }
+        Err(failure) if failure.is_without_answer() => match mismatch(target).await {
+            Some(mismatch) => Err(mismatch),
+            None => Err(with_first_steps(target, failure).await),
+        },
         Err(failure) if failure.kind() == Some("unauthenticated") && target.is_anonymous() => {
             Err(failure.saying(target.token_advice()))
         }
         done => done,
     }
+}
+
+/// Adds what a new user has to do if no endpoint is named and no node runs on this machine.
+async fn with_first_steps(target: &Target, failure: Failure) -> Failure {
+    let addresses = target.addresses();
+    if addresses != Options::default().endpoints {
+        return failure;
+    }
+    let found = join_all(addresses.iter().map(|address| examine(target, address))).await;
+    if !found.iter().all(|it| matches!(it, Some(NoAnswer::Gone(_)))) {
+        return failure;
+    }
+    let text = format!(
+        "{}\n  No node runs here: start a cluster with `oarlock dev`, or name yours in OARLOCK_ENDPOINTS",
+        failure.text
+    );
+    failure.saying(text)
 }
 
 /// The failure of a caller that no node can understand. `None` as soon as one may have done what it was asked.

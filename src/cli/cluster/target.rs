@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use oarlock_client::wire::{Metadata, who};
 use oarlock_client::{Certified, Client, Identity, Options};
 use oarlock_node::config::Config;
 use oarlock_text::{pem, text};
@@ -16,6 +17,7 @@ use serde::Serialize;
 use crate::cli::cluster::probe;
 use crate::cli::flags::checks::meant;
 use crate::cli::flags::time;
+use crate::cli::output::names::short;
 use crate::cli::output::screen::Screen;
 use crate::cli::{Failure, print, print_text};
 
@@ -211,6 +213,11 @@ impl Target {
     /// The terminal, if a person reads the output there.
     pub(crate) fn screen(&self) -> Option<Screen> {
         if self.is_json() { None } else { Screen::of_stdout() }
+    }
+
+    /// Who holds or waits: a short name on a terminal, and the whole one for scripts.
+    pub(crate) fn who(&self, owner: &str, metadata: &Metadata) -> String {
+        if self.screen().is_some() { short(owner, metadata) } else { who(owner, metadata).into() }
     }
 
     /// Does what [`Self::show`] does, but draws the value on a terminal. Scripts read `text`.

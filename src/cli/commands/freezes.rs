@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use oarlock_client::Client;
 use oarlock_client::wire::{
     EditFreezeRequest, EditLeaseRequest, Freeze as Shown, FreezeRequest, Freezes, Frozen, TtlMs,
     who,
 };
+use oarlock_client::{Client, ClientError};
 use oarlock_core::limits;
 use tokio::time::timeout;
 
@@ -27,6 +27,8 @@ use crate::cli::{Failure, note};
 
 /// How long the reason of `oarlock thaw --lease` may hold up the end of the freeze.
 const REASON_DEADLINE: Duration = Duration::from_secs(3);
+/// How long the last known freezes may hold up a failure.
+const STALE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Keep new clients away from a lock, or from all below a prefix
 ///
@@ -128,7 +130,7 @@ pub(crate) async fn freeze(target: &Target, freeze: Freeze) -> Result<(), Failur
         ));
     }
     let frozen = target.client().freeze(request).await?;
-    target.show(&frozen, |frozen| frozen_for_people(frozen, holder.as_deref(), &clock));
+    target.show(&frozen, |frozen| frozen_for_people(target, frozen, holder.as_deref(), &clock));
     Ok(())
 }
 
@@ -156,8 +158,22 @@ async fn edit(target: &Target, freeze: Freeze) -> Result<(), Failure> {
     request.token = freeze.change.token;
     request.for_ms = for_ms;
     request.reason = freeze.reason;
-    target.show(&client.edit_freeze(request).await?, line);
+    target.show(&client.edit_freeze(request).await.map_err(by_name)?, line);
     Ok(())
+}
+
+/// Adds the way out to the refusal of a call that names a freeze by what it covers.
+fn by_name(error: ClientError) -> Failure {
+    let failure = Failure::from(error);
+    let advice = match failure.kind() {
+        Some("forbidden") => {
+            "your own freeze needs no such right: name it with --lease, or with --as if you froze with it"
+        }
+        Some("bad-request") if failure.text.contains("`token`") => "name it with --token",
+        Some(_) | None => return failure,
+    };
+    let text = format!("{}; {advice}", failure.text);
+    failure.saying(text)
 }
 
 /// The lease with which a holder freezes a name.
@@ -173,12 +189,17 @@ fn headline(name: &str, ends_in_ms: Option<u64>, clock: &Clock) -> String {
     format!("{name} is frozen {}\n", clock.until_lifted(ends_in_ms))
 }
 
-fn frozen_for_people(frozen: &Frozen, holder: Option<&str>, clock: &Clock) -> String {
+fn frozen_for_people(
+    target: &Target,
+    frozen: &Frozen,
+    holder: Option<&str>,
+    clock: &Clock,
+) -> String {
     let mut text = headline(&frozen.name, frozen.ends_in_ms, clock);
     let running = frozen
         .running
         .iter()
-        .map(|it| format!("{} ({})", it.lock, who(&it.holder.owner, &it.holder.metadata)))
+        .map(|it| format!("{} ({})", it.lock, target.who(&it.holder.owner, &it.holder.metadata)))
         .collect::<Vec<_>>()
         .join(", ");
     if !running.is_empty() {
@@ -238,7 +259,8 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
         target.show(&client.holder(holder).lift(&name).await?, holders::released);
         return Ok(());
     }
-    let lifted = client.lift_freezes(&name, &thaw.reason.unwrap_or_default()).await?;
+    let reason = thaw.reason.unwrap_or_default();
+    let lifted = client.lift_freezes(&name, &reason).await.map_err(by_name)?;
     target.show(&lifted, |it| match it.lifted {
         0 => format!("{} was not frozen; `oarlock freezes` shows what is\n", it.name),
         1 => format!("{} is no longer frozen\n", it.name),
@@ -265,10 +287,14 @@ pub(crate) struct ListFreezes {
 }
 
 pub(crate) async fn list(target: &Target, list: ListFreezes) -> Result<(), Failure> {
-    let mut freezes = target.client().freezes("").await?;
     let prefix = list.prefix.as_str();
     let is_above = |name: &str| name == "/" || name.ends_with('/') && prefix.starts_with(name);
     let concerns = |name: &str| is_above(name) || name.starts_with(prefix);
+    let client = target.client();
+    let mut freezes = match client.freezes("").await {
+        Ok(freezes) => freezes,
+        Err(error) => return Err(with_last_known(&client, error.into(), concerns).await),
+    };
     freezes.freezes.retain(|freeze| concerns(&freeze.name));
     freezes.plans.retain(|plan| concerns(&plan.name));
     target.draw(&freezes, tables::freezes, |Freezes { freezes, plans, only, .. }| {
@@ -281,6 +307,22 @@ pub(crate) async fn list(target: &Target, list: ListFreezes) -> Result<(), Failu
         frozen + &planned + &of_part(only)
     });
     Ok(())
+}
+
+/// Adds the freezes that a node knew last. The command still fails: an old state may lack a freeze.
+async fn with_last_known(
+    client: &Client,
+    failure: Failure,
+    concerns: impl Fn(&str) -> bool,
+) -> Failure {
+    let Ok(Ok(old)) = timeout(STALE_DEADLINE, client.stale_freezes("")).await else {
+        return failure;
+    };
+    let concerned = old.freezes.iter().filter(|freeze| concerns(&freeze.name));
+    let lines: String =
+        concerned.map(|freeze| "  last known: ".to_owned() + &line(freeze)).collect();
+    let text = format!("{}\n{lines}", failure.text);
+    failure.saying(text.trim_end())
 }
 
 fn line(freeze: &Shown) -> String {

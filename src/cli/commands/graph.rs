@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use oarlock_client::Client;
-use oarlock_client::wire::{ListedLocks, Lock, who};
+use oarlock_client::wire::{ListedLocks, Lock};
 use serde::Serialize;
 
 use crate::cli::Failure;
@@ -44,7 +44,7 @@ pub(crate) async fn show(target: &Target, prefix: &str) -> Result<(), Failure> {
     for name in names {
         let lock = client.inspect(&name, false).await?;
         more |= lock.queue_length > lock.waiters.len() as u64;
-        edges.extend(edges_of(&lock));
+        edges.extend(edges_of(target, &lock));
     }
     target.show(&Graph { edges, more }, |graph| text(graph) + &of_part(&only));
     Ok(())
@@ -86,11 +86,11 @@ async fn queues(client: &Client, prefix: &str) -> Result<Queues, Failure> {
     }
 }
 
-fn edges_of(lock: &Lock) -> impl Iterator<Item = Edge> {
+fn edges_of(target: &Target, lock: &Lock) -> impl Iterator<Item = Edge> {
     let held_by: Vec<String> =
-        lock.holders.iter().map(|it| who(&it.owner, &it.metadata).into_owned()).collect();
+        lock.holders.iter().map(|it| target.who(&it.owner, &it.metadata)).collect();
     lock.waiters.iter().map(move |waiter| Edge {
-        owner: who(&waiter.owner, &waiter.metadata).into_owned(),
+        owner: target.who(&waiter.owner, &waiter.metadata),
         waits_for: lock.lock.clone(),
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,
@@ -108,7 +108,7 @@ fn text(graph: &Graph) -> String {
         if edge.waits_for != last {
             last = &edge.waits_for;
             let holders = match edge.held_by.as_slice() {
-                [] => "no client: it is closed, or about to be granted".to_owned(),
+                [] => "no client: it is frozen, closed, or about to be granted".to_owned(),
                 owners => owners.join(", "),
             };
             let _ = writeln!(text, "{last}  held by {holders}");

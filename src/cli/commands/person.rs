@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Metadata, Terms, TtlMs, WithTerms};
+use oarlock_client::wire::{
+    AcquireManyRequest, ClaimRequest, Metadata, NamedHolder, Terms, TtlMs, WithTerms,
+};
 use oarlock_client::{Client, HolderClient};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 
@@ -14,7 +16,7 @@ use crate::cli::commands::{holders, kept};
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::{OfHolder, quoted};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::refusal::is_kept;
+use crate::cli::output::refusal::{how_to_free, is_kept};
 use crate::cli::output::visible::in_one_line;
 use crate::cli::output::when::Clock;
 
@@ -75,14 +77,16 @@ pub(crate) struct OfUnlock {
 
 pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
     let holder = holder(target, &target.client(), &of.holder).await?;
-    refuse_to_drop_a_ttl(&holder, &of.name).await?;
+    let state = holder.inspect().await?;
+    refuse_to_drop_a_ttl(state.as_ref(), &of.name)?;
+    let reason = of.reason.or_else(|| present_reason(state.as_ref()?, &of.name));
     // A take-over that gave up its place would have ended the holders for nothing.
     let default_wait = if of.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
     let request = AcquireManyRequest {
         locks: vec![ClaimRequest { name: of.name, ..ClaimRequest::default() }],
         ttl_ms: TtlMs::Forever,
         wait_ms: Some(ms(of.wait.unwrap_or(default_wait))),
-        metadata: of.reason.map(|reason| Metadata::from([("reason".to_owned(), reason)])),
+        metadata: reason.map(|reason| Metadata::from([("reason".to_owned(), reason)])),
         ..AcquireManyRequest::default()
     };
     let mut terms = Terms::default();
@@ -125,9 +129,11 @@ pub(crate) async fn unlock(target: &Target, of: OfUnlock) -> Result<(), Failure>
     let mut text = holders::released(&ended);
     // The person may have locked it under another name.
     if ended.released.is_empty()
-        && let Some(why) = client.inspect(&of.name, false).await.ok().and_then(|lock| lock.why)
+        && let Ok(lock) = client.inspect(&of.name, false).await
+        && let Some(why) = &lock.why
     {
         text = format!("{text}  {}: {}\n", of.name, in_one_line(&why.text));
+        text.extend(how_to_free(&of.name, &lock.holders).map(|how| format!("  {how}\n")));
     }
     target.show(&ended, |_| text);
     Ok(())
@@ -147,9 +153,15 @@ pub(super) async fn holder(
     Ok(client.holder(name))
 }
 
+/// A repeat replaces the metadata, so it has to carry the reason on.
+fn present_reason(state: &NamedHolder, lock: &str) -> Option<String> {
+    let own = state.leases.iter().find(|it| !it.inside && it.lease.lock == lock)?;
+    own.lease.metadata.get("reason").cloned()
+}
+
 /// A holder has one TTL for all its locks. Without it, those of a pipeline that dies would stay forever.
-async fn refuse_to_drop_a_ttl(holder: &HolderClient, lock: &str) -> Result<(), Failure> {
-    let Some(state) = holder.inspect().await?.filter(|state| state.ttl_ms.is_some()) else {
+fn refuse_to_drop_a_ttl(state: Option<&NamedHolder>, lock: &str) -> Result<(), Failure> {
+    let Some(state) = state.filter(|state| state.ttl_ms.is_some()) else {
         return Ok(());
     };
     let Some(other) = state.leases.iter().find(|it| !it.inside && it.lease.lock != lock) else {

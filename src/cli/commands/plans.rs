@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use jiff::civil::DateTime;
+use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
+use jiff::{SignedDuration, Timestamp, ToSpan};
 use oarlock_client::Client;
 use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindow, TtlMs, who};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
@@ -61,9 +61,10 @@ impl OfPlan {
             request.zone = Some(name.to_owned());
             return Ok(true);
         }
-        let from = self.from.map(|text| moment("--from", &text, &zone)).transpose()?;
+        let now = Timestamp::now();
+        let from = self.from.map(|text| moment("--from", &text, &zone, now)).transpose()?;
         let until = match (self.until, from, request.for_ms) {
-            (Some(text), ..) => moment("--until", &text, &zone)?,
+            (Some(text), ..) => moment("--until", &text, &zone, from.unwrap_or(now))?,
             (None, Some(from), TtlMs::Ms(ms)) => {
                 from.checked_add(Duration::from_millis(ms)).unwrap_or(Timestamp::MAX)
             }
@@ -109,13 +110,21 @@ fn zone(name: Option<&str>) -> Result<TimeZone, Failure> {
     }
 }
 
-/// Reads a time with an offset, or one of that zone.
-fn moment(flag: &str, text: &str, zone: &TimeZone) -> Result<Timestamp, Failure> {
+/// Reads a time with an offset, or one of that zone. A time of day alone is the first one `after`.
+fn moment(flag: &str, text: &str, zone: &TimeZone, after: Timestamp) -> Result<Timestamp, Failure> {
     let text = text.trim();
     let at = text.parse::<Timestamp>().ok().or_else(|| local_moment(text, zone));
-    let wrong =
-        || Failure::usage(format!("{flag} {text}: a time is written like \"2026-12-24 18:00\""));
-    at.ok_or_else(wrong)
+    at.or_else(|| next_time_of_day(text, zone, after)).ok_or_else(|| {
+        Failure::usage(format!(
+            "{flag} {text}: a time is written like \"2026-12-24 18:00\", or 18:00 for the next one"
+        ))
+    })
+}
+
+fn next_time_of_day(text: &str, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
+    let time = Time::strptime("%H:%M", text).ok()?;
+    let days = zone.to_datetime(after).date().series(1.day()).take(2);
+    days.filter_map(|day| zone.to_timestamp(day.to_datetime(time)).ok()).find(|at| *at > after)
 }
 
 /// Reads a time of that zone.
@@ -205,6 +214,17 @@ fn shown(window: &PlannedWindow, clock: &Clock) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_day_is_the_next_one_in_its_zone() {
+        let berlin = TimeZone::get("Europe/Berlin").expect("a zone");
+        let noon = "2026-10-24T10:00:00Z".parse().expect("a time");
+        let next = |text| moment("--until", text, &berlin, noon).ok().map(|at| at.to_string());
+        assert_eq!(next("18:00").as_deref(), Some("2026-10-24T16:00:00Z"));
+        // The clocks go back in that night.
+        assert_eq!(next("12:00").as_deref(), Some("2026-10-25T11:00:00Z"));
+        assert_eq!([next("18"), next("25:00")], [None, None]);
+    }
     use crate::cli::output::when::tests::berlin;
 
     #[test]
@@ -242,12 +262,12 @@ mod tests {
             " 2026-12-24T18:00:00+01:00 ",
         ] {
             assert_eq!(
-                moment("--from", text, &berlin).expect(text).to_string(),
+                moment("--from", text, &berlin, Timestamp::now()).expect(text).to_string(),
                 "2026-12-24T17:00:00Z"
             );
         }
         assert!(
-            moment("--from", "tomorrow", &berlin)
+            moment("--from", "tomorrow", &berlin, Timestamp::now())
                 .expect_err("a word")
                 .text
                 .contains("--from tomorrow")

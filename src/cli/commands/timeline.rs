@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
-use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants, who};
+use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::Failure;
 use crate::cli::cluster::target::Target;
@@ -49,7 +49,7 @@ pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Resu
     let width = width.unwrap_or(WIDTH).clamp(WIDTHS.start, WIDTHS.end);
     target.show(&recent, |recent| {
         let mut recent = recent.clone();
-        show_holders(&mut recent, &mut locks);
+        show_holders(target, &mut recent, &mut locks);
         let recent = &recent;
         let now_ms = now_ms();
         let picture =
@@ -61,14 +61,14 @@ pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Resu
 }
 
 /// Replaces each owner by the text that also has the name of its holder.
-fn show_holders(recent: &mut RecentGrants, locks: &mut [Lock]) {
+fn show_holders(target: &Target, recent: &mut RecentGrants, locks: &mut [Lock]) {
     let grants = recent.grants.iter_mut().map(|it| (&mut it.owner, &it.metadata));
     let present = locks.iter_mut().flat_map(|lock| {
         let holders = lock.holders.iter_mut().map(|it| (&mut it.owner, &it.metadata));
         holders.chain(lock.waiters.iter_mut().map(|it| (&mut it.owner, &it.metadata)))
     });
     for (owner, metadata) in grants.chain(present) {
-        *owner = who(owner, metadata).into_owned();
+        *owner = target.who(owner, metadata);
     }
 }
 

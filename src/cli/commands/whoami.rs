@@ -32,7 +32,7 @@ pub(crate) async fn whoami(target: &Target) -> Result<(), Failure> {
 fn text(Person { credential, holder }: &Person) -> String {
     let locks = format!("`oarlock lock` reserves as {}.", in_one_line(holder));
     let Some(name) = &credential.name else {
-        return format!("This cluster has no access tokens: you may do everything.\n{locks}\n");
+        return format!("This cluster has no access tokens: you have every right.\n{locks}\n");
     };
     let rights: Vec<Right> = credential.rights.iter().filter_map(|it| it.parse().ok()).collect();
     let mut text = format!("You are {} to this cluster. {locks}\n", in_one_line(name));

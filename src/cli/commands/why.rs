@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use clap::Args;
-use oarlock_client::wire::{AcquireRequest, DryRun, Metadata, TtlMs, WithTerms};
+use oarlock_client::wire::{AcquireRequest, DryRun, Freezes, Metadata, TtlMs, WithTerms};
+use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
 use crate::cli::Failure;
@@ -17,6 +18,7 @@ use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::terms::OfTerms;
 use crate::cli::output::refusal;
 use crate::cli::output::visible::in_one_line;
+use crate::cli::output::when::Clock;
 
 /// Any length will do: nothing is taken.
 const TTL_MS: u64 = 30_000;
@@ -81,7 +83,12 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
     let client = target.client();
     let mut locks = Vec::new();
     for name in &names {
-        locks.push(client.dry_run(name, wanted.clone()).await?);
+        locks.push(client.dry_run(name, wanted.clone()).await.map_err(unchanged)?);
+    }
+    if target.screen().is_some() {
+        for lock in &mut locks {
+            use_local_times(&client, lock).await;
+        }
     }
     let would_get = locks.iter().filter(|lock| lock.would_get).count() >= needed;
     match locks.as_slice() {
@@ -92,6 +99,25 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::exit(refusal::NOT_NOW, "").with_result())
+}
+
+/// A dry run changes nothing, also if its answer is lost.
+fn unchanged(error: ClientError) -> ClientError {
+    match error {
+        ClientError::Unknown(why) => ClientError::Unreachable(why),
+        other => other,
+    }
+}
+
+/// Describes a single freeze as refusals do. Of several, only the node knows which ones stop the request.
+async fn use_local_times(client: &Client, found: &mut DryRun) {
+    let mut frozen: Vec<_> = found.obstacles.iter_mut().filter(|it| it.kind == "frozen").collect();
+    if let [obstacle] = frozen.as_mut_slice()
+        && let Ok(Freezes { freezes, .. }) = client.freezes_over(&found.lock).await
+        && freezes.len() == 1
+    {
+        obstacle.text = refusal::frozen(&freezes, &Clock::local());
+    }
 }
 
 fn of_several(Several { needed, locks, .. }: &Several) -> String {

@@ -6,14 +6,20 @@ use percent_encoding::percent_decode_str;
 /// The key of metadata under which `--ci` writes the number of the build.
 pub(crate) const BUILD_KEY: &str = "build";
 
-/// The name of the holder, else `acme/shop #41` for the link to a job, else the owner.
+/// The name of the holder, else `acme/shop #41` for the link to a job, else the owner without a process id.
 pub(crate) fn short(owner: &str, metadata: &Metadata) -> String {
     if let Some(name) = metadata.get(HOLDER_KEY) {
         return name.clone();
     }
-    let Some((project, number)) = job(owner) else { return owner.to_owned() };
+    let Some((project, number)) = job(owner) else { return without_process(owner).to_owned() };
     let number = metadata.get(BUILD_KEY).map_or(number, String::as_str);
     format!("{} #{number}", percent_decode_str(&project).decode_utf8_lossy())
+}
+
+/// The default owner of a command is `user@machine:process`.
+fn without_process(owner: &str) -> &str {
+    let is_default = |(who, id): &(&str, &str)| who.contains('@') && id.parse::<u32>().is_ok();
+    owner.rsplit_once(':').filter(is_default).map_or(owner, |(who, _)| who)
 }
 
 /// The project and the number in the link to a job.
@@ -54,7 +60,8 @@ mod tests {
             ("http://ci:8080/jenkins/job/shop/job/main/17/", "shop/main #17"),
             ("https://circleci.com/gh/acme/shop/17", "acme/shop #17"),
             ("https://wiki/outage", "https://wiki/outage"),
-            ("anna@vm:17", "anna@vm:17"),
+            ("anna@vm:17", "anna@vm"),
+            ("db:5432", "db:5432"),
         ] {
             assert_eq!(short(owner, &Metadata::new()), expected);
         }

@@ -114,7 +114,7 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
         ),
         "superseded" => format!(
             "build {} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
-             --build out",
+             --build out, or add --override REASON",
             extensions.newer_build?
         ),
         "wait-timeout" => {
@@ -171,17 +171,22 @@ fn in_the_way(problem: &Problem, extensions: &ProblemExtensions) -> Option<Strin
 
 /// Whether a failed command keeps the lock of a refusal.
 pub(crate) fn is_kept(problem: &Problem) -> bool {
-    keeper(problem).is_some()
+    problem.holders.as_deref().and_then(keeper).is_some()
 }
 
-fn keeper(problem: &Problem) -> Option<&Holder> {
-    problem.holders.iter().flatten().find(|holder| holder.metadata.contains_key(KEPT))
+/// The holder that keeps a lock after a failure.
+pub(crate) fn keeper(holders: &[Holder]) -> Option<&Holder> {
+    holders.iter().find(|holder| holder.metadata.contains_key(KEPT))
+}
+
+fn kept(problem: &Problem) -> Option<String> {
+    how_to_free(problem.lock.as_deref()?, problem.holders.as_deref()?)
 }
 
 /// How to release a lock that a failed command kept. A wait alone would not end.
-fn kept(problem: &Problem) -> Option<String> {
-    let holder = keeper(problem)?;
-    let lock = quoted(problem.lock.as_deref()?);
+pub(crate) fn how_to_free(lock: &str, holders: &[Holder]) -> Option<String> {
+    let holder = keeper(holders)?;
+    let lock = quoted(lock);
     let by_force = format!("`oarlock force-release {lock} --all --reason TEXT`");
     let how = match holder.metadata.get(HOLDER_KEY) {
         Some(name) => format!(

@@ -14,6 +14,7 @@ use crate::cli::cluster::target::Target;
 use crate::cli::commands::list::ListLocks;
 use crate::cli::commands::tables::{covered, plan_times};
 use crate::cli::output::names::short;
+use crate::cli::output::refusal::{KEPT, keeper};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::visible::of_part;
@@ -27,6 +28,8 @@ const STALE_DEADLINE: Duration = Duration::from_secs(1);
 const FREEZES_DEADLINE: Duration = Duration::from_secs(5);
 /// Freezes and closed locks that get a line above the table, of each kind.
 const STOPS_MAX: usize = 5;
+/// A narrower screen gets a sentence for each lock in place of the table.
+const TABLE_WIDTH_MIN: usize = 60;
 
 const COLUMNS: [(&str, Fit); 6] = [
     ("STATE", Fit::Whole),
@@ -64,8 +67,12 @@ impl Board {
             overview =
                 join_all(asking).await.into_iter().flatten().find(is_fresh).unwrap_or(overview);
         }
-        let deadline = if is_fresh(&overview) { FREEZES_DEADLINE } else { STALE_DEADLINE };
-        let mut freezes = timeout(deadline, client.freezes("")).await.ok().and_then(Result::ok);
+        let answer = if is_fresh(&overview) {
+            timeout(FREEZES_DEADLINE, client.freezes("")).await
+        } else {
+            timeout(STALE_DEADLINE, client.stale_freezes("")).await
+        };
+        let mut freezes = answer.ok().and_then(Result::ok);
         if let Some(Freezes { freezes, plans, .. }) = &mut freezes {
             let concerns =
                 |name: &str| name.starts_with(&list.prefix) || covers(name, &list.prefix);
@@ -84,7 +91,11 @@ impl Board {
         let shown = self.overview.locks.iter().filter(|it| self.shows_free || !is_free(it));
         let mut rows: Vec<[Cell; 6]> = shown.take(height).map(|it| self.row(it, clock)).collect();
         loop {
-            let table = Table::new(COLUMNS, rows.iter().cloned()).draw(screen);
+            let table = if screen.width < TABLE_WIDTH_MIN {
+                rows.iter().map(|row| in_lines(row, screen)).collect()
+            } else {
+                Table::new(COLUMNS, rows.iter().cloned()).draw(screen)
+            };
             let gap = if table.is_empty() { "" } else { "\n" };
             let text = format!("{head}{gap}{table}{gap}{}", paragraphs(self.notes(rows.len())));
             if text.lines().count() <= height || rows.pop().is_none() {
@@ -133,6 +144,8 @@ impl Board {
     fn summary(&self) -> Vec<Cell> {
         let Overview { held, waiting, longest, .. } = &self.overview;
         let frozen = match &self.freezes {
+            // An old state may lack a freeze.
+            _ if !is_fresh(&self.overview) => "",
             Some(all) if all.freezes.is_empty() && all.only.is_empty() => ", nothing frozen",
             Some(all) if all.freezes.is_empty() => ", no freeze of the names that you may see",
             Some(_) | None => "",
@@ -152,6 +165,7 @@ impl Board {
             covers(&it.name, &lock.lock) && !it.except.iter().any(|open| covers(open, &lock.lock))
         });
         let (style, state) = match (lock.held, freeze, listed.reopens_in_ms) {
+            (true, None, _) if keeper(&lock.holders).is_some() => (Style::Alarm, "kept"),
             (true, None, _) => (Style::Good, "held"),
             (true, Some(_), _) => (Style::Alarm, "held, frozen"),
             (false, Some(_), _) => (Style::Alarm, "frozen"),
@@ -162,6 +176,9 @@ impl Board {
         };
         let first = lock.holders.first();
         let reason = match (first, freeze) {
+            (Some(holder), _) if holder.metadata.contains_key(KEPT) => {
+                Some("failed; a person has to release it".to_owned())
+            }
             (Some(holder), _) => holder.metadata.get("reason").cloned(),
             (None, Some(freeze)) => freeze.reason.clone(),
             (None, None) => listed.reopens_in_ms.map(|ms| format!("closed {}", clock.until(ms))),
@@ -192,6 +209,9 @@ impl Board {
         match found.saturating_sub(row_count as u64) {
             0 => {}
             left if is_rest_free => notes.push(format!("Not shown: {left} free; see --all")),
+            left if row_count < locks.len() => {
+                notes.push(format!("Not shown: {left} more; name a prefix"));
+            }
             left => notes.push(format!("Not shown: {left} more; name a prefix, or raise --limit")),
         }
         notes.extend(of_part(only).lines().map(str::to_owned));
@@ -202,6 +222,15 @@ impl Board {
         });
         notes.into_iter().map(|text| (Style::Faint, text)).collect()
     }
+}
+
+/// A row of the table as a paragraph.
+fn in_lines(row: &[Cell; 6], screen: &Screen) -> String {
+    let [state, lock, reason, who, age, waiting] = row.each_ref().map(|(_, text)| text.as_str());
+    let parts = [(" by ", who), (" for ", age), (": ", reason), ("; waiting: ", waiting)];
+    let given = parts.into_iter().filter(|(_, text)| !text.is_empty());
+    let rest: String = given.flat_map(<[&str; 2]>::from).collect();
+    screen.paragraph(row[0].0, &format!("{lock} {state}{rest}"), 4)
 }
 
 /// What changes with the state of a lock, and not with time alone.
@@ -224,10 +253,10 @@ fn covers(name: &str, lock: &str) -> bool {
     name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
 }
 
-/// A span in its largest unit alone, for a narrow column.
+/// A span without its small units, for a narrow column.
 fn age(ms: u64) -> String {
-    let unit_ms = [86_400_000, 3_600_000, 60_000].into_iter().find(|unit_ms| ms / 2 >= *unit_ms);
-    span_ms(ms - ms % unit_ms.unwrap_or(1_000))
+    let unit_ms = [86_400_000, 3_600_000].into_iter().find(|unit_ms| ms / 2 >= *unit_ms);
+    span_ms(ms - ms % unit_ms.unwrap_or(if ms < 60_000 { 1_000 } else { 60_000 }))
 }
 
 fn holders(lock: &Lock) -> Option<String> {
@@ -348,6 +377,19 @@ What keeps you out: oarlock why LOCK. What you may do: oarlock whoami
     }
 
     #[test]
+    fn a_narrow_screen_gets_sentences_and_a_kept_lock_is_an_alarm() {
+        let mut board = busy_day();
+        let text = board.draw(&plain(59), &berlin(), usize::MAX);
+        assert!(
+            text.contains("prod/status held by acme/shop #41 for 3 min: Fix the cart\n"),
+            "{text}"
+        );
+        board.overview.locks[2].lock.holders[0].metadata.insert(KEPT.to_owned(), String::new());
+        let text = board.draw(&plain(100), &berlin(), usize::MAX);
+        assert!(text.contains("kept    prod/status  failed; a person"), "{text}");
+    }
+
+    #[test]
     fn a_low_screen_loses_rows_and_says_so() {
         let text = busy_day().draw(&plain(100), &berlin(), 10);
         assert!(text.lines().count() == 10 && text.contains("Not shown: 11 more"), "{text}");
@@ -360,6 +402,9 @@ What keeps you out: oarlock why LOCK. What you may do: oarlock whoami
         let text = board.draw(&plain(100), &berlin(), usize::MAX);
         assert!(text.starts_with("NO MAJORITY") && text.contains("frozen is not known"), "{text}");
         assert!(!text.contains("nothing frozen"), "{text}");
+        board.freezes = serde_json::from_value(json!({ "freezes": [] })).ok();
+        assert!(!board.draw(&plain(100), &berlin(), usize::MAX).contains("nothing frozen"));
+        board.overview.staleness_ms = None;
         board.freezes = serde_json::from_value(json!({ "freezes": [], "only": ["stage/"] })).ok();
         let text = board.draw(&plain(100), &berlin(), usize::MAX);
         assert!(text.contains("no freeze of the names that you may see"), "{text}");

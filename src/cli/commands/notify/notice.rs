@@ -7,6 +7,7 @@ use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter, who};
 use oarlock_core::history::MAX_HOLD_KEY;
 
 use super::On;
+use crate::cli::output::names::short;
 use crate::cli::output::visible::in_one_line;
 use crate::cli::output::when::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
 
@@ -106,7 +107,7 @@ pub(super) async fn of_event(client: &Client, on: On, event: &WatchEvent) -> Not
 fn with_details(on: On, event: &WatchEvent, details: &Details, clock: &Clock) -> Notice {
     let lock = name(&event.lock);
     // An event has the name of the holder in its owner already.
-    let owner = part(event.owner.as_deref().unwrap_or("a client"));
+    let owner = named(event.owner.as_deref().unwrap_or("a client"), &details.metadata);
     let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", span_ms(ms)));
     let end = details.at_ms.zip(details.lasts_ms).map_or_else(String::new, |(at_ms, lasts_ms)| {
         let end = of_wall_ms(at_ms.saturating_add(lasts_ms));
@@ -159,7 +160,7 @@ pub(super) fn of_kept_out(own: &str, why: &str) -> Notice {
 /// A lock that one client has held for long.
 pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
     let held = span_ms(holder.held_ms);
-    let owner = part(&who(&holder.owner, &holder.metadata));
+    let owner = client(&holder.owner, &holder.metadata);
     let reason = why(holder.metadata.get("reason").map(String::as_str));
     Notice {
         kind: "held",
@@ -175,7 +176,7 @@ pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> N
     let owner = part(&who(&waiter.owner, &waiter.metadata));
     let since = span_ms(waiter.waiting_ms);
     let held_by = |it: &Holder| {
-        format!("; held by {} for {}", part(&who(&it.owner, &it.metadata)), span_ms(it.held_ms))
+        format!("; held by {} for {}", client(&it.owner, &it.metadata), span_ms(it.held_ms))
     };
     let held = holder.map_or_else(String::new, held_by);
     Notice {
@@ -197,6 +198,16 @@ pub(super) fn of_others(count: usize, prefix: &str) -> Notice {
 pub(super) fn of_refused(count: usize) -> Notice {
     let text = format!("{count} notices are left out here; the log of `oarlock notify` has them");
     Notice { kind: "others", text, ..Notice::default() }
+}
+
+fn client(owner: &str, metadata: &Metadata) -> String {
+    named(&who(owner, metadata), metadata)
+}
+
+/// A job has a short name in the text if the notice carries its link.
+fn named(owner: &str, metadata: &Metadata) -> String {
+    let is_linked = link(metadata, Some(owner)).as_deref() == Some(owner);
+    part(&if is_linked { short(owner, metadata) } else { owner.to_owned() })
 }
 
 fn name(lock: &str) -> String {
@@ -291,6 +302,10 @@ mod tests {
         assert_eq!(link(&metadata("job", "https://ci/7"), Some("anna")), ci);
         assert_eq!(link(&metadata("url", "https://ci/7"), None), ci);
         assert_eq!(link(&Metadata::new(), Some("https://ci/7")), ci);
+        let job = "https://github.com/acme/shop/actions/runs/17";
+        let forced = notice(On::Forced, job, "");
+        assert_eq!(forced.text, "prod/ taken from acme/shop #17 after 2 h");
+        assert_eq!(forced.link.as_deref(), Some(job));
         for wrong in ["javascript:alert(1)", "https://a|b", "https://a b", "https://a>", "build 7"]
         {
             assert_eq!(link(&metadata("job", wrong), None), None, "{wrong}");
