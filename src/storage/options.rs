@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Page cache of sled.
-const CACHE_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
+const CACHE_BYTES_DEFAULT: u64 = 16 * 1024 * 1024;
 /// Shortest time between two log positions of the view. A restart replays as much of the log, or more if
 /// the machine was busy. A shorter interval would write rows more often that soon change again; a
 /// longer one would block apply for longer while rows are made.

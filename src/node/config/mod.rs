@@ -189,7 +189,7 @@ impl Default for Config {
             behaviour_level_max: 0,
             snapshot_log_entries: 50_000,
             log_segment_bytes: 16 * 1024 * 1024,
-            sled_cache_bytes: 64 * 1024 * 1024,
+            sled_cache_bytes: 16 * 1024 * 1024,
             reserve_bytes: 64 * 1024 * 1024,
             connections_max: 10_000,
             worker_threads: 0,
