@@ -203,6 +203,32 @@ class Calls(WithNodes):
         with self.assertRaises(Unreachable):
             Client(lame, timeout=timeout).lock("a").acquire()
 
+    @patiently(1, 4, 15)
+    def test_no_change_is_sent_so_late_that_a_refusal_becomes_an_unknown_outcome(
+        self, timeout: float
+    ) -> None:
+        self.set(LAST_TRY=timeout, PATIENCE=timeout)
+
+        def refuses_late(_: Heard) -> Reply:
+            node.answer = lambda _: HANG
+            time.sleep(timeout * 0.6)
+            return problem("no-leader", 503)
+
+        for change in (
+            lambda client: client.lock("a").acquire(),
+            lambda client: client.lock("a", wait=0.001).acquire(),
+            lambda client: client.holder("b").release(),
+        ):
+            node = self.node(refuses_late)
+            with self.assertRaises(Unreachable):
+                change(Client(node.endpoint, timeout=timeout))
+            self.assertEqual(len(node.heard), 1)
+
+    def test_a_call_that_is_shorter_than_a_last_try_still_moves_on(self) -> None:
+        self.set(LAST_TRY=600)
+        client = Client([refusing(self), self.node().endpoint], timeout=60)
+        self.assertEqual(client.lock("a").acquire().token, 7)
+
     @patiently(0.5, 2, 10)
     def test_a_request_that_must_not_be_repeated_is_sent_once(self, timeout: float) -> None:
         cut, other = self.node(lambda _: CUT), self.node()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
+import time
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -68,9 +69,12 @@ class Attempt:
             limit = min(limit, self.pause + TRY_SECONDS_MAX)
         return await self._noted(within(limit, self._admitted(self._ask)))
 
-    async def listen(self, hear: Callable[[dict[str, Any]], None]) -> Answer:
-        """Returns the answer that a stream of events ends with."""
-        return await self._noted(self._admitted(partial(self._listen, hear)))
+    async def listen(self, hear: Callable[[dict[str, Any]], None], sends_until: float) -> Answer:
+        """Returns the answer that a stream of events ends with.
+
+        If the stream is refused before `sends_until`, asks again without one.
+        """
+        return await self._noted(self._admitted(partial(self._listen, hear, sends_until)))
 
     async def run_many(
         self,
@@ -208,14 +212,14 @@ class Attempt:
         by_proxy = status == 429 or status >= 500
         raise Failed(why, foreign=not by_proxy, doubt=by_proxy)
 
-    async def _listen(self, hear: Callable[[dict[str, Any]], None]) -> Answer:
+    async def _listen(self, hear: Callable[[dict[str, Any]], None], sends_until: float) -> Answer:
         connection = await self._connections.connect(self.endpoint, self._in_order)
         try:
             accept = {"Accept": "text/event-stream"}
             sent_at, response = await within(SILENCE, self._send(connection, accept))
             if response.content_type != "text/event-stream":
                 body = await within(SILENCE, self._body(response))
-                if response.status not in (429, 503):
+                if response.status not in (429, 503) or time.monotonic() > sends_until:
                     return self._understood(response.status, body, sent_at)
                 # Streams have bounds of their own. A wait without one is cut after a while and
                 # repeated, because nothing shows that its node lives.

@@ -15,6 +15,7 @@ A certificate that no node accepts ends the call: it would be refused again.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Sequence
@@ -47,6 +48,10 @@ MANY_PAUSE = 60.0
 SHORTEST_WAIT = 0.001
 #: First and longest pause after all nodes failed; half of it is random.
 PAUSE_LEAST, PAUSE_MOST = 0.05, 1.0
+#: A further try of a change needs so many seconds before the deadline, or half of a shorter call.
+LAST_TRY = 0.2
+#: The pause of a try that is too late. The call ends first.
+PAUSE_BEYOND = 3600.0
 
 
 def is_of_one_copy(refused: Refused) -> bool:
@@ -76,11 +81,12 @@ class Nodes:
 
     async def ask(self, request: Request, limit: float) -> Answer:
         """Returns the answer to a request, within so many seconds."""
-        return await self._search(_Search(self, request), limit)
+        return await self._search(_Search(self, request, limit), limit)
 
     async def renew(self, request: Request, limit: float, patience: float) -> Answer:
         """Returns the answer to a renewal. Other calls do not hold it up."""
-        search = _Search(self, request)
+        # Even the latest try may save the lock.
+        search = _Search(self, request, math.inf)
         return await self._search(search, limit, self._room_of_renewals, patience)
 
     async def ask_many(
@@ -117,7 +123,7 @@ class Nodes:
         still has, could take the locks later. So the refusal is made final by a repeat that waits
         for a moment: the cluster remembers that one, and answers all copies alike.
         """
-        search = _Search(self, request)
+        search = _Search(self, request, limit)
         try:
             return await self._search(search, limit)
         except LockHeld as refused:
@@ -186,10 +192,10 @@ class Nodes:
 
         Passes each place in a queue to `hear`.
         """
-        ends, search = time.monotonic() + limit, _Search(self, request)
+        ends, search = time.monotonic() + limit, _Search(self, request, limit)
         while (left := ends - time.monotonic()) > 0:
             attempt = search.next()
-            work = asyncio.ensure_future(attempt.listen(hear))
+            work = asyncio.ensure_future(attempt.listen(hear, search.sends_until))
             work.add_done_callback(_retrieve)
             try:
                 await asyncio.wait({work}, timeout=left)
@@ -229,9 +235,13 @@ class Nodes:
 class _Search:
     """One call on its way through the nodes, and what is known of its outcome."""
 
-    def __init__(self, nodes: Nodes, request: Request) -> None:
+    def __init__(self, nodes: Nodes, request: Request, limit: float) -> None:
         self._nodes = nodes
         self.request = request
+        #: A later try would be cut off, and turn a certain refusal into an unknown outcome.
+        self.sends_until = math.inf
+        if request.changes:
+            self.sends_until = time.monotonic() + limit - min(LAST_TRY, limit / 2)
         self._tries: list[Attempt] = []
         self._endpoints = nodes.in_order()
         self._why = "no node answered"
@@ -244,6 +254,8 @@ class _Search:
         pause = 0.0
         if rounds and place == 0:
             pause = min(PAUSE_LEAST * 2 ** min(rounds, 10), PAUSE_MOST) * random.uniform(0.5, 1)
+        if self._tries and not self._in_doubt and time.monotonic() + pause > self.sends_until:
+            pause = PAUSE_BEYOND
         endpoint = self._endpoints[place]
         self._tries.append(self._nodes.attempt(self.request, endpoint, pause))
         return self._tries[-1]
