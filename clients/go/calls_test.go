@@ -106,6 +106,53 @@ func TestLostAnswerIsAskedForAgainUnderTheSameRequestID(t *testing.T) {
 	}
 }
 
+func TestNoChangeIsSentSoLateThatARefusalBecomesAnUnknownOutcome(t *testing.T) {
+	for name, change := range map[string]func(*Client) error{
+		"lock": func(c *Client) error { _, err := c.Lock(ctx, "a"); return err },
+		"wait": func(c *Client) error { _, err := c.Lock(ctx, "a", Wait(time.Millisecond)); return err },
+		"once": func(c *Client) error { _, err := c.ForceRelease(ctx, "a", Force{All: true, Reason: "r"}); return err },
+	} {
+		t.Run(name, func(t *testing.T) {
+			patiently(t, []float64{1, 4, 15}, func(t testing.TB, timeout time.Duration) {
+				var count atomic.Int32
+				node := newNode(t, func(*received) reply {
+					if count.Add(1) > 1 {
+						return nil
+					}
+					time.Sleep(timeout * 6 / 10)
+					return refuses(problem("no-leader", 503))
+				})
+				client := newClient(t, node.endpoint)
+				client.timeout, client.nodes.lastTry, client.nodes.patience = timeout, timeout, timeout
+				wants(t, change(client), ErrUnreachable, "")
+				if count.Load() != 1 {
+					t.Fatalf("%d requests", count.Load())
+				}
+			})
+		})
+	}
+}
+
+func TestCallThatIsShorterThanALastTryStillMovesOn(t *testing.T) {
+	client := newClient(t, refusing(t), newNode(t, healthy).endpoint)
+	client.nodes.lastTry = 10 * patience
+	mustLock(t, client)
+}
+
+func TestNoTryBeginsAfterItsCall(t *testing.T) {
+	node := newNode(t, healthy)
+	ended, end := context.WithCancel(ctx)
+	end()
+	late := &try{
+		nodes: newClient(t, node.endpoint).nodes, request: newRequest("POST", "/v1/locks/a", "token", nil),
+		endpoint: node.endpoint, pause: time.Second,
+	}
+	late.run(ended, ctx)
+	if late.err == nil || node.connected() > 0 {
+		t.Fatal("the node was asked")
+	}
+}
+
 // A copy of a request that was refused could be carried out later.
 func TestRefusalIsFinalForAllCopies(t *testing.T) {
 	for _, granted := range []bool{true, false} {

@@ -285,6 +285,7 @@ func (h *holding) renewOne(ctx context.Context, one *lease, isFirst bool) error 
 	patience := least(most(h.ttl/patiencePart, patienceLeast), patienceMost)
 	for {
 		request := newRequest("POST", "/v1/leases/"+one.LeaseID+"/renew", "remaining_ms", nil)
+		request.isRenewal = true
 		answer, err := h.client.nodes.ask(ctx, request, patience, nil)
 		if err == nil {
 			return h.extend(one, answer, isFirst)

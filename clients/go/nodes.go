@@ -23,6 +23,10 @@ const (
 	patienceFirst = 3 * time.Second
 	// First and longest pause after all nodes failed; half of it is random.
 	pauseLeast, pauseMost = 50 * time.Millisecond, time.Second
+	// lastTryLeast is what a further try of a change needs before the deadline, or half of a shorter call.
+	lastTryLeast = 200 * time.Millisecond
+	// pauseBeyond is the pause of a try that is too late. The call ends first.
+	pauseBeyond = time.Hour
 )
 
 // longer lets the patience grow with each silent node, to spare a cluster that is merely slow.
@@ -34,8 +38,8 @@ type nodes struct {
 	credentials *credentials
 	// routes are the ways to the endpoints.
 	routes map[string]*route
-	// patience and silence are shorter in tests.
-	patience, silence time.Duration
+	// patience, silence and lastTry differ in tests.
+	patience, silence, lastTry time.Duration
 
 	mutex sync.Mutex
 	// first is the node that is asked first: the last one that gave no reason for doubt.
@@ -53,6 +57,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		routes:      routes,
 		patience:    patienceFirst,
 		silence:     silenceMost,
+		lastTry:     lastTryLeast,
 	}
 }
 
@@ -80,7 +85,10 @@ func (n *nodes) inOrder() []string {
 func (n *nodes) ask(
 	ctx context.Context, request *request, patience time.Duration, late func(*answer),
 ) (*answer, error) {
-	search := newSearch(n, request)
+	search := newSearch(ctx, n, request)
+	// A try that is under way may outlast the call, but none begins after it.
+	call, end := context.WithCancel(ctx)
+	defer end()
 	tries, stop := context.WithCancel(context.Background())
 	results, pending := make(chan *try), 0
 	found, err := func() (*answer, error) {
@@ -88,7 +96,7 @@ func (n *nodes) ask(
 			newest := search.next()
 			pending++
 			go func() {
-				newest.run(tries)
+				newest.run(call, tries)
 				select {
 				case results <- newest:
 				case <-tries.Done():
@@ -153,10 +161,22 @@ type search struct {
 	why         string
 	uncertified string
 	foreign     int
+	// sendsUntil is the last moment for a further try, or zero. A later one would be cut off, and turn
+	// a certain refusal into an unknown outcome.
+	sendsUntil time.Time
 }
 
-func newSearch(nodes *nodes, request *request) *search {
-	return &search{nodes: nodes, request: request, endpoints: nodes.inOrder(), why: "no node answered"}
+func newSearch(ctx context.Context, nodes *nodes, request *request) *search {
+	s := &search{nodes: nodes, request: request, endpoints: nodes.inOrder(), why: "no node answered"}
+	if ends, ok := ctx.Deadline(); ok && request.method != http.MethodGet && !request.isRenewal {
+		s.sendsUntil = ends.Add(-least(nodes.lastTry, time.Until(ends)/2))
+	}
+	return s
+}
+
+// isTooLate says whether a further try after this pause would have too little time.
+func (s *search) isTooLate(pause time.Duration) bool {
+	return !s.sendsUntil.IsZero() && time.Until(s.sendsUntil) < pause
 }
 
 // next returns the next try. After each round of all nodes it begins with a pause.
@@ -169,6 +189,9 @@ func (s *search) next() *try {
 			pause = least(pauseLeast<<uint(round), pauseMost)
 		}
 		next.pause = spread(pause, 0.5)
+	}
+	if len(s.tries) > 0 && !s.isInDoubt() && s.isTooLate(next.pause) {
+		next.pause = pauseBeyond
 	}
 	s.tries = append(s.tries, next)
 	return next
@@ -253,7 +276,7 @@ func (n *nodes) each(ctx context.Context, request *request) ([]*answer, error) {
 	for _, endpoint := range n.settings.endpoints {
 		go func(endpoint string) {
 			one := &try{nodes: n, request: request, endpoint: endpoint}
-			one.run(ctx)
+			one.run(ctx, ctx)
 			results <- one
 		}(endpoint)
 	}

@@ -29,7 +29,7 @@ type place struct {
 // wait returns the answer to a request that stands in a queue. It moves on from nodes that fail or
 // go silent: the place in the queue stays, because the request id does.
 func (n *nodes) wait(ctx context.Context, request *request, onPlace func(place)) (*answer, error) {
-	search, patience := newSearch(n, request), n.patience
+	search, patience := newSearch(ctx, n, request), n.patience
 	// A credential that ends during the wait may be renewed as long as the cluster keeps the place.
 	isQueued, kept := false, time.Duration(0)
 	listening := func(place place) {
@@ -42,7 +42,7 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(place))
 			break
 		}
 		try.note(try.renewing(func() (*answer, error) {
-			return try.listen(ctx, least(patience, n.silence), listening)
+			return try.listen(ctx, search, least(patience, n.silence), listening)
 		}))
 		if isOfCredentials(try.err) && (isQueued || isOfOneCopy(try.err)) {
 			// It waited, even if its place was not reported yet.
@@ -66,7 +66,9 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(place))
 
 // listen follows the events of one node until the last one, which is the answer. The node has to
 // begin its answer within a first time, because the next node may know more.
-func (t *try) listen(ctx context.Context, first time.Duration, onPlace func(place)) (*answer, error) {
+func (t *try) listen(
+	ctx context.Context, search *search, first time.Duration, onPlace func(place),
+) (*answer, error) {
 	streaming, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watchdog := time.AfterFunc(first, cancel)
@@ -79,7 +81,8 @@ func (t *try) listen(ctx context.Context, first time.Duration, onPlace func(plac
 	watchdog.Reset(t.nodes.silence)
 	kind, _, _ := mime.ParseMediaType(response.Header.Get("Content-Type"))
 	if kind != "text/event-stream" {
-		if response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable {
+		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
+		if isBusy && !search.isTooLate(0) {
 			// Streams have bounds of their own. A plain request waits as well, but a node that hangs
 			// looks the same: the next one is asked after a while, which keeps the place.
 			limited, cancel := context.WithTimeout(ctx, t.nodes.silence)

@@ -37,6 +37,8 @@ type request struct {
 	body    []byte
 	// once says that a second time could have a second effect.
 	once bool
+	// isRenewal says that even the latest try may save a lock.
+	isRenewal bool
 	// sends counts how often the request was sent, to all nodes together.
 	sends atomic.Int32
 }
@@ -99,9 +101,9 @@ type try struct {
 	err    error
 }
 
-// run asks the node, and keeps what it answers.
-func (t *try) run(ctx context.Context) {
-	if !sleep(ctx, t.pause) {
+// run asks the node, and keeps what it answers. It does not begin once the call has ended.
+func (t *try) run(call, ctx context.Context) {
+	if !sleep(call, t.pause) {
 		t.err = &failed{why: t.endpoint + ": not asked in time", isSure: true}
 		return
 	}
