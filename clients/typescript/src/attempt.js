@@ -34,6 +34,8 @@ export const pace = {
   attempt: 12_000,
   /** A node writes to a stream at least every 10 s. One that is silent for longer hangs. */
   silence: 12_000,
+  /** What a further try of a change needs before the deadline, or half of a shorter call. */
+  lastTry: 200,
 };
 
 /** A try that brought no answer. */
@@ -113,9 +115,10 @@ export class Attempt {
    * Waits for the last event of a stream.
    * @param {(event: any) => void} hear Gets each place in a queue.
    * @param {number} first Milliseconds until the node has to say something.
+   * @param {number} sendsUntil If the stream is refused before then, asks again without one.
    */
-  listen(hear, first) {
-    this.ended = this.#run(() => this.#listen(hear, first));
+  listen(hear, first, sendsUntil) {
+    this.ended = this.#run(() => this.#listen(hear, first, sendsUntil));
     return this;
   }
 
@@ -222,9 +225,10 @@ export class Attempt {
   /**
    * @param {(event: any) => void} hear
    * @param {number} first
+   * @param {number} sendsUntil
    * @returns {Promise<Answer>}
    */
-  async #listen(hear, first) {
+  async #listen(hear, first, sendsUntil) {
     let silent = this.#endAfter(first, "no answer in time");
     const alive = () => {
       clearTimeout(silent);
@@ -233,7 +237,8 @@ export class Attempt {
     const { response, sentAt } = await this.#send("text/event-stream");
     if (!response.headers["content-type"]?.startsWith("text/event-stream")) {
       const body = await readAll(response);
-      if (response.statusCode !== 429 && response.statusCode !== 503) {
+      const isBusy = response.statusCode === 429 || response.statusCode === 503;
+      if (!isBusy || performance.now() > sendsUntil) {
         return this.#understood(response, body, sentAt);
       }
       // Streams have bounds of their own. A wait without one is cut after a while and repeated,

@@ -38,6 +38,8 @@ const MANY_PAUSE = 60_000;
 /** First and longest pause in milliseconds after all nodes failed; half of it is random. */
 const PAUSE_LEAST = 50;
 const PAUSE_MOST = 1_000;
+/** The pause of a try that is too late. The call ends first. */
+const PAUSE_BEYOND = 3_600_000;
 
 /** The nodes that the settings name, and the connections to them. */
 export class Nodes {
@@ -87,11 +89,12 @@ export class Nodes {
   /**
    * @param {Request} request
    * @param {number} ends
-   * @param {{ patience?: number, isBackground?: boolean, tally?: { sends: number } }} how
+   * @param {NonNullable<Parameters<Nodes["ask"]>[2]>} how
    * @returns {Promise<Result>}
    */
-  async #ask(request, ends, { patience = pace.patience, isBackground = false, tally }) {
-    const search = new Search(this, request, isBackground);
+  async #ask(request, ends, { patience = pace.patience, isBackground = false, isRenewal, tally }) {
+    // Even the latest try of a renewal may save the lock.
+    const search = new Search(this, request, isBackground, isRenewal ? Infinity : ends);
     /** @type {Set<Attempt>} */
     const running = new Set();
     try {
@@ -172,10 +175,11 @@ export class Nodes {
    */
   async follow(request, limit, hear, signal) {
     const ends = performance.now() + limit;
-    const search = new Search(this, request, false);
+    const search = new Search(this, request, false, ends);
     let patience = pace.patience;
     for (let left = limit; left > 0; left = ends - performance.now()) {
-      const attempt = search.next().listen(hear, Math.min(patience, pace.silence));
+      const first = Math.min(patience, pace.silence);
+      const attempt = search.next().listen(hear, first, search.sendsUntil);
       const stop = () => attempt.cancel();
       signal.addEventListener("abort", stop, { once: true });
       const ended = await firstOf(new Set([attempt]), left, false);
@@ -284,8 +288,9 @@ class Search {
    * @param {Nodes} nodes
    * @param {Request} request
    * @param {boolean} isBackground
+   * @param {number} ends
    */
-  constructor(nodes, request, isBackground) {
+  constructor(nodes, request, isBackground, ends) {
     this.#nodes = nodes;
     this.#request = request;
     this.#isBackground = isBackground;
@@ -293,6 +298,9 @@ class Search {
     this.#firstSentAt = clock.now();
     this.#uncertified = "";
     this.#foreign = 0;
+    const lastTry = Math.min(pace.lastTry, (ends - performance.now()) / 2);
+    /** A later try would be cut off, and turn a certain refusal into an unknown outcome. */
+    this.sendsUntil = request.method === "GET" ? Infinity : ends - lastTry;
   }
 
   /** Returns the next try. After each round of all nodes it begins with a pause. */
@@ -303,7 +311,11 @@ class Search {
       this.#attempts.length % count,
     ];
     const longest = Math.min(PAUSE_LEAST * 2 ** Math.min(round, 10), PAUSE_MOST);
-    const pause = round > 0 && place === 0 ? longest * (0.5 + Math.random() / 2) : 0;
+    let pause = round > 0 && place === 0 ? longest * (0.5 + Math.random() / 2) : 0;
+    const isTooLate = performance.now() + pause > this.sendsUntil;
+    if (isTooLate && this.#attempts.length > 0 && !this.#inDoubt) {
+      pause = PAUSE_BEYOND;
+    }
     const endpoint = /** @type {Endpoint} */ (this.#endpoints[place]);
     const attempt = this.#nodes.attempt(this.#request, endpoint, pause, this.#isBackground);
     this.#attempts.push(attempt);

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import {
   Client,
@@ -84,6 +85,33 @@ test("a refusal that cannot be made final leaves the outcome unknown", async (t)
     const client = new Client({ endpoints: [torn.endpoint, good.endpoint], timeout });
     await assert.rejects(client.acquire("a"), UnknownOutcome);
   });
+});
+
+test("no change is sent so late that a refusal becomes an unknown outcome", async (t) => {
+  const changes = [
+    (client) => client.acquire("a"),
+    (client) => client.acquire("a", { wait: 0.001 }),
+    (client) => client.holder("b").release(),
+  ];
+  for (const change of changes) {
+    await patiently([1_000, 4_000, 15_000], async (span) => {
+      hurry(t, { lastTry: span, patience: span });
+      const node = await start(t, async () => {
+        node.answer = () => HANG;
+        await sleep(span * 0.6);
+        return problem("no-leader", 503);
+      });
+      const client = new Client({ endpoints: node.endpoint, timeout: span / 1_000 });
+      await assert.rejects(change(client), Unreachable);
+      assert.equal(node.heard.length, 1);
+    });
+  }
+});
+
+test("a call that is shorter than a last try still moves on", async (t) => {
+  hurry(t, { lastTry: 600_000 });
+  const endpoints = [await refusing(t), (await start(t)).endpoint];
+  assert.equal((await new Client({ endpoints, timeout: 60 }).acquire("a")).token, 7);
 });
 
 test("a refusal of one copy says nothing of another", async (t) => {
