@@ -8,8 +8,8 @@
 //!  follower A 1  2  3  4  5  6  7  8     answers first, and makes the majority with the leader
 //!  follower B 1        2-4      5-7      answered when the entry was committed already: a spare
 //! ```
-//! No node chooses the spare. If A or the disk of the leader stalls, the next answer of B commits something, and B gets each
-//! entry at once again.
+//! No node chooses the spare. If commits stop, because A stalls, B gets its entries early. Its answer then commits
+//! something, and B gets each entry at once again.
 
 use std::time::Duration;
 
@@ -24,9 +24,13 @@ use crate::clock;
 /// entry carries the index for free. Only watchers and readers of old state at the follower wait for it.
 const COMMIT_NEWS_PAUSE: Duration = Duration::from_millis(10);
 
-/// Shortest time between two appends to a spare follower. It bounds the delay of a commit when another follower stalls.
-/// Entries that are further apart go to all followers at once.
-const SPARE_APART: Duration = Duration::from_millis(3);
+/// Time between two appends to a spare follower while entries are committed without it. Entries that are further apart
+/// go to all followers at once.
+const SPARE_APART: Duration = Duration::from_millis(10);
+
+/// How long an entry may stay uncommitted before the spare follower is needed. The leader checks this often, so the stall of
+/// another follower delays one commit by twice as long at most.
+const STALLED_AFTER: Duration = Duration::from_millis(3);
 
 /// The pace of one stream of appends. Before its first request it waits for nothing.
 pub(super) struct Pace {
@@ -68,15 +72,22 @@ impl Pace {
     pub(super) async fn due(&mut self, is_answered: bool) {
         // A stream that only probes ends after its first request, and openraft waits for that end.
         let Some(LastSent { index, at, is_first: false }) = self.sent else { return };
-        if self.is_spare && clock::timer_now() < at + SPARE_APART {
-            sleep_until(at + SPARE_APART).await;
-        }
+        self.rest_while_spare(at + SPARE_APART).await;
         let grown = self.log.wait_for(|newest| newest.last.is_some_and(|last| last.index > index));
         // An error means that the log is gone.
         if is_answered {
             let _ = timeout_at(at + COMMIT_NEWS_PAUSE, grown).await;
         } else {
             let _ = grown.await;
+        }
+    }
+
+    /// Waits until that time, unless the follower is needed before.
+    async fn rest_while_spare(&mut self, until: Instant) {
+        while self.is_spare && clock::timer_now() < until {
+            let last = self.log.borrow().last;
+            sleep_until(until.min(clock::timer_now() + STALLED_AFTER)).await;
+            self.is_spare = self.log.borrow().committed >= last;
         }
     }
 }
@@ -99,7 +110,7 @@ mod tests {
         let (log, newest) = watch::channel(Newest::default());
         let mut pace = Pace::new(newest);
         pace.sent(Some(entry(1)));
-        let answers = [(2, 1, Duration::ZERO), (3, 3, SPARE_APART), (4, 3, Duration::ZERO)];
+        let answers = [(2, 1, Duration::ZERO), (3, 4, SPARE_APART), (4, 3, Duration::ZERO)];
         for (index, committed, waited) in answers {
             let began = clock::timer_now();
             pace.sent(Some(entry(index)));
@@ -111,5 +122,25 @@ mod tests {
             pace.due(true).await;
             assert_eq!(clock::timer_now() - began, waited, "after entry {index}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spare_follower_gets_its_entries_early_once_commits_stop() {
+        let newest = |last, committed| Newest {
+            vote: None,
+            last: Some(entry(last)),
+            committed: Some(entry(committed)),
+        };
+        let (log, watched) = watch::channel(newest(2, 2));
+        let mut pace = Pace::new(watched);
+        pace.sent(Some(entry(1)));
+        pace.sent(Some(entry(2)));
+        pace.stored(Some(entry(1)), Some(entry(2)));
+        let began = clock::timer_now();
+        // The worst case: the entry comes just after a check.
+        tokio::join!(biased; pace.due(true), async {
+            log.send_replace(newest(3, 2));
+        });
+        assert_eq!(clock::timer_now() - began, 2 * STALLED_AFTER);
     }
 }
