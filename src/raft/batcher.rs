@@ -37,7 +37,7 @@ use crate::transport::levels;
 /// travel.
 const ENTRIES_IN_FLIGHT_MAX: usize = 3;
 
-/// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 400
+/// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 500
 /// us of CPU over all nodes, whatever it carries, so small ones would cost more than the overlap
 /// gains.
 const FURTHER_ENTRY_COMMANDS_MIN: usize = 32;
@@ -466,8 +466,13 @@ impl Flight {
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        lock(&self.batcher.inbox).in_flight -= 1;
-        self.batcher.wake.notify_one();
+        let mut inbox = lock(&self.batcher.inbox);
+        inbox.in_flight -= 1;
+        let is_awaited = !inbox.items.is_empty();
+        drop(inbox);
+        if is_awaited {
+            self.batcher.wake.notify_one();
+        }
     }
 }
 

@@ -22,6 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use oarlock_core::command::{Acquire, Command};
 use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
@@ -174,18 +176,20 @@ impl RaftReplicator {
     }
 
     async fn run_all(self: Arc<Self>) {
-        tokio::select! {
-            () = Arc::clone(&self.batcher).run(self.raft.clone()) => {}
-            () = self.follow_leadership() => {}
-            () = self.stand_in_turn() => {}
-            () = self.beat() => {}
-            () = self.finish_changes() => {}
-            () = self.look_around() => {}
-            () = self.keep_comparing() => {}
-            () = self.log_leaders() => {}
-            () = self.record_starts() => {}
-            () = self.report_disk() => {}
-        }
+        let parts = [
+            Arc::clone(&self.batcher).run(self.raft.clone()).boxed(),
+            self.follow_leadership().boxed(),
+            self.stand_in_turn().boxed(),
+            self.beat().boxed(),
+            self.finish_changes().boxed(),
+            self.look_around().boxed(),
+            self.keep_comparing().boxed(),
+            self.log_leaders().boxed(),
+            self.record_starts().boxed(),
+            self.report_disk().boxed(),
+        ];
+        // Polls only the part that was woken. `select!` would poll all of them for each entry.
+        FuturesUnordered::from_iter(parts).next().await;
         self.log_end();
         self.batcher.end();
         self.leadership.send_modify(|known| {
