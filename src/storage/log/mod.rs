@@ -48,14 +48,15 @@ const SEGMENT_BYTES_MIN: u64 = 512;
 pub struct LogOptions {
     /// Size of one segment. Larger ones roll less often and hold purged entries longer.
     pub segment_bytes: u64,
-    /// Memory for recent entries, which are kept decoded. 8 MiB hold half a second at full load. A follower
-    /// that lags further is served from the files.
+    /// Memory for recent entries, which are kept decoded. 512 KiB hold 30 ms at full load; a follower that lags further
+    /// is served from the files. With 8 MiB, new entries get memory that has left the caches of the processor, and a node
+    /// needs a tenth more CPU.
     pub cache_bytes: usize,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { segment_bytes: 16 * 1024 * 1024, cache_bytes: 8 * 1024 * 1024 }
+        Self { segment_bytes: 16 * 1024 * 1024, cache_bytes: 512 * 1024 }
     }
 }
 
