@@ -52,7 +52,7 @@ impl<T> Chunks<T> {
             if self.kept.is_empty() {
                 self.first = 0;
             }
-            self.kept.push_back(Vec::new());
+            self.kept.push_back(Vec::with_capacity(size));
         }
         let number = self.first.saturating_add(count(self.kept.len()).saturating_sub(1));
         let mut offset = 0;

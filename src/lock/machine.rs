@@ -167,6 +167,7 @@ impl Machine {
         }
         let level = entry.level;
         let mut step = ApplyStep::new(level, entry.wall_ms);
+        step.events.reserve_exact(entry.commands.len());
         let mut outcomes = Vec::with_capacity(entry.commands.len());
         for (at, command) in &entry.commands {
             if level >= LEVEL_OF_BOUNDED_STEPS {

@@ -58,6 +58,9 @@ pub fn invalid(why: impl Into<String>) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, why.into())
 }
 
+/// Room in a new buffer for a message or a log entry. Those with one command fit, and need no copy into a larger one.
+pub const USUAL_BYTES: usize = 256;
+
 /// Encodes a value of our own types; these always encode.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::new();

@@ -234,7 +234,7 @@ impl Visitor<'_> for BytesVisitor {
 
 /// Encodes a message as a whole frame.
 pub(super) fn frame<T: Serialize>(kind: u8, id: u64, message: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(codec::USUAL_BYTES);
     codec::frame(kind, 0, &mut bytes, |out| {
         out.extend_from_slice(&id.to_le_bytes());
         codec::encode_into(message, out);

@@ -62,7 +62,9 @@ impl RecentEvents {
     }
 
     /// Adds the events of one log entry.
-    pub(crate) fn push(&self, events: Vec<Event>) {
+    pub(crate) fn push(&self, mut events: Vec<Event>) {
+        // The ring bounds events, not the room for them.
+        events.shrink_to_fit();
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
         let first = first.revision.0;
         let next = last.revision.0.saturating_add(1);
@@ -158,6 +160,15 @@ mod tests {
         assert!(matches!(recent.read(22), FoundEvents::Gap { oldest: 31 }));
         recent.skip_to(5);
         assert_eq!(recent.range(), (31, 31));
+    }
+
+    #[test]
+    fn the_ring_keeps_no_room_for_commands_that_had_no_event() {
+        let recent = RecentEvents::new(0, 10);
+        let mut few = events(1..=2);
+        few.reserve(1_000);
+        recent.push(few);
+        assert!(matches!(recent.read(1), FoundEvents::Events(batch) if batch.capacity() == 2));
     }
 
     #[test]

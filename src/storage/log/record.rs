@@ -64,7 +64,9 @@ impl LogRecord {
     }
 
     pub(super) fn entry(entry: &LogEntry) -> Self {
-        Self::of(KIND_ENTRY, entry, Effect::Entry(entry.log_id))
+        let mut body = Vec::with_capacity(codec::USUAL_BYTES);
+        codec::encode_into(entry, &mut body);
+        Self { kind: KIND_ENTRY, body, effect: Effect::Entry(entry.log_id), ticket: 0 }
     }
 
     pub(super) fn vote(vote: Vote) -> Self {
