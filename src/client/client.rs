@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use tokio::sync::watch;
@@ -62,8 +62,14 @@ pub struct Client {
 
 /// A fresh request id. A program that gives its acquire one can repeat it after an unknown outcome, also
 /// from another process.
+///
+/// It is a UUID of version 7: the time, then 74 random bits. Nodes keep the ids of a minute in order, and find those
+/// that begin with the time much sooner.
 pub fn request_id() -> String {
-    uuid::Uuid::new_v4().to_string()
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut bytes = uuid::Uuid::new_v4().into_bytes();
+    bytes[..6].copy_from_slice(&ms(since_epoch).to_be_bytes()[2..]);
+    uuid::Builder::from_bytes(bytes).with_version(uuid::Version::SortRand).into_uuid().to_string()
 }
 
 impl Client {
@@ -103,5 +109,22 @@ impl IdFrom {
             Self::Call => Trust::of_grant(sent_at, lease),
             Self::Program => Trust::of_repeat(sent_at, lease),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::{Uuid, Variant};
+
+    use super::*;
+
+    #[test]
+    fn a_request_id_is_a_uuid_that_begins_with_the_time() {
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
+        let before = now();
+        let id = Uuid::parse_str(&request_id()).expect("a UUID");
+        assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
+        let (seconds, _) = id.get_timestamp().expect("a time").to_unix();
+        assert!((before..=now()).contains(&seconds), "{id}");
     }
 }
