@@ -77,12 +77,12 @@ impl Sent {
         self.any.store(true, Relaxed);
     }
 
-    /// An idle connection broke with the request, and the try goes on over a new one.
+    /// The outcome of the request is open, and the try goes on with another copy.
     pub(crate) fn lose(&self) {
         self.lost.store(self.any(), Relaxed);
     }
 
-    /// Whether the request may have an effect although a later connection brought none.
+    /// Whether the request may have an effect although a later copy had none.
     pub(crate) fn was_lost(&self) -> bool {
         self.lost.load(Relaxed)
     }

@@ -251,6 +251,10 @@ impl Client {
             self.nodes.keep(turn.node, connection);
             return useful(answer).map(Begun::Over);
         }
+        // A proxy may have passed the request on.
+        if matches!(useful(answer), Err(Lost::InDoubt(_))) {
+            turn.sent.lose();
+        }
         self.ask(call, turn).await.map(Begun::Over)
     }
 }

@@ -397,6 +397,21 @@ async fn a_wait_is_granted_by_a_node_that_answers_in_json_or_has_no_room_for_str
 }
 
 #[tokio::test]
+async fn a_stream_that_a_proxy_may_have_passed_on_leaves_the_outcome_unknown() {
+    let no_leader =
+        r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
+    let proxy = Node::start(move |request| {
+        let is_stream = request.contains("accept: text/event-stream");
+        Reply::Json(503, if is_stream { "no server" } else { no_leader })
+    });
+    let endpoints = vec![proxy.await.address];
+    let deadline = Duration::from_secs(2);
+    let client = Client::new(Options { endpoints, deadline, ..Options::default() });
+    let unsure = client.acquire("a", request(1)).await;
+    assert!(matches!(unsure, Err(ClientError::Unknown(_))), "{unsure:?}");
+}
+
+#[tokio::test]
 async fn a_refused_wait_is_an_ordinary_refusal() {
     let refused = || Reply::Events(vec![(Duration::ZERO, event("refused", NO))]);
     let node = Node::start(move |_| refused()).await;
