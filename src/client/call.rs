@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, STAGGER};
 use crate::connection::{Answer, HttpConnection, Lost, Purpose, Sent, request, whole};
-use crate::error::{ClientError, OVERLOADED, refusal};
+use crate::error::{ClientError, NOT_UPGRADED, OVERLOADED, refusal};
 use crate::nodes::Nodes;
 use crate::race::{Pace, Pauses, TryReport, Turn, after, race, silent_since};
 use crate::shared::{SharedConnection, takes};
@@ -296,10 +296,11 @@ pub(crate) fn useful(answer: Answer) -> Result<Answer, Lost> {
     match serde_json::from_slice::<Problem>(&body) {
         Ok(_) if !(502..=504).contains(&status.as_u16()) => Ok((status, body)),
         Ok(problem) if problem.outcome == Fate::Unknown => Err(Lost::InDoubt(problem.detail)),
-        Ok(problem) if matches!(problem.kind.as_str(), "overloaded" | "not-upgraded") => {
-            Err(Lost::NotDone(format!("{OVERLOADED}{}", problem.detail)))
-        }
-        Ok(problem) => Err(Lost::NotDone(problem.detail)),
+        Ok(Problem { kind, detail, .. }) => Err(Lost::NotDone(match kind.as_str() {
+            "overloaded" => format!("{OVERLOADED}{detail}"),
+            "not-upgraded" => format!("{NOT_UPGRADED}{detail}"),
+            _ => detail,
+        })),
         // A proxy may have passed the request on.
         Err(_) => Err(Lost::InDoubt(format!("status {status}"))),
     }

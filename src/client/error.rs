@@ -9,8 +9,10 @@ use crate::wire::{Fate, Problem, ProblemExtensions};
 /// The type of the problem that a client makes itself when no node accepts its certificate.
 const CERTIFICATE_REFUSED: &str = "certificate-refused";
 
-/// Begins the reason of a node that answered `overloaded` or `not-upgraded`, in [`ClientError::Unreachable`].
+/// Begins the reason of a node that answered `overloaded`, in [`ClientError::Unreachable`].
 pub(crate) const OVERLOADED: &str = "refused for now: ";
+/// Begins the reason of a node that answered `not-upgraded`, in [`ClientError::Unreachable`].
+pub(crate) const NOT_UPGRADED: &str = "refused until all nodes are upgraded: ";
 
 /// Why a call brought no result.
 #[derive(Debug, Clone)]
@@ -34,10 +36,14 @@ impl ClientError {
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
     }
 
-    /// Whether a node was reached, and refused the call until the deadline because it or the cluster is at a limit, or not
-    /// upgraded yet.
+    /// Whether a node was reached, and refused the call until the deadline because it or the cluster is at a limit.
     pub fn is_overloaded(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why.contains(OVERLOADED))
+    }
+
+    /// Whether a node was reached, and refused the call until the deadline because not every member knows its feature.
+    pub fn is_not_upgraded(&self) -> bool {
+        matches!(self, Self::Unreachable(why) if why.contains(NOT_UPGRADED))
     }
 
     /// Whether no repetition can succeed with the certificate that this client has.
@@ -50,7 +56,9 @@ impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused(problem) => f.write_str(&problem.detail),
-            Self::Unreachable(why) if self.is_overloaded() => f.write_str(why),
+            Self::Unreachable(why) if self.is_overloaded() || self.is_not_upgraded() => {
+                f.write_str(why)
+            }
             Self::Unreachable(why) => write!(f, "no node could answer in time: {why}"),
             Self::Unknown(why) => write!(f, "the outcome is unknown: {why}"),
             Self::Insecure(why) => f.write_str(why),

@@ -127,6 +127,13 @@ async fn a_node_at_a_limit_is_not_taken_for_a_lost_network() {
 }
 
 #[tokio::test]
+async fn a_cluster_that_is_not_upgraded_is_taken_neither_for_a_busy_nor_for_a_lost_one() {
+    let (_, text) = printed(&problem("not-upgraded", 503), &["list", "--timeout", "2s"]).await;
+    assert!(text.contains(SENTENCE) && text.contains("nodes are upgraded"), "{text}");
+    assert!(!text.contains("try again later") && !text.contains("--endpoint"), "{text}");
+}
+
+#[tokio::test]
 async fn inspect_shows_the_reason_of_a_held_lock_if_it_is_frozen() {
     let mut lock = json!({
         "lock": "prod/web", "held": true, "holders": [holder()], "holder_count": 1, "waiters": [],

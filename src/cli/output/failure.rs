@@ -173,6 +173,9 @@ impl From<AcquireError> for Failure {
                 let failure = Self::exit(refusal::exit_code(&problem), text);
                 Self { problem: Some(problem), extensions, ..failure }
             }
+            ClientError::Unreachable(_) if error.is_not_upgraded() => {
+                Self::unreachable(format!("{error}; nothing was done"))
+            }
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; nothing was done: try again later, and see `oarlock doctor`"
             )),
