@@ -94,8 +94,9 @@ pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
 /// Asks for a copy, and waits until a node has written it. Without a majority no node knows whether its state is complete.
 async fn ask(target: &Target) -> Result<Copy, Failure> {
     let mut progress = Progress::begin();
+    let mut reported = None;
     let observe = |address: &str, rows: u64| {
-        progress.report(|| format!("waiting for {address} to write its state: {rows} rows left"));
+        progress.report(|| waiting(address, rows, reported.replace(rows)));
     };
     target.client().backup_observed(observe).await.map_err(|error| {
         let failure = Failure::from(error);
@@ -109,6 +110,17 @@ async fn ask(target: &Target) -> Result<Copy, Failure> {
         );
         failure.saying(text)
     })
+}
+
+/// What a wait for a node says. A node without a leader reports rows as well, but writes none.
+fn waiting(address: &str, rows: u64, rows_before: Option<u64>) -> String {
+    match rows_before {
+        None => format!("waiting for {address}"),
+        Some(before) if before == rows => {
+            format!("waiting for {address}, which makes no progress: see `oarlock status`")
+        }
+        Some(_) => format!("waiting for {address} to write its state: {rows} rows left"),
+    }
 }
 
 /// The file gets its name once it is durable and verified. Only its owner may read it: it holds lease ids.
@@ -164,5 +176,17 @@ impl Progress {
             self.reported_at = Instant::now();
             note(&text());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_count_as_progress_only_while_their_number_changes() {
+        assert_eq!(waiting("a:1", 7, None), "waiting for a:1");
+        assert!(waiting("a:1", 7, Some(7)).contains("no progress"));
+        assert!(waiting("a:1", 5, Some(7)).ends_with("5 rows left"));
     }
 }
