@@ -52,6 +52,7 @@ from oarlock._http import Connection
 
 PLACE = {"lock": "a", "lease_id": "2e" * 16, "position": 1}
 HELD = problem("lock-held", 409, lock="a", holders=[{"owner": "b"}], why={"text": "held by b"})
+BY_PROXY = Reply(503, "no streams", "text/plain")
 
 
 def healthy(heard: Heard) -> Reply:
@@ -668,6 +669,43 @@ class Waiting(WithNodes):
         self.assertEqual((len(waits), len({wait["request_id"] for wait in waits})), (4, 1))
         node.answer = lambda _: problem("quota-exceeded", 429)
         with self.assertRaises(Refused):
+            Client(node.endpoint).lock("a", wait=60).acquire()
+
+    def refuses_a_stream(self, refusal: Reply, later: Reply) -> Node:
+        """A node that refuses the first stream, and has one answer to all later waits."""
+        replies = iter([refusal])
+
+        def answer(heard: Heard) -> Reply:
+            if "wait_ms" in heard.body:
+                return next(replies, later)
+            return HELD if heard.path == "/v1/locks/a" else healthy(heard)
+
+        return self.node(answer)
+
+    def test_a_refused_stream_may_leave_the_outcome_open(self) -> None:
+        for refusal, error in (
+            (problem("timeout", 503, "unknown"), UnknownOutcome),
+            (problem("quota-exceeded", 429, "unknown"), UnknownOutcome),
+            (BY_PROXY, UnknownOutcome),
+            (problem("no-leader", 503), Refused),
+        ):
+            node = self.refuses_a_stream(refusal, problem("quota-exceeded", 429))
+            with self.subTest(refusal), self.assertRaises(error):
+                Client(node.endpoint).lock("a", wait=60).acquire()
+
+    @patiently(0.5, 4, 15)
+    def test_the_doubt_of_a_refused_stream_lasts_until_the_deadline(self, timeout: float) -> None:
+        node = self.refuses_a_stream(BY_PROXY, problem("no-leader", 503))
+        with self.assertRaises(UnknownOutcome):
+            Client(node.endpoint, timeout=timeout).lock("a", wait=0.001).acquire()
+
+    def test_a_grant_or_a_final_refusal_ends_the_doubt_of_a_refused_stream(self) -> None:
+        node = self.refuses_a_stream(BY_PROXY, Reply(200, lease()))
+        self.assertEqual(Client(node.endpoint).lock("a", wait=60).acquire().token, 7)
+        last = node.asked("POST", "/locks/")[-1]
+        self.assertNotEqual(last.headers.get("accept"), "text/event-stream")
+        node = self.refuses_a_stream(BY_PROXY, problem("wait-timeout", 409, lock="a"))
+        with self.assertRaises(WaitTimeout):
             Client(node.endpoint).lock("a", wait=60).acquire()
 
     def test_a_place_that_was_lost_is_taken_anew(self) -> None:

@@ -54,14 +54,21 @@ class Attempt:
         self._request = request
         self.endpoint = endpoint
         self.pause = pause
-        #: Whether the request was sent, and nothing says that it was not carried out.
-        self.in_doubt = False
+        #: Whether the request was sent, and nothing says that its last copy was not carried out.
+        self._last_in_doubt = False
+        #: Whether a refused stream left the outcome open. The plain request is another copy.
+        self._stream_in_doubt = False
         #: Whether the request was sent, whatever became of it.
         self.is_sent = False
         #: Whether the node answered, whatever it said.
         self.is_heard = False
         #: Where the request goes, once that is known.
         self.address = ""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the request may have been carried out without an answer."""
+        return self._last_in_doubt or self._stream_in_doubt
 
     async def run(self, limit: float) -> Answer:
         """Returns the answer of the node."""
@@ -122,7 +129,7 @@ class Attempt:
                 may_help = is_refusal or is_broken
                 if not may_help or not await access.has_changed(used) or not is_refusal:
                     raise
-                if isinstance(error, Refused) and error.problem.get("outcome") == "unknown":
+                if _is_unsure(error):
                     # The token ended during the wait. The place in the queue goes on.
                     raise Failed(f"{self.endpoint}: {error}") from error
 
@@ -130,7 +137,7 @@ class Attempt:
         try:
             answer = await work
         except Failed as failed:
-            self.in_doubt = self.in_doubt and failed.doubt
+            self._last_in_doubt = self._last_in_doubt and failed.doubt
             self._avoid(self)
             raise
         except Late:
@@ -138,9 +145,9 @@ class Attempt:
             raise Failed(f"{self.endpoint}: no answer in time") from None
         except OarlockError as error:
             # A token may be revoked during a wait.
-            self.in_doubt = isinstance(error, Refused) and error.problem.get("outcome") == "unknown"
+            self._last_in_doubt = _is_unsure(error)
             raise
-        self.in_doubt = False
+        self._last_in_doubt = False
         return answer
 
     def _in_order(self, found: Found) -> Found:
@@ -172,7 +179,7 @@ class Attempt:
         # The first address of a name may have refused.
         self.address = connection.address
         headers = {**self._connections.headers(self.endpoint), **headers}
-        sent_at, self.is_sent, self.in_doubt = _clock.now(), True, True
+        sent_at, self.is_sent, self._last_in_doubt = _clock.now(), True, True
         try:
             await connection.send(request.method, request.path, headers, request.encoded())
             response = await connection.receive()
@@ -219,8 +226,13 @@ class Attempt:
             sent_at, response = await within(SILENCE, self._send(connection, accept))
             if response.content_type != "text/event-stream":
                 body = await within(SILENCE, self._body(response))
-                if response.status not in (429, 503) or time.monotonic() > sends_until:
+                try:
                     return self._understood(response.status, body, sent_at)
+                except (Failed, OarlockError) as error:
+                    if response.status not in (429, 503) or time.monotonic() > sends_until:
+                        raise
+                    is_open = error.doubt if isinstance(error, Failed) else _is_unsure(error)
+                    self._stream_in_doubt |= is_open
                 # Streams have bounds of their own. A wait without one is cut after a while and
                 # repeated, because nothing shows that its node lives.
                 return await within(SILENCE, self._ask())
@@ -237,6 +249,11 @@ class Attempt:
             raise Failed(f"{self.endpoint}: {error}") from error
         finally:
             connection.abort()
+
+
+def _is_unsure(error: Exception) -> bool:
+    """Whether it is a refusal that leaves the outcome open."""
+    return isinstance(error, Refused) and error.problem.get("outcome") == "unknown"
 
 
 def _is_about_access(error: Refused | Failed) -> bool:
