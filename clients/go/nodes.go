@@ -164,6 +164,9 @@ type search struct {
 	// sendsUntil is the last moment for a further try, or zero. A later one would be cut off, and turn
 	// a certain refusal into an unknown outcome.
 	sendsUntil time.Time
+	// isStreamInDoubt says that a refused stream left the outcome open. The plain request of the same
+	// try is another copy.
+	isStreamInDoubt bool
 }
 
 func newSearch(ctx context.Context, nodes *nodes, request *request) *search {
@@ -250,7 +253,7 @@ func (s *search) isInDoubt() bool {
 			return true
 		}
 	}
-	return false
+	return s.isStreamInDoubt
 }
 
 // failure returns the error for a call that no node answered.

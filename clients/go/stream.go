@@ -81,15 +81,17 @@ func (t *try) listen(
 	watchdog.Reset(t.nodes.silence)
 	kind, _, _ := mime.ParseMediaType(response.Header.Get("Content-Type"))
 	if kind != "text/event-stream" {
+		answer, err := t.whole(response)
 		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
 		if isBusy && !search.isTooLate(0) {
+			search.isStreamInDoubt = search.isStreamInDoubt || leavesOpen(err)
 			// Streams have bounds of their own. A plain request waits as well, but a node that hangs
 			// looks the same: the next one is asked after a while, which keeps the place.
 			limited, cancel := context.WithTimeout(ctx, t.nodes.silence)
 			defer cancel()
 			return t.ask(limited)
 		}
-		return t.whole(response)
+		return answer, err
 	}
 	lines := bufio.NewScanner(&activityReader{response.Body, func() { watchdog.Reset(t.nodes.silence) }})
 	lines.Buffer(nil, answerMost)

@@ -128,19 +128,23 @@ func (t *try) renewing(ask func() (*answer, error)) (*answer, error) {
 
 func (t *try) note(answer *answer, err error) {
 	t.answer, t.err = answer, err
-	var failure *failed
-	var refused *Refused
-	switch {
-	case errors.As(err, &refused) && refused.Outcome == "unknown":
-		// As of a token that was revoked during a wait.
-	case !errors.As(err, &failure):
+	if !leavesOpen(err) {
 		t.isInDoubt.Store(false)
-	case failure.isSure:
-		t.isInDoubt.Store(false)
-		t.nodes.avoid(t)
-	default:
+	}
+	if errors.As(err, new(*failed)) {
 		t.nodes.avoid(t)
 	}
+}
+
+// leavesOpen says whether a request that was sent may have been carried out despite this error.
+func leavesOpen(err error) bool {
+	var refused *Refused
+	if errors.As(err, &refused) {
+		// As of a token that was revoked during a wait.
+		return refused.Outcome == "unknown"
+	}
+	var failure *failed
+	return errors.As(err, &failure) && !failure.isSure
 }
 
 func (t *try) ask(ctx context.Context) (*answer, error) {

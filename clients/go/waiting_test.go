@@ -83,6 +83,61 @@ func TestNodeWithoutRoomForStreamsAnswersOnce(t *testing.T) {
 	}
 }
 
+var byProxy = sends(503, "text/plain", "no streams")
+
+// refusesAStream returns a node that refuses the first stream, and has one answer to all later waits.
+func refusesAStream(t testing.TB, refusal, later reply) *node {
+	var count atomic.Int32
+	return newNode(t, func(request *received) reply {
+		if request.body["wait_ms"] == nil {
+			return healthy(request)
+		}
+		if count.Add(1) == 1 {
+			return refusal
+		}
+		return later
+	})
+}
+
+func TestRefusedStreamMayLeaveTheOutcomeOpen(t *testing.T) {
+	unknown := fields{"outcome": "unknown"}
+	for name, test := range map[string]struct {
+		refusal reply
+		isOpen  bool
+	}{
+		"503":      {refuses(problem("timeout", 503).with(unknown)), true},
+		"429":      {refuses(problem("quota-exceeded", 429).with(unknown)), true},
+		"proxy":    {byProxy, true},
+		"not done": {refuses(problem("no-leader", 503)), false},
+	} {
+		node := refusesAStream(t, test.refusal, refuses(problem("quota-exceeded", 429)))
+		_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
+		if err == nil || errors.Is(err, ErrUnknown) != test.isOpen {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestDoubtOfARefusedStreamLastsUntilTheDeadline(t *testing.T) {
+	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := newClient(t, refusesAStream(t, byProxy, refuses(problem("no-leader", 503))).endpoint)
+		client.timeout = timeout
+		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
+		wants(t, err, ErrUnknown, "")
+	})
+}
+
+func TestGrantOrFinalRefusalEndsTheDoubtOfARefusedStream(t *testing.T) {
+	node := refusesAStream(t, byProxy, sends(200, "application/json", grant(30_000)))
+	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
+	if node.asked("POST", "/locks/")[1].isStream() {
+		t.Fatal("the second request asks for no stream")
+	}
+	node = refusesAStream(t, byProxy, refuses(problem(typeWaitTimeout, 409)))
+	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
+	wants(t, err, ErrWaitTimeout, "")
+}
+
 func TestPlaceThatWasLostIsTakenAnew(t *testing.T) {
 	var count int32
 	node := newQueue(t, func(*node) reply {
