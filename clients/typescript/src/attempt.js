@@ -69,8 +69,6 @@ export class Attempt {
 
   /** How often the request was sent. */
   sends = 0;
-  /** Whether the request was sent, and nothing says that it was not carried out. */
-  inDoubt = false;
   /** Whether the node answered, whatever it said. */
   isHeard = false;
   /** Where the request goes, once that is known. */
@@ -82,6 +80,10 @@ export class Attempt {
   /** @type {Promise<Attempt>} */
   ended = Promise.resolve(this);
 
+  /** Whether the request was sent, and nothing says that its last copy was not carried out. */
+  #isLastInDoubt = false;
+  /** Whether a refused stream left the outcome open. The plain request is another copy. */
+  #isStreamInDoubt = false;
   #isOver = false;
   #stop = new AbortController();
 
@@ -98,6 +100,11 @@ export class Attempt {
     this.endpoint = endpoint;
     this.pause = pause;
     this.#isBackground = isBackground;
+  }
+
+  /** Whether the request may have been carried out without an answer. */
+  get inDoubt() {
+    return this.#isLastInDoubt || this.#isStreamInDoubt;
   }
 
   /**
@@ -141,14 +148,11 @@ export class Attempt {
       await (this.pause > 0 && sleep(this.pause, { signal, ref: !this.#isBackground }));
       signal.throwIfAborted();
       this.answer = await this.#admitted(work);
-      this.inDoubt = false;
+      this.#isLastInDoubt = false;
     } catch (error) {
       const { aborted, reason } = this.#stop.signal;
       this.error = this.#named(aborted ? reason : error);
-      const isCertain = this.error instanceof Failed
-        ? this.error.isDone === false
-        : this.error instanceof OarlockError && !isUnsure(this.error);
-      this.inDoubt &&= !isCertain;
+      this.#isLastInDoubt &&= !isCertain(this.error);
     }
     this.#isOver = true;
     return this;
@@ -237,9 +241,14 @@ export class Attempt {
     const { response, sentAt } = await this.#send("text/event-stream");
     if (!response.headers["content-type"]?.startsWith("text/event-stream")) {
       const body = await readAll(response);
-      const isBusy = response.statusCode === 429 || response.statusCode === 503;
-      if (!isBusy || performance.now() > sendsUntil) {
+      try {
         return this.#understood(response, body, sentAt);
+      } catch (error) {
+        const isBusy = response.statusCode === 429 || response.statusCode === 503;
+        if (!isBusy || performance.now() > sendsUntil) {
+          throw error;
+        }
+        this.#isStreamInDoubt ||= !isCertain(error);
       }
       // Streams have bounds of their own. A wait without one is cut after a while and repeated,
       // because nothing shows that its node lives.
@@ -290,7 +299,7 @@ export class Attempt {
     sent.once("socket", (socket) => {
       const connected = () => {
         clearTimeout(late);
-        this.inDoubt = true;
+        this.#isLastInDoubt = true;
         this.sends += 1;
       };
       const late = setTimeout(() => sent.destroy(new Error("no connection in time")), pace.connect);
@@ -361,6 +370,16 @@ async function lastEvent(events, hear) {
     }
   }
   return undefined;
+}
+
+/**
+ * Returns whether an error says that its copy of the request was not carried out.
+ * @param {unknown} error
+ */
+function isCertain(error) {
+  return error instanceof Failed
+    ? error.isDone === false
+    : error instanceof OarlockError && !isUnsure(error);
 }
 
 /**

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, WaitTimeout } from "../src/index.js";
+import { Client, Refused, UnknownOutcome, WaitTimeout } from "../src/index.js";
 import {
   events,
   eventually,
@@ -17,6 +17,7 @@ import {
 } from "./mock-node.js";
 
 const PLACE = { lock: "a", lease_id: "2e".repeat(16), position: 1 };
+const BY_PROXY = { status: 503, body: "no streams", type: "text/plain" };
 
 /** Starts a node whose lock is held; `stream` answers those who wait. */
 async function queue(test, stream) {
@@ -106,6 +107,44 @@ test("a node that has no room for a stream is asked for the answer alone", async
     const refused = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
     await assert.rejects(refused, { name: "Refused", type: "quota-exceeded" });
   });
+});
+
+/** Starts a node that refuses the first stream, and has one answer to all later waits. */
+async function refusesAStream(test, refusal, later) {
+  const replies = [refusal];
+  return await start(test, (it) => "wait_ms" in it.body ? replies.pop() ?? later : healthy(it));
+}
+
+test("a refused stream may leave the outcome open", async (t) => {
+  const cases = [
+    [problem("timeout", 503, { outcome: "unknown" }), UnknownOutcome],
+    [problem("quota-exceeded", 429, { outcome: "unknown" }), UnknownOutcome],
+    [BY_PROXY, UnknownOutcome],
+    [problem("no-leader", 503), Refused],
+  ];
+  for (const [refusal, error] of cases) {
+    const node = await refusesAStream(t, refusal, problem("quota-exceeded", 429));
+    const client = new Client({ endpoints: node.endpoint });
+    await assert.rejects(client.acquire("a", { wait: 60 }), error);
+  }
+});
+
+test("the doubt of a refused stream lasts until the deadline", async (t) => {
+  await patiently([0.5, 4, 15], async (timeout) => {
+    const node = await refusesAStream(t, BY_PROXY, problem("no-leader", 503));
+    const client = new Client({ endpoints: node.endpoint, timeout });
+    await assert.rejects(client.acquire("a", { wait: 0.001 }), UnknownOutcome);
+  });
+});
+
+test("a grant or a final refusal ends the doubt of a refused stream", async (t) => {
+  const grants = await refusesAStream(t, BY_PROXY, { status: 200, body: lease() });
+  const client = new Client({ endpoints: grants.endpoint });
+  assert.equal(await client.lock("a", { wait: 60 }, (lock) => lock.token), 7);
+  assert.equal(grants.heard[1].headers.accept, "application/json");
+  const refuses = await refusesAStream(t, BY_PROXY, problem("wait-timeout", 409, { lock: "a" }));
+  const waiting = new Client({ endpoints: refuses.endpoint }).acquire("a", { wait: 60 });
+  await assert.rejects(waiting, WaitTimeout);
 });
 
 test("a wait that ran out says so and leaves nothing behind", async (t) => {
