@@ -57,7 +57,8 @@ func sleep(ctx context.Context, span time.Duration) bool {
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-		return true
+		// After a stall both may be ready, and select takes either.
+		return ctx.Err() == nil
 	case <-ctx.Done():
 		return false
 	}
