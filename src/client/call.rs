@@ -64,14 +64,24 @@ pub(crate) struct HttpCall<'a> {
     pub(crate) body: Bytes,
     pub(crate) repeat: Repeat,
     pub(crate) stagger: Duration,
-    /// Whether it may go over a shared connection: nothing waits for a lock there, and a try that failed there goes on over
+    /// Whether it may go over a shared connection: no long wait fits there, and a try that failed there goes on over
     /// a connection of its own.
     pub(crate) may_share: AtomicBool,
+    /// Whether it waits for its lock on a shared connection, as long as the node lets it.
+    pub(crate) waits_briefly: bool,
 }
 
 impl<'a> HttpCall<'a> {
     pub(crate) fn new(method: Method, path: &'a str, body: Bytes, repeat: Repeat) -> Self {
-        Self { method, path, body, repeat, stagger: STAGGER, may_share: true.into() }
+        Self {
+            method,
+            path,
+            body,
+            repeat,
+            stagger: STAGGER,
+            may_share: true.into(),
+            waits_briefly: false,
+        }
     }
 
     fn head(&self) -> Builder {
@@ -188,7 +198,7 @@ impl Client {
             return None;
         }
         let shared = self.nodes.shared(node)?;
-        let answered = shared.send(&call.method, call.path, &call.body, sent)?;
+        let answered = shared.send(call, sent)?;
         self.follow_leader();
         let until = after(call.stagger);
         let mut hope = Hope { nodes: &self.nodes, node, shared, until, is_answered: false };

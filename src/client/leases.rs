@@ -1,5 +1,6 @@
 //! Calls about locks, leases, sessions and the cluster.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -83,6 +84,9 @@ impl Client {
         let (status, body) = self.acquired(&path, body, wait, &mut on_queued, id_from).await?;
         let lease: Lease = read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
         self.heed_ttl(lease.ttl_ms);
+        if !wait.is_zero() {
+            self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
+        }
         let trust = id_from.trust(sent_at, &lease);
         Ok((lease, trust))
     }

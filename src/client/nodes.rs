@@ -6,7 +6,7 @@
 //!
 //! When a program has several calls under way at once, its further calls to that node share one connection.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -92,8 +92,8 @@ pub(crate) struct Nodes {
     pub(crate) phase: Duration,
     /// When the client last looked who leads, in milliseconds since boot.
     pub(crate) looked_at_ms: AtomicU64,
-    /// Whether the last lock that was asked for had to be waited for.
-    pub(crate) is_contended: AtomicBool,
+    /// How long the last request that was ready to wait for a lock had to.
+    pub(crate) last_wait_ms: AtomicU64,
     // The standard mutex: it is never held across an await.
     state: Mutex<NodesState>,
 }
@@ -113,7 +113,7 @@ impl Nodes {
             credentials: Credentials::new(identity),
             phase,
             looked_at_ms: AtomicU64::new(0),
-            is_contended: AtomicBool::new(false),
+            last_wait_ms: AtomicU64::new(0),
             state,
         }
     }

@@ -6,11 +6,11 @@
 //!  task B ─┼─> what to send ─┘
 //!  task C ─┘   who waits     <── answers ── node
 //! ```
-//! The node serves them side by side (`docs/api/README.md`, Many calls on one connection). Nothing waits for a lock
-//! there: a request for a held lock is refused, and then waits on a connection of its own. A node that does not know such
-//! connections, or a proxy in between, refuses the upgrade, and each call takes a connection of its own.
+//! The node serves them side by side (`docs/api/README.md`, Many calls on one connection). Only a request with a number, which
+//! is answered out of turn, waits for a lock there, and only briefly; it then goes on over a connection of its own. A node that
+//! does not know such connections, or a proxy in between, refuses the upgrade, and each call takes a connection of its own.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::io::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,6 +23,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
+use crate::call::HttpCall;
 use crate::connection::{ANSWER_BYTES_MAX, Answer, Lost, Sent};
 use crate::identity::Identity;
 use crate::socket::Socket;
@@ -35,6 +36,10 @@ const AGREE_DEADLINE: Duration = Duration::from_secs(2);
 const HEADERS_MAX: usize = 16;
 /// How long an unused connection is kept. A node closes it after 75 s, and a call at that moment would be lost.
 const UNUSED_MAX: Duration = Duration::from_mins(1);
+/// The header with the number of a request and of its answer. A node that knows it also sends it when it agrees.
+const NUMBER: &str = "oarlock-call";
+/// Numbers begin again here, because a node reads at most eight digits. No call lasts until then.
+const NUMBERS: usize = 100_000_000;
 /// Space for one read.
 const READ_BYTES: usize = 16 * 1024;
 
@@ -48,7 +53,7 @@ pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
     };
     // An empty id, for which there is an answer elsewhere.
     let is_whole = !path.ends_with('/') && !path.contains("//");
-    // Method, version and the only header need less than 100 bytes.
+    // Method, version and headers need less than 100 bytes.
     is_frequent
         && is_whole
         && !path.contains('?')
@@ -62,6 +67,10 @@ struct LineState {
     /// Who waits for the answers, in the order of the requests. As many as the program has calls under way: the node
     /// serves 256 of them at once, which takes a few milliseconds.
     waiting: VecDeque<oneshot::Sender<Answer>>,
+    /// The calls that wait for an answer out of turn, by their numbers.
+    numbered: HashMap<usize, oneshot::Sender<Answer>>,
+    /// The number of the last such request; `None` if the node knows no numbers.
+    last_number: Option<usize>,
     /// When the last request was taken, as time since boot.
     used_at: Duration,
     /// No further request is taken.
@@ -96,10 +105,9 @@ impl SharedConnection {
     pub(crate) async fn open(address: &str, turn: usize, identity: &Identity) -> Option<Self> {
         let mut socket = identity.open(address, turn).await.ok()?;
         let agreed = timeout(AGREE_DEADLINE, agree(&mut socket, address, identity)).await;
-        if !matches!(agreed, Ok(Ok(true))) {
-            return None;
-        }
+        let head = agreed.ok()?.ok().filter(|head| head.starts_with("HTTP/1.1 101 "))?;
         let line = Arc::<SharedLine>::default();
+        line.state().last_number = head.contains(&format!("\n{NUMBER}:")).then_some(0);
         line.state().used_at = since_boot();
         tokio::spawn(serve(Served(Arc::clone(&line)), socket));
         Some(Self(line))
@@ -114,21 +122,28 @@ impl SharedConnection {
     /// Takes a request, and returns what becomes of it. `None` if the connection takes no more requests now.
     pub(crate) fn send(
         &self,
-        method: &Method,
-        path: &str,
-        body: &Bytes,
+        call: &HttpCall<'_>,
         sent: &Sent,
     ) -> Option<impl Future<Output = Result<Answer, Lost>> + use<>> {
+        let HttpCall { method, path, body, .. } = call;
         let (answer, answered) = oneshot::channel();
         let mut state = self.0.state();
         if state.is_over {
             return None;
         }
         let length = body.len();
-        let head = format_args!("{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n\r\n");
+        let head = format_args!("{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n");
         let _ = state.unsent.write_fmt(head);
+        if let Some(last) = state.last_number.filter(|_| call.waits_briefly) {
+            let number = (last + 1) % NUMBERS;
+            let _ = write!(state.unsent, "{NUMBER}: {number}\r\n");
+            state.last_number = Some(number);
+            state.numbered.insert(number, answer);
+        } else {
+            state.waiting.push_back(answer);
+        }
+        state.unsent.extend_from_slice(b"\r\n");
         state.unsent.extend_from_slice(body);
-        state.waiting.push_back(answer);
         state.used_at = since_boot();
         drop(state);
         sent.note();
@@ -138,8 +153,8 @@ impl SharedConnection {
     }
 }
 
-/// Asks the node to serve requests side by side. Returns whether it does.
-async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<bool> {
+/// Asks the node to serve requests side by side. Returns the head of its answer.
+async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<String> {
     let token = identity.bearer().map(|it| format!("authorization: {it}\r\n")).unwrap_or_default();
     let request = format!(
         "GET /v1/calls HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n{token}\r\n"
@@ -151,7 +166,7 @@ async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::R
         // A byte at a time: the answers to calls come next. Nothing else is that rare.
         answer.push(socket.read_u8().await?);
     }
-    Ok(answer.starts_with(b"HTTP/1.1 101 "))
+    Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
 /// Ends the line also if its runtime ends, before or after the first poll.
@@ -163,6 +178,7 @@ impl Drop for Served {
         let mut state = self.0.state();
         state.is_over = true;
         state.waiting.clear();
+        state.numbered.clear();
     }
 }
 
@@ -191,11 +207,13 @@ async fn serve(served: Served, socket: Socket) {
             if reader.read_buf(&mut input).await? == 0 {
                 return Err::<Infallible, io::Error>(io::ErrorKind::UnexpectedEof.into());
             }
-            while let Some(answer) = next_answer(&mut input)? {
-                let waiting =
-                    served.0.state().waiting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
+            while let Some((number, answer)) = next_answer(&mut input)? {
+                let waiting = match number {
+                    Some(number) => served.0.state().numbered.remove(&number),
+                    None => served.0.state().waiting.pop_front(),
+                };
                 // A task may have given up.
-                let _ = waiting.send(answer);
+                let _ = waiting.ok_or(io::ErrorKind::InvalidData)?.send(answer);
             }
         }
     };
@@ -205,15 +223,20 @@ async fn serve(served: Served, socket: Socket) {
     }
 }
 
-/// Takes the next answer, if it has arrived whole.
-fn next_answer(input: &mut BytesMut) -> io::Result<Option<Answer>> {
+/// Takes the next answer, behind its number, if it has arrived whole.
+fn next_answer(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, Answer)>> {
     let nonsense = || io::Error::from(io::ErrorKind::InvalidData);
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let Ok(parsed) = response.parse(input) else { return Err(nonsense()) };
     let httparse::Status::Complete(head) = parsed else { return Ok(None) };
-    let header = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
-    let length = header.and_then(|it| std::str::from_utf8(it.value).ok()?.parse::<usize>().ok());
+    let number_in = |name| {
+        let header = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+        let number = std::str::from_utf8(header.value).ok().and_then(|it| it.parse::<usize>().ok());
+        Some(number.ok_or_else(nonsense))
+    };
+    let number = number_in(NUMBER).transpose()?;
+    let length = number_in("content-length").transpose()?;
     let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
     let length = length.filter(|length| *length <= ANSWER_BYTES_MAX);
     let (length, status) = length.zip(status).ok_or_else(nonsense)?;
@@ -221,5 +244,5 @@ fn next_answer(input: &mut BytesMut) -> io::Result<Option<Answer>> {
         return Ok(None);
     }
     input.advance(head);
-    Ok(Some((status, input.split_to(length).freeze())))
+    Ok(Some((number, (status, input.split_to(length).freeze()))))
 }

@@ -34,6 +34,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 pub(crate) const GRACE_MS: u64 = 20_000;
 /// Pause before a request in a queue asks whether its renewed credential is there.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// After a wait of this length the next requests take a connection of their own at once. A node ends a wait on a shared
+/// connection after 150 ms.
+const LONG_WAIT_MS: u64 = 120;
 /// The cluster remembers the id of a request that waited, however briefly.
 pub(crate) const SHORTEST_WAIT_MS: u64 = 1;
 
@@ -120,23 +123,20 @@ impl Client {
         on_queued: OnQueued<'_>,
         id_from: IdFrom,
     ) -> Result<Answer, ClientError> {
-        let call = HttpCall::new(Method::POST, path, body, Repeat::Freely);
+        let mut call = HttpCall::new(Method::POST, path, body, Repeat::Freely);
         if !wait.is_zero() {
             let mut in_doubt = false;
+            // The last wait is the guess for this one. A request that does not wait costs the nodes least.
+            let last_wait_ms = self.nodes.last_wait_ms.load(Relaxed);
+            call.waits_briefly = last_wait_ms > 0;
             if id_from == IdFrom::Call
-                && let Some(answer) = self.answered_at_once(&call, &mut in_doubt).await
+                && last_wait_ms < LONG_WAIT_MS
+                && let Some(answer) = self.answered_soon(&call, &mut in_doubt).await
             {
                 return Ok(answer);
             }
             let call = HttpCall { may_share: false.into(), ..call };
-            let mut has_queued = false;
-            let mut on_queued = |queued| {
-                has_queued = true;
-                on_queued(queued);
-            };
-            let answer = Box::pin(self.waited(&call, wait, &mut on_queued, in_doubt)).await;
-            self.nodes.is_contended.store(has_queued, Relaxed);
-            return answer;
+            return Box::pin(self.waited(&call, wait, on_queued, in_doubt)).await;
         }
         let (answer, has_copies) = self.raced(&call).await?;
         if has_copies && id_from != IdFrom::Program && is_held(&answer) {
@@ -162,13 +162,9 @@ impl Client {
         }
     }
 
-    /// Takes a free lock over the connection that calls share, where nothing waits. The request that waits has the same
-    /// request id, so both have one effect. After a lock that was held the next requests wait at once, until one had
-    /// not to. `in_doubt` is set if the lock may be taken although no answer came.
-    async fn answered_at_once(&self, call: &HttpCall<'_>, in_doubt: &mut bool) -> Option<Answer> {
-        if self.nodes.is_contended.load(Relaxed) {
-            return None;
-        }
+    /// Takes a lock that is free, or soon will be, over the connection that calls share. The request that waits longer has the
+    /// same request id, so both have one effect. `in_doubt` is set if the request may hold the lock or stand in its queue.
+    async fn answered_soon(&self, call: &HttpCall<'_>, in_doubt: &mut bool) -> Option<Answer> {
         let node = self.nodes.first(|_| true)?;
         let sent = Sent::default();
         let answer = match timeout(STAGGER, self.ask_shared(call, node, &sent)).await {
@@ -181,7 +177,8 @@ impl Client {
         match answer {
             // A wait may end any conflict, such as that with another limit of permits.
             Ok((StatusCode::CONFLICT, _)) => {
-                self.nodes.is_contended.store(true, Relaxed);
+                self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
+                *in_doubt = call.waits_briefly;
                 None
             }
             Ok(answer) => Some(answer),

@@ -1,13 +1,17 @@
-//! Clients that wait and renew while a node is suspended, and `oarlock acquire` when a signal ends
-//! it.
+//! Clients that wait: many tasks of one program, beside a suspended node, and `oarlock acquire` when a signal
+//! ends it.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use oarlock_client::wire::AcquireRequest;
 use oarlock_client::{Client, ClientError, Options};
 use oarlock_jepsen::machine;
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, PATIENCE, eventually};
 use crate::http::{ask, page};
@@ -27,6 +31,43 @@ fn acquire(endpoints: &[String], arguments: &[&str]) -> Child {
 fn signalled(child: Child, signal: &str) -> Output {
     machine::signal(child.id(), signal).expect("it runs");
     child.wait_with_output().expect("it ends")
+}
+
+/// Takes the lock five times, and notes each token while it holds the lock. The first task holds it for longer than a wait on a
+/// shared connection lasts; some others give a wait up.
+async fn take_turns(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
+    let turn = || client.lock("waits/turns").ttl(10 * PATIENCE).wait(PATIENCE).acquire();
+    for round in 0..5 {
+        if task % 4 == 1 {
+            drop(timeout(Duration::from_millis(round), turn()).await);
+        }
+        let guard = turn().await.expect("the lock is granted");
+        tokens.lock().expect("no panic").push(guard.token());
+        if task == 0 && round % 2 == 1 {
+            sleep(Duration::from_millis(400)).await;
+        }
+        tokens.lock().expect("no panic").push(guard.token());
+        guard.release().await.expect("the lock is released");
+    }
+}
+
+#[test]
+fn tasks_of_one_program_take_turns_over_short_and_long_waits_and_leave_nothing() {
+    let cluster = Cluster::shared();
+    // Each node in turn, so that followers forward the waits.
+    for endpoint in endpoints(&cluster) {
+        let client = Client::new(Options { endpoints: vec![endpoint], ..Options::default() });
+        let tokens = Arc::<Mutex<Vec<u64>>>::default();
+        Runtime::new().expect("a runtime").block_on(async {
+            let tasks = (0..16).map(|task| take_turns(client.clone(), task, Arc::clone(&tokens)));
+            JoinSet::from_iter(tasks).join_all().await;
+            client.given_back().await;
+        });
+        let tokens = tokens.lock().expect("no panic");
+        assert!(tokens.len() == 2 * 16 * 5 && tokens.is_sorted(), "{tokens:?}");
+        let lock = cluster.insist("GET", "/v1/locks/waits/turns", "");
+        assert!(lock.body["held"] == false && lock.number("queue_length") == 0, "{}", lock.body);
+    }
 }
 
 #[test]
@@ -103,7 +144,7 @@ fn a_request_that_was_refused_takes_no_lock_when_a_suspended_node_continues() {
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
     let client = client_of(&cluster, follower);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("a runtime");
     let held = r#"{"owner":"one","ttl_ms":600000}"#;
     let held = ask(cluster.api(leader), "POST", "/v1/locks/a", held, PATIENCE).expect("granted");
     cluster.signal(follower, "-STOP");
@@ -131,7 +172,7 @@ fn a_lease_is_renewed_past_suspended_nodes() {
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
     let client = client_of(&cluster, follower);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("a runtime");
     let request = r#"{"owner":"me","ttl_ms":10000}"#;
     let request: AcquireRequest = serde_json::from_str(request).expect("a request");
     runtime.block_on(async {

@@ -27,6 +27,10 @@ const PATIENCE: Duration = Duration::from_mins(1);
 #[derive(Clone)]
 struct Node {
     offers_shared: bool,
+    /// Shared connections take requests with a number.
+    knows_numbers: Arc<AtomicBool>,
+    /// Counts these requests. Each gets its answer only behind that to the next request.
+    numbered: watch::Sender<usize>,
     /// Shared connections stay without answers, as behind a balancer whose node hangs.
     hangs: Arc<AtomicBool>,
     /// Other connections are answered that there is no leader.
@@ -41,6 +45,8 @@ impl Node {
         let endpoints = vec![listener.local_addr().expect("an address").to_string()];
         let node = Self {
             offers_shared,
+            knows_numbers: Arc::default(),
+            numbered: watch::Sender::new(0),
             hangs: Arc::default(),
             has_no_leader: Arc::default(),
             was_asked: watch::Sender::new(false),
@@ -59,11 +65,14 @@ impl Node {
     async fn serve(self, connection: usize, stream: TcpStream) {
         let mut stream = BufReader::new(stream);
         let mut is_shared = false;
+        let mut held_back = String::new();
         while let Some((head, path)) = read(&mut stream).await {
             let answer = if path == "/v1/calls" {
                 self.was_asked.send_replace(true);
                 is_shared = true;
-                if self.offers_shared {
+                if self.knows_numbers.load(Relaxed) {
+                    "HTTP/1.1 101 x\r\noarlock-call: numbered\r\n\r\n".to_owned()
+                } else if self.offers_shared {
                     "HTTP/1.1 101 x\r\nupgrade: oarlock-calls\r\n\r\n".to_owned()
                 } else {
                     "HTTP/1.1 404 x\r\ncontent-length: 0\r\n\r\n".to_owned()
@@ -83,11 +92,18 @@ impl Node {
                 drop(was_asked.wait_for(|it| *it).await);
                 *self.heard.lock().expect("no panic").entry(connection).or_default() += 1;
                 let lock = path.rsplit('/').next().expect("a name");
+                let waited_ms = u8::from(lock == "busy");
                 let lease = format!(
-                    r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":0}}"#
+                    r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":{waited_ms}}}"#
                 );
                 format!("HTTP/1.1 200 x\r\ncontent-length: {}\r\n\r\n{lease}", lease.len())
             };
+            if let Some(number) = head.lines().find(|line| line.starts_with("oarlock-call: ")) {
+                held_back = answer.replacen("\r\n", &format!("\r\n{number}\r\n"), 1);
+                self.numbered.send_modify(|count| *count += 1);
+                continue;
+            }
+            let answer = answer + &std::mem::take(&mut held_back);
             if stream.get_mut().write_all(answer.as_bytes()).await.is_err() {
                 return;
             }
@@ -165,6 +181,30 @@ async fn tasks_that_are_ready_to_wait_take_free_locks_over_the_shared_connection
     let (most, now) = node.heard();
     assert!(most >= 100 && now == connections + 1, "{most} over one of {now}");
     client.acquire("resized", request).await.expect("a request that waits sets another limit");
+}
+
+#[tokio::test]
+async fn after_a_brief_wait_the_next_is_answered_out_of_turn_if_the_node_can_do_that() {
+    for knows_numbers in [true, false] {
+        let (node, client) = Node::start(true).await;
+        node.knows_numbers.store(knows_numbers, Relaxed);
+        take(&client, 8).await;
+        let (_, connections) = node.heard();
+        while node.heard().1 == connections {
+            take(&client, 1).await;
+        }
+        let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
+        client.acquire("busy", request.clone()).await.expect("granted");
+        assert_eq!(*node.numbered.borrow(), 0, "a free lock needs no number");
+        let (waited, ()) = tokio::join!(client.acquire("busy", request), async {
+            let mut numbered = node.numbered.subscribe();
+            let heard = numbered.wait_for(|count| *count == usize::from(knows_numbers));
+            drop(timeout(PATIENCE, heard).await.expect("the node has the request"));
+            take(&client, 1).await;
+        });
+        assert_eq!(waited.expect("granted").0.lock, "busy");
+        assert_eq!(*node.numbered.borrow(), usize::from(knows_numbers));
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,5 @@
 //! The ways in which a handler asks the service.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use oarlock_client::wire::{self};
@@ -22,6 +21,9 @@ use oarlock_service::ask::{self, Ask, Proposal, Read};
 
 /// Time between two checks whether the request of a client that hung up is queued.
 const QUEUED_LOOK: Duration = Duration::from_millis(20);
+
+/// How long a request waits for its lock on a shared connection. After 250 ms the Rust client takes a node for silent.
+const SHARED_WAIT: Duration = Duration::from_millis(150);
 
 /// What finds a request in a queue.
 struct QueuePlace {
@@ -109,16 +111,24 @@ impl<R: Replicator> App<R> {
         tokio::select! {
             biased;
             reply = self.service.call_as(&self.request, call) => Ok(reply?),
-            never = self.leave_with_client(place) => match never {},
+            refusal = self.stop_waiting(place) => Err(refusal),
         }
     }
 
     /// Ends the connection once its client has hung up and the request is known to be queued: until
-    /// then the lock may be granted at once, and the client reads the answer.
-    async fn leave_with_client(&self, place: QueuePlace) -> Infallible {
-        self.client.input_ended().await;
+    /// then the lock may be granted at once, and the client reads the answer. On a shared connection only the
+    /// request ends, at the latest after a brief wait.
+    async fn stop_waiting(&self, place: QueuePlace) -> Refusal {
+        if self.is_shared {
+            let _ = tokio::time::timeout(SHARED_WAIT, self.client.input_ended()).await;
+        } else {
+            self.client.input_ended().await;
+        }
         while !self.is_queued(&place).await {
             tokio::time::sleep(QUEUED_LOOK).await;
+        }
+        if self.is_shared {
+            return Refusal::stands_in_queue();
         }
         self.client.need_input();
         std::future::pending().await

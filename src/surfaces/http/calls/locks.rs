@@ -26,6 +26,9 @@ use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{contention, json, name, problems, translate};
 use crate::net::http::{answer, encode};
 
+/// Shortest grace of a request that waits on a shared connection: the default.
+const MOVE_MS: u64 = 5_000;
+
 /// Waiters that one inspection names; the queue's length says how many there are.
 const WAITERS_SHOWN_MAX: u32 = 100;
 const FENCE_NOTE: &str = "this is true only at the moment of the check and does not protect against a \
@@ -54,6 +57,7 @@ pub(crate) async fn acquire<R: Replicator>(
 ) -> Result<JsonAnswer, Refusal> {
     let mut wanted = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
     let is_background = wanted.terms.background == Some(true);
+    let may_wait = may_wait && (!app.is_shared || may_move(&wanted.request));
     if !may_wait && !is_background {
         wanted.request.wait_ms = None;
     }
@@ -72,6 +76,11 @@ pub(crate) async fn acquire<R: Replicator>(
     }
     let (grant, now) = grant::granted(app, reply, &asked).await?;
     Ok(JsonAnswer::ok(json::lease(&grant, now)))
+}
+
+/// Whether a request keeps its place in the queue while its client moves it to another connection.
+fn may_move(request: &wire::AcquireRequest) -> bool {
+    request.request_id.is_some() && request.grace_ms.is_none_or(|ms| ms >= MOVE_MS)
 }
 
 /// Answers with the places in the queue, then the lease, as events. A request for a place in the background does not wait,

@@ -27,6 +27,8 @@ pub(crate) struct FastRequest<'a> {
     pub(crate) argument: &'a str,
     pub(crate) authorization: Option<&'a str>,
     pub(crate) idempotency_key: Option<&'a str>,
+    /// The value of `Oarlock-Call`. On a shared connection such a request is answered out of turn.
+    pub(crate) number: Option<usize>,
     pub(crate) body: &'a [u8],
     /// Of the whole request; another may follow.
     pub(crate) bytes: usize,
@@ -69,6 +71,7 @@ impl<'a> FastRequest<'a> {
         let (kind, argument) = FrequentKind::of(&method, path)?;
         let mut authorization = None;
         let mut idempotency_key = None;
+        let mut number = None;
         let mut length = None;
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
@@ -77,7 +80,8 @@ impl<'a> FastRequest<'a> {
             match header.name.len() {
                 13 if is("authorization") => once(&mut authorization, value()?)?,
                 15 if is("idempotency-key") => once(&mut idempotency_key, value()?)?,
-                14 if is("content-length") => once(&mut length, length_in(header.value)?)?,
+                14 if is("content-length") => once(&mut length, number_in(header.value)?)?,
+                12 if is("oarlock-call") => once(&mut number, number_in(header.value)?)?,
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
                     return None;
                 }
@@ -94,7 +98,7 @@ impl<'a> FastRequest<'a> {
         }
         let bytes = head.checked_add(length.unwrap_or(0)).filter(|bytes| *bytes <= BYTES_MAX)?;
         let body = buffer.get(head..bytes).unwrap_or_default();
-        Some(Self { kind, method, argument, authorization, idempotency_key, body, bytes })
+        Some(Self { kind, method, argument, authorization, idempotency_key, number, body, bytes })
     }
 }
 
@@ -127,7 +131,7 @@ fn once<T>(place: &mut Option<T>, value: T) -> Option<()> {
 }
 
 /// Digits and nothing else, fewer than could overflow.
-fn length_in(value: &[u8]) -> Option<usize> {
+fn number_in(value: &[u8]) -> Option<usize> {
     let is_number = !value.is_empty() && value.len() < 9 && value.iter().all(u8::is_ascii_digit);
     let digit = |sum: usize, byte: &u8| sum * 10 + usize::from(byte - b'0');
     is_number.then(|| value.iter().fold(0, digit))

@@ -6,8 +6,10 @@
 //!  frequent requests -> served at once, commands that arrive together as one call (`together`)
 //!                    -> answers in order, as many in one write as are ready
 //! ```
-//! Nothing waits for a lock there, because all answers behind would wait as well: `wait_ms` counts as 0. The client then
-//! repeats the request on a connection of its own, under the same request id, and stands in the queue.
+//! A request in that order does not wait for a lock, because all answers behind would wait as well: `wait_ms` counts as 0. One
+//! with a number (`Oarlock-Call`) is answered out of turn, under that number, and may wait briefly. So a release and the grant
+//! that follows it share one write. For a longer wait the client repeats the request on a connection of its own, which has
+//! events and signs of life.
 //!
 //! A program asks for such a connection. Requests that arrive one behind the other on an ordinary connection are served one after
 //! the other, as HTTP has it.
@@ -41,9 +43,12 @@ use crate::net::surface::Peer;
 use crate::net::timeouts::TimeoutStream;
 
 const SWITCHED: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\r\n";
-/// Requests that are served at once. Further ones stay in the socket.
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\
+    oarlock-call: numbered\r\n\r\n";
+/// Requests without a number that are served at once. Further ones stay in the socket.
 const AT_ONCE_MAX: usize = 256;
+/// The same limit for requests with a number. It is higher, because they wait for releases that arrive behind them.
+const NUMBERED_MAX: usize = 4_096;
 /// Space for one read, on the stack.
 const READ_BYTES: usize = 16 * 1024;
 /// How long a client may go on sending after the node has closed its side. A connection that closed at once would be
@@ -67,34 +72,34 @@ pub(crate) async fn serve<R: Replicator>(
     let mut calls = Calls::new(&app.service, &together);
     loop {
         poll_fn(|context| {
-            let was_idle = calls.requests.is_empty();
+            let was_idle = calls.is_empty();
             loop {
-                while calls.requests.len() < AT_ONCE_MAX
-                    && let Some(request) = input.next()
+                while calls.has_room()
+                    && let Some((number, request)) = input.next()
                 {
                     let is_alone = calls.requests.is_empty() && input.bytes.is_empty();
                     let app = apps.for_request(is_alone);
-                    calls.requests.push_back(Box::pin(answer(app, peer, authorization, request)));
+                    calls.push(number, Box::pin(answer(app, peer, authorization, request)));
                 }
-                let has_room = calls.requests.len() < AT_ONCE_MAX && !input.has_ended;
+                let has_room = calls.has_room() && !input.has_ended;
                 if !has_room || input.poll_more(stream, context).is_pending() {
                     break;
                 }
             }
-            if was_idle && !calls.requests.is_empty() {
+            if was_idle && !calls.is_empty() {
                 app.client.start_request();
             }
             if input.client_is_gone {
                 app.client.cancel();
             }
-            let is_busy = !calls.requests.is_empty();
+            let is_busy = !calls.is_empty();
             calls.poll(context, &mut answers);
-            if is_busy && calls.requests.is_empty() {
+            if is_busy && calls.is_empty() {
                 app.client.end_request();
             }
             // What the client has sent by now is read above, so that it is answered.
             input.has_ended |= closing.load(Ordering::Acquire);
-            let is_over = calls.requests.is_empty() && input.has_ended;
+            let is_over = calls.is_empty() && input.has_ended;
             if is_over || !answers.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
@@ -145,14 +150,31 @@ struct Calls<'a, R: Replicator> {
     service: &'a Service<R>,
     together: &'a Together,
     requests: FuturesOrdered<BoxFuture<'a, Answer>>,
+    numbered: FuturesUnordered<BoxFuture<'a, (usize, Answer)>>,
     proposals: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
 impl<'a, R: Replicator> Calls<'a, R> {
     fn new(service: &'a Service<R>, together: &'a Together) -> Self {
         let requests = FuturesOrdered::new();
+        let numbered = FuturesUnordered::new();
         let proposals = FuturesUnordered::new();
-        Self { service, together, requests, proposals }
+        Self { service, together, requests, numbered, proposals }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.numbered.is_empty()
+    }
+
+    fn has_room(&self) -> bool {
+        self.requests.len() < AT_ONCE_MAX && self.numbered.len() < NUMBERED_MAX
+    }
+
+    fn push(&mut self, number: Option<usize>, answer: BoxFuture<'a, Answer>) {
+        match number {
+            Some(number) => self.numbered.push(Box::pin(async move { (number, answer.await) })),
+            None => self.requests.push_back(answer),
+        }
     }
 
     /// Serves all requests as far as they get now, and writes the answers whose turn it is.
@@ -160,6 +182,9 @@ impl<'a, R: Replicator> Calls<'a, R> {
         loop {
             while let Poll::Ready(Some(answer)) = self.requests.poll_next_unpin(context) {
                 write(&answer, answers);
+            }
+            while let Poll::Ready(Some((number, answer))) = self.numbered.poll_next_unpin(context) {
+                write_numbered(number, &answer, answers);
             }
             loop {
                 let gathered = self.together.take();
@@ -196,20 +221,19 @@ struct Input {
 }
 
 impl Input {
-    /// The next request that has arrived whole. After one that is not for such a connection there is no other.
-    fn next(&mut self) -> Option<Bytes> {
+    /// The next request that has arrived whole, behind its number. After one that is not for such a connection there is no other.
+    fn next(&mut self) -> Option<(Option<usize>, Bytes)> {
         if self.bytes.is_empty() {
             return None;
         }
         match FastRequest::parse(&self.bytes) {
-            Ok(request) => {
-                let bytes = request.bytes;
-                Some(self.bytes.split_to(bytes).freeze())
+            Ok(FastRequest { number, bytes, .. }) => {
+                Some((number, self.bytes.split_to(bytes).freeze()))
             }
             Err(NotPlain::Incomplete) => None,
             Err(NotPlain::Other) => {
                 self.has_ended = true;
-                Some(std::mem::take(&mut self.bytes).freeze())
+                Some((None, std::mem::take(&mut self.bytes).freeze()))
             }
         }
     }
@@ -247,7 +271,7 @@ async fn answer<R: Replicator>(
     let answered = match FastRequest::read(&bytes) {
         Some(mut request) => {
             request.authorization = request.authorization.or(authorization);
-            answer_to(app, peer, &request, false).await
+            answer_to(app, peer, &request, request.number.is_some()).await
         }
         None => Err(Refusal::bad_request(
             "this connection takes only requests to acquire, inspect, renew and release, of at most 4 KiB",
@@ -276,6 +300,18 @@ fn write(answer: &Answer, text: &mut Vec<u8>) {
     }
 }
 
+/// Writes an answer with its number behind the status line.
+fn write_numbered(number: usize, answer: &Answer, text: &mut Vec<u8>) {
+    let mut plain = Vec::new();
+    write(answer, &mut plain);
+    let mut parts = plain.splitn(2, |byte| *byte == b'\n');
+    text.extend_from_slice(parts.next().unwrap_or_default());
+    text.extend_from_slice(b"\noarlock-call: ");
+    json::number(number as u64, text);
+    text.extend_from_slice(b"\r\n");
+    text.extend_from_slice(parts.next().unwrap_or_default());
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,8 +321,8 @@ mod tests {
         let release = "DELETE /v1/leases/0123456789abcdef0123456789abcdef HTTP/1.1\r\n\r\n";
         let mut input = Input::default();
         input.bytes.extend_from_slice(format!("{release}{release}DELETE /v1").as_bytes());
-        assert_eq!(input.next().as_deref(), Some(release.as_bytes()));
-        assert_eq!(input.next().as_deref(), Some(release.as_bytes()));
+        assert_eq!(input.next(), Some((None, Bytes::from(release))));
+        assert_eq!(input.next(), Some((None, Bytes::from(release))));
         assert_eq!((input.next(), input.has_ended), (None, false));
         input.bytes.extend_from_slice(b"/watch HTTP/1.1\r\n\r\n");
         assert!(input.next().is_some() && input.has_ended && input.next().is_none());

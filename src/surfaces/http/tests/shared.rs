@@ -70,7 +70,7 @@ async fn requests_are_answered_in_their_order_however_many_are_sent_at_once() {
 }
 
 #[tokio::test]
-async fn nothing_waits_for_a_lock_there_and_the_others_are_answered() {
+async fn no_request_in_the_order_waits_for_a_lock_and_the_others_are_answered() {
     let running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let mut stream = running.connect().await;
@@ -97,6 +97,86 @@ async fn a_request_that_stands_in_the_queue_is_not_waited_for_there() {
     stream.write_all(request.as_bytes()).await.expect("a write");
     let answers = answers(&mut stream, 1).await;
     assert!(answers[0].0 == 409 && answers[0].1.contains("stands in the queue"), "{answers:?}");
+}
+
+/// A request with a number that is ready to wait for the lock `a`.
+fn numbered(number: usize, fields: &str) -> String {
+    let id = format!("\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\"");
+    with_number(
+        number,
+        &format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":60000,{fields}{id}}}"#),
+    )
+}
+
+fn with_number(number: usize, body: &str) -> String {
+    post("/v1/locks/a", body).replacen("\r\n", &format!("\r\nOarlock-Call: {number}\r\n"), 1)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_with_a_number_waits_and_holds_up_no_other() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all([numbered(7, ""), take("b", 1)].concat().as_bytes()).await.expect("a write");
+    let (head, body) = response(&mut client).await;
+    assert!(!head.contains("oarlock-call") && body.contains(r#""lock":"b""#), "{head}{body}");
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    let (head, body) = response(&mut client).await;
+    assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 7\r\n"), "{head}");
+    assert!(body.contains(r#""lock":"a""#), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    let (head, body) = response(&mut client).await;
+    assert!(head.contains("oarlock-call: 1") && body.contains("stands in the queue"), "{body}");
+    let mut later = node.connect();
+    later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("a write");
+    sleep(Duration::from_secs(1)).await;
+    let mut own = node.connect();
+    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    // Longer than the grace.
+    sleep(Duration::from_secs(10)).await;
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert_eq!(answers(&mut own, 1).await[0].0, 200);
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    let without_id = with_number(2, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
+    for request in [numbered(1, r#""grace_ms":0,"#), without_id] {
+        client.write_all(request.as_bytes()).await.expect("a write");
+        let told = answers(&mut client, 1).await;
+        assert!(told[0].0 == 409 && !told[0].1.contains("stands in the queue"), "{told:?}");
+        assert_eq!(node.service.node_state().totals.leases_waiting, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_hung_up_there_gets_the_lock_only_for_its_grace() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    sleep(Duration::from_millis(10)).await;
+    drop(client);
+    sleep(Duration::from_millis(10)).await;
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(node.service.node_state().totals.leases_held, 0);
 }
 
 #[tokio::test]
