@@ -341,6 +341,49 @@ func TestConnectionThatTheNodeClosedMeanwhileCostsNoError(t *testing.T) {
 	}
 }
 
+// losesAKeptConnection returns a client with an idle connection to a node. The node reads the next
+// request and cuts its connection, and has one answer to all later ones.
+func losesAKeptConnection(t testing.TB, later reply) *Client {
+	t.Helper()
+	node := newNode(t, healthy)
+	client := newClient(t, node.endpoint)
+	if _, err := client.Inspect(ctx, "a"); err != nil {
+		t.Fatal(err)
+	}
+	var count atomic.Int32
+	node.set(func(*received) reply {
+		if count.Add(1) == 1 {
+			return cut
+		}
+		return later
+	})
+	return client
+}
+
+func TestKeptConnectionThatBreaksLeavesTheOutcomeOpen(t *testing.T) {
+	for name, options := range map[string][]LockOption{"lock": nil, "wait": {Wait(time.Millisecond)}} {
+		t.Run(name, func(t *testing.T) {
+			_, err := losesAKeptConnection(t, refuses(problem("quota-exceeded", 429))).Lock(ctx, "a", options...)
+			wants(t, err, ErrUnknown, "quota-exceeded")
+		})
+	}
+}
+
+func TestDoubtOfAKeptConnectionLastsUntilTheDeadline(t *testing.T) {
+	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := losesAKeptConnection(t, refuses(problem("no-leader", 503)))
+		client.timeout = timeout
+		_, err := client.Lock(ctx, "a")
+		wants(t, err, ErrUnknown, "")
+	})
+}
+
+func TestGrantOrFinalRefusalEndsTheDoubtOfAKeptConnection(t *testing.T) {
+	mustLock(t, losesAKeptConnection(t, sends(200, "application/json", grant(30_000))))
+	_, err := losesAKeptConnection(t, refuses(heldByB)).Lock(ctx, "a")
+	wants(t, err, ErrHeld, "held by b")
+}
+
 func TestTokenDoesNotGoInClearToAnotherMachine(t *testing.T) {
 	node := newNode(t, healthy)
 	_, port, _ := net.SplitHostPort(node.endpoint)

@@ -2,6 +2,7 @@ package oarlock
 
 import (
 	"crypto/tls"
+	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -130,6 +131,51 @@ func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
 	if ids := requestIDs(known.node); len(ids) != 1 || known.shownNew("POST", "/locks/") == 0 {
 		t.Fatalf("the place belongs to one id, and not %v", ids)
 	}
+}
+
+// outlivesItsToken returns a client whose token is renewed while a node has its first request. The
+// node refuses the old token with this outcome, and has one answer for the new token.
+func outlivesItsToken(t testing.TB, outcome string, later reply) *Client {
+	t.Helper()
+	path, next := written(t, "old"), written(t, "new")
+	node := newNode(t, func(request *received) reply {
+		if request.header.Get("Authorization") == "Bearer new" {
+			return later
+		}
+		_ = os.Rename(next, path)
+		return refuses(problem(typeUnauthenticated, 401).with(fields{"outcome": outcome}))
+	})
+	t.Setenv("OARLOCK_TOKEN_FILE", path)
+	return newClient(t, node.endpoint)
+}
+
+func TestRenewedTokenKeepsTheDoubtOfTheFirstCopy(t *testing.T) {
+	for name, options := range map[string][]LockOption{"lock": nil, "wait": {Wait(time.Minute)}} {
+		t.Run(name, func(t *testing.T) {
+			for outcome, isOpen := range map[string]bool{"unknown": true, "not_done": false} {
+				client := outlivesItsToken(t, outcome, refuses(problem("quota-exceeded", 429)))
+				_, err := client.Lock(ctx, "a", options...)
+				if err == nil || errors.Is(err, ErrUnknown) != isOpen {
+					t.Errorf("%s: %v", outcome, err)
+				}
+			}
+		})
+	}
+}
+
+func TestDoubtOfARefusedTokenLastsUntilTheDeadline(t *testing.T) {
+	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := outlivesItsToken(t, "unknown", refuses(problem("no-leader", 503)))
+		client.timeout = timeout
+		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
+		wants(t, err, ErrUnknown, "")
+	})
+}
+
+func TestGrantOrFinalRefusalEndsTheDoubtOfARefusedToken(t *testing.T) {
+	mustLock(t, outlivesItsToken(t, "unknown", streams("granted", grant(30_000))), Wait(time.Minute))
+	_, err := outlivesItsToken(t, "unknown", refuses(problem(typeWaitTimeout, 409))).Lock(ctx, "a", Wait(time.Minute))
+	wants(t, err, ErrWaitTimeout, "")
 }
 
 func TestLossTellsThatTheTokenWasRevoked(t *testing.T) {

@@ -164,9 +164,6 @@ type search struct {
 	// sendsUntil is the last moment for a further try, or zero. A later one would be cut off, and turn
 	// a certain refusal into an unknown outcome.
 	sendsUntil time.Time
-	// isStreamInDoubt says that a refused stream left the outcome open. The plain request of the same
-	// try is another copy.
-	isStreamInDoubt bool
 }
 
 func newSearch(ctx context.Context, nodes *nodes, request *request) *search {
@@ -237,7 +234,7 @@ func (s *search) judge(done *try) (*answer, error) {
 // so another one will accept the certificate, too.
 func (s *search) isAccepted() bool {
 	for _, try := range s.tries {
-		if try.isAnswered.Load() || try.isInDoubt.Load() {
+		if try.isAnswered.Load() || try.isInDoubt() {
 			return true
 		}
 	}
@@ -249,11 +246,11 @@ func (s *search) isInDoubt() bool {
 		return false
 	}
 	for _, try := range s.tries {
-		if try.isInDoubt.Load() {
+		if try.isInDoubt() {
 			return true
 		}
 	}
-	return s.isStreamInDoubt
+	return false
 }
 
 // failure returns the error for a call that no node answered.

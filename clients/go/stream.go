@@ -84,7 +84,7 @@ func (t *try) listen(
 		answer, err := t.whole(response)
 		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
 		if isBusy && !search.isTooLate(0) {
-			search.isStreamInDoubt = search.isStreamInDoubt || leavesOpen(err)
+			t.keepDoubt(err)
 			// Streams have bounds of their own. A plain request waits as well, but a node that hangs
 			// looks the same: the next one is asked after a while, which keeps the place.
 			limited, cancel := context.WithTimeout(ctx, t.nodes.silence)

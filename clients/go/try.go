@@ -88,8 +88,10 @@ type try struct {
 
 	// shown is the identity with which the request was sent last.
 	shown *identity
-	// isInDoubt says that the request may have been carried out without an answer.
-	isInDoubt atomic.Bool
+	// isLastInDoubt says that the last copy of the request may have been carried out without an answer.
+	isLastInDoubt atomic.Bool
+	// isEarlierInDoubt says so of an earlier copy. The refusal of a later one does not clear it.
+	isEarlierInDoubt atomic.Bool
 	// isAnswered says that the node answered, whatever it said.
 	isAnswered atomic.Bool
 	// sentAt is a moment of the clock of leases.
@@ -99,6 +101,16 @@ type try struct {
 
 	answer *answer
 	err    error
+}
+
+// isInDoubt says that the request may have been carried out without an answer.
+func (t *try) isInDoubt() bool { return t.isLastInDoubt.Load() || t.isEarlierInDoubt.Load() }
+
+// keepDoubt notes how a copy of the request ended, before the next one is sent.
+func (t *try) keepDoubt(err error) {
+	if leavesOpen(err) {
+		t.isEarlierInDoubt.Store(true)
+	}
 }
 
 // run asks the node, and keeps what it answers. It does not begin once the call has ended.
@@ -123,13 +135,14 @@ func (t *try) renewing(ask func() (*answer, error)) (*answer, error) {
 		if !mayRepeat || !t.nodes.credentials.areNewer(t.shown) {
 			return answer, err
 		}
+		t.keepDoubt(err)
 	}
 }
 
 func (t *try) note(answer *answer, err error) {
 	t.answer, t.err = answer, err
 	if !leavesOpen(err) {
-		t.isInDoubt.Store(false)
+		t.isLastInDoubt.Store(false)
 	}
 	if errors.As(err, new(*failed)) {
 		t.nodes.avoid(t)
@@ -163,7 +176,14 @@ func (t *try) send(ctx context.Context, accept string) (*http.Response, error) {
 	if t.shown.tls != nil {
 		scheme = "https://"
 	}
+	var isSent atomic.Bool
 	trace := &httptrace.ClientTrace{
+		// The transport repeats a request whose kept connection broke. The node may have read it.
+		GetConn: func(string) {
+			if isSent.Load() {
+				t.isEarlierInDoubt.Store(true)
+			}
+		},
 		// A node may hang before it shows its certificate.
 		ConnectDone: func(_, address string, err error) {
 			if err == nil {
@@ -173,7 +193,8 @@ func (t *try) send(ctx context.Context, accept string) (*http.Response, error) {
 		GotConn: func(got httptrace.GotConnInfo) {
 			t.address.Store(got.Conn.RemoteAddr().String())
 			t.sentAt.Store(int64(sinceBoot()))
-			t.isInDoubt.Store(true)
+			t.isLastInDoubt.Store(true)
+			isSent.Store(true)
 			t.request.sends.Add(1)
 		},
 	}
