@@ -82,8 +82,8 @@ export class Attempt {
 
   /** Whether the request was sent, and nothing says that its last copy was not carried out. */
   #isLastInDoubt = false;
-  /** Whether a refused stream left the outcome open. The plain request is another copy. */
-  #isStreamInDoubt = false;
+  /** Whether an earlier copy left the outcome open. The refusal of a later one does not clear it. */
+  #isEarlierInDoubt = false;
   #isOver = false;
   #stop = new AbortController();
 
@@ -104,7 +104,7 @@ export class Attempt {
 
   /** Whether the request may have been carried out without an answer. */
   get inDoubt() {
-    return this.#isLastInDoubt || this.#isStreamInDoubt;
+    return this.#isLastInDoubt || this.#isEarlierInDoubt;
   }
 
   /**
@@ -248,7 +248,7 @@ export class Attempt {
         if (!isBusy || performance.now() > sendsUntil) {
           throw error;
         }
-        this.#isStreamInDoubt ||= !isCertain(error);
+        this.#isEarlierInDoubt ||= !isCertain(error);
       }
       // Streams have bounds of their own. A wait without one is cut after a while and repeated,
       // because nothing shows that its node lives.
@@ -276,6 +276,8 @@ export class Attempt {
       if (!(error instanceof Stale) || this.#stop.signal.aborted) {
         throw error instanceof Stale ? error.cause : error;
       }
+      // The node may have read the request before the connection broke.
+      this.#isEarlierInDoubt = true;
       return await this.#sendOver(accept, true);
     }
   }
@@ -402,7 +404,7 @@ function isAboutAccess(error) {
   return refusedCertificate(trouble) !== undefined || isDistrusted(trouble);
 }
 
-/** A request that a closed connection had lost. */
+/** A request whose kept connection broke before an answer. */
 class Stale extends Error {}
 
 /**

@@ -144,6 +144,41 @@ test("a refusal may leave the outcome open", async (t) => {
   await assert.rejects(new Client({ endpoints: node.endpoint }).acquire("a"), UnknownOutcome);
 });
 
+/**
+ * Returns a client with an idle connection to a node. The node reads the next change and cuts its
+ * connection, and has one answer to all later ones.
+ */
+async function losesAKeptConnection(test, later, options = {}) {
+  const replies = [CUT];
+  const node = await start(test, (it) => {
+    return it.method === "GET" ? healthy(it) : replies.pop() ?? later;
+  });
+  const client = new Client({ endpoints: node.endpoint, ...options });
+  await client.inspect("a");
+  return client;
+}
+
+test("a kept connection that breaks leaves the outcome open", async (t) => {
+  for (const wait of [0, 60]) {
+    const client = await losesAKeptConnection(t, problem("quota-exceeded", 429));
+    await assert.rejects(client.acquire("a", { wait }), UnknownOutcome);
+  }
+});
+
+test("the doubt of a kept connection lasts until the deadline", async (t) => {
+  await patiently([0.5, 4, 15], async (timeout) => {
+    const client = await losesAKeptConnection(t, problem("no-leader", 503), { timeout });
+    await assert.rejects(client.acquire("a"), UnknownOutcome);
+  });
+});
+
+test("a grant or a final refusal ends the doubt of a kept connection", async (t) => {
+  const granted = await losesAKeptConnection(t, { status: 200, body: lease() });
+  assert.equal((await granted.acquire("a")).token, 7);
+  const refused = await losesAKeptConnection(t, HELD);
+  await assert.rejects(refused.acquire("a"), LockHeld);
+});
+
 test("a request that one node alone had is refused at once", async (t) => {
   const node = await start(t, () => HELD);
   const client = new Client({ endpoints: [await refusing(t), node.endpoint] });
