@@ -66,7 +66,12 @@ pub struct Client {
 /// It is a UUID of version 7: the time, then 74 random bits. Nodes keep the ids of a minute in order, and find those
 /// that begin with the time much sooner.
 pub fn request_id() -> String {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    #[expect(clippy::disallowed_methods, reason = "the time only sorts ids; any value is correct")]
+    request_id_at(SystemTime::now())
+}
+
+fn request_id_at(time: SystemTime) -> String {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut bytes = uuid::Uuid::new_v4().into_bytes();
     bytes[..6].copy_from_slice(&ms(since_epoch).to_be_bytes()[2..]);
     uuid::Builder::from_bytes(bytes).with_version(uuid::Version::SortRand).into_uuid().to_string()
@@ -120,11 +125,10 @@ mod tests {
 
     #[test]
     fn a_request_id_is_a_uuid_that_begins_with_the_time() {
-        let now = || SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-        let before = now();
-        let id = Uuid::parse_str(&request_id()).expect("a UUID");
+        let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
+        let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
         assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
-        let (seconds, _) = id.get_timestamp().expect("a time").to_unix();
-        assert!((before..=now()).contains(&seconds), "{id}");
+        assert_eq!(id.get_timestamp().map(|it| it.to_unix()), Some((1_800_000_000, 123_000_000)));
+        assert_ne!(request_id_at(time), id.to_string());
     }
 }

@@ -49,7 +49,8 @@ impl Client {
     }
 
     /// Does what [`Client::acquire`] does, and calls `on_queued` with each new place while the request
-    /// waits. A request without a `grace_ms` keeps its place for 20 s, so that it survives a node that hangs.
+    /// waits; a wait of less than 200 ms may bring none. A request without a `grace_ms` keeps its place for 20 s, so that it
+    /// survives a node that hangs.
     pub async fn acquire_observed(
         &self,
         name: &str,

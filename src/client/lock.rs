@@ -204,7 +204,7 @@ impl LockBuilder {
         self
     }
 
-    /// Calls this with each new place in a queue while the request waits.
+    /// Calls this with each new place in a queue while the request waits. A wait of less than 200 ms may bring none.
     pub fn on_queued(mut self, on_queued: impl FnMut(Queued) + Send + 'static) -> Self {
         self.on_queued = Box::new(on_queued);
         self

@@ -25,7 +25,7 @@ use crate::events::{Broken, Events};
 use crate::race::{Pauses, TryReport, Turn, after, race};
 use crate::stream::Place;
 use crate::time::ms;
-use crate::wire::{Freeze, Problem};
+use crate::wire::{Fate, Freeze, Problem};
 
 /// A node writes at least a comment every 10 s. One that is silent for longer is lost.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
@@ -95,7 +95,8 @@ impl Client {
             if !is_stranger(&answer) {
                 return answer;
             }
-            if is_placed {
+            // A credential that ends during a wait leaves the outcome open, also before the first event.
+            if is_placed || answer.as_ref().is_ok_and(|(_, body)| is_open(body)) {
                 has_place = true;
                 refused_at = None;
             }
@@ -176,9 +177,9 @@ impl Client {
         }
         match answer {
             // A wait may end any conflict, such as that with another limit of permits.
-            Ok((StatusCode::CONFLICT, _)) => {
+            Ok((StatusCode::CONFLICT, body)) => {
                 self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
-                *in_doubt = call.waits_briefly;
+                *in_doubt = is_open(&body);
                 None
             }
             Ok(answer) => Some(answer),
@@ -254,6 +255,11 @@ impl Client {
         }
         self.ask(call, turn).await.map(Begun::Over)
     }
+}
+
+/// Whether a refusal leaves open what becomes of the request.
+fn is_open(body: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(body).is_ok_and(|it| it.outcome == Fate::Unknown)
 }
 
 fn is_held(answer: &Answer) -> bool {

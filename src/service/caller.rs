@@ -115,6 +115,11 @@ impl Caller {
         Counted::new(&identity.usage.waiting, limit, "waiting calls at this node")
     }
 
+    /// Whether the caller may have only so many calls that wait.
+    pub fn has_waiting_quota(&self) -> bool {
+        self.identity.as_ref().is_some_and(|it| it.credential.quotas.waiting.is_some())
+    }
+
     /// Counts a stream against the quota of the caller.
     pub fn count_stream(&self) -> Result<Counted, ServiceError> {
         let Some(identity) = &self.identity else { return Ok(Counted(None)) };

@@ -60,7 +60,7 @@ fn tasks_of_one_program_take_turns_over_short_and_long_waits_and_leave_nothing()
         let tokens = Arc::<Mutex<Vec<u64>>>::default();
         Runtime::new().expect("a runtime").block_on(async {
             let tasks = (0..16).map(|task| take_turns(client.clone(), task, Arc::clone(&tokens)));
-            JoinSet::from_iter(tasks).join_all().await;
+            tasks.collect::<JoinSet<_>>().join_all().await;
             client.given_back().await;
         });
         let tokens = tokens.lock().expect("no panic");

@@ -24,8 +24,8 @@ use crate::clock;
 /// entry carries the index for free. Only watchers and readers of old state at the follower wait for it.
 const COMMIT_NEWS_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time between two appends to a spare follower while entries are committed without it. Entries that are further apart
-/// go to all followers at once.
+/// Time between two appends to a spare follower while entries are committed without it. A follower that is far behind
+/// is a spare, too: it catches up by 100 appends a second, each of at most 300 entries and 1 MiB.
 const SPARE_APART: Duration = Duration::from_millis(10);
 
 /// How long an entry may stay uncommitted before the spare follower is needed. The leader checks this often, so the stall of

@@ -128,7 +128,8 @@ impl<R: Replicator> App<R> {
             tokio::time::sleep(QUEUED_LOOK).await;
         }
         if self.is_shared {
-            return Refusal::stands_in_queue();
+            // The lock may be granted at this moment.
+            return Refusal::stands_in_queue().unknown();
         }
         self.client.need_input();
         std::future::pending().await

@@ -57,7 +57,7 @@ pub(crate) async fn acquire<R: Replicator>(
 ) -> Result<JsonAnswer, Refusal> {
     let mut wanted = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
     let is_background = wanted.terms.background == Some(true);
-    let may_wait = may_wait && (!app.is_shared || may_move(&wanted.request));
+    let may_wait = may_wait && (!app.is_shared || may_move(app, &wanted.request, idempotency_key));
     if !may_wait && !is_background {
         wanted.request.wait_ms = None;
     }
@@ -78,9 +78,16 @@ pub(crate) async fn acquire<R: Replicator>(
     Ok(JsonAnswer::ok(json::lease(&grant, now)))
 }
 
-/// Whether a request keeps its place in the queue while its client moves it to another connection.
-fn may_move(request: &wire::AcquireRequest) -> bool {
-    request.request_id.is_some() && request.grace_ms.is_none_or(|ms| ms >= MOVE_MS)
+/// Whether a request keeps its place in the queue while its client moves it to another connection. Under a quota, another
+/// request could take its turn meanwhile, and the lock would be idle for the grace.
+fn may_move<R: Replicator>(
+    app: &App<R>,
+    request: &wire::AcquireRequest,
+    idempotency_key: Option<&str>,
+) -> bool {
+    (request.request_id.is_some() || idempotency_key.is_some())
+        && request.grace_ms.is_none_or(|ms| ms >= MOVE_MS)
+        && !app.caller().has_waiting_quota()
 }
 
 /// Answers with the places in the queue, then the lease, as events. A request for a place in the background does not wait,

@@ -137,6 +137,7 @@ async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
     client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
     let (head, body) = response(&mut client).await;
     assert!(head.contains("oarlock-call: 1") && body.contains("stands in the queue"), "{body}");
+    assert!(body.contains(r#""outcome":"unknown""#), "{body}");
     let mut later = node.connect();
     later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("a write");
     sleep(Duration::from_secs(1)).await;
@@ -156,7 +157,14 @@ async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
     let mut client = node.connect();
     begin(&mut client).await;
     let without_id = with_number(2, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
-    for request in [numbered(1, r#""grace_ms":0,"#), without_id] {
+    let admin = node.close().await;
+    let (token, _) = node.token(&admin, &["acquire"], json!({ "waiting": 9 })).await;
+    let by = |token: &str, request: String| {
+        request.replacen("\r\n", &format!("\r\nauthorization: Bearer {token}\r\n"), 1)
+    };
+    let without_grace = numbered(1, r#""grace_ms":0,"#);
+    for request in [by(&admin, without_grace), by(&admin, without_id), by(&token, numbered(3, ""))]
+    {
         client.write_all(request.as_bytes()).await.expect("a write");
         let told = answers(&mut client, 1).await;
         assert!(told[0].0 == 409 && !told[0].1.contains("stands in the queue"), "{told:?}");
