@@ -198,7 +198,8 @@ impl Client {
             return None;
         }
         let shared = self.nodes.shared(node)?;
-        let answered = shared.send(call, sent)?;
+        let answered =
+            shared.send(&call.method, call.path, &call.body, call.waits_briefly, sent)?;
         self.follow_leader();
         let until = after(call.stagger);
         let mut hope = Hope { nodes: &self.nodes, node, shared, until, is_answered: false };

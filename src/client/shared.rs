@@ -23,7 +23,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::call::HttpCall;
 use crate::connection::{ANSWER_BYTES_MAX, Answer, Lost, Sent};
 use crate::identity::Identity;
 use crate::socket::Socket;
@@ -122,10 +121,12 @@ impl SharedConnection {
     /// Takes a request, and returns what becomes of it. `None` if the connection takes no more requests now.
     pub(crate) fn send(
         &self,
-        call: &HttpCall<'_>,
+        method: &Method,
+        path: &str,
+        body: &Bytes,
+        is_out_of_turn: bool,
         sent: &Sent,
     ) -> Option<impl Future<Output = Result<Answer, Lost>> + use<>> {
-        let HttpCall { method, path, body, .. } = call;
         let (answer, answered) = oneshot::channel();
         let mut state = self.0.state();
         if state.is_over {
@@ -134,7 +135,7 @@ impl SharedConnection {
         let length = body.len();
         let head = format_args!("{method} {path} HTTP/1.1\r\ncontent-length: {length}\r\n");
         let _ = state.unsent.write_fmt(head);
-        if let Some(last) = state.last_number.filter(|_| call.waits_briefly) {
+        if is_out_of_turn && let Some(last) = state.last_number {
             let number = (last + 1) % NUMBERS;
             let _ = write!(state.unsent, "{NUMBER}: {number}\r\n");
             state.last_number = Some(number);

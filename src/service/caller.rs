@@ -115,7 +115,7 @@ impl Caller {
         Counted::new(&identity.usage.waiting, limit, "waiting calls at this node")
     }
 
-    /// Whether the caller may have only so many calls that wait.
+    /// Whether a quota limits the calls of the caller that wait.
     pub fn has_waiting_quota(&self) -> bool {
         self.identity.as_ref().is_some_and(|it| it.credential.quotas.waiting.is_some())
     }

@@ -47,7 +47,7 @@ const SWITCHED: &[u8] =
     oarlock-call: numbered\r\n\r\n";
 /// Requests without a number that are served at once. Further ones stay in the socket.
 const AT_ONCE_MAX: usize = 256;
-/// The same limit for requests with a number. It is higher, because they wait for releases that arrive behind them.
+/// Requests with a number that are served at once. They wait for releases that arrive behind them, so the limit is higher.
 const NUMBERED_MAX: usize = 4_096;
 /// Space for one read, on the stack.
 const READ_BYTES: usize = 16 * 1024;
