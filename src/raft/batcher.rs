@@ -37,7 +37,7 @@ use crate::transport::levels;
 /// travel.
 const ENTRIES_IN_FLIGHT_MAX: usize = 3;
 
-/// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 500
+/// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 600
 /// us of CPU over all nodes, whatever it carries, so small ones would cost more than the overlap
 /// gains.
 const FURTHER_ENTRY_COMMANDS_MIN: usize = 32;
