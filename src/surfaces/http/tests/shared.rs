@@ -143,11 +143,24 @@ async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
     sleep(Duration::from_secs(1)).await;
     let mut own = node.connect();
     own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    // Longer than the grace.
+    // The paused clock passes the grace.
     sleep(Duration::from_secs(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     assert_eq!(answers(&mut own, 1).await[0].0, 200);
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_id_is_in_the_header_waits_there_as_well() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
+    let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
+    client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("a write");
+    let told = answers(&mut client, 1).await;
+    assert!(told[0].1.contains("stands in the queue"), "{told:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,9 +193,12 @@ async fn a_waiter_that_hung_up_there_gets_the_lock_only_for_its_grace() {
     begin(&mut client).await;
     client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
     sleep(Duration::from_millis(10)).await;
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
     drop(client);
     sleep(Duration::from_millis(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert_eq!(node.service.node_state().totals.leases_held, 1);
+    // The paused clock passes the grace, but not the TTL.
     sleep(Duration::from_secs(6)).await;
     assert_eq!(node.service.node_state().totals.leases_held, 0);
 }
