@@ -219,9 +219,12 @@ def test_no_two_clients_hold_a_lock_while_leaders_are_killed(cluster: Cluster) -
     clients = [Client(ports, number) for number in range(CLIENTS)]
     bookkeepers = [Bookkeeper(ports, number) for number in range(BOOKKEEPERS)]
 
+    def one_failed() -> bool:
+        return any(run.done() for run in runs)
+
     def all_go_on() -> None:
         before = resource.turns
-        eventually(lambda: resource.turns > before + CLIENTS or any(run.done() for run in runs))
+        eventually(lambda: resource.turns > before + CLIENTS or one_failed())
 
     with ThreadPoolExecutor(CLIENTS + BOOKKEEPERS) as threads:
         runs = [threads.submit(client.run, resource, stop) for client in clients]
@@ -236,6 +239,9 @@ def test_no_two_clients_hold_a_lock_while_leaders_are_killed(cluster: Cluster) -
                 all_go_on()
                 cluster.restart(leader)
             all_go_on()
+            # Clients that poll get the lock in no order, so no number of turns includes them all.
+            for client in clients:
+                eventually(lambda client=client: client.turns or one_failed())
         finally:
             stop.set()
         for run in runs:
@@ -243,4 +249,3 @@ def test_no_two_clients_hold_a_lock_while_leaders_are_killed(cluster: Cluster) -
     check([bookkeeper.books for bookkeeper in bookkeepers], redis.Redis("127.0.0.1", ports[0]))
     slowest = max(client.slowest for client in clients)
     print(f"{resource.turns} turns, the slowest way to a lock took {slowest:.2f} s")
-    assert all(client.turns for client in clients)
