@@ -47,13 +47,17 @@ impl<K: Id + fmt::Debug, V: fmt::Debug> fmt::Debug for ById<K, V> {
     }
 }
 
-/// The bucket of an id (linear hashing). Adding a bucket only moves ids of one other bucket.
-fn bucket<K: Id>(id: K, buckets: usize) -> usize {
+/// The hash of an id. Its high bits are the best.
+pub(crate) fn mixed(id: impl Id) -> u64 {
     let bits = id.bits();
     #[expect(clippy::cast_possible_truncation, reason = "both halves count")]
     let folded = (bits as u64) ^ ((bits >> 64) as u64);
-    let mixed =
-        usize::try_from(folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap_or_default();
+    folded.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// The bucket of an id (linear hashing). Adding a bucket only moves ids of one other bucket.
+fn bucket<K: Id>(id: K, buckets: usize) -> usize {
+    let mixed = usize::try_from(mixed(id) >> 32).unwrap_or_default();
     let mask = buckets.next_power_of_two().saturating_sub(1);
     let wide = mixed & mask;
     if wide < buckets { wide } else { mixed & (mask >> 1) }
@@ -62,10 +66,6 @@ fn bucket<K: Id>(id: K, buckets: usize) -> usize {
 impl<K: Id, V> ById<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 
     fn first(&self, bucket: usize) -> Place {

@@ -5,18 +5,19 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt;
+use core::{fmt, ptr};
 
 use crate::command::{LeaseTerm, Mode};
 use crate::cover::Cover;
 use crate::deadlines::Due;
+use crate::end_index::LogKind;
 use crate::ids::{LeaseId, LockName, RequestId, SessionId, Subject};
 use crate::lease::{Held, Lease, LeaseState};
 use crate::level::LEVEL_OF_FORGOTTEN_BUILDS;
 use crate::limits::count;
 use crate::locks::{Lock, Pool};
 use crate::machine::Machine;
-use crate::requests::{Answer, EndLog, LogKind};
+use crate::requests::{Answer, EndLog};
 use crate::session_table::OpenedSession;
 use crate::table::Seat;
 use crate::time::LeaseTime;
@@ -355,7 +356,9 @@ impl Machine {
 
     fn check_answer(&self, kind: LogKind, answer: &Answer) -> Result<(), String> {
         let subject = answer.subject();
-        ensure(self.memory.answer(subject) == Some(answer), "it is not indexed")?;
+        // Not an equal one: of two ends with one id the index finds only one.
+        let is_found = self.memory.answer(subject).is_some_and(|found| ptr::eq(found, answer));
+        ensure(is_found, "it is not indexed, or remembered twice")?;
         ensure(!self.exists(&subject.into()), "it lives")?;
         ensure(answer.ended_at() <= self.clock, "it comes from the future")?;
         let in_place = answer.request_id.is_some() == (kind == LogKind::Answers);

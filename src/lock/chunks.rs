@@ -4,11 +4,15 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use crate::changes::Changes;
-use crate::limits::count;
+use crate::limits::{ANSWERS_PER_CHUNK, count};
 use crate::row_key::RowKey;
 
 /// No cluster lives long enough to reach this chunk number, so a higher one means a damaged row.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
+
+/// Every offset in a chunk fits into 16 bits. The limits keep chunks far smaller, so a larger one means a damaged row.
+const ITEMS_MAX: usize = 1 << 15;
+const _: () = assert!(ANSWERS_PER_CHUNK <= ITEMS_MAX);
 
 /// Items in the order in which they came. The chunks are numbered without gaps. The numbers start
 /// again at zero when the log is empty, so that they follow from its rows.
@@ -46,7 +50,7 @@ impl<T> Chunks<T> {
         size: usize,
         row_key: impl Fn(u64) -> RowKey,
         changes: &mut Changes,
-    ) -> (u64, usize) {
+    ) -> (u64, u16) {
         let fresh = self.kept.back().is_none_or(|chunk| chunk.len() >= size);
         if fresh {
             if self.kept.is_empty() {
@@ -57,7 +61,7 @@ impl<T> Chunks<T> {
         let number = self.first.saturating_add(count(self.kept.len()).saturating_sub(1));
         let mut offset = 0;
         if let Some(chunk) = self.kept.back_mut() {
-            offset = chunk.len();
+            offset = u16::try_from(chunk.len()).unwrap_or(u16::MAX);
             chunk.push(item);
             self.len = self.len.saturating_add(1);
         }
@@ -82,14 +86,15 @@ impl<T> Chunks<T> {
         Some(chunk)
     }
 
-    /// Builds the log from its rows. Returns the number of the first chunk that is empty or does not
+    /// Builds the log from its rows. Returns the number of the first chunk that is empty, too large or does not
     /// follow the one before it as an error.
     pub(crate) fn from_rows(rows: BTreeMap<u64, Vec<T>>) -> Result<Self, u64> {
         let first = rows.keys().next().copied().unwrap_or_default();
         let mut log = Self { first, ..Self::default() };
         let mut expected = first;
         for (number, chunk) in rows {
-            if number != expected || number > NUMBER_MAX || chunk.is_empty() {
+            if number != expected || number > NUMBER_MAX || !(1..=ITEMS_MAX).contains(&chunk.len())
+            {
                 return Err(number);
             }
             expected = number.saturating_add(1);
@@ -105,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_follow_each_other_and_none_is_empty() {
+    fn chunks_follow_each_other_and_none_is_empty_or_too_large() {
         let read = |rows: &[(u64, usize)]| {
             let rows = rows.iter().map(|(number, len)| (*number, alloc::vec![0; *len]));
             Chunks::from_rows(rows.collect()).map(|log| log.len)
@@ -114,6 +119,8 @@ mod tests {
         assert_eq!(read(&[(4, 2), (5, 1)]), Ok(3));
         assert_eq!(read(&[(4, 2), (6, 1)]), Err(6));
         assert_eq!(read(&[(4, 2), (5, 0)]), Err(5));
+        assert_eq!(read(&[(4, ITEMS_MAX)]), Ok(ITEMS_MAX));
+        assert_eq!(read(&[(4, ITEMS_MAX + 1)]), Err(4));
         assert_eq!(read(&[(NUMBER_MAX, 1)]), Ok(1));
         assert_eq!(read(&[(NUMBER_MAX + 1, 1)]), Err(NUMBER_MAX + 1));
     }

@@ -12,6 +12,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Changes;
+use crate::end_index::LogKind;
 use crate::history::{ArchiveRow, PastGrant};
 use crate::ids::{AccountId, LockName, Revision, Token};
 use crate::level::LEVEL;
@@ -19,7 +20,6 @@ use crate::locks::{Lock, Newest, Rare};
 use crate::machine::{Machine, Thaw};
 use crate::outcome::ValueInfo;
 use crate::records::Record;
-use crate::requests::LogKind;
 use crate::time::LeaseTime;
 use crate::usage::Counted;
 

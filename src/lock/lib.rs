@@ -166,6 +166,7 @@ mod delay;
 mod detach;
 mod edit;
 pub mod effect;
+mod end_index;
 pub mod event;
 pub mod fills;
 mod freezes;

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 
 use crate::command::named::HolderId;
 use crate::deadlines::Due;
+use crate::end_index::{LogKind, Spot};
 use crate::history::{ArchiveRow, EndedGrants, PastGrant};
 use crate::holder_table::HolderRow;
 use crate::ids::{
@@ -22,7 +23,7 @@ use crate::locks::{Newest, Rare};
 use crate::machine::{Machine, Thaw};
 use crate::outcome::ValueInfo;
 use crate::records::{Record, Records};
-use crate::requests::{EndLog, LogKind, Spot};
+use crate::requests::EndLog;
 use crate::session_table::OpenedSession;
 use crate::table::Seat;
 use crate::thaws::Thaws;
@@ -162,7 +163,7 @@ impl Parts {
         machine.restore_field(self.minimums, |rare, until| rare.minimum_until = Some(until))?;
         machine.thaws = Thaws::new(self.thaws);
         machine.history = EndedGrants::from_rows(self.history, self.archive)
-            .map_err(|number| BadImage(format!("the history has a gap before chunk {number}")))?;
+            .map_err(|number| BadImage(format!("the history is damaged at chunk {number}")))?;
         let kept = self.records;
         let revision = self.record_revision.unwrap_or_default();
         if let Some((key, _)) = kept.iter().find(|(_, record)| record.revision > revision) {
@@ -183,8 +184,8 @@ impl Parts {
         if let Some((name, _)) = machine.table.locks.iter().find(|(_, lock)| lock.is_idle()) {
             return Err(BadImage(format!("the lock {name} has nothing to be remembered for")));
         }
-        machine.memory.answers = machine.restore_log(LogKind::Answers, self.answers)?;
-        machine.memory.recent = machine.restore_log(LogKind::Recent, self.recent)?;
+        machine.restore_log(LogKind::Answers, self.answers)?;
+        machine.restore_log(LogKind::Recent, self.recent)?;
         Ok(machine)
     }
 }
@@ -311,21 +312,22 @@ impl Machine {
         &mut self,
         kind: LogKind,
         chunks: BTreeMap<u64, Vec<Answer>>,
-    ) -> Result<EndLog, BadImage> {
+    ) -> Result<(), BadImage> {
         let log = EndLog::from_rows(chunks)
-            .map_err(|number| BadImage(format!("{kind:?} has a gap before chunk {number}")))?;
-        for (chunk, answers) in log.numbered() {
-            for (offset, answer) in answers.iter().enumerate() {
-                let place = Spot { kind, chunk, offset };
+            .map_err(|number| BadImage(format!("{kind:?} is damaged at chunk {number}")))?;
+        let chunks = (log.first..).take(log.kept.len());
+        *self.memory.log_mut(kind) = log;
+        for chunk in chunks {
+            let answers = self.memory.log(kind).chunk(chunk).cloned().unwrap_or_default();
+            for (answer, offset) in answers.iter().zip(0..) {
                 let subject = answer.subject();
                 self.restore_request(answer.request_id, subject)?;
-                if self.memory.ended.insert(subject, place).is_some()
-                    || self.exists(&subject.into())
-                {
+                if self.is_known(subject) {
                     return Err(BadImage("an end is remembered twice or too early".to_string()));
                 }
+                self.memory.ended.insert(subject, Spot { kind, chunk, offset });
             }
         }
-        Ok(log)
+        Ok(())
     }
 }

@@ -10,11 +10,11 @@ use alloc::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::by_id::ById;
 use crate::changes::Changes;
 use crate::chunks::Chunks;
 use crate::command::named::{AcquireWith, HolderId, LeaseKind};
 use crate::command::{Acquire, AcquireAs, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
+use crate::end_index::{EndIndex, LogKind, Spot};
 use crate::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
 use crate::lease::earlier;
 use crate::limits::{Limits, count};
@@ -54,13 +54,6 @@ impl Answer {
     }
 }
 
-/// One of the two logs of ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogKind {
-    Answers,
-    Recent,
-}
-
 impl LogKind {
     pub(crate) fn row_key(self, chunk: u64) -> RowKey {
         match self {
@@ -81,14 +74,6 @@ impl EndLog {
     }
 }
 
-/// The position of an answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Spot {
-    pub(crate) kind: LogKind,
-    pub(crate) chunk: u64,
-    pub(crate) offset: usize,
-}
-
 /// All known request ids, and all remembered ends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Memory {
@@ -96,7 +81,7 @@ pub(crate) struct Memory {
     pub(crate) recent: EndLog,
     /// Request ids of live and remembered leases and sessions.
     pub(crate) requests: BTreeMap<RequestId, Subject>,
-    pub(crate) ended: ById<Subject, Spot>,
+    pub(crate) ended: EndIndex,
 }
 
 impl Memory {
@@ -107,7 +92,7 @@ impl Memory {
         }
     }
 
-    fn log_mut(&mut self, kind: LogKind) -> &mut EndLog {
+    pub(crate) fn log_mut(&mut self, kind: LogKind) -> &mut EndLog {
         match kind {
             LogKind::Answers => &mut self.answers,
             LogKind::Recent => &mut self.recent,
@@ -115,7 +100,7 @@ impl Memory {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.ended.is_empty()
+        self.answers.len == 0 && self.recent.len == 0
     }
 
     /// Whether there is no room for another request id. Live request ids count, because each
@@ -140,8 +125,8 @@ impl Memory {
     }
 
     pub(crate) fn answer(&self, subject: Subject) -> Option<&Answer> {
-        let place = *self.ended.get(&subject)?;
-        self.log(place.kind).chunk(place.chunk)?.get(place.offset)
+        let at = |spot: Spot| self.log(spot.kind).chunk(spot.chunk)?.get(usize::from(spot.offset));
+        self.ended.candidates(subject).filter_map(at).find(|answer| answer.subject() == subject)
     }
 
     /// How the lease ended, if that is remembered.
@@ -199,9 +184,10 @@ impl Memory {
     }
 
     fn forget_chunk(&mut self, kind: LogKind, changes: &mut Changes) {
-        let chunk = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), changes);
-        for answer in chunk.iter().flatten() {
-            self.ended.remove(&answer.subject());
+        let chunk = self.log(kind).first;
+        let answers = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), changes);
+        for (answer, offset) in answers.iter().flatten().zip(0..) {
+            self.ended.remove(answer.subject(), Spot { kind, chunk, offset });
             if let Some(request_id) = answer.request_id {
                 self.requests.remove(&request_id);
             }
