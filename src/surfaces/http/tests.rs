@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod beside;
+mod brief_waits;
 mod calls;
 mod connections;
 mod dry_run;

@@ -26,9 +26,6 @@ use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{contention, json, name, problems, translate};
 use crate::net::http::{answer, encode};
 
-/// Shortest grace of a request that waits on a shared connection: the default.
-const MOVE_MS: u64 = 5_000;
-
 /// Waiters that one inspection names; the queue's length says how many there are.
 const WAITERS_SHOWN_MAX: u32 = 100;
 const FENCE_NOTE: &str = "this is true only at the moment of the check and does not protect against a \
@@ -86,7 +83,7 @@ fn may_move<R: Replicator>(
     idempotency_key: Option<&str>,
 ) -> bool {
     (request.request_id.is_some() || idempotency_key.is_some())
-        && request.grace_ms.is_none_or(|ms| ms >= MOVE_MS)
+        && request.grace_ms.is_none_or(|ms| ms >= limits::GRACE_MS_DEFAULT)
         && !app.caller().has_waiting_quota()
 }
 

@@ -21,7 +21,7 @@ use crate::net::listener::Limits;
 const ASK: &str =
     "GET /v1/calls HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\r\n";
 
-async fn begin(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+pub(super) async fn begin(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     begin_with(stream, ASK).await;
 }
 
@@ -35,13 +35,16 @@ async fn begin_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), ask: &st
 }
 
 /// A request that may be repeated, and so travels to the leader with others.
-fn take(lock: &str, number: usize) -> String {
+pub(super) fn take(lock: &str, number: usize) -> String {
     let id = format!("{{\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\",");
     post(&format!("/v1/locks/{lock}"), &TAKE.replacen('{', &id, 1))
 }
 
 /// Status and body of the next answers.
-async fn answers(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<(u16, String)> {
+pub(super) async fn answers(
+    stream: &mut (impl AsyncRead + Unpin),
+    count: usize,
+) -> Vec<(u16, String)> {
     let mut all = Vec::new();
     for _ in 0..count {
         let (head, body) = response(stream).await;
@@ -97,110 +100,6 @@ async fn a_request_that_stands_in_the_queue_is_not_waited_for_there() {
     stream.write_all(request.as_bytes()).await.expect("a write");
     let answers = answers(&mut stream, 1).await;
     assert!(answers[0].0 == 409 && answers[0].1.contains("stands in the queue"), "{answers:?}");
-}
-
-/// A request with a number that is ready to wait for the lock `a`.
-fn numbered(number: usize, fields: &str) -> String {
-    let id = format!("\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\"");
-    with_number(
-        number,
-        &format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":60000,{fields}{id}}}"#),
-    )
-}
-
-fn with_number(number: usize, body: &str) -> String {
-    post("/v1/locks/a", body).replacen("\r\n", &format!("\r\nOarlock-Call: {number}\r\n"), 1)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_with_a_number_waits_and_holds_up_no_other() {
-    let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
-    let mut client = node.connect();
-    begin(&mut client).await;
-    client.write_all([numbered(7, ""), take("b", 1)].concat().as_bytes()).await.expect("a write");
-    let (head, body) = response(&mut client).await;
-    assert!(!head.contains("oarlock-call") && body.contains(r#""lock":"b""#), "{head}{body}");
-    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
-    node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let (head, body) = response(&mut client).await;
-    assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 7\r\n"), "{head}");
-    assert!(body.contains(r#""lock":"a""#), "{body}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
-    let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
-    let mut client = node.connect();
-    begin(&mut client).await;
-    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    let (head, body) = response(&mut client).await;
-    assert!(head.contains("oarlock-call: 1") && body.contains("stands in the queue"), "{body}");
-    assert!(body.contains(r#""outcome":"unknown""#), "{body}");
-    let mut later = node.connect();
-    later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("a write");
-    sleep(Duration::from_secs(1)).await;
-    let mut own = node.connect();
-    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    // The paused clock passes the grace.
-    sleep(Duration::from_secs(10)).await;
-    node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert_eq!(answers(&mut own, 1).await[0].0, 200);
-    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_whose_id_is_in_the_header_waits_there_as_well() {
-    let node = Node::new();
-    node.take("/v1/locks/a").await;
-    let mut client = node.connect();
-    begin(&mut client).await;
-    let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
-    let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
-    client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("a write");
-    let told = answers(&mut client, 1).await;
-    assert!(told[0].1.contains("stands in the queue"), "{told:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
-    let node = Node::new();
-    node.take("/v1/locks/a").await;
-    let mut client = node.connect();
-    begin(&mut client).await;
-    let without_id = with_number(2, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
-    let admin = node.close().await;
-    let (token, _) = node.token(&admin, &["acquire"], json!({ "waiting": 9 })).await;
-    let by = |token: &str, request: String| {
-        request.replacen("\r\n", &format!("\r\nauthorization: Bearer {token}\r\n"), 1)
-    };
-    let without_grace = numbered(1, r#""grace_ms":0,"#);
-    for request in [by(&admin, without_grace), by(&admin, without_id), by(&token, numbered(3, ""))]
-    {
-        client.write_all(request.as_bytes()).await.expect("a write");
-        let told = answers(&mut client, 1).await;
-        assert!(told[0].0 == 409 && !told[0].1.contains("stands in the queue"), "{told:?}");
-        assert_eq!(node.service.node_state().totals.leases_waiting, 0);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_waiter_that_hung_up_there_gets_the_lock_only_for_its_grace() {
-    let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
-    let mut client = node.connect();
-    begin(&mut client).await;
-    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    sleep(Duration::from_millis(10)).await;
-    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
-    drop(client);
-    sleep(Duration::from_millis(10)).await;
-    node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert_eq!(node.service.node_state().totals.leases_held, 1);
-    // The paused clock passes the grace, but not the TTL.
-    sleep(Duration::from_secs(6)).await;
-    assert_eq!(node.service.node_state().totals.leases_held, 0);
 }
 
 #[tokio::test]
