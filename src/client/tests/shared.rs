@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_client::wire::AcquireRequest;
-use oarlock_client::{Client, ClientError, Options};
+use oarlock_client::wire::{AcquireRequest, Problem};
+use oarlock_client::{Client, ClientError, Identity, Options};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -19,6 +19,10 @@ const NO_LEADER: &str =
     r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
 const OTHER_LIMIT: &str =
     r#"{"type":"permit-limit-differs","title":"t","status":409,"detail":"d","outcome":"not_done"}"#;
+const IN_QUEUE: &str =
+    r#"{"type":"lock-held","title":"t","status":409,"detail":"d","outcome":"unknown"}"#;
+const TOKEN_ENDED: &str =
+    r#"{"type":"unauthenticated","title":"t","status":401,"detail":"d","outcome":"unknown"}"#;
 /// No slow machine needs that long.
 const PATIENCE: Duration = Duration::from_mins(1);
 
@@ -33,6 +37,8 @@ struct Node {
     numbered: watch::Sender<usize>,
     /// Shared connections stay without answers, as behind a balancer whose node hangs.
     hangs: Arc<AtomicBool>,
+    /// The problem that answers the next request on a shared connection.
+    refusal: Arc<Mutex<Option<&'static str>>>,
     /// Other connections are answered that there is no leader.
     has_no_leader: Arc<AtomicBool>,
     was_asked: watch::Sender<bool>,
@@ -48,6 +54,7 @@ impl Node {
             knows_numbers: Arc::default(),
             numbered: watch::Sender::new(0),
             hangs: Arc::default(),
+            refusal: Arc::default(),
             has_no_leader: Arc::default(),
             was_asked: watch::Sender::new(false),
             heard: Arc::default(),
@@ -59,7 +66,9 @@ impl Node {
                 tokio::spawn(serving.clone().serve(connection, stream));
             }
         });
-        (node, Client::new(Options { endpoints, deadline: DEADLINE, ..Options::default() }))
+        // Its source of credentials never has new ones.
+        let identity = Identity::default().renewed_by(|| None);
+        (node, Client::new(Options { endpoints, deadline: DEADLINE, identity }))
     }
 
     async fn serve(self, connection: usize, stream: TcpStream) {
@@ -79,13 +88,10 @@ impl Node {
                 }
             } else if is_shared && self.hangs.load(Relaxed) {
                 continue;
-            } else if is_shared && path.ends_with("/resized") {
-                format!(
-                    "HTTP/1.1 409 x\r\ncontent-length: {}\r\n\r\n{OTHER_LIMIT}",
-                    OTHER_LIMIT.len()
-                )
+            } else if is_shared && let Some(problem) = self.next_refusal() {
+                refused(problem)
             } else if self.has_no_leader.load(Relaxed) {
-                format!("HTTP/1.1 503 x\r\ncontent-length: {}\r\n\r\n{NO_LEADER}", NO_LEADER.len())
+                refused(NO_LEADER)
             } else {
                 assert!(!head.contains("upgrade"), "{head}");
                 let mut was_asked = self.was_asked.subscribe();
@@ -110,11 +116,35 @@ impl Node {
         }
     }
 
+    fn refuse_next(&self, problem: &'static str) {
+        *self.refusal.lock().expect("no panic") = Some(problem);
+    }
+
+    fn next_refusal(&self) -> Option<&'static str> {
+        self.refusal.lock().expect("no panic").take()
+    }
+
+    /// Takes locks until the client uses a shared connection. Returns the number of its other connections.
+    async fn shared_by(&self, client: &Client) -> usize {
+        take(client, 8).await;
+        let (_, connections) = self.heard();
+        while self.heard().1 == connections {
+            take(client, 1).await;
+        }
+        connections
+    }
+
     /// The highest number of requests over one connection, and the number of connections.
     fn heard(&self) -> (usize, usize) {
         let heard = self.heard.lock().expect("no panic");
         (heard.values().copied().max().unwrap_or(0), heard.len())
     }
+}
+
+/// The response that carries a problem.
+fn refused(problem: &str) -> String {
+    let Problem { status, .. } = serde_json::from_str(problem).expect("a problem");
+    format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n{problem}", problem.len())
 }
 
 /// Head and path of the next request.
@@ -155,12 +185,7 @@ async fn take(client: &Client, count: usize) {
 #[tokio::test]
 async fn many_tasks_share_a_connection() {
     let (node, client) = Node::start(true).await;
-    take(&client, 8).await;
-    // The client has heard the answer to its question once a task uses the connection.
-    let (_, connections) = node.heard();
-    while node.heard().1 == connections {
-        take(&client, 1).await;
-    }
+    let connections = node.shared_by(&client).await;
     take(&client, 200).await;
     let (most, now) = node.heard();
     assert!(most >= 200 && now == connections + 1, "{most} over one of {now}");
@@ -169,17 +194,14 @@ async fn many_tasks_share_a_connection() {
 #[tokio::test]
 async fn tasks_that_are_ready_to_wait_take_free_locks_over_the_shared_connection() {
     let (node, client) = Node::start(true).await;
-    take(&client, 8).await;
-    let (_, connections) = node.heard();
-    while node.heard().1 == connections {
-        take(&client, 1).await;
-    }
+    let connections = node.shared_by(&client).await;
     let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
     for _ in 0..100 {
         client.acquire("free", request.clone()).await.expect("granted");
     }
     let (most, now) = node.heard();
     assert!(most >= 100 && now == connections + 1, "{most} over one of {now}");
+    node.refuse_next(OTHER_LIMIT);
     client.acquire("resized", request).await.expect("a request that waits sets another limit");
 }
 
@@ -188,11 +210,7 @@ async fn after_a_brief_wait_the_next_is_answered_out_of_turn_if_the_node_can_do_
     for knows_numbers in [true, false] {
         let (node, client) = Node::start(true).await;
         node.knows_numbers.store(knows_numbers, Relaxed);
-        take(&client, 8).await;
-        let (_, connections) = node.heard();
-        while node.heard().1 == connections {
-            take(&client, 1).await;
-        }
+        node.shared_by(&client).await;
         let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
         client.acquire("busy", request.clone()).await.expect("granted");
         assert_eq!(*node.numbered.borrow(), 0, "a free lock needs no number");
@@ -219,11 +237,7 @@ async fn a_node_that_offers_no_such_connection_serves_each_task_over_its_own() {
 #[tokio::test]
 async fn a_shared_connection_without_answers_is_left() {
     let (node, client) = Node::start(true).await;
-    take(&client, 8).await;
-    let (_, connections) = node.heard();
-    while node.heard().1 == connections {
-        take(&client, 1).await;
-    }
+    node.shared_by(&client).await;
     node.hangs.store(true, Relaxed);
     take(&client, 100).await;
     let (_, connections) = node.heard();
@@ -233,13 +247,29 @@ async fn a_shared_connection_without_answers_is_left() {
 #[tokio::test]
 async fn a_wait_behind_a_silent_try_does_not_claim_that_nothing_was_done() {
     let (node, client) = Node::start(true).await;
-    take(&client, 8).await;
-    let (_, connections) = node.heard();
-    while node.heard().1 == connections {
-        take(&client, 1).await;
-    }
+    node.shared_by(&client).await;
     node.hangs.store(true, Relaxed);
     node.has_no_leader.store(true, Relaxed);
     let waited = client.lock("a").wait(Duration::from_millis(100)).acquire().await;
     assert!(matches!(waited, Err(ClientError::Unknown(_))), "{waited:?}");
+}
+
+#[tokio::test]
+async fn a_wait_that_could_not_move_does_not_claim_that_nothing_was_done() {
+    let (node, client) = Node::start(true).await;
+    node.shared_by(&client).await;
+    node.refuse_next(IN_QUEUE);
+    node.has_no_leader.store(true, Relaxed);
+    let waited = client.lock("a").wait(Duration::from_millis(100)).acquire().await;
+    assert!(matches!(waited, Err(ClientError::Unknown(_))), "{waited:?}");
+}
+
+#[tokio::test]
+async fn a_request_whose_token_ended_during_a_brief_wait_is_sent_again() {
+    let (node, client) = Node::start(true).await;
+    node.shared_by(&client).await;
+    node.refuse_next(TOKEN_ENDED);
+    let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
+    client.acquire("a", request).await.expect("the request has kept its place");
+    assert_eq!(node.next_refusal(), None, "the node has refused it once");
 }
