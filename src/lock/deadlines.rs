@@ -14,6 +14,7 @@ use alloc::collections::BTreeSet;
 use crate::command::named::HolderId;
 use crate::heap::Heap;
 use crate::ids::{LeaseId, LockName, SessionId};
+use crate::lease::earlier;
 use crate::slab::Place;
 use crate::table::Leases;
 use crate::time::LeaseTime;
@@ -107,15 +108,19 @@ impl Deadlines {
         }
     }
 
+    /// The earliest deadline. Every command asks for it, and few need [`Self::first`].
+    pub(crate) fn earliest(&self) -> Option<LeaseTime> {
+        let lease = self.leases.first().map(|(deadline, _)| deadline);
+        let other = self.others.first().map(|(deadline, _)| *deadline);
+        let build = self.builds.first().map(|(deadline, _)| *deadline);
+        earlier(earlier(lease, other), build)
+    }
+
     pub(crate) fn first(&self, leases: &Leases) -> Option<(LeaseTime, Due)> {
         let lease = self
             .leases
             .first()
             .and_then(|(deadline, it)| Some((deadline, Due::Lease(leases.id_at(it)?))));
-        // The most frequent case.
-        if self.others.is_empty() && self.builds.is_empty() {
-            return lease;
-        }
         let is_before = |one: LeaseTime, other: Option<&(LeaseTime, Due)>| {
             other.is_none_or(|(other, _)| one < *other)
         };

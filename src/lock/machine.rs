@@ -202,7 +202,7 @@ impl Machine {
     /// since when waiters that could hold wait for the next advance. It may be in the past if more
     /// was due than one advance may do. Remembered answers do not count: see [`Self::forgets_at`].
     pub fn next_due(&self) -> Option<LeaseTime> {
-        let ends = self.deadlines.first(&self.table.leases).map(|(deadline, _)| deadline);
+        let ends = self.deadlines.earliest();
         let put_off = self.deadlines.put_off.first().map(|(since, _)| *since);
         earlier(earlier(ends, put_off), self.thaws.since())
     }
@@ -286,10 +286,9 @@ impl Machine {
             _ => (self.limits.expiries_per_command_max, false),
         };
         let mut spent = 0_usize;
-        while let Some((deadline, due)) = self.deadlines.first(&self.table.leases) {
-            if deadline > self.clock {
-                break;
-            }
+        while self.deadlines.earliest().is_some_and(|deadline| deadline <= self.clock)
+            && let Some((deadline, due)) = self.deadlines.first(&self.table.leases)
+        {
             let cost = match &due {
                 Due::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
                 Due::Lock(_) | Due::Build(_) => 1,
