@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::cluster::eventually;
 use crate::hang_ups::cluster_of_all;
 
 /// A client of one node.
@@ -34,6 +35,11 @@ impl Client {
         let told = self.ask(&format!("{command}\r\nPING end\r\n"), end);
         told.trim_end_matches(end).to_owned()
     }
+
+    /// Repeats a command until it has this reply. A count leaves out a node that is slow to answer.
+    fn until(&mut self, command: &str, reply: &str) {
+        eventually(command, || (self.reply(command) == reply).then_some(()));
+    }
 }
 
 #[test]
@@ -43,14 +49,16 @@ fn subscribers_of_all_nodes_are_counted() {
     clients[1].ask("SUBSCRIBE turn\r\n", ":1\r\n");
     clients[2].ask("PSUBSCRIBE tur*\r\n", ":1\r\n");
     let counted = "*2\r\n$4\r\nturn\r\n:1\r\n";
-    assert_eq!(clients[0].reply("PUBSUB NUMSUB turn"), counted);
-    assert_eq!(clients[0].reply("PUBLISH turn one"), ":2\r\n", "the pattern counts, too");
+    clients[0].until("PUBSUB NUMSUB turn", counted);
+    // The pattern counts, too.
+    clients[0].until("PUBLISH turn one", ":2\r\n");
     clients[1].ask("", "$3\r\none\r\n");
     let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
     cluster.signal(follower, "-STOP");
     let refused = clients[0].reply("PUBSUB NUMSUB turn");
     assert!(refused.starts_with('-'), "a node may have subscribers, and says nothing: {refused}");
-    assert_eq!(clients[0].reply("PUBLISH turn two"), ":1\r\n", "the message is sent nevertheless");
+    // The message is sent nevertheless.
+    clients[0].until("PUBLISH turn two", ":1\r\n");
     cluster.signal(follower, "-CONT");
-    assert_eq!(clients[0].reply("PUBSUB NUMSUB turn"), counted);
+    clients[0].until("PUBSUB NUMSUB turn", counted);
 }

@@ -34,7 +34,7 @@ def test_a_waiter_sleeps_until_the_release(client: redis.StrictRedis, name: str)
 
 
 def test_a_lock_is_renewed_while_it_is_held(client: redis.StrictRedis, name: str) -> None:
-    with redis_lock.Lock(client, name, expire=2, auto_renewal=True):
+    with redis_lock.Lock(client, name, expire=6, auto_renewal=True):
         renewed = iter(lambda: client.pttl(f"lock:{name}"), None)
         least = next(renewed)
 

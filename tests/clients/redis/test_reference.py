@@ -251,11 +251,20 @@ def random_call(chance: random.Random) -> list[bytes]:
     return IN_SCRIPT + call if is_on_keys and chance.random() < 0.1 else call
 
 
+def in_order(reply: bytes) -> bytes:
+    """Sorts the lines of a reply, and numbers by their values: a TTL may be 1000 in one reply and 999 in the other."""
+
+    def key(line: bytes) -> tuple[int, bytes]:
+        return (int(line[1:]), b"") if re.fullmatch(rb":\d+", line) else (-1, line)
+
+    return b"\n".join(sorted(reply.split(b"\r\n"), key=key))
+
+
 def are_alike(calls: list[list[bytes]], wanted: bytes, found: bytes) -> bool:
     """Compares the replies to the last of the calls, which may be the EXEC of those before it."""
     if wanted == found or not any(LOOSE.intersection(call) for call in calls):
         return wanted == found
-    return is_same("near", *(b"\n".join(sorted(it.split(b"\r\n"))) for it in (wanted, found)))
+    return is_same("near", in_order(wanted), in_order(found))
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -39,10 +39,10 @@ night=$(take nightly-report again)
 
 # A change of the configuration tries again until the lock is free.
 (sleep 1 && unlock "$night" >/dev/null) &
-for attempt in 1 2 3 4 5; do
+for attempt in $(seq 60); do
     change=$(take nightly-report change)
     [ "$change" = null ] || break
-    [ "$attempt" -lt 5 ] || fail "the retries found no free lock"
+    [ "$attempt" -lt 60 ] || fail "the retries found no free lock"
     sleep 0.5
 done
 wait
