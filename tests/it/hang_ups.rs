@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, PATIENCE, eventually, free_ports};
 use crate::http::ask;
+use crate::stop::Stop;
 use crate::surfaces::{ALL, TIMEOUT};
 
 /// The time-outs of redsync, redis-rb and Jedis, in milliseconds.
@@ -188,6 +189,7 @@ fn clients_that_hang_up_while_leaders_are_killed_hold_nothing_that_no_log_names(
     let (mut cluster, nodes) = cluster_of_all();
     let (left, stop, mut gaps) = (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());
     std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
         for number in 0..WAYS.len() * PATIENCE_MS.len() {
             let (nodes, left, stop) = (&nodes, &left, &stop);
             scope.spawn(move || client(number, nodes, left, stop));
@@ -202,7 +204,6 @@ fn clients_that_hang_up_while_leaders_are_killed_hold_nothing_that_no_log_names(
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         }
-        stop.store(true, Ordering::Relaxed);
     });
     judge(&cluster, &left.into_inner().expect("no client panicked"), &gaps);
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, eventually};
 use crate::http::ask;
+use crate::stop::Stop;
 
 #[test]
 fn a_killed_leader_costs_no_token_and_no_exclusion_under_32_clients() {
@@ -15,6 +16,7 @@ fn a_killed_leader_costs_no_token_and_no_exclusion_under_32_clients() {
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let grants = Mutex::new(BTreeMap::<u64, (Instant, Instant)>::new());
     std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
         for client in 0..32_usize {
             let (apis, stop, done, grants) = (&apis, &stop, &done, &grants);
             scope.spawn(move || {
@@ -57,7 +59,6 @@ fn a_killed_leader_costs_no_token_and_no_exclusion_under_32_clients() {
             cluster.restart(leader);
             cluster.wait_ready(leader);
         }
-        stop.store(true, Ordering::Relaxed);
     });
     assert!(grants.lock().expect("lock").len() >= 300);
 }

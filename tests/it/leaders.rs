@@ -9,6 +9,7 @@ use oarlock_jepsen::machine::{self, Machine};
 
 use crate::cluster::{Cluster, eventually};
 use crate::http::{ask, page};
+use crate::stop::Stop;
 
 #[test]
 fn a_leader_that_hung_answers_no_read_from_its_old_state() {
@@ -83,15 +84,6 @@ fn unread_connections(address: &str) -> usize {
 /// ahead of that.
 const REWIND_MS_MAX: u64 = 2_000;
 
-/// Stops the other thread even if the test fails, which would otherwise wait for it forever.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Remaining time of the lease that holds a lock; zero if the lock is free.
 fn remaining_ms(cluster: &Cluster, lock: &str) -> u64 {
     let lock = cluster.insist("GET", &format!("/v1/locks/{lock}"), "");
@@ -122,7 +114,7 @@ fn twenty_leader_changes_lose_no_live_lock_and_free_the_dead_one() {
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        let _stop = Stop(&stop);
+        let _stop_guard = Stop(&stop);
         let mut left_ms = eventually("three seconds are over", || {
             let left_ms = remaining_ms(&cluster, "dead");
             (left_ms < 17_000).then_some(left_ms)

@@ -59,6 +59,7 @@ mod services;
 mod shared;
 mod small_disks;
 mod standby;
+mod stop;
 mod streams;
 mod surface_kills;
 mod surfaces;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, eventually};
 use crate::http::{Answer, ask};
+use crate::stop::Stop;
 
 fn invite(cluster: &Cluster, body: &str) -> Answer {
     cluster.insist("POST", "/v1/members", body)
@@ -72,14 +73,6 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
     }
 }
 
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
 fn a_member_joins_by_a_token_and_the_leader_is_removed_under_load() {
     let mut cluster = Cluster::start();
@@ -88,7 +81,7 @@ fn a_member_joins_by_a_token_and_the_leader_is_removed_under_load() {
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| work(&apis, &stop, &done));
-        let _stop = Stop(&stop);
+        let _stop_guard = Stop(&stop);
         let (id, token) = let_in(&mut cluster);
         assert_eq!(id, 4);
         wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);

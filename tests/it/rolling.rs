@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, eventually};
 use crate::http::{Answer, ask};
+use crate::stop::Stop;
 
 const CLIENTS: usize = 8;
 /// Grants before, between and after the restarts.
@@ -38,6 +39,7 @@ fn a_rolling_restart_under_load_fails_no_call_beyond_a_retry() {
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let tokens = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
         for client in 0..CLIENTS {
             let (apis, stop, done, tokens) = (&apis, &stop, &done, &tokens);
             scope.spawn(move || {
@@ -76,7 +78,6 @@ fn a_rolling_restart_under_load_fails_no_call_beyond_a_retry() {
             cluster.wait_ready(id);
             progress();
         }
-        stop.store(true, Ordering::Relaxed);
     });
     let renew = format!("/v1/leases/{}/renew", kept.text("lease_id"));
     assert_eq!(cluster.insist("POST", &renew, "").status, 200, "nobody lost a lock");

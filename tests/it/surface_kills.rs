@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, eventually};
 use crate::http::ask;
+use crate::stop::Stop;
 use crate::surfaces::{ALL, Client, Lockgate, TIMEOUT, Terraform, Tracker};
 
 /// The pace of the long form. The short one kills as soon as all clients work.
@@ -79,6 +80,7 @@ fn clients_of_other_systems_stay_alone_while_leaders_are_killed() {
     let resources: [Resource; 3] = Default::default();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
         for (system, resource) in systems.into_iter().zip(&resources) {
             for number in 0..CLIENTS {
                 let (nodes, stop) = (&nodes, &stop);
@@ -104,7 +106,6 @@ fn clients_of_other_systems_stay_alone_while_leaders_are_killed() {
             cluster.restart(leader);
             cluster.wait_ready(leader);
         }
-        stop.store(true, Ordering::Relaxed);
     });
     for (system, resource) in systems.into_iter().zip(&resources) {
         println!("{}: {} turns", system.lock(), resource.turns.load(Ordering::Relaxed));

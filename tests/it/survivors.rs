@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, eventually};
 use crate::http::ask;
 use crate::requires::{BASH, MOUNTS, ROOT, lacks};
+use crate::stop::Stop;
 
 /// Snapshots are taken and segments deleted all the time, so that a node has its state in both.
 const SETTINGS: &str = "snapshot_log_entries = 40\nlog_segment_bytes = 65536";
@@ -73,6 +74,7 @@ fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let (answers, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
     let left = std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
         for client in 0..8 {
             let (apis, answers, stop, count) = (&apis, &answers, &stop, &count);
             scope.spawn(move || take_locks(client, apis, answers, stop, count));
@@ -88,7 +90,6 @@ fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
         progress();
         let leader = cluster.leader(None);
         cluster.kill(leader);
-        stop.store(true, Relaxed);
         cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader && cluster.runs(*id))
     });
     (left.expect("one runs"), answers.into_inner().expect("no panic"))

@@ -18,6 +18,7 @@ use crate::http::ask;
 use crate::prometheus::{self, Scrape, State, scrape};
 use crate::requires::{MOUNTS, PROMTOOL, lacks};
 use crate::small_disks::SmallDisks;
+use crate::stop::Stop;
 
 /// How many minutes it takes; one round without it.
 const MINUTES: &str = "OARLOCK_YEAR_MINUTES";
@@ -157,7 +158,7 @@ impl Year {
                     }
                 });
             }
-            let _over = Over(&is_over);
+            let _stop_guard = Stop(&is_over);
             for id in 1..=3 {
                 let leads = self.cluster.leader(None) == id;
                 self.cluster.signal(id, "-TERM");
@@ -303,15 +304,6 @@ impl Year {
             }
         }
         assert!(log.contains(" leads: "), "node {id} names no leader:\n{log}");
-    }
-}
-
-/// Ends the clients even if the test fails, which would otherwise wait for them for ever.
-struct Over<'a>(&'a AtomicBool);
-
-impl Drop for Over<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 
