@@ -193,3 +193,20 @@ async fn a_brief_wait_that_ends_without_a_leader_does_not_claim_that_nothing_was
     let (_, body) = response(&mut client).await;
     assert!(body.contains(r#""outcome":"unknown""#), "{body}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_named_holder_keeps_its_one_place_when_its_brief_wait_moves() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
+    let body = json!({ "as": "anna", "ttl_ms": null, "wait_ms": 60_000, "request_id": request_id });
+    let mut client = queued(&node, &with_number(1, &body.to_string())).await;
+    assert_eq!(answer(&mut client, 409).await["outcome"], "unknown");
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    let held = node.get("/v1/locks/a").await.ok();
+    assert_eq!(held["held"], true, "the holder had kept its place");
+    let repeated = node.post("/v1/locks/a", &body.to_string()).await.ok();
+    assert_eq!(repeated["token"], held["holders"][0]["token"], "{held}");
+    let totals = node.service.node_state().totals;
+    assert_eq!((totals.leases_held, totals.leases_waiting), (1, 0));
+}
