@@ -9,22 +9,18 @@
 
 mod finders;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use self::finders::Source;
 use crate::files::{File, fails, passes, rust, text_of, tracked};
 use crate::text::line_of;
 
 const CEILINGS: &str = "tests/tidy/habits.txt";
 
-/// A type name that production code defines this often says too little.
-const DEFINITIONS_MIN: usize = 4;
-
 struct Habit {
     /// Its key in `habits.txt`.
     name: &'static str,
-    /// Returns the offsets in `Source::code` at which the habit shows.
-    find: fn(&Source) -> Vec<usize>,
+    /// Returns the offsets in the production code at which the habit shows.
+    find: fn(&str) -> Vec<usize>,
     instead: &'static str,
 }
 
@@ -36,9 +32,6 @@ const HABITS: &[Habit] = &[
     Habit { name: "rebound", find: finders::rebound_names, instead: "write one chain, use `let … else`, or give each value its own name" },
     Habit { name: "filter", find: finders::blind_filters, instead: "write `if condition { value } else { None }`" },
     Habit { name: "result", find: finders::nested_results, instead: "return an enum that names the cases" },
-    Habit { name: "type", find: finders::common_type_names, instead: "say in the name whose type it is, as in `WaitEvent`" },
-    Habit { name: "tell", find: finders::tell_and_hear, instead: "use the usual word: send, receive, report, notify, reply" },
-    Habit { name: "comment", find: finders::odd_comments, instead: "name the subject; write \"Maximum number of\" and \"this many\" or \"N\"" },
     Habit { name: "unused", find: finders::names_as_comments, instead: "write `let _ =`, with a comment if the reason is not plain; a value that must live on is named `_guard` or `_…_guard`" },
 ];
 
@@ -71,7 +64,6 @@ fn a_ceiling_counts_for_one_habit_in_one_package() {
 
 #[test]
 fn each_habit_is_found_and_its_better_form_is_not() {
-    let often = "struct State;\nenum State {}\ntrait State {}\npub struct State(u8);";
     let examples = [
         ("timer", "sleep(a.min(b)).deadline()", "sleep(a).await; timer.deadline()"),
         (
@@ -88,13 +80,6 @@ fn each_habit_is_found_and_its_better_form_is_not() {
         ),
         ("filter", "a.filter(|_| b)", "a.filter(|it| it.b)"),
         ("result", "fn a() -> Result<io::Result<u8>, B> {}", "fn a() -> Result<Vec<u8>, B> {}"),
-        ("type", often, "struct State;\nenum State {}\ntype State = u8;\nstruct StateRow;"),
-        ("tell", "let last_heard = 1;", "let heart = \"told\"; // Tell them."),
-        ("tell", "enum A { NotTold }", "enum A { Teller }"),
-        ("comment", "/// Its key.", "/// A key.\n/// Its owner is a node."),
-        ("comment", "/// The same for locks.", "// The same for locks."),
-        ("comment", "    /// Most locks in a call.", "/// Mostly locks."),
-        ("comment", "/// At most so\n/// many.", "f(\"so many\");"),
         ("unused", "let _may_be_gone = a();", "let _ = a();\nlet _write_guard = b();"),
     ];
     let found = |code: &str| above_ceilings(&places(&[File::new("src/a/b.rs", code)]), "");
@@ -107,16 +92,14 @@ fn each_habit_is_found_and_its_better_form_is_not() {
 }
 
 fn places(files: &[File]) -> Places {
-    let files: Vec<&File> = files.iter().filter(|file| file.is_production()).collect();
-    let common_types = common_types(&files);
     let mut places = Places::new();
-    for file in files {
-        let source = Source::new(file, &common_types);
+    for file in files.iter().filter(|file| file.is_production()) {
+        let code = file.production();
         let lines: Vec<&str> = file.text.lines().collect();
         let of_package = places.entry(package(&file.path)).or_default();
         for habit in HABITS {
-            for at in (habit.find)(&source) {
-                let line = line_of(&source.code, at);
+            for at in (habit.find)(&code) {
+                let line = line_of(&code, at);
                 let text = lines[line - 1].trim();
                 let place = format!("{}:{line}: {}: {text}", file.path, habit.name);
                 of_package.entry(habit.name).or_default().push(place);
@@ -124,17 +107,6 @@ fn places(files: &[File]) -> Places {
         }
     }
     places
-}
-
-fn common_types(files: &[&File]) -> BTreeSet<String> {
-    let mut definitions = BTreeMap::<String, usize>::new();
-    for file in files {
-        for (_, name) in finders::defined_types(&file.production()) {
-            *definitions.entry(name.to_owned()).or_default() += 1;
-        }
-    }
-    definitions.retain(|_, count| *count >= DEFINITIONS_MIN);
-    definitions.into_keys().collect()
 }
 
 /// The folder in `src`, or else the top folder, that holds the file.

@@ -1,4 +1,4 @@
-//! Rules about the source text: sizes, imports between layers, banned calls and words, dead files,
+//! Rules about the source text: sizes, imports between layers, banned calls, dead files,
 //! and documents that agree with the tree.
 //!
 //! Every rule is a function from files to complaints. Its test runs it over the repository, and

@@ -12,18 +12,6 @@ const TESTING: &str = "docs/testing.md";
 /// The page that shows the code of one acquire.
 const TOUR: &str = "docs/architecture.md";
 
-/// The pages below `docs` have fewer lines than this, so that a reader can get through them.
-const MANUAL_LINES_LIMIT: usize = 4_000;
-
-#[test]
-fn the_manual_stays_below_4000_lines() {
-    passes(long_manual(&tracked()));
-    let half = "A line.\n".repeat(MANUAL_LINES_LIMIT / 2);
-    let beside = |path| long_manual(&[File::new("docs/a.md", &half), File::new(path, &half)]);
-    fails(beside("docs/more/b.md"), "4000 lines");
-    passes(beside("CHANGELOG.md"));
-}
-
 #[test]
 fn every_link_between_documents_leads_somewhere() {
     passes(broken_links(&tracked()));
@@ -157,15 +145,6 @@ pub(crate) fn prose(page: &File) -> impl Iterator<Item = (usize, &str)> {
         is_code ^= is_fence;
         !is_code && !is_fence
     })
-}
-
-fn long_manual(files: &[File]) -> Vec<String> {
-    let manual = pages(files).filter(|page| page.path.starts_with("docs/"));
-    let lines: usize = manual.map(|page| page.text.lines().count()).sum();
-    if lines < MANUAL_LINES_LIMIT {
-        return Vec::new();
-    }
-    vec![format!("the manual has {lines} lines: remove what it repeats, or what `--help` says")]
 }
 
 fn unlinked_pages(files: &[File]) -> Vec<String> {

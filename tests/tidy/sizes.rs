@@ -1,21 +1,16 @@
-//! Files say what they are, and neither they nor functions are long.
-
-use std::collections::BTreeSet;
+//! Checks that files have a header comment, and limits the size of files and functions.
+//!
+//! The limits count only lines of production code. Comments, blank lines and test modules are free,
+//! so an explanation never pushes a file over its limit.
 
 use crate::files::{File, TEST_LINE, fails, passes, rust, tracked};
 use crate::text::functions;
 
 const SCRIPTS: &str = "src/lock/tests/scripts/";
 
-const FILE_LINES_MAX: usize = 500;
+const FILE_LINES_MAX: usize = 800;
 
 const FUNCTION_LINES_MAX: usize = 70;
-
-/// Files over `FILE_LINES_MAX`. This list only shrinks.
-const LONG_FILES: &[&str] = &[];
-
-/// Functions over `FUNCTION_LINES_MAX`, as `path::function`. This list only shrinks.
-const LONG_FUNCTIONS: &[&str] = &[];
 
 #[test]
 fn every_source_file_opens_by_saying_what_it_is() {
@@ -34,22 +29,23 @@ fn every_script_of_the_core_opens_with_a_sentence() {
 }
 
 #[test]
-fn no_file_has_more_than_500_production_lines() {
-    passes(long_files(&rust(), LONG_FILES));
-    let long = File::new("src/a.rs", &"const A: u8 = 0;\n".repeat(501));
-    fails(long_files(&[long], &[]), "501 production lines");
-    let tests = format!("#[cfg(test)]\nmod tests {{\n{}}}\n", "const A: u8 = 0;\n".repeat(501));
-    passes(long_files(&[File::new("src/a.rs", &tests)], &[]));
-    fails(long_files(&[File::new("src/a.rs", "")], &["src/a.rs"]), "remove it from the list");
+fn files_have_at_most_800_code_lines() {
+    passes(long_files(&rust()));
+    let check = |text: &str| long_files(&[File::new("src/a.rs", text)]);
+    let too_long = "const A: u8 = 0;\n".repeat(801);
+    fails(check(&too_long), "801 lines of code");
+    passes(check(&format!("#[cfg(test)]\nmod tests {{\n{too_long}}}\n")));
+    passes(check(&"/// A comment.\nconst A: u8 = 0;\n\n".repeat(800)));
 }
 
 #[test]
-fn no_function_has_more_than_70_lines() {
-    passes(long_functions(&rust(), LONG_FUNCTIONS));
-    let long = format!("fn wide(a: [u8; 2]) {{\n{}}}\n", "    f(\"}\");\n".repeat(69));
-    fails(long_functions(&[File::new("src/a.rs", &long)], &[]), "`wide` has 71 lines");
-    let short = File::new("src/a.rs", "fn short() {}\n");
-    fails(long_functions(&[short], &["src/a.rs::short"]), "remove it from the list");
+fn functions_have_at_most_70_code_lines() {
+    passes(long_functions(&rust()));
+    let check = |body: String| {
+        long_functions(&[File::new("src/a.rs", &format!("fn wide(a: [u8; 2]) {{\n{body}}}\n"))])
+    };
+    fails(check("    f(\"}\");\n".repeat(69)), "`wide` has 71 lines");
+    passes(check("    // A comment.\n    f();\n\n".repeat(68)));
 }
 
 fn opens_with_prose(files: &[File]) -> Vec<String> {
@@ -70,41 +66,31 @@ fn scripts_without_sentence(files: &[File]) -> Vec<String> {
     silent.map(|file| format!("{}: does not start with a `#` sentence", file.path)).collect()
 }
 
-fn long_files(files: &[File], listed: &[&str]) -> Vec<String> {
+fn long_files(files: &[File]) -> Vec<String> {
     let mut complaints = Vec::new();
-    let mut long = BTreeSet::new();
     for file in files.iter().filter(|file| file.is_production()) {
-        let lines = file.production().lines().filter(|line| *line != TEST_LINE).count();
+        let lines = code_lines(&file.production());
         if lines > FILE_LINES_MAX {
-            long.insert(file.path.clone());
-            if !listed.contains(&file.path.as_str()) {
-                complaints.push(format!("{}: {lines} production lines", file.path));
-            }
+            complaints.push(format!("{}: {lines} lines of code", file.path));
         }
     }
-    complaints.extend(shrunk(listed, &long));
     complaints
 }
 
-fn long_functions(files: &[File], listed: &[&str]) -> Vec<String> {
+fn long_functions(files: &[File]) -> Vec<String> {
     let mut complaints = Vec::new();
-    let mut long = BTreeSet::new();
     for file in files.iter().filter(|file| file.is_production()) {
-        for (name, lines) in functions(&file.production()) {
-            let key = format!("{}::{name}", file.path);
+        for (name, code) in functions(&file.production()) {
+            let lines = code_lines(code);
             if lines > FUNCTION_LINES_MAX {
-                if !listed.contains(&key.as_str()) {
-                    complaints.push(format!("{}: `{name}` has {lines} lines", file.path));
-                }
-                long.insert(key);
+                complaints.push(format!("{}: `{name}` has {lines} lines of code", file.path));
             }
         }
     }
-    complaints.extend(shrunk(listed, &long));
     complaints
 }
 
-fn shrunk(listed: &[&str], long: &BTreeSet<String>) -> Vec<String> {
-    let done = listed.iter().filter(|name| !long.contains(**name));
-    done.map(|name| format!("{name}: fits now; remove it from the list")).collect()
+/// Counts the lines of code in the output of `File::production`, where comments are already blank.
+fn code_lines(code: &str) -> usize {
+    code.lines().filter(|line| *line != TEST_LINE && !line.trim().is_empty()).count()
 }

@@ -9,8 +9,8 @@ fn blanking_keeps_code_and_hides_words() {
     assert_eq!(kept, "a('',b\"\",r#\"\"#,'f,'')jl");
 }
 
-/// Names of functions and the lines they span, signature included.
-pub(crate) fn functions(code: &str) -> Vec<(String, usize)> {
+/// Returns the name and the source text of each function that has a body, signature included.
+pub(crate) fn functions(code: &str) -> Vec<(String, &str)> {
     let mut found = Vec::new();
     for at in words(code, "fn") {
         let name: String =
@@ -25,7 +25,7 @@ pub(crate) fn functions(code: &str) -> Vec<(String, usize)> {
         });
         if let Some((offset, '{')) = body {
             let end = block_end(code, at + offset);
-            found.push((name, code[at..end].lines().count()));
+            found.push((name, &code[at..end]));
         }
     }
     found
@@ -78,24 +78,6 @@ pub(crate) fn blank(text: &str) -> String {
         at = next;
     }
     String::from_utf8(out).expect("whole literals were blanked")
-}
-
-/// The words of all comments, each with the offset at which its comment starts. A phrase that is
-/// wrapped over two `//` lines stays together.
-pub(crate) fn comment_words(text: &str) -> Vec<(usize, &str)> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < text.len() {
-        let (from, to, next) = hidden(text, at);
-        // The hidden part of a literal starts behind its quote.
-        if from == at && from < to {
-            let words = text[from..to].split_whitespace();
-            let words = words.map(|word| word.trim_matches(|c| !is_name(c)));
-            found.extend(words.filter(|word| !word.is_empty()).map(|word| (from, word)));
-        }
-        at = next;
-    }
-    found
 }
 
 /// The span to hide that starts at `at` (empty if none), and the offset at which to continue.
