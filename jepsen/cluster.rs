@@ -12,9 +12,9 @@ use oarlock_jepsen::machine::{self, Machine};
 use crate::addresses::Addresses;
 use crate::clocks::Clocks;
 use crate::disks::Disks;
+use crate::failpoints::Orders;
 use crate::links::Links;
 use crate::network::Network;
-use crate::orders::Orders;
 
 /// How long a node may take to end after SIGTERM.
 const END_DEADLINE: Duration = Duration::from_secs(12);

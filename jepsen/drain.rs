@@ -10,8 +10,8 @@ use oarlock_jepsen::report::percentile;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::arrivals::{Arrival, Arrivals, between, client};
 use crate::measure::Measure;
+use crate::open_loop::{Arrival, Arrivals, between, client};
 use crate::say;
 
 /// Locks of one request: the most that the API accepts.

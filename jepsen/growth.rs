@@ -13,11 +13,11 @@ use oarlock_client::wire::{AcquireRequest, Lease, TtlMs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::arrivals::client;
-use crate::changes::{self, Step};
+use crate::closed_loop::{Load, longest_gap};
 use crate::cluster::Cluster;
-use crate::load::{Load, longest_gap};
 use crate::measure::Measure;
+use crate::membership::{self, Step};
+use crate::open_loop::client;
 use crate::say;
 
 /// The service must grant again within this time: the default of the shortest election timeout.
@@ -127,14 +127,14 @@ fn apis(cluster: &Cluster) -> Vec<String> {
 
 async fn ask(cluster: &Cluster, step: Step, new: u64, old: u64) -> Result<(), String> {
     let what = format!("{step:?} (node {new} comes, node {old} goes)");
-    changes::again(&what, &apis(cluster), |client| async move {
+    membership::again(&what, &apis(cluster), |client| async move {
         step.ask(&client, new, old).await.map(|done| done.then_some(()))
     })
     .await
 }
 
 async fn join_new(cluster: &mut Cluster) -> Result<u64, String> {
-    let invitation = changes::invite(&apis(cluster)).await?;
+    let invitation = membership::invite(&apis(cluster)).await?;
     let new = invitation.node_id;
     cluster.add_machine(new, invitation.join_token)?;
     ask(cluster, Step::Joined, new, 0).await?;
@@ -156,7 +156,7 @@ async fn replace(cluster: &mut Cluster, leaving: usize) -> Result<Done, String> 
     cluster.begin_removal(leaving);
     let new = join_new(cluster).await?;
     ask(cluster, Step::Replaced, new, old).await?;
-    changes::has_learnt(cluster, leaving, logged).await?;
+    membership::has_learnt(cluster, leaving, logged).await?;
     cluster.settle()?;
     ended(cluster, format!("node {new} replaces {old}{role}"), from).await
 }
@@ -167,7 +167,7 @@ async fn remove(cluster: &mut Cluster, leaving: usize) -> Result<Done, String> {
     let logged = cluster.log_length(leaving);
     cluster.begin_removal(leaving);
     ask(cluster, Step::Removed, 0, old).await?;
-    changes::has_learnt(cluster, leaving, logged).await?;
+    membership::has_learnt(cluster, leaving, logged).await?;
     cluster.settle()?;
     ended(cluster, format!("node {old}{role} goes"), from).await
 }
@@ -178,7 +178,7 @@ async fn role(cluster: &Cluster, leaving: usize) -> &'static str {
 
 /// Waits until all members know the change.
 async fn ended(cluster: &Cluster, what: String, from: Instant) -> Result<Done, String> {
-    changes::all_know(cluster).await?;
+    membership::all_know(cluster).await?;
     say(&what);
     Ok(Done { what, from, to: Instant::now() })
 }

@@ -10,11 +10,11 @@
 //! nodes run on a [`machine`] each, as those of the integration tests do. `oarlock prove` leaves faults to the operator of
 //! the cluster.
 
-pub mod chance;
 pub mod checker;
-mod claims;
 pub mod edn;
+mod grant_facts;
 pub mod history;
 pub mod machine;
+pub mod random;
 pub mod report;
 pub mod workload;

@@ -8,22 +8,22 @@
 //! locks, as users write them.
 
 mod addresses;
-mod agree;
-mod arrivals;
-mod changes;
 mod clocks;
+mod closed_loop;
 mod cluster;
+mod convergence;
 mod coverage;
 mod disks;
 mod drain;
+mod failpoints;
 mod growth;
 mod hold;
 mod links;
-mod load;
 mod measure;
+mod membership;
 mod nemesis;
 mod network;
-mod orders;
+mod open_loop;
 mod proxy;
 mod recovery;
 mod rolling;

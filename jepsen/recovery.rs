@@ -10,9 +10,9 @@ use oarlock_client::{Client, Options};
 use oarlock_jepsen::report::percentile;
 use tokio::time::{Instant, timeout};
 
-use crate::arrivals::{Arrival, Arrivals};
 use crate::cluster::Cluster;
 use crate::measure::Measure;
+use crate::open_loop::{Arrival, Arrivals};
 use crate::say;
 
 /// The default of the longest election timeout. The promised gap is at most three of these.

@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
+use crate::closed_loop::{Load, longest_gap};
 use crate::cluster::{Cluster, Setup};
-use crate::load::{Load, longest_gap};
 use crate::measure::Measure;
 use crate::say;
 

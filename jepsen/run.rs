@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use oarlock_jepsen::chance::Chance;
 use oarlock_jepsen::checker;
 use oarlock_jepsen::history::{Fault, History, Records};
+use oarlock_jepsen::random::Chance;
 use oarlock_jepsen::report::{self, Heading};
 use oarlock_jepsen::workload::{self, Plan, Workload};
 use tokio::time::Instant;

@@ -4,12 +4,12 @@
 //! Most rules are fast and rely on tokens, which give the order of the grants. The general search
 //! (`search`) relies only on the meaning of the calls, and judges every lock again.
 
-mod belief;
-mod grants;
-mod looks;
-mod many;
-mod order;
-mod refusals;
+mod grant_order;
+mod lease_validity;
+mod multi_lock;
+mod queue_order;
+mod reads;
+mod rejections;
 mod search;
 mod tokens;
 mod values;
@@ -21,7 +21,7 @@ pub(crate) use self::tests::legal_history;
 
 use std::collections::BTreeMap;
 
-use crate::claims::{self, Claim, Claims};
+use crate::grant_facts::{self, Claim, Claims};
 use crate::history::{Mode, Records};
 
 /// The result of one rule.
@@ -65,7 +65,7 @@ impl Verdict {
 
 /// Judges a history by all rules.
 pub fn check(records: &Records) -> Verdict {
-    let claims = claims::of(records);
+    let claims = grant_facts::of(records);
     let operations = &records.operations;
     let by_lock = by_lock(&claims);
     let grants = format!("{} grants of {} locks", claims.len(), by_lock.len());
@@ -74,28 +74,28 @@ pub fn check(records: &Records) -> Verdict {
     };
     let mut rules = vec![
         ("something was granted", some_grants(claims.len())),
-        ("A an order of grants explains all", found(each(grants::follow_each_other), &grants)),
-        ("A leases end in time, and once", found(each(grants::end_once_and_in_time), &grants)),
+        ("A an order of grants explains all", found(each(grant_order::follow_each_other), &grants)),
+        ("A leases end in time, and once", found(each(grant_order::end_once_and_in_time), &grants)),
         ("B tokens are given once", found(tokens::are_given_once(operations), &grants)),
         ("B tokens follow real time", found(each(tokens::follow_real_time), &grants)),
         ("B the guarded resource strands no client", found(stranded(records), &writes(records))),
-        ("C beliefs never overlap", found(each(belief::never_overlaps), &grants)),
-        ("C reads are fresh", found(looks::are_fresh(operations, &claims), &looks(records))),
+        ("C beliefs never overlap", found(each(lease_validity::never_overlaps), &grants)),
+        ("C reads are fresh", found(reads::are_fresh(operations, &claims), &looks(records))),
         (
             "C values are the last written",
             found(values::are_the_last_written(operations, &claims), &kind(records, "get-value")),
         ),
         (
             "D first come is first served",
-            found(order::is_first_come_first_served(operations, &claims), &looks(records)),
+            found(queue_order::is_first_come_first_served(operations, &claims), &looks(records)),
         ),
         (
             "D several locks are all or nothing",
-            found(many::are_all_or_nothing(operations), &kind(records, "acquire-many")),
+            found(multi_lock::are_all_or_nothing(operations), &kind(records, "acquire-many")),
         ),
         (
             "D what was refused did not happen",
-            found(refusals::did_not_happen(operations), &looks(records)),
+            found(rejections::did_not_happen(operations), &looks(records)),
         ),
     ];
     rules.push(("A again, by a search for any order", searched(records, &claims)));

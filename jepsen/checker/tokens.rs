@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::claims::Claim;
+use crate::grant_facts::Claim;
 use crate::history::{Answer, Call, Operation, Outcome};
 
 /// Checks that no two requests share a token, and that all replies to a request name the same

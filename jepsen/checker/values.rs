@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::claims::Claims;
+use crate::grant_facts::Claims;
 use crate::history::{Answer, Call, Mode, Operation, Outcome};
 
 /// One write: the writer's request, the value, and the call.

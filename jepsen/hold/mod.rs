@@ -11,12 +11,12 @@
 //! A guard in a stopped process cannot notice in time that its lock has ended. So the clients are
 //! judged by the counters alone.
 
-mod counters;
+mod counter_server;
+mod environment;
+mod fenced_counter;
+mod holders;
 mod languages;
 mod programs;
-mod store;
-mod surroundings;
-mod work;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,18 +26,18 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Options};
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
 use crate::nemesis::{self, Kind};
 use crate::say;
-pub(crate) use counters::Counters;
+pub(crate) use counter_server::Counters;
+use environment::Surroundings;
+use fenced_counter::Store;
+pub(crate) use holders::{Clients, Command};
 use languages::Foreign;
 use programs::Programs;
-use store::Store;
-use surroundings::Surroundings;
-pub(crate) use work::{Clients, Command};
 
 /// How the commands run that take turns, each under an `oarlock run` of its own. `$OARLOCK` is the program, and `"$@"`
 /// the command. Some ignore SIGTERM, so that only SIGKILL ends them early.
@@ -305,7 +305,7 @@ impl Rounds {
     async fn until_all_wrote(&mut self, foreign: &[Foreign]) -> Result<(), String> {
         let until = Instant::now() + PATIENCE;
         for Foreign { language, .. } in foreign {
-            while !counters::evidence(&self.dir, language).exists() {
+            while !counter_server::evidence(&self.dir, language).exists() {
                 if Instant::now() > until {
                     return Err(format!("waited in vain for a holder in {language}"));
                 }
@@ -336,7 +336,7 @@ impl Rounds {
 
 /// The last token in the journal.
 fn last_token(dir: &Path) -> Option<u64> {
-    let mut journal = File::open(dir.join(work::JOURNAL)).ok()?;
+    let mut journal = File::open(dir.join(holders::JOURNAL)).ok()?;
     let length = journal.metadata().ok()?.len();
     journal.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES))).ok()?;
     let mut tail = String::new();
@@ -361,16 +361,16 @@ fn one_at_a_time(journal: &str) -> Result<usize, String> {
 }
 
 async fn judge_commands(dir: &Path) -> Result<String, String> {
-    let journal = std::fs::read_to_string(dir.join(work::JOURNAL));
+    let journal = std::fs::read_to_string(dir.join(holders::JOURNAL));
     let journal = journal.map_err(|error| format!("read the journal: {error}"))?;
     let commands = one_at_a_time(&journal)?;
-    let (_, writes, refusals) = judge_counter(dir, work::COMMANDS).await?;
+    let (_, writes, refusals) = judge_counter(dir, holders::COMMANDS).await?;
     Ok(format!("{commands} commands, one at a time, with {writes} writes and {refusals} refused"))
 }
 
 async fn judge_clients(dir: &Path) -> Result<String, String> {
     let (mut holders, mut writes, mut refusals) = (0, 0, 0);
-    for name in work::LOCKS {
+    for name in holders::LOCKS {
         let counted = judge_counter(dir, name).await?;
         holders += counted.0;
         writes += counted.1;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-use super::surroundings::Files;
+use super::environment::Files;
 use crate::proxy::Proxies;
 
 /// How long programs may take to end after SIGTERM. Some commands ignore it and end when their work

@@ -2,7 +2,7 @@
 //! difference of any two clocks. Or a clock stands still for a while, which may delay an expiry but
 //! never hasten it.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{order, someone};
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{LOOK_PAUSE, LOOKS_MAX, is_new, someone};
 use crate::cluster::Cluster;

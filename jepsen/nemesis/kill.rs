@@ -1,6 +1,6 @@
 //! SIGKILL: only synced data is sure to survive.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::someone;
 use crate::cluster::Cluster;

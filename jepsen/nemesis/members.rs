@@ -7,11 +7,11 @@
 //! not their links. The removed node must learn of its removal and stop by itself. In the end there
 //! are as many voters as before, and all of them know the members.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 use tokio::task::JoinHandle;
 
-use crate::changes::{self, Step};
 use crate::cluster::Cluster;
+use crate::membership::{self, Step};
 
 /// A change of the members under way.
 pub(crate) struct Change {
@@ -38,7 +38,7 @@ pub(super) async fn begin(
     let leaving = leader.filter(|_| chance.below(2) == 0).unwrap_or(one);
     let role = if Some(leaving) == leader { "leader" } else { "follower" };
     let apis: Vec<String> = members.iter().map(|node| cluster.endpoints()[*node].clone()).collect();
-    let invitation = changes::invite(&apis).await?;
+    let invitation = membership::invite(&apis).await?;
     let (old, new) = (cluster.id(leaving), invitation.node_id);
     let (steps, how): (&[Step], _) = if chance.below(2) == 0 {
         (&[Step::Joined, Step::Promoted, Step::Removed], "joins, and then the")
@@ -62,9 +62,9 @@ pub(super) async fn end(cluster: &mut Cluster, change: &mut Change) -> Result<()
     asked.map_err(|error| format!("the change of the members ended: {error}"))??;
     // If another fault killed the node, it learns of its removal at the next start.
     cluster.launch_if_killed(*leaving)?;
-    changes::has_learnt(cluster, *leaving, *logged).await?;
+    membership::has_learnt(cluster, *leaving, *logged).await?;
     cluster.settle()?;
-    changes::all_know(cluster).await
+    membership::all_know(cluster).await
 }
 
 impl Asks {
@@ -72,7 +72,7 @@ impl Asks {
         for &step in steps {
             let (new, old) = (self.new, self.old);
             let what = format!("{step:?} (node {new}, and {old} goes)");
-            changes::again(&what, &self.apis, |client| async move {
+            membership::again(&what, &self.apis, |client| async move {
                 step.ask(&client, new, old).await.map(|done| done.then_some(()))
             })
             .await?;

@@ -2,13 +2,13 @@
 //! overlap. Each must leave evidence that it had an effect; otherwise the run fails.
 
 mod clock_rate;
-mod copy;
+mod cloned_node;
 mod corrupt;
 mod disk_full;
+mod disk_rollback;
 mod kill;
-mod loss;
 mod members;
-mod old_image;
+mod packet_loss;
 mod partition;
 mod pause;
 mod power;
@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
@@ -246,7 +246,7 @@ pub(crate) async fn begin(
         Kind::Partition => partition::isolate(cluster, chance).await?,
         Kind::OneWay => partition::one_way(cluster, chance).await?,
         Kind::Ring => partition::ring(cluster).await?,
-        Kind::Loss => loss::begin(cluster)?,
+        Kind::Loss => packet_loss::begin(cluster)?,
         Kind::SlowLink => slow_link::begin(cluster, chance).await?,
         Kind::Restart => restart::begin(cluster).await?,
         Kind::Transfer => transfer::begin(cluster, chance).await?,
@@ -274,11 +274,11 @@ pub(crate) async fn begin(
             (what, vec![node])
         }
         Kind::OldImage => {
-            let (what, node, newest) = old_image::begin(cluster, chance).await?;
+            let (what, node, newest) = disk_rollback::begin(cluster, chance).await?;
             kept = Kept::Newest(newest);
             (what, vec![node])
         }
-        Kind::Copy => copy::begin(cluster, chance).await?,
+        Kind::Copy => cloned_node::begin(cluster, chance).await?,
         Kind::ClockRate => clock_rate::begin(cluster, chance).await?,
         Kind::WallJump => {
             let (what, targets, jumped_ms) = wall_jump::begin(cluster, chance)?;
@@ -345,7 +345,7 @@ pub(crate) async fn end(
         }
         (Kind::Corrupt, Kept::Flip(flip)) => corrupt::end(cluster, targets[0], flip).await,
         (Kind::Wipe, Kept::Aside(aside)) => wipe::end(cluster, targets[0], aside).await,
-        (Kind::OldImage, Kept::Newest(newest)) => old_image::end(cluster, targets[0], newest),
+        (Kind::OldImage, Kept::Newest(newest)) => disk_rollback::end(cluster, targets[0], newest),
         (Kind::ClockRate, _) => {
             end_order(clock_rate::ORDER, active.kind, cluster, targets, before).await
         }

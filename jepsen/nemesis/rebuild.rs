@@ -1,6 +1,6 @@
 //! Deletes the state view of one node. The node rebuilds it from its log and snapshots.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use std::fs;
 

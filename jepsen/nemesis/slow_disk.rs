@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{order, someone};
 use crate::cluster::Cluster;

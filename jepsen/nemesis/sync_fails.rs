@@ -1,7 +1,7 @@
 //! A disk whose syncs fail. The process must end at once, because the state of the disk is unknown,
 //! and must restart from what is on it.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{LOOK_PAUSE, LOOKS_MAX, someone};
 use crate::cluster::Cluster;

@@ -1,7 +1,7 @@
 //! Wall clocks that jump by hours, on each node by a different amount. This may change displayed
 //! times, but no result.
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{LOOK_PAUSE, LOOKS_MAX};
 use crate::cluster::Cluster;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
 use super::{refuses_to_start, someone};
 use crate::cluster::Cluster;

@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::checker::{Found, Verdict};
-use crate::claims::{self, Claims};
 use crate::edn;
+use crate::grant_facts::{self, Claims};
 use crate::history::{Operation, Outcome, Records};
 
 const STYLE: &str = "\
@@ -54,7 +54,7 @@ pub fn write(dir: &Path, heading: &Heading<'_>, records: &Records) -> Result<(),
 
 /// Counts the grants that were never released.
 pub fn expiries(records: &Records) -> Expiries {
-    of_claims(&claims::of(records), records)
+    of_claims(&grant_facts::of(records), records)
 }
 
 fn of_claims(claims: &Claims<'_>, records: &Records) -> Expiries {
@@ -73,7 +73,7 @@ fn escaped(text: &str) -> String {
 }
 
 fn page(heading: &Heading<'_>, records: &Records) -> String {
-    let claims = claims::of(records);
+    let claims = grant_facts::of(records);
     let title = escaped(heading.title);
     let sections = [
         verdict(heading),

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::escaped;
-use crate::claims::{Claim, Claims};
+use crate::grant_facts::{Claim, Claims};
 use crate::history::{Call, Mode, Outcome, Records};
 
 /// The longest period shown, in seconds. A bar of 0.1 s is then two pixels wide.

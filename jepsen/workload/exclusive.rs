@@ -1,7 +1,7 @@
 //! Exclusive locks. Holders write to the guarded resource while they trust their leases. Some
 //! renew, some abandon their leases, and some do not wait for a lock.
 
-use super::calls::{Held, Term, Wanted};
+use super::operations::{Held, Term, Wanted};
 use super::{WAIT_MS, Worker};
 use crate::history::Ask;
 

@@ -1,7 +1,7 @@
 //! The locks that all clients use, with a common prefix.
 
-use crate::chance::Chance;
 use crate::history::{Ask, Mode};
+use crate::random::Chance;
 
 /// Number of permits of each lock for permits.
 const PERMITS: u32 = 3;

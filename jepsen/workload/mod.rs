@@ -2,21 +2,21 @@
 //! to five seconds. Some abandon their leases or return too late, so that hundreds of leases
 //! expire.
 
-mod calls;
+mod cleanup;
+mod duplicates;
 mod exclusive;
-mod guarded;
+mod fencing;
 mod locks;
-mod looks;
-mod many;
-mod order;
-mod pace;
+mod multi_lock;
+mod operations;
 mod permits;
+mod queue_order;
+mod rate_limit;
+mod reads;
 mod redis;
-mod repeats;
 mod resource;
 mod sessions;
 mod shared;
-mod tidy_up;
 mod values;
 
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use oarlock_client::{Client, Identity, Options};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::pace::Pace;
+use self::rate_limit::Pace;
 use self::resource::Resource;
-use crate::chance::Chance;
 use crate::history::History;
+use crate::random::Chance;
 
+pub use self::cleanup::{Stuck, every_lock_is_acquirable};
 pub use self::locks::Locks;
-pub use self::tidy_up::{Stuck, every_lock_is_acquirable};
 
 /// Deadline of an impatient client's call, shorter than most elections.
 const IMPATIENT: Duration = Duration::from_millis(800);
@@ -243,12 +243,12 @@ async fn work(kind: Kind, worker: Worker) {
         Kind::Shared => shared::run(worker).await,
         Kind::Permits => permits::run(worker).await,
         Kind::Sessions => sessions::run(worker).await,
-        Kind::Order => order::run(worker).await,
-        Kind::Many => many::run(worker).await,
-        Kind::Guarded => guarded::run(worker).await,
+        Kind::Order => queue_order::run(worker).await,
+        Kind::Many => multi_lock::run(worker).await,
+        Kind::Guarded => fencing::run(worker).await,
         Kind::Values => values::run(worker).await,
-        Kind::Repeats => repeats::run(worker).await,
-        Kind::Looks => looks::run(worker).await,
+        Kind::Repeats => duplicates::run(worker).await,
+        Kind::Looks => reads::run(worker).await,
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Worker;
-use super::calls::owner;
+use super::operations::owner;
 use crate::history::{Answer, Call, Outcome, Refusal};
 
 /// Locks with this prefix are the keys of database 0.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use oarlock_client::wire::SessionRequest;
 
 use super::Worker;
-use super::calls::{Term, outcome};
+use super::operations::{Term, outcome};
 use crate::history::{Answer, Call};
 
 pub(super) async fn run(mut worker: Worker) {

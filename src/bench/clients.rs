@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use crate::connection::{BenchConnection, Id, Keeper, Trouble};
 use crate::plan::{BenchPlan, KEPT_TTL, Workload};
 use crate::schedule::{Pacer, Schedule};
-use crate::tally::{Tally, Timed, micros};
-use crate::wire::{BenchConnection, Id, Keeper, Trouble};
+use crate::stats::{Tally, Timed, micros};
 
 /// Pause of a client after an error. A dead node refuses connections at once, so the client would spin.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -6,19 +6,19 @@
 //! locks have names below `bench/` and a random number, and are released at the end. It never
 //! touches other locks.
 
+mod chart;
 mod clients;
+mod connection;
 mod histogram;
-mod live;
-mod picture;
 pub mod plan;
+mod preload;
 mod processes;
 mod report;
 mod run;
 mod schedule;
-mod tally;
-mod wire;
+mod stats;
 
-pub use picture::{draw, short};
+pub use chart::{draw, short};
 pub use processes::of_nodes;
 pub use report::{BenchReport, Latency, Nodes};
 pub use run::{Outside, run};

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::histogram::Histogram;
 use crate::plan::{BenchPlan, Workload};
 use crate::processes::ProcessSample;
-use crate::tally::{Tally, Timed};
+use crate::stats::{Tally, Timed};
 
 /// Fewest live locks for which the report shows the memory per lock. With fewer, the log entries that nodes cache
 /// outweigh the locks.

@@ -14,12 +14,12 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{interval, sleep_until};
 
 use crate::clients::{Client, Run};
-use crate::live;
+use crate::connection::{BenchConnection, Id};
 use crate::plan::{BenchPlan, Workload};
+use crate::preload;
 use crate::processes::{self, ProcessSample};
 use crate::report::{BenchReport, Measured, Sample};
-use crate::tally::Timed;
-use crate::wire::{BenchConnection, Id};
+use crate::stats::Timed;
 
 /// Deadline for the metrics of a node. The report leaves out what a slow node does not send.
 const METRICS_DEADLINE: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ async fn create(
 ) -> (Vec<Id>, Result<u64, String>) {
     let done = Arc::new(AtomicU64::default());
     let line = || format!("live locks: {} of {}", done.load(Relaxed), plan.live_locks);
-    let creating = live::create(plan, prefix, &done, &outside.stop);
+    let creating = preload::create(plan, prefix, &done, &outside.stop);
     let (held, created) = with_progress(outside, line, creating).await;
     (held, created.map(|()| done.load(Relaxed)))
 }
@@ -100,8 +100,8 @@ async fn clean_up(
     let line = || format!("cleaning up: {} of {count}", done.load(Relaxed));
     let client = oarlock_client::Client::new(plan.options.clone());
     let cleaning = async {
-        live::remove(plan, held, &done).await;
-        live::sweep(&client, prefix).await
+        preload::remove(plan, held, &done).await;
+        preload::sweep(&client, prefix).await
     };
     with_progress(outside, line, cleaning).await
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use oarlock_observe::metrics::Metrics;
-use oarlock_tls::material::{Material, Renewed};
+use oarlock_tls::cert_store::{Material, Renewed};
 use oarlock_tls::validity::now_s;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

@@ -4,7 +4,7 @@ pub mod audit;
 pub mod date;
 mod limits;
 pub mod metrics;
-pub mod neighbour;
 mod process;
 mod register;
+pub mod socket_owner;
 pub mod stopwatch;

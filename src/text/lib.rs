@@ -4,6 +4,6 @@
 
 #![warn(missing_docs)]
 
+pub mod duration;
 pub mod pem;
-pub mod span;
 pub mod text;

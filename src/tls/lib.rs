@@ -7,11 +7,11 @@
 //!    └ every few seconds, and at SIGHUP
 //! ```
 
-pub mod ends;
+pub mod cert_store;
+pub mod crl;
+pub mod expiry;
 pub mod explain;
-pub mod material;
 pub mod name;
 pub mod pem;
-pub mod refused;
-pub mod revoked;
+pub mod rejection_log;
 pub mod validity;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use self::lock::State;
 use self::steps::{History, Timed};
-use crate::claims::Claims;
+use crate::grant_facts::Claims;
 use crate::history::Records;
 
 /// Tries for each call. Legal histories need one to three.

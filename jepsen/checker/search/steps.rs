@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::claims::{Claim, Claims, at_least};
+use crate::grant_facts::{Claim, Claims, at_least};
 use crate::history::{Answer, Call, Operation, Outcome, Records, Refusal, Seen};
 
 /// What a call does or shows. A claim is an index in the history's claims.

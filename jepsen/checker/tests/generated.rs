@@ -1,14 +1,14 @@
 //! Generated histories of a lock service. Legal ones pass all rules. Each change that makes one
 //! illegal is found, by the fast rules and by the search where both can see it.
 
-mod changes;
+mod mutations;
 mod service;
 
 pub(super) use self::service::legal;
 
 use super::*;
-use crate::chance::Chance;
-use changes::Change;
+use crate::random::Chance;
+use mutations::Change;
 
 const SEEDS: u64 = 150;
 
@@ -76,8 +76,8 @@ fn the_fast_rules_and_the_search_agree_about_any_change() {
         let mut records = legal(seed, 1, 60);
         // Only grants are kept: the search does not know the rules for reads and values, and it
         // does not judge how long clients trust their leases.
-        changes::keep_grants_only(&mut records);
-        changes::disturb(&mut records, &mut chance);
+        mutations::keep_grants_only(&mut records);
+        mutations::disturb(&mut records, &mut chance);
         let verdict = check(&records);
         let broken = |rules: &[&str]| {
             verdict.rules.iter().any(|(rule, found)| {

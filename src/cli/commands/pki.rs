@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_service::auth::credential::{bytes_of, hex, is_name};
-use oarlock_tls::material::{NotAccepted, judge};
+use oarlock_tls::cert_store::{NotAccepted, judge};
 use oarlock_tls::pem::{Unusable, certificates};
 use oarlock_tls::validity::Validity;
-use oarlock_tls::{name, revoked};
+use oarlock_tls::{crl, name};
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
@@ -302,7 +302,7 @@ fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
     })?;
     let serial = chain
         .first()
-        .and_then(revoked::serial)
+        .and_then(crl::serial)
         .ok_or_else(|| failed(&path.display().to_string(), "it has no number"))?;
     Ok(hex(&serial))
 }

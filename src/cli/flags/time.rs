@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 pub(crate) use oarlock_core::time::ms;
-use oarlock_text::span::compact;
+use oarlock_text::duration::compact;
 use oarlock_text::text;
 
 /// Reads a duration. Units may be in upper case and apart from their number; only `M` stays what it is, a month.
@@ -46,7 +46,7 @@ fn lower_case_units(given: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use oarlock_text::span::span_ms;
+    use oarlock_text::duration::span_ms;
 
     use super::*;
 

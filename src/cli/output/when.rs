@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
-pub(crate) use oarlock_text::span::{compact, span, span_ms};
+pub(crate) use oarlock_text::duration::{compact, span, span_ms};
 
 /// The present time and the time zone of a reader.
 #[derive(Debug, Clone)]

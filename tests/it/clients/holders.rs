@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_client::{Client, LockGuard, Options, since_boot};
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{sleep, timeout};
 

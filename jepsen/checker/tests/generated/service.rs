@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::chance::Chance;
 use crate::checker::fits;
 use crate::history::{Answer, Ask, Call, Mode, Operation, Outcome, Records, Refusal, Seen};
+use crate::random::Chance;
 
 const CLIENTS: u64 = 5;
 const TTL_MS: u64 = 400;

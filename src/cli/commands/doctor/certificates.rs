@@ -6,9 +6,9 @@ use std::path::Path;
 use oarlock_node::config::Config;
 use oarlock_node::{api_files, peer_files};
 use oarlock_text::text;
-use oarlock_tls::material::{Callers, Material, NotAccepted, TlsPaths, judge};
+use oarlock_tls::cert_store::{Callers, Material, NotAccepted, TlsPaths, judge};
 use oarlock_tls::validity::{Validity, now_s};
-use oarlock_tls::{name, revoked};
+use oarlock_tls::{crl, name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
@@ -45,13 +45,13 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
 fn list(path: &Path) -> Finding {
     let shown = path.display();
     let text = std::fs::read(path).map_err(|error| format!("{shown}: {error}"));
-    let lists = match text.and_then(|text| revoked::lists(path, &text).map_err(|error| error.0)) {
+    let lists = match text.and_then(|text| crl::lists(path, &text).map_err(|error| error.0)) {
         Ok(lists) => lists,
         Err(why) => {
             return fail(why, "make it anew with `oarlock pki revoke`, readable by the service");
         }
     };
-    let known: Option<Vec<Validity>> = lists.iter().map(revoked::current).collect();
+    let known: Option<Vec<Validity>> = lists.iter().map(crl::current).collect();
     let next = known.and_then(|all| all.into_iter().min_by_key(|it| it.to_s));
     listed(&shown.to_string(), next, now_s())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::fits;
-use crate::claims::{Claim, Claims};
+use crate::grant_facts::{Claim, Claims};
 use crate::history::{Answer, Call, Mode, Operation, Outcome, Seen};
 
 pub(super) fn are_fresh(operations: &[Operation], claims: &Claims<'_>) -> Result<(), String> {

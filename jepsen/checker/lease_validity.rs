@@ -2,7 +2,7 @@
 //! at once, nor in more permits than the limit (P3).
 
 use super::fits;
-use crate::claims::Claim;
+use crate::grant_facts::Claim;
 
 /// Takes the claims of one lock.
 pub(super) fn never_overlaps(claims: &[&Claim]) -> Result<(), String> {

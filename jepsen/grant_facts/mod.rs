@@ -4,7 +4,7 @@
 //! Every bound favours the service. A lease may end as soon as its release was called, it has to
 //! live only from the call of its last acknowledged renewal, and a lost reply proves nothing.
 
-mod witnesses;
+mod observations;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,8 +84,8 @@ pub(crate) fn of(records: &Records) -> Claims<'_> {
     for operation in &in_time {
         of_lease(&mut claims, operation);
     }
-    witnesses::of_sessions(&mut claims, &in_time);
-    witnesses::of_others(&mut claims, &in_time);
+    observations::of_sessions(&mut claims, &in_time);
+    observations::of_others(&mut claims, &in_time);
     claims
 }
 

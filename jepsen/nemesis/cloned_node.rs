@@ -4,9 +4,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 
-use super::old_image::{copy, follower};
+use super::disk_rollback::{copy, follower};
 use crate::cluster::Cluster;
 
 /// How long the copy may take to find out what it is.

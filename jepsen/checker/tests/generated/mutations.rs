@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::chance::Chance;
-use crate::claims::{self, Claim};
+use crate::grant_facts::{self, Claim};
 use crate::history::{Answer, Call, Outcome, Records};
+use crate::random::Chance;
 
 /// A change at one place of a history that no correct service could produce.
 #[derive(Debug, Clone, Copy)]
@@ -83,7 +83,7 @@ impl Change {
     }
 
     fn of_tokens(self, records: &Records) -> Vec<Records> {
-        let claims = claims::of(records);
+        let claims = grant_facts::of(records);
         let mut places = Vec::new();
         for one in claims.values() {
             for other in claims.values() {
@@ -104,7 +104,7 @@ impl Change {
 
     /// Changes to an exclusive grant and the next grant of the same lock.
     fn of_successors(self, records: &Records) -> Vec<Records> {
-        let claims = claims::of(records);
+        let claims = grant_facts::of(records);
         let mut in_order: Vec<&Claim> = claims.values().collect();
         in_order.sort_by_key(|claim| (&claim.lock, claim.token));
         let mut places = Vec::new();
@@ -213,7 +213,7 @@ fn believe_on(records: &mut Records, claim: &Claim, upto: Duration) -> bool {
 }
 
 fn late_looks(records: &Records) -> Vec<Records> {
-    let claims = claims::of(records);
+    let claims = grant_facts::of(records);
     let ended = |token: u64| {
         let claim = claims.values().find(|claim| claim.token == token)?;
         claim.released_at.and(claim.ended_by)
@@ -234,7 +234,7 @@ fn late_looks(records: &Records) -> Vec<Records> {
 }
 
 fn swapped_waiters(records: &Records) -> Vec<Records> {
-    let claims = claims::of(records);
+    let claims = grant_facts::of(records);
     let mut places = Vec::new();
     for (at, operation) in records.operations.iter().enumerate() {
         let (Call::Look { lock }, Outcome::Ok(Answer::Seen(seen))) =

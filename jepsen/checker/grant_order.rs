@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::fits;
-use crate::claims::Claim;
+use crate::grant_facts::Claim;
 
 /// Takes the grants of one lock in token order.
 pub(super) fn follow_each_other(claims: &[&Claim]) -> Result<(), String> {

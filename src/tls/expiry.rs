@@ -5,8 +5,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
+use crate::crl;
 use crate::name::client_in;
-use crate::revoked;
 use crate::validity::{VERSION, Validity, fields};
 
 const DAY_S: i64 = 86_400;
@@ -37,7 +37,7 @@ pub(crate) fn of_authority(
 
 /// The list that has to be renewed first.
 pub(crate) fn of_lists(lists: &[CertificateRevocationListDer<'_>]) -> Option<Validity> {
-    lists.iter().filter_map(revoked::current).min_by_key(|it| it.to_s)
+    lists.iter().filter_map(crl::current).min_by_key(|it| it.to_s)
 }
 
 type Remembered = BTreeMap<String, (Validity, Vec<CertificateDer<'static>>)>;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use super::store::Store;
+use super::fenced_counter::Store;
 
 /// The counters of a program in another language.
 #[derive(Debug, Args)]

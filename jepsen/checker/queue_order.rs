@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::claims::{Claim, Claims};
+use crate::grant_facts::{Claim, Claims};
 use crate::history::{Answer, Call, Operation, Outcome, Seen};
 
 pub(super) fn is_first_come_first_served(

@@ -9,8 +9,8 @@ use oarlock_client::{Client, ClientError};
 use tokio::task::JoinSet;
 
 use crate::clients::LOCKS_PER_REQUEST;
+use crate::connection::{BenchConnection, Id, Keeper, Trouble};
 use crate::plan::BenchPlan;
-use crate::wire::{BenchConnection, Id, Keeper, Trouble};
 
 /// Number of requests in flight while live locks are created or removed.
 const WORKERS: usize = 16;

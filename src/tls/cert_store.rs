@@ -15,10 +15,10 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
-use crate::ends::{self, SeenClients};
+use crate::crl::{self, Over};
+use crate::expiry::{self, SeenClients};
 use crate::pem::{Unusable, certificates, private_key};
-use crate::refused::{Naming, Refusals};
-use crate::revoked::{self, Over};
+use crate::rejection_log::{Naming, Refusals};
 use crate::validity::Validity;
 
 /// Which callers a listener accepts if it has an authority for callers.
@@ -294,18 +294,14 @@ fn current(
         .ok_or_else(|| Unusable::of(&files.certificate, "it does not say how long it is good"))?;
     let key = private_key(&files.key, key)?;
     let trusted = files.authority.as_ref().map(|path| certificates(path, roots)).transpose()?;
-    let authority_validity = ends::of_authority(&chain, &trusted.unwrap_or_default());
+    let authority_validity = expiry::of_authority(&chain, &trusted.unwrap_or_default());
     let roots = files.authority.as_ref().map(|path| authority(path, roots)).transpose()?;
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| Unusable(error.to_string()))?;
-    let lists = files
-        .revoked
-        .as_ref()
-        .map(|path| revoked::lists(path, lists))
-        .transpose()?
-        .unwrap_or_default();
-    let list_validity = ends::of_lists(&lists);
+    let lists =
+        files.revoked.as_ref().map(|path| crl::lists(path, lists)).transpose()?.unwrap_or_default();
+    let list_validity = expiry::of_lists(&lists);
     let verifier = verifier(files, roots.as_ref(), &lists, callers)?;
     if let Some(verifier) = &verifier
         && callers == Callers::Certified

@@ -10,7 +10,7 @@ use oarlock_client::wire::{AcquireRequest, TtlMs};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::arrivals::client;
+use crate::open_loop::client;
 
 /// How long a client waits for the shared lock.
 const WAIT_MS: u64 = 30_000;

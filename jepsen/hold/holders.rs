@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Identity, LockGuard, Options};
-use oarlock_jepsen::chance::Chance;
+use oarlock_jepsen::random::Chance;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::store::Store;
+use super::fenced_counter::Store;
 
 /// The file to which running commands write their tokens.
 pub(super) const JOURNAL: &str = "journal";
