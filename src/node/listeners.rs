@@ -18,10 +18,10 @@ use oarlock_service::called::node_state::NodeState;
 use oarlock_service::replicator::Replicator as _;
 use oarlock_service::traces::Traces;
 use oarlock_surfaces::http;
-use oarlock_surfaces::net::browser::Names;
+use oarlock_surfaces::net::csrf::TrustedHosts;
 use oarlock_surfaces::net::listener::{self, Limits};
 use oarlock_surfaces::redis::Redis;
-use oarlock_tls::material::{Callers, Material, TlsPaths};
+use oarlock_tls::cert_store::{Callers, Material, TlsPaths};
 use oarlock_tls::name;
 use oarlock_tls::pem::Unusable;
 use tokio::net::TcpListener;
@@ -234,7 +234,7 @@ pub(super) async fn serve_clients(
     let page = Arc::new(move |state: &NodeState| rendered.render(state));
     let entrance =
         |listener: &TcpListener| traces.entrance(tls.is_some(), listener.local_addr().ok());
-    let names = Names::new(config.known_names());
+    let names = TrustedHosts::new(config.known_names());
     let app = http::App::new(Arc::clone(service), page).traced(entrance(&api)).named(names);
     let limits = Limits { connections_max: config.connections_max, stop_grace: DRAIN_DEADLINE };
     let drained = CancellationToken::new();

@@ -7,14 +7,14 @@ use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_surfaces::http::Surfaces;
 use oarlock_surfaces::lockgate::Lockgate;
-use oarlock_surfaces::net::http::HttpSurface;
+use oarlock_surfaces::net::http::HttpProtocol;
 use oarlock_surfaces::terraform::Terraform;
 use oarlock_surfaces::tracker::Tracker;
 
 use crate::config::{Config, Protocol};
 
 pub(super) fn open(config: &Config, service: &Arc<Service<RaftReplicator>>) -> Surfaces {
-    let open = |protocol: &Protocol| -> Box<dyn HttpSurface> {
+    let open = |protocol: &Protocol| -> Box<dyn HttpProtocol> {
         let service = Arc::clone(service);
         match protocol {
             Protocol::Lockgate => Box::new(Lockgate::new(service)),

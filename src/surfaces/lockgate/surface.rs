@@ -17,11 +17,11 @@ use serde::Serialize;
 use super::locks::{Failed, LockgateLocks};
 use super::wire::{Acquired, ErrAnswer, Fields, Handle, Health, Malformed, NewClient};
 use crate::net::http::{
-    self, BodyLimits, HttpRequest, HttpSurface, Identified, TEXT, encode, with_type,
+    self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, TEXT, encode, typed_response,
 };
 use crate::net::names;
 use crate::net::owner::{owner, unnamed};
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// The protocol of lockgate or werf at one node.
 pub struct Lockgate<R: Replicator> {
@@ -58,7 +58,7 @@ impl<R: Replicator> Lockgate<R> {
         Self { service, prefixes: &["/werf"] }
     }
 
-    async fn respond(&self, request: Identified, http: HttpRequest) -> Response {
+    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Response {
         let path = http.uri().path();
         let Some(asked) = asked(path) else { return not_found(path) };
         // Before the body is read. Every client may make the other calls.
@@ -72,7 +72,7 @@ impl<R: Replicator> Lockgate<R> {
         let body = match http::read(body, BodyLimits::SMALL).await {
             Ok(body) => body,
             Err(unread) => {
-                return unread.answered(with_type(unread.status(), TEXT, format!("{unread}\n")));
+                return unread.close_if_needed(typed_response(unread.status(), TEXT, format!("{unread}\n")));
             }
         };
         let fields = Fields::read(&body);
@@ -98,12 +98,12 @@ impl<R: Replicator> Lockgate<R> {
             LockgateRoute::Welcome => {
                 let page =
                     "oarlock serves werf here: werf --synchronization http://HOST:PORT/werf\n";
-                Ok(with_type(StatusCode::OK, TEXT, page))
+                Ok(typed_response(StatusCode::OK, TEXT, page))
             }
         };
         answer.unwrap_or_else(|Malformed(why)| {
             let text = format!("unable to unmarshal request json: {why}\n");
-            with_type(StatusCode::BAD_REQUEST, TEXT, text)
+            typed_response(StatusCode::BAD_REQUEST, TEXT, text)
         })
     }
 
@@ -149,7 +149,7 @@ impl<R: Replicator> Lockgate<R> {
                 let uuid = uuid::Uuid::from_u128(lease_id.0).to_string();
                 let lock_handle = Handle { uuid, lock_name };
                 let mut answer = json(&Acquired { lock_handle, err: String::new() });
-                http::add_token(answer.headers_mut(), token);
+                http::add_fencing_token(answer.headers_mut(), token);
                 answer
             }
             Err(Failed::Message(err)) => json(&Acquired { lock_handle: Handle::default(), err }),
@@ -158,12 +158,12 @@ impl<R: Replicator> Lockgate<R> {
     }
 }
 
-impl<R: Replicator> HttpSurface for Lockgate<R> {
+impl<R: Replicator> HttpProtocol for Lockgate<R> {
     fn prefixes(&self) -> &'static [&'static str] {
         self.prefixes
     }
 
-    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
+    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(self.respond(request, http))
     }
 }
@@ -195,7 +195,7 @@ fn not_found(path: &str) -> Response {
     } else {
         "the address of a lockgate client ends in /lockgate/NAMESPACE"
     };
-    with_type(StatusCode::NOT_FOUND, TEXT, format!("404 page not found: {address}\n"))
+    typed_response(StatusCode::NOT_FOUND, TEXT, format!("404 page not found: {address}\n"))
 }
 
 /// The answer to a renewal or release that failed, and to every call without a right.
@@ -207,7 +207,7 @@ fn failed(failed: Failed) -> Response {
                 ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,
                 _ => StatusCode::UNAUTHORIZED,
             };
-            with_type(status, TEXT, format!("{error}\n"))
+            typed_response(status, TEXT, format!("{error}\n"))
         }
     }
 }
@@ -215,5 +215,5 @@ fn failed(failed: Failed) -> Response {
 fn json<T: Serialize>(value: &T) -> Response {
     let mut text = encode(value);
     text.push(b'\n');
-    with_type(StatusCode::OK, TEXT, text)
+    typed_response(StatusCode::OK, TEXT, text)
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
-use crate::net::http::HttpSurface as _;
+use crate::net::http::HttpProtocol as _;
 
 struct Node(Lockgate<Solo>);
 
@@ -29,7 +29,7 @@ impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.answer(Ok(Request::default()), request).await;
+        let answer = self.0.handle(Ok(Request::default()), request).await;
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))

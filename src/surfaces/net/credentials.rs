@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use oarlock_service::access::ShownCredential;
 use oarlock_service::error::ServiceError;
 
-use super::surface::Peer;
+use super::protocol::Peer;
 
 /// The credentials in the headers of a request, or else of its connection.
 pub(crate) fn credentials_of<'a>(

@@ -1,7 +1,7 @@
 //! What protocols over HTTP share: the listener of the native API, credentials, bodies and answers.
 //!
 //! ```text
-//!  native API ─> path of another protocol ─> caller ─> HttpSurface, such as `lockgate`
+//!  native API ─> path of another protocol ─> caller ─> HttpProtocol, such as `lockgate`
 //! ```
 
 use std::fmt;
@@ -25,7 +25,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::credentials::{credentials_of, password_of};
-use super::surface::Peer;
+use super::protocol::Peer;
 
 pub type HttpRequest = axum::http::Request<Body>;
 
@@ -33,10 +33,10 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
 /// The request of a known caller, or why the caller is refused.
-pub type Identified = Result<Request, ServiceError>;
+pub type AuthResult = Result<Request, ServiceError>;
 
 /// A protocol over HTTP, below paths of its own.
-pub trait HttpSurface: Send + Sync {
+pub trait HttpProtocol: Send + Sync {
     /// The paths at which it begins. They name its requests in metrics and traces.
     fn prefixes(&self) -> &'static [&'static str];
 
@@ -46,7 +46,7 @@ pub trait HttpSurface: Send + Sync {
     }
 
     /// Answers a request. A refused caller gets an error in the form of the protocol.
-    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response>;
+    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response>;
 }
 
 /// Identifies the caller of a request, which `asked` names for the audit log: by a token after
@@ -85,7 +85,7 @@ impl BodyLimits {
 
 /// Why a body was not read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unread {
+pub(crate) enum BodyError {
     /// It has more bytes than it may, and was drained.
     TooLarge(usize),
     /// The body is too large, and the client may still be sending it.
@@ -95,7 +95,7 @@ pub(crate) enum Unread {
     Broken,
 }
 
-impl Unread {
+impl BodyError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::TooLarge(_) | Self::FarTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -105,20 +105,20 @@ impl Unread {
     }
 
     /// Whether the rest of the input cannot be read as another request.
-    pub(crate) fn ends_connection(self) -> bool {
+    pub(crate) fn closes_connection(self) -> bool {
         !matches!(self, Self::TooLarge(_))
     }
 
     /// The answer, which closes the connection if it has to end.
-    pub(crate) fn answered(self, mut answer: Response) -> Response {
-        if self.ends_connection() {
+    pub(crate) fn close_if_needed(self, mut answer: Response) -> Response {
+        if self.closes_connection() {
             answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         answer
     }
 }
 
-impl fmt::Display for Unread {
+impl fmt::Display for BodyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLarge(bytes_max) | Self::FarTooLarge(bytes_max) => {
@@ -136,27 +136,27 @@ impl fmt::Display for Unread {
 }
 
 /// Reads a whole body.
-pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, Unread> {
+pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
     use axum::body::HttpBody;
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
     if body.size_hint().lower() > limits.drained_bytes_max {
-        return Err(Unread::FarTooLarge(limits.bytes_max));
+        return Err(BodyError::FarTooLarge(limits.bytes_max));
     }
-    timeout(limits.timeout, gather(body, limits)).await.unwrap_or(Err(Unread::TooSlow))
+    timeout(limits.timeout, gather(body, limits)).await.unwrap_or(Err(BodyError::TooSlow))
 }
 
-async fn gather(mut body: Body, limits: BodyLimits) -> Result<Bytes, Unread> {
+async fn gather(mut body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
     let mut whole = Bytes::new();
     let mut gathered: Vec<u8> = Vec::new();
     let mut seen: u64 = 0;
     let bytes_max = u64::try_from(limits.bytes_max).unwrap_or(u64::MAX);
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|_| Unread::Broken)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|_| BodyError::Broken)?.into_data() else { continue };
         seen = seen.saturating_add(u64::try_from(data.len()).unwrap_or(u64::MAX));
         if seen > limits.drained_bytes_max {
-            return Err(Unread::FarTooLarge(limits.bytes_max));
+            return Err(BodyError::FarTooLarge(limits.bytes_max));
         }
         if seen > bytes_max {
             gathered.clear();
@@ -171,7 +171,7 @@ async fn gather(mut body: Body, limits: BodyLimits) -> Result<Bytes, Unread> {
         }
     }
     if seen > bytes_max {
-        return Err(Unread::TooLarge(limits.bytes_max));
+        return Err(BodyError::TooLarge(limits.bytes_max));
     }
     Ok(if gathered.is_empty() { whole } else { gathered.into() })
 }
@@ -185,12 +185,12 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// A successful answer in JSON.
-pub(crate) fn answer<T: Serialize>(value: &T) -> Response {
-    with_type(StatusCode::OK, JSON, encode(value))
+pub(crate) fn json_response<T: Serialize>(value: &T) -> Response {
+    typed_response(StatusCode::OK, JSON, encode(value))
 }
 
 /// An answer of one content type; hyper adds its length.
-pub(crate) fn with_type(
+pub(crate) fn typed_response(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Body>,
@@ -211,7 +211,7 @@ pub(crate) fn rfc3339(wall_ms: u64) -> String {
 const WALL_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Adds the fencing token of a grant. Clients of other protocols ignore the header; scripts can use it.
-pub(crate) fn add_token(headers: &mut HeaderMap, token: Token) {
+pub(crate) fn add_fencing_token(headers: &mut HeaderMap, token: Token) {
     headers.insert("oarlock-token", token.0.into());
 }
 
@@ -227,8 +227,8 @@ mod tests {
             Body::from_stream(futures_util::stream::iter(pieces))
         };
         assert_eq!(read(pieces(2), limits).await.as_deref(), Ok(&b"abab"[..]));
-        assert_eq!(read(pieces(3), limits).await, Err(Unread::TooLarge(4)));
-        assert_eq!(read(pieces(5), limits).await, Err(Unread::FarTooLarge(4)));
-        assert_eq!(read(Body::from("123456789"), limits).await, Err(Unread::FarTooLarge(4)));
+        assert_eq!(read(pieces(3), limits).await, Err(BodyError::TooLarge(4)));
+        assert_eq!(read(pieces(5), limits).await, Err(BodyError::FarTooLarge(4)));
+        assert_eq!(read(Body::from("123456789"), limits).await, Err(BodyError::FarTooLarge(4)));
     }
 }

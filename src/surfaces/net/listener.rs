@@ -11,18 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use oarlock_tls::cert_store::Material;
 use oarlock_tls::explain::explain;
-use oarlock_tls::material::Material;
 use oarlock_tls::name::client_in;
-use oarlock_tls::refused::named;
+use oarlock_tls::rejection_log::named;
 use oarlock_tls::validity::now_s;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::patience::{DEAD_PEER_MS, Patience, PatientSocket};
-use super::surface::{CloseReason, EXTRA_TIMEOUT, Peer, Surface};
+use super::protocol::{CloseReason, EXTRA_TIMEOUT, Peer, Protocol};
+use super::slow_reader::{DEAD_PEER_MS, WriteTimeoutMode, WriteTimeoutSocket};
 
 /// Pause after a failed accept, which mostly means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -48,9 +48,9 @@ pub struct Limits {
 }
 
 /// Serves until `stop` is ready, then lets requests end within the grace.
-pub async fn serve<S: Surface>(
+pub async fn serve<S: Protocol>(
     listener: TcpListener,
-    surface: S,
+    protocol: S,
     limits: Limits,
     tls: Option<Arc<Material>>,
     stop: impl Future<Output = ()>,
@@ -70,15 +70,21 @@ pub async fn serve<S: Surface>(
         match accepted {
             Ok((stream, address)) => {
                 let slot = Arc::clone(&slots).try_acquire_owned().ok();
-                let is_extra = slot.is_none();
+                let is_over_limit = slot.is_none();
                 let local_address = stream.local_addr().ok();
-                let patience = Patience::default();
-                let peer = Peer { address, local_address, certificate: None, is_extra, patience };
-                let surface = surface.clone();
+                let write_timeout = WriteTimeoutMode::default();
+                let peer = Peer {
+                    address,
+                    local_address,
+                    certificate: None,
+                    is_over_limit,
+                    write_timeout,
+                };
+                let protocol = protocol.clone();
                 let stopping = stopping.subscribe();
-                let serving = connection(stream, surface, peer, tls.clone(), stopping, slot);
+                let serving = connection(stream, protocol, peer, tls.clone(), stopping, slot);
                 let task = connections.spawn(serving);
-                if is_extra {
+                if is_over_limit {
                     add_extra(&mut extra, task);
                 }
             }
@@ -119,9 +125,9 @@ fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepcnt(stream, PROBES_LOST)
 }
 
-async fn connection<S: Surface>(
+async fn connection<S: Protocol>(
     stream: TcpStream,
-    surface: S,
+    protocol: S,
     mut peer: Peer,
     tls: Option<Arc<Material>>,
     stopping: watch::Receiver<bool>,
@@ -134,17 +140,17 @@ async fn connection<S: Surface>(
     if let Err(error) = keep_alive(&stream) {
         tracing::debug!(peer = %address, %error, "probe a silent connection");
     }
-    let stream = PatientSocket::new(stream, peer.patience.clone());
+    let stream = WriteTimeoutSocket::new(stream, peer.write_timeout.clone());
     let expire = || tokio::time::sleep(EXTRA_TIMEOUT).map(|()| CloseReason::Extra).boxed();
-    let extra = peer.is_extra.then(expire);
+    let extra = peer.is_over_limit.then(expire);
     let Some(tls) = tls else {
         let end = CloseReason::wait_for(extra, stopping);
-        return surface.connection(Box::new(stream), peer, end).await;
+        return protocol.connection(Box::new(stream), peer, end).await;
     };
-    let handshake_max = if peer.is_extra { EXTRA_TIMEOUT } else { HANDSHAKE_TIMEOUT };
-    if let Ok(true) = tokio::time::timeout(handshake_max, is_clear_text::<S>(stream.socket())).await
+    let handshake_max = if peer.is_over_limit { EXTRA_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+    if let Ok(true) = tokio::time::timeout(handshake_max, is_plaintext::<S>(stream.socket())).await
     {
-        return Box::pin(surface.refuse_clear_text(Box::new(stream))).await;
+        return Box::pin(protocol.reject_plaintext(Box::new(stream))).await;
     }
     let changes = tls.changes();
     let shaking = TlsAcceptor::from(tls.server()).accept(stream);
@@ -162,7 +168,7 @@ async fn connection<S: Surface>(
             };
             let over = over.map(|over| over.map(CloseReason::Certificate).boxed());
             let end = CloseReason::wait_for(extra.or(over), stopping);
-            Box::pin(surface.connection(Box::new(stream), peer, end)).await;
+            Box::pin(protocol.connection(Box::new(stream), peer, end)).await;
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             let why = explain(&error);
@@ -180,9 +186,9 @@ async fn connection<S: Surface>(
 }
 
 /// Whether a client of a listener with TLS begins in clear text.
-async fn is_clear_text<S: Surface>(stream: &TcpStream) -> bool {
+async fn is_plaintext<S: Protocol>(stream: &TcpStream) -> bool {
     let mut first = [0];
-    stream.peek(&mut first).await.is_ok_and(|read| read == 1 && S::is_clear_text(first[0]))
+    stream.peek(&mut first).await.is_ok_and(|read| read == 1 && S::is_plaintext(first[0]))
 }
 
 #[cfg(test)]

@@ -2,19 +2,19 @@
 //!
 //! ```text
 //!  listener ─> TLS ─> Surface: one protocol, such as `http`
-//!                        └─> HttpSurface: another one below paths of its own, such as `lockgate`
+//!                        └─> HttpProtocol: another one below paths of its own, such as `lockgate`
 //! ```
 //!
 //! It knows no protocol; `node` gives each listener its surface.
 
-pub mod browser;
-pub(crate) mod client;
+pub mod csrf;
+pub(crate) mod disconnect;
 pub(crate) mod credentials;
 pub mod http;
 pub mod listener;
 pub(crate) mod names;
-pub(crate) mod new_names;
+pub(crate) mod name_validation;
 pub(crate) mod owner;
-pub mod patience;
-pub mod surface;
+pub mod slow_reader;
+pub mod protocol;
 pub(crate) mod timeouts;

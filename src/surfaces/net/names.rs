@@ -10,7 +10,7 @@ use oarlock_core::ids::{Invalid, LockName};
 use percent_encoding::{percent_decode, percent_decode_str};
 use smallvec::SmallVec;
 
-use super::new_names;
+use super::name_validation;
 
 /// The name at the end of a path, percent-decoded exactly once; `+` is literal.
 pub(crate) fn from_path(raw: &str) -> Result<LockName, Invalid> {
@@ -60,7 +60,7 @@ pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, Invalid> {
     if let Ok(key) = std::str::from_utf8(key)
         && !key.contains('%')
         && is_lasting_path(key)
-        && new_names::check(key).is_ok()
+        && name_validation::check(key).is_ok()
     {
         // Takes no memory of its own for a usual key.
         let mut name = SmallVec::<[u8; 128]>::from_slice(prefix.as_bytes());
@@ -83,7 +83,7 @@ pub(crate) fn from_parts(prefix: &str, parts: &[&str]) -> Result<LockName, Inval
 /// A text as one segment of a name, escaped as in [`from_key`].
 pub(crate) fn segment(text: &str) -> String {
     let is_plain =
-        !text.contains(['%', '/']) && new_names::check(text).is_ok() && checked(text).is_ok();
+        !text.contains(['%', '/']) && name_validation::check(text).is_ok() && checked(text).is_ok();
     if is_plain { text.to_owned() } else { escaped(text.as_bytes()) }
 }
 

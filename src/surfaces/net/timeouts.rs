@@ -18,9 +18,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::client::{Client, WatchedStream};
-use super::patience::Patience;
-use super::surface::ClientStream;
+use super::disconnect::{Client, WatchedStream};
+use super::slow_reader::WriteTimeoutMode;
+use super::protocol::ClientStream;
 
 /// How long a client may take between two requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -44,7 +44,7 @@ pub(crate) struct TimeoutStream {
     gives_up_at: Instant,
     read_timer: Pin<Box<Sleep>>,
     write_timer: Option<Pin<Box<Sleep>>>,
-    patience: Patience,
+    write_timeout: WriteTimeoutMode,
     /// Bytes that were read ahead of their reader.
     ahead: Vec<u8>,
 }
@@ -59,14 +59,14 @@ impl TimeoutStream {
             gives_up_at: read_timer.deadline(),
             read_timer,
             write_timer: None,
-            patience: Patience::default(),
+            write_timeout: WriteTimeoutMode::default(),
             ahead: Vec::new(),
         }
     }
 
     /// Waits longer for a client while it may pause.
-    pub(crate) fn with(self, patience: &Patience) -> Self {
-        Self { patience: patience.clone(), ..self }
+    pub(crate) fn with_write_timeout(self, write_timeout: &WriteTimeoutMode) -> Self {
+        Self { write_timeout: write_timeout.clone(), ..self }
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -75,17 +75,17 @@ impl TimeoutStream {
 
     /// Has the next reader begin with these bytes, before those that were read ahead.
     pub(crate) fn put_back(&mut self, mut bytes: Vec<u8>) {
-        self.take_ahead(&mut bytes);
+        self.take_read_ahead(&mut bytes);
         self.ahead = bytes;
     }
 
     /// Appends what was read ahead.
-    pub(crate) fn take_ahead(&mut self, bytes: &mut Vec<u8>) {
+    pub(crate) fn take_read_ahead(&mut self, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(&std::mem::take(&mut self.ahead));
     }
 
     /// Whether a read has failed because the head of a request did not end in time.
-    pub(crate) fn has_lost_head(&self) -> bool {
+    pub(crate) fn has_head_timed_out(&self) -> bool {
         self.awaits == (self.client().phase(), true) && self.read_timer.is_elapsed()
     }
 
@@ -97,8 +97,8 @@ impl TimeoutStream {
         let in_head = self.head_began == Some(phase);
         if self.awaits != (phase, in_head) {
             self.awaits = (phase, in_head);
-            let patience = if in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
-            self.gives_up_at = Instant::now() + patience;
+            let timeout = if in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
+            self.gives_up_at = Instant::now() + timeout;
             if self.gives_up_at < self.read_timer.deadline() {
                 self.read_timer.as_mut().reset(self.gives_up_at);
             }
@@ -121,16 +121,16 @@ impl TimeoutStream {
             self.write_timer = None;
             return wrote;
         }
-        let timeout = self.patience.pause_max().unwrap_or(WRITE_TIMEOUT);
+        let timeout = self.write_timeout.pause_max().unwrap_or(WRITE_TIMEOUT);
         let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
         timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// Reads ahead while a request is served, so that the end of the input is noticed. Ready when the request has to be
     /// dropped.
-    pub(crate) fn poll_missed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        while self.client().is_served()
-            && !self.client().has_input_ended()
+    pub(crate) fn poll_abandoned(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while self.client().has_active_request()
+            && !self.client().is_eof()
             && self.ahead.len() < AHEAD_BYTES_MAX
         {
             let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
@@ -140,7 +140,7 @@ impl TimeoutStream {
             }
             self.ahead.extend_from_slice(buffer.filled());
         }
-        if self.client().is_missed() { Poll::Ready(()) } else { Poll::Pending }
+        if self.client().is_abandoned() { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
@@ -250,10 +250,10 @@ mod tests {
     async fn a_reader_that_may_pause_has_five_minutes() {
         for (may_pause, expected_s) in [(false, 30), (true, 300)] {
             let (_client, server) = duplex(1);
-            let patience = Patience::default();
+            let write_timeout = WriteTimeoutMode::default();
             let mut server =
-                TimeoutStream::new(Box::new(server), Client::default()).with(&patience);
-            patience.allow_pauses(may_pause);
+                TimeoutStream::new(Box::new(server), Client::default()).with_write_timeout(&write_timeout);
+            write_timeout.allow_slow_reader(may_pause);
             let began = Instant::now();
             server.write_all(b"too much").await.expect_err("the client reads nothing");
             assert_eq!(began.elapsed().as_secs(), expected_s);
@@ -267,9 +267,9 @@ mod tests {
         let mut server = TimeoutStream::new(Box::new(server), Client::default());
         let mut context = Context::from_waker(std::task::Waker::noop());
         server.client().start_request();
-        assert!(server.poll_missed(&mut context).is_pending(), "the client is there");
+        assert!(server.poll_abandoned(&mut context).is_pending(), "the client is there");
         let mut ahead = b"y".to_vec();
-        server.take_ahead(&mut ahead);
+        server.take_read_ahead(&mut ahead);
         let bounds = AHEAD_BYTES_MAX..AHEAD_BYTES_MAX + READ_BYTES;
         assert!(bounds.contains(&(ahead.len() - 1)), "{} bytes", ahead.len());
     }
@@ -280,7 +280,7 @@ mod tests {
         client.0.write_all(b"cd").await.expect("a write");
         let mut server = TimeoutStream::new(Box::new(client.1), Client::default());
         server.client().start_request();
-        assert!(server.poll_missed(&mut context).is_pending(), "the client is there");
+        assert!(server.poll_abandoned(&mut context).is_pending(), "the client is there");
         server.put_back(b"ab".to_vec());
         client.0.write_all(b"ef").await.expect("a write");
         drop(client.0);

@@ -21,8 +21,8 @@ use super::clients::registry::Listed;
 use super::parse::{Parser, RawCommand};
 use super::reply::{Reply, Version};
 use super::session::{ListenerState, Session};
-use crate::net::client::WatchedStream;
-use crate::net::surface::{ClientStream, CloseReason, Peer, Surface, close};
+use crate::net::disconnect::WatchedStream;
+use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol, close};
 
 /// How long a client may take to send the rest of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ impl<R: Replicator> Redis<R> {
     }
 }
 
-impl<R: Replicator> Surface for Redis<R> {
+impl<R: Replicator> Protocol for Redis<R> {
     async fn connection(
         self,
         stream: ClientStream,
@@ -66,7 +66,7 @@ impl<R: Replicator> Surface for Redis<R> {
         end: impl Future<Output = CloseReason> + Send,
     ) {
         let address = peer.address;
-        if peer.is_extra {
+        if peer.is_over_limit {
             return refuse(stream, "ERR max number of clients reached").await;
         }
         let mut session = Session::new(self.0, peer);
@@ -125,11 +125,11 @@ impl<R: Replicator> Surface for Redis<R> {
         }
     }
 
-    fn is_clear_text(first: u8) -> bool {
+    fn is_plaintext(first: u8) -> bool {
         first == b'*' || first.is_ascii_alphabetic()
     }
 
-    async fn refuse_clear_text(self, stream: ClientStream) {
+    async fn reject_plaintext(self, stream: ClientStream) {
         refuse(stream, "ERR this port needs TLS: connect with rediss:// or --tls").await;
     }
 }
@@ -172,7 +172,7 @@ async fn answer<R: Replicator>(
         biased;
         () = answering.as_mut() => false,
         why = end => {
-            let _ = why.last(address, answering).await;
+            let _ = why.finish_response(address, answering).await;
             true
         }
     }

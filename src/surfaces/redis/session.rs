@@ -25,9 +25,9 @@ use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
 use super::reply::{Reply, Version};
 use super::script::Script;
-use crate::net::client::Client;
+use crate::net::disconnect::Client;
 use crate::net::owner::owner;
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// How long a call to the leader may take. It covers a fail-over, which takes about 0.9 s. Common clients give up
 /// after 2 s, and repeat what was not done.
@@ -273,7 +273,7 @@ impl<R: Replicator> Session<R> {
 
     /// The client was gone before it had read its last replies.
     pub(super) fn miss_replies(&self) {
-        self.client.lose_answers(self.peer.address, self.shared.service.observer());
+        self.client.report_unread_responses(self.peer.address, self.shared.service.observer());
     }
 
     /// What commands of this client need besides their arguments.

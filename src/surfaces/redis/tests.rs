@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::net::surface::{CloseReason, Peer, Surface as _};
+use crate::net::protocol::{CloseReason, Peer, Protocol as _};
 
 struct Node {
     solo: Arc<Solo>,
@@ -42,8 +42,8 @@ impl Node {
             address,
             local_address: None,
             certificate: None,
-            is_extra: false,
-            patience: crate::net::patience::Patience::default(),
+            is_over_limit: false,
+            write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
         };
         let never = std::future::pending::<CloseReason>();
         tokio::spawn(self.redis.clone().connection(Box::new(server), peer, never));

@@ -10,7 +10,7 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
 use super::info::of_refusal;
-use crate::net::http::{JSON, TEXT, Unread, with_type};
+use crate::net::http::{JSON, TEXT, BodyError, typed_response};
 
 /// The answer to a request that failed.
 #[derive(Debug)]
@@ -18,17 +18,17 @@ pub(super) struct Failed(pub(super) Box<Response>);
 
 impl Failed {
     pub(super) fn new(status: StatusCode, why: &str) -> Self {
-        Self(Box::new(with_type(status, TEXT, format!("{why}\n"))))
+        Self(Box::new(typed_response(status, TEXT, format!("{why}\n"))))
     }
 
     /// Refuses a lock so that the user reads why: clients show the body of no other refusal.
     pub(super) fn explained(why: &str) -> Self {
-        Self(Box::new(with_type(StatusCode::CONFLICT, JSON, of_refusal(why))))
+        Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, of_refusal(why))))
     }
 
     /// The lock or the state is held with this description.
     pub(super) fn held(info: Vec<u8>) -> Self {
-        Self(Box::new(with_type(StatusCode::LOCKED, JSON, info)))
+        Self(Box::new(typed_response(StatusCode::LOCKED, JSON, info)))
     }
 }
 
@@ -38,10 +38,10 @@ impl From<Invalid> for Failed {
     }
 }
 
-impl From<Unread> for Failed {
-    fn from(unread: Unread) -> Self {
+impl From<BodyError> for Failed {
+    fn from(unread: BodyError) -> Self {
         let Self(answer) = Self::new(unread.status(), &unread.to_string());
-        Self(Box::new(unread.answered(*answer)))
+        Self(Box::new(unread.close_if_needed(*answer)))
     }
 }
 

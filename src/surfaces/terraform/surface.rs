@@ -19,11 +19,11 @@ use super::packed::{self, STATE_BYTES_MAX};
 use super::parts::PACKED_BYTES_MAX;
 use super::states::Backend;
 use crate::net::http::{
-    self, BodyLimits, HttpRequest, HttpSurface, Identified, JSON, TEXT, with_type,
+    self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, JSON, TEXT, typed_response,
 };
 use crate::net::names;
 use crate::net::owner::unnamed;
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// Locks and states.
 const STATES: &str = "/terraform";
@@ -54,7 +54,7 @@ impl<R: Replicator> Terraform<R> {
         Self(service)
     }
 
-    async fn respond(&self, request: Identified, http: HttpRequest) -> Result<Response, Failed> {
+    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Result<Response, Failed> {
         let (parts, body) = http.into_parts();
         let path = parts.uri.path();
         let below = |prefix| Some((prefix, path.strip_prefix(prefix)?));
@@ -85,16 +85,16 @@ impl<R: Replicator> Terraform<R> {
             }
             StateAction::Delete => backend.delete().await?,
         }
-        Ok(with_type(StatusCode::OK, TEXT, ""))
+        Ok(typed_response(StatusCode::OK, TEXT, ""))
     }
 }
 
-impl<R: Replicator> HttpSurface for Terraform<R> {
+impl<R: Replicator> HttpProtocol for Terraform<R> {
     fn prefixes(&self) -> &'static [&'static str] {
         &[STATES, LOCKS, UNLOCKS]
     }
 
-    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
+    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
             let answer = self.respond(request, http).await;
             answer.unwrap_or_else(|Failed(answer)| *answer)
@@ -146,7 +146,7 @@ async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Faile
         let why = "a client of another protocol wrote this; it is no state";
         Failed::new(StatusCode::INTERNAL_SERVER_ERROR, why)
     })?;
-    Ok(with_type(StatusCode::OK, JSON, state))
+    Ok(typed_response(StatusCode::OK, JSON, state))
 }
 
 async fn write<R: Replicator>(

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::packed::STATE_BYTES_MAX;
 use super::*;
-use crate::net::http::HttpSurface as _;
+use crate::net::http::HttpProtocol as _;
 
 const NAME: &str = "/terraform/prod/network";
 
@@ -44,7 +44,7 @@ impl Node {
     ) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(body.into()).expect("a request");
-        let answer = self.0.answer(Ok(Request::new(caller.clone())), request).await;
+        let answer = self.0.handle(Ok(Request::new(caller.clone())), request).await;
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))

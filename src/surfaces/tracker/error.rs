@@ -8,7 +8,7 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
 use super::document::Document;
-use crate::net::http::Unread;
+use crate::net::http::BodyError;
 
 /// A code of gRPC, and its status in HTTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(super) struct Failed {
     /// The lock that is in the way.
     pub(super) existing: Option<Box<Document>>,
     /// Why the body was not read.
-    pub(super) unread: Option<Unread>,
+    pub(super) unread: Option<BodyError>,
 }
 
 impl Failed {
@@ -57,8 +57,8 @@ impl Failed {
     }
 }
 
-impl From<Unread> for Failed {
-    fn from(unread: Unread) -> Self {
+impl From<BodyError> for Failed {
+    fn from(unread: BodyError) -> Self {
         Self { unread: Some(unread), ..Self::new(Code::INVALID_ARGUMENT, unread.to_string()) }
     }
 }

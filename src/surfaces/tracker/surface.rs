@@ -18,8 +18,8 @@ use super::error::{Code, Failed};
 use super::locks::TrackerLocks;
 use super::protobuf::Message;
 use super::{grpc, reflection};
-use crate::net::browser;
-use crate::net::http::{self, BodyLimits, HttpRequest, HttpSurface, Identified, answer};
+use crate::net::csrf;
+use crate::net::http::{self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, json_response};
 
 const PREFIX: &str = "/api/v1alpha1";
 const LOCKS_BY_GRPC: &str = "/tracker.lock.v1alpha1.LockService";
@@ -86,11 +86,11 @@ impl<R: Replicator> Tracker<R> {
         Self { service, wall_ms }
     }
 
-    async fn respond(&self, request: Identified, http: HttpRequest) -> Result<Response, Failed> {
+    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Result<Response, Failed> {
         let (parts, body) = http.into_parts();
         let asked = asked(&parts.method, parts.uri.path())?;
         let request = request?;
-        if matches!(asked, TrackerRoute::Unlock(_)) && !browser::may_act(&parts.headers) {
+        if matches!(asked, TrackerRoute::Unlock(_)) && !csrf::allows_side_effects(&parts.headers) {
             let why = "a link or a page of another site can have caused this request in a browser";
             return Err(Failed::new(Code::PERMISSION_DENIED, why));
         }
@@ -109,7 +109,7 @@ impl<R: Replicator> Tracker<R> {
                 let message = "lock deleted";
                 let count = "1";
                 let success = true;
-                answer(&Unlocked { message, id: &id, count, success })
+                json_response(&Unlocked { message, id: &id, count, success })
             }
             TrackerRoute::List => {
                 let (page, per_page) = pages(parts.uri.query().unwrap_or_default())?;
@@ -119,7 +119,7 @@ impl<R: Replicator> Tracker<R> {
     }
 
     /// Answers a call by gRPC.
-    async fn call(&self, request: Identified, method: &str, body: Body) -> Result<Message, Failed> {
+    async fn call(&self, request: AuthResult, method: &str, body: Body) -> Result<Message, Failed> {
         let request = request?;
         let locks =
             TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
@@ -127,7 +127,7 @@ impl<R: Replicator> Tracker<R> {
     }
 }
 
-impl<R: Replicator> HttpSurface for Tracker<R> {
+impl<R: Replicator> HttpProtocol for Tracker<R> {
     fn prefixes(&self) -> &'static [&'static str] {
         &[PREFIX, LOCKS_BY_GRPC, REFLECTION, OLD_REFLECTION]
     }
@@ -136,7 +136,7 @@ impl<R: Replicator> HttpSurface for Tracker<R> {
         true
     }
 
-    fn answer(&self, request: Identified, http: HttpRequest) -> BoxFuture<'_, Response> {
+    fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
             let path = http.uri().path();
             if let Some(method) = path.strip_prefix(LOCKS_BY_GRPC) {
@@ -194,20 +194,20 @@ fn pages(query: &str) -> Result<(usize, Option<usize>), Failed> {
 }
 
 fn lock(document: &Document) -> Response {
-    answer(&LockAnswer { lock: document, fields: document })
+    json_response(&LockAnswer { lock: document, fields: document })
 }
 
 fn list(documents: &[Document], page: usize, per_page: Option<usize>) -> Response {
     let total = documents.len();
     let (locks, per_page) = page_of(documents, page, per_page);
-    answer(&ListAnswer { locks, total_count: total, total, page, per_page })
+    json_response(&ListAnswer { locks, total_count: total, total, page, per_page })
 }
 
 fn refused(failed: &Failed) -> Response {
     let message = failed.message.as_str();
     let existing_lock = failed.existing.as_deref();
     let body = Refused { code: failed.code.0, message, details: [], error: message, existing_lock };
-    let mut answer = answer(&body);
+    let mut answer = json_response(&body);
     *answer.status_mut() = failed.code.1;
     let headers = answer.headers_mut();
     match failed.code {
@@ -220,7 +220,7 @@ fn refused(failed: &Failed) -> Response {
         _ => {}
     }
     match failed.unread {
-        Some(unread) => unread.answered(answer),
+        Some(unread) => unread.close_if_needed(answer),
         None => answer,
     }
 }

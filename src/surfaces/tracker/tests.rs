@@ -8,7 +8,7 @@ use oarlock_service::solo::{self, Solo};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::net::http::HttpSurface as _;
+use crate::net::http::HttpProtocol as _;
 
 struct Node(Tracker<Solo>);
 
@@ -20,7 +20,7 @@ impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let request = HttpRequest::builder().method(method).uri(format!("/api/v1alpha1{path}"));
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.answer(Ok(Request::default()), request).await;
+        let answer = self.0.handle(Ok(Request::default()), request).await;
         assert_eq!(answer.headers()["cache-control"], "no-store");
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
@@ -128,7 +128,7 @@ async fn the_calls_exist_by_grpc_as_well() {
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
         let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
-        let answer = node.0.answer(Ok(Request::default()), request.expect("a request")).await;
+        let answer = node.0.handle(Ok(Request::default()), request.expect("a request")).await;
         assert_eq!(answer.status(), 200);
         let (head, body) = answer.into_parts();
         let body = body.collect().await.expect("a body");

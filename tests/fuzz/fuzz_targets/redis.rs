@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oarlock_service::solo::{self, Solo};
-use oarlock_surfaces::net::surface::{CloseReason, Peer, Surface as _};
+use oarlock_surfaces::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_surfaces::redis::Redis;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
@@ -44,8 +44,8 @@ async fn conversation(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
         address,
         local_address: None,
         certificate: None,
-        is_extra: false,
-        patience: oarlock_surfaces::net::patience::Patience::default(),
+        is_over_limit: false,
+        write_timeout: oarlock_surfaces::net::slow_reader::WriteTimeoutMode::default(),
     };
     let never = std::future::pending::<CloseReason>();
     let serve = redis.connection(Box::new(server), peer, never);

@@ -94,7 +94,7 @@ impl<R: Replicator> Session<R> {
     pub(crate) async fn answer(&mut self, requests: OneOrMany<RawCommand>, out: &mut Vec<u8>) {
         self.began = self.shared.clock.time();
         self.request.begin_series();
-        self.client.checked().await;
+        self.client.wait_for_disconnect_check().await;
         let mut group = Group::default();
         for request in requests {
             let refused = self.refuse(&request).map(Err);

@@ -40,7 +40,7 @@ impl<R: Replicator> Session<R> {
             tokio::select! {
                 biased;
                 // As in Redis, the wait ends with its client: it would take the next item all the same.
-                () = self.client.input_ended() => return Reply::NoArray,
+                () = self.client.wait_for_eof() => return Reply::NoArray,
                 why = service.streams_end(&self.request.caller) => {
                     return Reply::Error(format!("LOADING {why}"));
                 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
-use oarlock_tls::revoked::Over;
+use oarlock_tls::crl::Over;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 
-use super::patience::Patience;
+use super::slow_reader::WriteTimeoutMode;
 
 /// Time to finish the current answer after the client's certificate has expired or was revoked.
 const CERTIFICATE_GRACE: Duration = Duration::from_secs(1);
@@ -28,8 +28,8 @@ pub struct Peer {
     pub certificate: Option<Arc<str>>,
     /// The listener has more connections than its limit: the surface answers probes
     /// and refuses all other requests.
-    pub is_extra: bool,
-    pub patience: Patience,
+    pub is_over_limit: bool,
+    pub write_timeout: WriteTimeoutMode,
 }
 
 /// What a client and a surface talk over: TCP, with TLS or without.
@@ -47,7 +47,7 @@ pub(crate) async fn close<S: AsyncWrite + Unpin>(stream: &mut S) -> io::Result<(
 }
 
 /// One protocol, as a listener serves it.
-pub trait Surface: Clone + Send + Sync + 'static {
+pub trait Protocol: Clone + Send + Sync + 'static {
     /// Serves a connection. Once `end` is ready, it finishes the current answer and closes.
     fn connection(
         self,
@@ -57,10 +57,10 @@ pub trait Surface: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 
     /// Whether a request without TLS may begin with this byte. A TLS handshake begins with 22.
-    fn is_clear_text(first: u8) -> bool;
+    fn is_plaintext(first: u8) -> bool;
 
     /// Answers a client that sends clear text to a listener with TLS.
-    fn refuse_clear_text(self, stream: ClientStream) -> impl Future<Output = ()> + Send;
+    fn reject_plaintext(self, stream: ClientStream) -> impl Future<Output = ()> + Send;
 }
 
 /// Why the listener closes a connection.
@@ -85,7 +85,7 @@ impl CloseReason {
     }
 
     /// Finishes the current answer, within the time that is left.
-    pub(crate) async fn last<T>(
+    pub(crate) async fn finish_response<T>(
         self,
         peer: SocketAddr,
         answering: impl Future<Output = T>,

@@ -29,9 +29,9 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".local", ".internal", ".home.
 
 /// The configured names of a node.
 #[derive(Debug, Clone, Default)]
-pub struct Names(Arc<[String]>);
+pub struct TrustedHosts(Arc<[String]>);
 
-impl Names {
+impl TrustedHosts {
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         Self(names.into_iter().map(|name| name.to_ascii_lowercase()).collect())
     }
@@ -50,9 +50,9 @@ impl Names {
 
 /// Why a request is refused that a page of another site can have caused, as a sentence for people.
 /// `is_open` tells whether the cluster asks for no credentials, which such a page would not have.
-pub(crate) fn refusal<B>(
+pub(crate) fn rejection_reason<B>(
     request: &Request<B>,
-    names: &Names,
+    names: &TrustedHosts,
     is_open: impl FnOnce() -> bool,
 ) -> Option<String> {
     let headers = request.headers();
@@ -81,7 +81,7 @@ pub(crate) fn refusal<B>(
 }
 
 /// Whether a GET may change something: not if a link or a page of another site can have caused it.
-pub(crate) fn may_act(headers: &HeaderMap) -> bool {
+pub(crate) fn allows_side_effects(headers: &HeaderMap) -> bool {
     match headers.get(SITE) {
         Some(site) => site == "same-origin",
         // `refusal` has compared the origin.
@@ -136,8 +136,8 @@ mod tests {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let names = Names::new(["Locks.Example".to_owned()]);
-        refusal(&request.body(()).expect("a request"), &names, || true).is_none()
+        let names = TrustedHosts::new(["Locks.Example".to_owned()]);
+        rejection_reason(&request.body(()).expect("a request"), &names, || true).is_none()
     }
 
     const LANGUAGES: (&str, &str) = ("accept-language", "");
@@ -206,7 +206,7 @@ mod tests {
         }
         let request = Request::builder().uri("/").header(HOST, host).header(LANGUAGES.0, "");
         let request = request.body(()).expect("a request");
-        assert_eq!(refusal(&request, &Names::default(), || false), None, "it asks for a token");
+        assert_eq!(rejection_reason(&request, &TrustedHosts::default(), || false), None, "it asks for a token");
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
             let pairs = headers.iter().map(|(name, value)| {
                 (axum::http::HeaderName::from_static(name), value.parse().expect("a value"))
             });
-            may_act(&pairs.collect())
+            allows_side_effects(&pairs.collect())
         };
         assert!(may(&[]) && may(&[(SITE, "same-origin"), LANGUAGES]));
         assert!(!may(&[LANGUAGES]) && !may(&[(SITE, "none")]) && !may(&[(SITE, "cross-site")]));

@@ -29,7 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::surface::ClientStream;
+use super::protocol::ClientStream;
 
 /// A client that closes its side this long after its last bytes reads no answer. The shortest timeout of common
 /// clients is 100 ms; tools that read on close their side within a few milliseconds.
@@ -47,7 +47,7 @@ struct ClientState {
     phase: AtomicU64,
     /// Whether the present request is dropped at the end of the input.
     needs_input: AtomicBool,
-    has_input_ended: AtomicBool,
+    is_eof: AtomicBool,
     input_ends: Notify,
     cancellation: Cancellation,
     pauses: Arc<Pauses>,
@@ -80,41 +80,41 @@ impl Client {
     }
 
     /// Whether a request is being served.
-    pub(crate) fn is_served(&self) -> bool {
+    pub(crate) fn has_active_request(&self) -> bool {
         self.phase() % 2 == 1
     }
 
     /// Whether a request that is read now may have waited while the node stood still. Its client may have given up.
-    pub(crate) fn may_have_given_up(&self) -> bool {
+    pub(crate) fn may_have_timed_out(&self) -> bool {
         self.0.pauses.is_catching_up()
     }
 
     /// Returns once the reader had time to notice a client that gave up during a pause of the node; usually at once.
-    pub(crate) async fn checked(&self) {
-        if self.may_have_given_up() {
+    pub(crate) async fn wait_for_disconnect_check(&self) {
+        if self.may_have_timed_out() {
             Box::pin(sleep(READ_AFTER_PAUSE)).await;
         }
     }
 
     /// Has the present request dropped at the end of the input.
-    pub(crate) fn need_input(&self) {
+    pub(crate) fn abort_on_eof(&self) {
         self.0.needs_input.store(true, Ordering::Release);
     }
 
     /// Whether the present request has to be dropped.
-    pub(crate) fn is_missed(&self) -> bool {
-        self.has_input_ended() && self.0.needs_input.load(Ordering::Acquire)
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_eof() && self.0.needs_input.load(Ordering::Acquire)
     }
 
-    pub(crate) fn has_input_ended(&self) -> bool {
-        self.0.has_input_ended.load(Ordering::Acquire)
+    pub(crate) fn is_eof(&self) -> bool {
+        self.0.is_eof.load(Ordering::Acquire)
     }
 
     /// Returns at the end of the input.
-    pub(crate) async fn input_ended(&self) {
+    pub(crate) async fn wait_for_eof(&self) {
         // Created before the check, so that it notices an end after the check.
         let input_ends = self.0.input_ends.notified();
-        if !self.has_input_ended() {
+        if !self.is_eof() {
             input_ends.await;
         }
     }
@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Reports a connection that broke before the client had read its last answers, if these may name a new lock.
-    pub(crate) fn lose_answers(&self, peer: SocketAddr, observer: &dyn Observer) {
+    pub(crate) fn report_unread_responses(&self, peer: SocketAddr, observer: &dyn Observer) {
         if self.0.cancellation.take_may_hold() {
             observer.grant_unread();
             tracing::info!(
@@ -136,13 +136,13 @@ impl Client {
     }
 
     fn end_input(&self, has_left: bool) {
-        if self.has_input_ended() {
+        if self.is_eof() {
             return;
         }
-        if has_left || self.may_have_given_up() {
+        if has_left || self.may_have_timed_out() {
             self.cancel();
         }
-        self.0.has_input_ended.store(true, Ordering::Release);
+        self.0.is_eof.store(true, Ordering::Release);
         self.0.input_ends.notify_waiters();
     }
 }

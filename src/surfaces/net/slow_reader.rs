@@ -23,14 +23,14 @@ const SLOW_READER_MS: u32 = 300_000;
 
 /// Marks a response whose reader may pause.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MayPause;
+pub(crate) struct SlowReaderAllowed;
 
 /// Whether the client of a connection may pause now. Clones share the state.
 #[derive(Debug, Clone, Default)]
-pub struct Patience(Arc<AtomicBool>);
+pub struct WriteTimeoutMode(Arc<AtomicBool>);
 
-impl Patience {
-    pub(crate) fn allow_pauses(&self, are_allowed: bool) {
+impl WriteTimeoutMode {
+    pub(crate) fn allow_slow_reader(&self, are_allowed: bool) {
         self.0.store(are_allowed, Ordering::Release);
     }
 
@@ -45,17 +45,17 @@ impl Patience {
 }
 
 /// A socket whose timeout follows a [`Patience`], from its next read or write on.
-pub(super) struct PatientSocket {
+pub(super) struct WriteTimeoutSocket {
     socket: TcpStream,
-    patience: Patience,
+    write_timeout: WriteTimeoutMode,
     /// Whether the socket has the long timeout.
     is_long: bool,
 }
 
-impl PatientSocket {
+impl WriteTimeoutSocket {
     /// Takes a socket with the short timeout.
-    pub(super) fn new(socket: TcpStream, patience: Patience) -> Self {
-        Self { socket, patience, is_long: false }
+    pub(super) fn new(socket: TcpStream, write_timeout: WriteTimeoutMode) -> Self {
+        Self { socket, write_timeout, is_long: false }
     }
 
     pub(super) fn socket(&self) -> &TcpStream {
@@ -63,7 +63,7 @@ impl PatientSocket {
     }
 
     fn adjusted(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        let is_long = self.patience.allows_pauses();
+        let is_long = self.write_timeout.allows_pauses();
         if is_long != self.is_long {
             set_tcp_user_timeout(
                 &self.socket,
@@ -75,7 +75,7 @@ impl PatientSocket {
     }
 }
 
-impl AsyncRead for PatientSocket {
+impl AsyncRead for WriteTimeoutSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -85,7 +85,7 @@ impl AsyncRead for PatientSocket {
     }
 }
 
-impl AsyncWrite for PatientSocket {
+impl AsyncWrite for WriteTimeoutSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -128,14 +128,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let mut client = TcpStream::connect(address).await.expect("connected");
-        let patience = Patience::default();
+        let write_timeout = WriteTimeoutMode::default();
         let (socket, _) = listener.accept().await.expect("accepted");
-        let mut socket = PatientSocket::new(socket, patience.clone());
-        patience.allow_pauses(true);
+        let mut socket = WriteTimeoutSocket::new(socket, write_timeout.clone());
+        write_timeout.allow_slow_reader(true);
         socket.write_all(b"a backup").await.expect("a write");
         assert_eq!(tcp_user_timeout(socket.socket()), Ok(SLOW_READER_MS));
         // A request that waits for a lock writes nothing.
-        patience.allow_pauses(false);
+        write_timeout.allow_slow_reader(false);
         client.write_all(b"x").await.expect("a write");
         socket.read_u8().await.expect("a byte");
         assert_eq!(tcp_user_timeout(socket.socket()), Ok(DEAD_PEER_MS));
