@@ -9,10 +9,10 @@
 //! the `uuid` of the client's handle.
 
 mod locks;
-mod surface;
+mod routes;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
-pub use surface::Lockgate;
+pub use routes::Lockgate;

@@ -18,7 +18,7 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 
-use super::clients::questions::answer_here;
+use super::clients::peer_queries::answer_here;
 use super::clients::registry::{Clients, Entry, Facts, Listed};
 use super::clients::subscribe::{Followers, Subscription};
 use super::parse::RawCommand;

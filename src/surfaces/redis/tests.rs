@@ -1,8 +1,8 @@
 //! Conversations with the surface as clients have them, on a cluster of one node in memory.
 
-mod hang_ups;
-mod long;
-mod strangers;
+mod disconnects;
+mod large_values;
+mod unauthenticated;
 mod structures;
 mod transactions;
 

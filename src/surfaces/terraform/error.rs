@@ -9,7 +9,7 @@ use oarlock_core::outcome::Rejection;
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
-use super::info::of_refusal;
+use super::lock_info::of_refusal;
 use crate::net::http::{JSON, TEXT, BodyError, typed_response};
 
 /// The answer to a request that failed.

@@ -13,13 +13,13 @@
 //! the lock.
 
 mod error;
-mod info;
-mod packed;
-mod parts;
+mod lock_info;
+mod compression;
+mod chunks;
 mod states;
-mod surface;
+mod routes;
 
 #[cfg(test)]
 mod tests;
 
-pub use surface::Terraform;
+pub use routes::Terraform;

@@ -15,8 +15,8 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 
 use super::error::Failed;
-use super::info::{Info, as_sent, of_other, signed};
-use super::parts::{self, Stored};
+use super::lock_info::{Info, as_sent, of_other, signed};
+use super::chunks::{self, Stored};
 use crate::net::owner::owner;
 
 /// How long a part is kept before its state is written.
@@ -94,7 +94,7 @@ impl<R: Replicator> Backend<'_, R> {
         for _ in 0..READS_MAX {
             let found = self.payloads(std::slice::from_ref(&self.state)).await?;
             let Some(payload) = found.first() else { return Ok(None) };
-            let names = parts::names(&self.state, payload);
+            let names = chunks::names(&self.state, payload);
             if names.is_empty() {
                 return Ok(Some(payload.as_bytes().to_vec()));
             }
@@ -154,7 +154,7 @@ impl<R: Replicator> Backend<'_, R> {
         anonymous: &Owner,
     ) -> Result<(), Failed> {
         let Self { service, request, lock, state } = self;
-        let Stored { payload, parts } = parts::divide(state, packed, service.mint_lease_id())?;
+        let Stored { payload, parts } = chunks::divide(state, packed, service.mint_lease_id())?;
         for (name, part) in &parts {
             self.keep(name, part, anonymous).await?;
         }
@@ -199,7 +199,7 @@ impl<R: Replicator> Backend<'_, R> {
 /// Deletes the parts of the present state.
 fn release_parts(keys: &Keys, state: &LockName) -> Vec<(LockName, Change)> {
     let KeyView::Held { payload, .. } = view(keys, state) else { return Vec::new() };
-    parts::names(state, payload).into_iter().map(|name| (name, Change::Release)).collect()
+    chunks::names(state, payload).into_iter().map(|name| (name, Change::Release)).collect()
 }
 
 fn view<'a>(keys: &'a Keys, name: &LockName) -> &'a KeyView {

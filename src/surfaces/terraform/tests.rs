@@ -18,7 +18,7 @@ use oarlock_service::request::Request;
 use oarlock_service::solo::{self, Solo};
 use serde_json::{Value, json};
 
-use super::packed::STATE_BYTES_MAX;
+use super::compression::STATE_BYTES_MAX;
 use super::*;
 use crate::net::http::HttpProtocol as _;
 

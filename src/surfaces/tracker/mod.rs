@@ -14,9 +14,9 @@ mod grpc;
 mod locks;
 mod protobuf;
 mod reflection;
-mod surface;
+mod routes;
 
 #[cfg(test)]
 mod tests;
 
-pub use surface::Tracker;
+pub use routes::Tracker;

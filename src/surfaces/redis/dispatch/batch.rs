@@ -14,18 +14,18 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
 use super::eval;
-use super::everywhere;
-use super::greeting;
-use super::long;
-use super::owned;
+use super::cluster_wide;
+use super::connection_commands;
+use super::large_values;
+use super::compare_scripts;
 use super::scan;
 use super::transaction;
 use crate::redis::arguments::is;
 use crate::redis::clients::subscribe::{self, Subscription};
 use crate::redis::error;
-use crate::redis::keys::answer::{WriteAnswer, wants_free_key};
-use crate::redis::keys::look::Look;
-use crate::redis::keys::space::{Key, Missing, Space};
+use crate::redis::keys::write_reply::{WriteAnswer, wants_free_key};
+use crate::redis::keys::read_reply::Look;
+use crate::redis::keys::overlay::{Key, Missing, Space};
 use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
@@ -129,7 +129,7 @@ impl<R: Replicator> Session<R> {
                         Some(at_most) => Box::pin(self.compute_patiently(&plan, at_most)).await,
                         None => self.compute(&plan).await,
                     };
-                    self.send(&everywhere::counted(self, &request, reply).await, out);
+                    self.send(&cluster_wide::counted(self, &request, reply).await, out);
                 }
             }
         }
@@ -148,12 +148,12 @@ impl<R: Replicator> Session<R> {
         if let Some(refused) = self.misplaced(request) {
             return Some(Err(refused));
         }
-        if long::value_at(request).is_some() {
+        if large_values::value_at(request).is_some() {
             return None;
         }
         let context = self.context();
         let plan = table::plan(&context, request)
-            .or_else(|| owned::plan(&self.shared.scripts, &context, request).map(Ok))?;
+            .or_else(|| compare_scripts::plan(&self.shared.scripts, &context, request).map(Ok))?;
         if self.lacks_credential() {
             return Some(Err(error::unauthenticated()));
         }
@@ -165,7 +165,7 @@ impl<R: Replicator> Session<R> {
     }
 
     async fn answer_alone(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
-        if self.lacks_credential() && greeting::needs_credential(request) {
+        if self.lacks_credential() && connection_commands::needs_credential(request) {
             return Err(error::unauthenticated());
         }
         self.count_request()?;
@@ -175,13 +175,13 @@ impl<R: Replicator> Session<R> {
         if let Some(replies) = subscribe::answer(&mut self.subscription, begin, request) {
             return Ok(replies);
         }
-        let done = if let Some(done) = Box::pin(everywhere::answer(self, request)).await {
+        let done = if let Some(done) = Box::pin(cluster_wide::answer(self, request)).await {
             done
-        } else if let Some(done) = greeting::answer(self, request) {
+        } else if let Some(done) = connection_commands::answer(self, request) {
             done
         } else if let Some(done) = Box::pin(transaction::answer(self, request)).await {
             done
-        } else if let Some(done) = Box::pin(long::answer(self, request)).await {
+        } else if let Some(done) = Box::pin(large_values::answer(self, request)).await {
             done
         } else if let Some(done) = Box::pin(eval::answer(self, request)).await {
             done
@@ -277,7 +277,7 @@ impl<R: Replicator> Session<R> {
                     let mut reply =
                         look.reply(&keys_of, keys.now).unwrap_or_else(|refused| refused);
                     if let (Look::Value, Some(name)) = (look, names.first())
-                        && keys_of.iter().any(long::is_long)
+                        && keys_of.iter().any(large_values::is_long)
                     {
                         reply = self.long_value(name, out.len()).await;
                     }
@@ -304,7 +304,7 @@ impl<R: Replicator> Session<R> {
         if behind > REPLY_BYTES_MAX {
             return Reply::error("LOADING the replies before this one are too long; ask again");
         }
-        Box::pin(long::value(self, name)).await
+        Box::pin(large_values::value(self, name)).await
     }
 
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {

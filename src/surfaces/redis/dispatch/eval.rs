@@ -14,11 +14,11 @@ use oarlock_core::ids::LockName;
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
-use super::greeting;
+use super::connection_commands;
 use super::scan;
 use crate::redis::arguments::{integer, is, ttl, wrong_count};
 use crate::redis::error;
-use crate::redis::keys::space::{Key, Missing, Space};
+use crate::redis::keys::overlay::{Key, Missing, Space};
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value;
 use crate::redis::plans::commands::Context;
@@ -162,7 +162,7 @@ impl Eval {
                 Some(Err(reply)) => return Ok(reply),
                 None => {
                     let unknown = || unknown_in_script(&request);
-                    return Ok(greeting::echo(&request, context.wall_ms).unwrap_or_else(unknown));
+                    return Ok(connection_commands::echo(&request, context.wall_ms).unwrap_or_else(unknown));
                 }
             };
             if plan.waits().is_some() {

@@ -13,10 +13,10 @@
 
 pub(super) mod batch;
 pub(super) mod eval;
-pub(super) mod everywhere;
-pub(super) mod greeting;
-pub(super) mod long;
-pub(super) mod owned;
+pub(super) mod cluster_wide;
+pub(super) mod connection_commands;
+pub(super) mod large_values;
+pub(super) mod compare_scripts;
 pub(super) mod scan;
 pub(super) mod transaction;
-pub(super) mod waiting;
+pub(super) mod blocking_pop;

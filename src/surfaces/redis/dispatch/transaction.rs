@@ -12,10 +12,10 @@ use oarlock_core::query::KeyView;
 use oarlock_service::replicator::Replicator;
 
 use super::eval::{self, Eval};
-use super::greeting;
+use super::connection_commands;
 use crate::redis::arguments::{is, wrong_count};
 use crate::redis::error;
-use crate::redis::keys::space::{Missing, Space};
+use crate::redis::keys::overlay::{Missing, Space};
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
@@ -97,8 +97,8 @@ fn check(request: &[Bytes]) -> Result<(), Reply> {
     let is_unwatch = || request.first().is_some_and(|name| is(name, "UNWATCH"));
     match table::check(request).or_else(|| eval::check(request)) {
         Some(checked) => checked,
-        None if greeting::echo(request, 0).is_some() || is_unwatch() => Ok(()),
-        None if greeting::is_known(request) => Err(Reply::Error(format!(
+        None if connection_commands::echo(request, 0).is_some() || is_unwatch() => Ok(()),
+        None if connection_commands::is_known(request) => Err(Reply::Error(format!(
             "ERR '{}' cannot be part of a transaction here",
             String::from_utf8_lossy(&request[0]).to_lowercase()
         ))),
@@ -177,7 +177,7 @@ async fn work<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Work {
     if let Some(eval) = eval::prepare(session, request).await {
         return eval.map_or_else(Work::WriteAnswer, Work::Script);
     }
-    Work::WriteAnswer(greeting::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok))
+    Work::WriteAnswer(connection_commands::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok))
 }
 
 impl Work {

@@ -8,9 +8,9 @@ use oarlock_core::command::{Change, Expect, Message, NewTtl, Put, Step};
 use oarlock_core::ids::LockName;
 
 use crate::redis::arguments::integer;
-use crate::redis::keys::answer::{WriteAnswer, write};
-use crate::redis::keys::look::{Left, get, left};
-use crate::redis::keys::space::{Key, Missing, Space};
+use crate::redis::keys::write_reply::{WriteAnswer, write};
+use crate::redis::keys::read_reply::{Left, get, left};
+use crate::redis::keys::overlay::{Key, Missing, Space};
 use crate::redis::keys::steps::{expire, step};
 use crate::redis::keys::value::{Scores, Structure, payload, string, wrong_type};
 use crate::redis::reply::Reply;

@@ -15,9 +15,9 @@ use oarlock_core::ids::LockName;
 use oarlock_core::time::LeaseTime;
 
 use super::compute::Operation;
-use crate::redis::keys::answer::WriteAnswer;
-use crate::redis::keys::look::Look;
-use crate::redis::keys::space::{Missing, Space};
+use crate::redis::keys::write_reply::WriteAnswer;
+use crate::redis::keys::read_reply::Look;
+use crate::redis::keys::overlay::{Missing, Space};
 use crate::redis::reply::Reply;
 
 /// What a command does.

@@ -14,8 +14,8 @@ use super::commands::{
 use super::compute::Operation;
 use super::plan::Plan;
 use crate::redis::arguments::{Unit, integer, is, wrong_count};
-use crate::redis::keys::answer::WriteAnswer;
-use crate::redis::keys::look::Look;
+use crate::redis::keys::write_reply::WriteAnswer;
+use crate::redis::keys::read_reply::Look;
 use crate::redis::keys::steps::delete;
 use crate::redis::reply::Reply;
 use crate::redis::structures::edit::Edit::{Hash, List, ListEnd, Set, Sorted};

@@ -22,7 +22,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
-use super::keys::space::Missing;
+use super::keys::overlay::Missing;
 use super::reply::Reply;
 pub(super) use effect::{Effect, Script};
 use engine::{Engine, ScriptEnd};

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use oarlock_core::command::{Change, Expect, NewTtl, Put};
 use oarlock_core::ids::LockName;
 
-use crate::redis::keys::answer::write;
-use crate::redis::keys::space::{Key, Missing, Space};
+use crate::redis::keys::write_reply::write;
+use crate::redis::keys::overlay::{Key, Missing, Space};
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::{Fields, Items, Members, Scores, Structure, wrong_type};
 use crate::redis::reply::{Done, Reply};

@@ -14,9 +14,9 @@ use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
 
 use super::error::Failed;
-use super::info::Info;
-use super::packed::{self, STATE_BYTES_MAX};
-use super::parts::PACKED_BYTES_MAX;
+use super::lock_info::Info;
+use super::compression::{self, STATE_BYTES_MAX};
+use super::chunks::PACKED_BYTES_MAX;
 use super::states::Backend;
 use crate::net::http::{
     self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, JSON, TEXT, typed_response,
@@ -142,7 +142,7 @@ async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Faile
     let Some(packed) = backend.read().await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
-    let state = packed::unpack(packed).await.ok_or_else(|| {
+    let state = compression::unpack(packed).await.ok_or_else(|| {
         let why = "a client of another protocol wrote this; it is no state";
         Failed::new(StatusCode::INTERNAL_SERVER_ERROR, why)
     })?;
@@ -156,7 +156,7 @@ async fn write<R: Replicator>(
     body: Body,
 ) -> Result<(), Failed> {
     let state = http::read(body, STATE_LIMITS).await?;
-    let packed = packed::pack(state).await.ok_or_else(|| {
+    let packed = compression::pack(state).await.ok_or_else(|| {
         let why = format!(
             "the state has more than {PACKED_BYTES_MAX} bytes when it is compressed; keep it elsewhere, and use \
              this address as lock_address alone"

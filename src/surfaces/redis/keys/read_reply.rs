@@ -2,8 +2,8 @@
 
 use oarlock_core::time::LeaseTime;
 
-use super::answer::holder;
-use super::space::Key;
+use super::write_reply::holder;
+use super::overlay::Key;
 use super::value::{encoding, string, type_of, wrong_type};
 use crate::redis::reply::{Done, Reply};
 

@@ -10,7 +10,7 @@ use oarlock_service::auth::right::{Scope, Verb};
 use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::is;
-use crate::redis::clients::questions::{COUNT, KILL, LIST, REACH};
+use crate::redis::clients::peer_queries::{COUNT, KILL, LIST, REACH};
 use crate::redis::clients::subscribe::{KEYS, look};
 use crate::redis::reply::{Done, Reply};
 use crate::redis::session::{DEADLINE, Session};

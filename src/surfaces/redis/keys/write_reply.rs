@@ -3,7 +3,7 @@
 use oarlock_core::command::{Expect, Step};
 use oarlock_core::outcome::{Contention, Found, Outcome, Rejection, StepDone};
 
-use super::space::{Missing, Space, Unmet};
+use super::overlay::{Missing, Space, Unmet};
 use crate::redis::error;
 use crate::redis::reply::Reply;
 

@@ -21,9 +21,9 @@ use smallvec::smallvec;
 
 use crate::redis::arguments::is;
 use crate::redis::error;
-use crate::redis::keys::answer::wants_free_key;
-use crate::redis::keys::look::get;
-use crate::redis::keys::space::Key;
+use crate::redis::keys::write_reply::wants_free_key;
+use crate::redis::keys::read_reply::get;
+use crate::redis::keys::overlay::Key;
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::{LONG, VALUE_BYTES_MAX, raw, too_long};
 use crate::redis::plans::commands::LeaseIds as _;

@@ -3,7 +3,7 @@
 use miniz_oxide::deflate::compress_to_vec_zlib;
 use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
 
-use super::parts::PACKED_BYTES_MAX;
+use super::chunks::PACKED_BYTES_MAX;
 
 /// Bytes of a state as clients send it.
 pub(super) const STATE_BYTES_MAX: usize = 16 * 1024 * 1024;

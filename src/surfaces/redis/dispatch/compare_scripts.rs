@@ -8,7 +8,7 @@ use bytes::Bytes;
 use oarlock_core::command::{Change, Expect};
 
 use crate::redis::arguments::{integer, is, ttl};
-use crate::redis::keys::answer::WriteAnswer;
+use crate::redis::keys::write_reply::WriteAnswer;
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::payload;
 use crate::redis::plans::commands::Context;
