@@ -29,17 +29,17 @@ use oarlock_service::replicator::{BoxFuture, Upcalls};
 use oarlock_service::restored::{AccessChoice, Carried, carry_over};
 use oarlock_service::traces::Traces;
 use oarlock_service::{Options, Service};
-use oarlock_storage::files::DirectoryLock;
+use oarlock_storage::disk::DirectoryLock;
+use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{LogStore, Synced};
-use oarlock_storage::machine::{MachineHandle, RaftHandle};
 use oarlock_storage::progress::OnProgress;
-use oarlock_storage::reserve::{DiskReserve, DiskState};
 use oarlock_storage::restore;
 use oarlock_storage::restore::{Given, Prepared};
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::source::{Source, Summary};
-use oarlock_storage::start::{self, LogFacts};
+use oarlock_storage::state_machine::recovery::{self, LogFacts};
+use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::Member;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -100,7 +100,7 @@ async fn run_all(
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
     #[cfg(feature = "proof")]
-    oarlock_storage::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
+    oarlock_storage::disk::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
         .map_err(because("read the orders to fail"))?;
     let dir = config.data_dir.clone();
     let _directory_lock = DirectoryLock::take(&dir).map_err(because("open the data directory"))?;
@@ -295,9 +295,9 @@ async fn start_raft(
         tokio::task::spawn_blocking(move || {
             let last_purged = log.bounds().1;
             let snapshots =
-                snapshots.map_or_else(|| start::open_snapshots(&options, last_purged), Ok)?;
+                snapshots.map_or_else(|| recovery::open_snapshots(&options, last_purged), Ok)?;
             let facts = LogFacts { has: &|id| log.has(id), last_purged };
-            start::open(&options, snapshots, &facts, fatal)
+            recovery::open(&options, snapshots, &facts, fatal)
         })
     };
     let opened =

@@ -7,9 +7,9 @@ use std::time::Duration;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::replicator::Replicator;
+use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::log::LogStore;
-use oarlock_storage::reserve::{DiskReserve, DiskState};
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::Snapshots;
 
 /// Longest time for handing over leadership, also before a stop. After that the other nodes elect a
 /// leader.

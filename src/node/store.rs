@@ -6,15 +6,15 @@ use std::sync::Arc;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::birth::random_u64;
 use oarlock_service::call::NodeId;
-use oarlock_storage::directory::on_disk;
+use oarlock_storage::disk::directory::on_disk;
+use oarlock_storage::disk::reserve::DiskReserve;
 use oarlock_storage::identity::{Identity, load_number};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
-use oarlock_storage::reserve::DiskReserve;
 use oarlock_storage::restore;
-use oarlock_storage::snapshots::Snapshots;
-use oarlock_storage::start;
+use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::starts::Starts;
+use oarlock_storage::state_machine::recovery;
 use oarlock_storage::types::Member;
 
 use crate::config::{Config, MemberConfig};
@@ -73,7 +73,7 @@ impl Store {
             Some(_) | None => {
                 let part_of_one = if is_restored { None } else { identity.as_ref() };
                 let opened = part_of_one.map(|identity| {
-                    start::open_snapshots(&state_options(config, identity), log.bounds().1)
+                    recovery::open_snapshots(&state_options(config, identity), log.bounds().1)
                 });
                 let snapshots = opened.transpose().map_err(because("open the snapshots"))?;
                 let files = on_disk(dir, Some(Arc::clone(&reserve)));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use oarlock_core::time::{LeaseTime, ms};
 #[cfg(feature = "proof")]
-use oarlock_storage::faults;
+use oarlock_storage::disk::faults;
 use tokio::time::Instant;
 
 /// Turns monotonic time into lease time for one leadership at a time.

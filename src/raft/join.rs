@@ -18,7 +18,7 @@ use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::identity::{Identity, save_number};
 use oarlock_storage::log::Synced;
-use oarlock_storage::machine::RaftHandle;
+use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::Member;
 
 use crate::applied::member_of;

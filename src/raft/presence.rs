@@ -11,9 +11,9 @@ use oarlock_service::call::NodeId;
 use oarlock_service::members::{REMOVED, STARTED, removed_address, removed_id, started};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{Durable, LogStore};
-use oarlock_storage::machine::{MachineHandle, RaftHandle};
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::starts::{Start, Starts};
+use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::transport::Peers;

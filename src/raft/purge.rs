@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_service::call::NodeId;
-use oarlock_storage::machine::RaftHandle;
-use oarlock_storage::snapshot::SnapshotFile;
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::{SnapshotFile, Snapshots};
+use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftDataMetrics;

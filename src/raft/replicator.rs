@@ -35,9 +35,9 @@ use oarlock_service::replicator::{
     Replicator,
 };
 use oarlock_service::stoppage::Stoppage;
-use oarlock_storage::machine::{MachineHandle, RaftHandle};
 use oarlock_storage::mutex::lock;
 use oarlock_storage::snapshot::SnapshotFile;
+use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::{CommittedLeaderId, LogId, Vote};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use crate::files::Disk;
+use crate::disk::Disk;
 use crate::log::{LogOptions, LogStore};
-use crate::machine::StateMachine;
 use crate::options::Options;
-use crate::start::{self, LogFacts};
+use crate::state_machine::StateMachine;
+use crate::state_machine::recovery::{self, LogFacts};
 use crate::types::TypeConfig;
 
 struct Builder;
@@ -25,10 +25,10 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         let log = LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("log");
         let options = Options::new(dir.path().to_owned(), 1);
         let last_purged = log.bounds().1;
-        let snapshots = start::open_snapshots(&options, last_purged).expect("snapshots");
+        let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let (machine, _handle) = start::open(&options, snapshots, &facts, fatal).expect("state");
+        let (machine, _handle) = recovery::open(&options, snapshots, &facts, fatal).expect("state");
         Ok((dir, log, machine))
     }
 }

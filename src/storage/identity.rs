@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError, invalid};
-use crate::files::{Disk, if_exists, replace};
+use crate::disk::{Disk, if_exists, replace};
 use crate::types::{Member, NodeId};
 
 const KIND_IDENTITY: u8 = 0x41;

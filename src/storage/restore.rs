@@ -21,12 +21,11 @@ use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use openraft::vote::RaftLeaderId;
 
-use crate::files::{Disk, Files, create_dir, inherit_owner};
+use crate::disk::{Disk, Files, create_dir, inherit_owner};
 use crate::identity::Identity;
 use crate::log::LogStore;
 use crate::progress::{OnProgress, RestoreStep};
-use crate::snapshot::{Header, SnapshotWriter};
-use crate::snapshots::Snapshots;
+use crate::snapshot::{Header, SnapshotWriter, Snapshots};
 use crate::source::{Source, SourceState, Summary, open_backup, refused};
 use crate::types::{LogId, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
 

@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use oarlock_core::machine::Machine;
 
 use crate::codec::invalid;
-use crate::files::create_dir_for;
+use crate::disk::create_dir_for;
 use crate::progress::{OnProgress, RestoreStep};
 use crate::snapshot::SnapshotFile;
 use crate::stopped_node::{self, StoppedNode};

@@ -9,7 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError, invalid};
-use crate::files::{FileHandle, Files, if_exists, replace};
+use crate::disk::{FileHandle, Files, if_exists, replace};
 
 const KIND_STARTS: u8 = 0x53;
 const FILE_NAME: &str = "starts";
@@ -39,7 +39,7 @@ impl Starts {
     /// Adds a start to the list on the disk. Call it before the node says anything to its peers.
     pub fn begin(files: &dyn Files, process: u64) -> io::Result<Self> {
         #[cfg(feature = "proof")]
-        let process = crate::faults::process(process);
+        let process = crate::disk::faults::process(process);
         let Some(file) = if_exists(files.open(FILE_NAME))? else {
             return Self::default().create(files, process);
         };
@@ -118,7 +118,7 @@ impl Starts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kit::MemoryFiles;
+    use crate::testing::MemoryFiles;
 
     #[test]
     fn a_node_comes_after_its_own_starts_and_not_after_those_of_a_copy() {

@@ -15,14 +15,13 @@ use oarlock_core::machine::Machine;
 use openraft::EntryPayload;
 
 use crate::codec::invalid;
-use crate::files::{DirectoryLock, ReadOnly, if_exists};
+use crate::disk::{DirectoryLock, ReadOnly, if_exists};
 use crate::identity::Identity;
 use crate::log::StoppedLog;
-use crate::machine::apply_to;
 use crate::progress::{OnProgress, RestoreStep};
-use crate::snapshot::SnapshotFile;
-use crate::snapshots;
-use crate::state::{MachineState, ViewState};
+use crate::snapshot::{self, SnapshotFile};
+use crate::state_machine::apply_to;
+use crate::state_machine::flush_queue::{MachineState, ViewState};
 use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta};
 
 pub(crate) struct StoppedNode {
@@ -69,8 +68,8 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
     // A node without a snapshot may lack the directory in a copy.
     let snapshots = ReadOnly(dir.join("snapshots"));
     on_progress(RestoreStep::Reading);
-    let good = if_exists(snapshots::newest_good(&snapshots, identity.cluster_id))?.flatten();
-    let newest = if_exists(snapshots::newest_position(&snapshots))?.unwrap_or_default();
+    let good = if_exists(snapshot::newest_good(&snapshots, identity.cluster_id))?.flatten();
+    let newest = if_exists(snapshot::newest_position(&snapshots))?.unwrap_or_default();
     let mut state = begin(good, log.purged())?;
     let next = state.position.last_log_id.map_or(0, |id| id.index + 1);
     for entry in log.entries(next) {

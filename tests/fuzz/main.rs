@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use fuzz_targets::{codec, config, http, image, log, names, peers, redis, scripts, snapshot};
 use mutate::mutant;
-use oarlock_storage::kit::Random;
+use oarlock_storage::testing::Random;
 
 /// Inputs for each target. All targets together take some seconds.
 const RUNS: u64 = 2_000;

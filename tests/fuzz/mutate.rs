@@ -1,6 +1,6 @@
 //! Random changes that often break decoders.
 
-use oarlock_storage::kit::Random;
+use oarlock_storage::testing::Random;
 
 /// The longest input. Larger ones only take more time.
 const INPUT_BYTES_MAX: usize = 4096;

@@ -22,12 +22,12 @@ use oarlock_core::search::HistorySearch;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::auth::book::Book;
 use oarlock_service::auth::credential::{Proof, RECORDS};
-use oarlock_storage::files::Disk;
+use oarlock_storage::disk::Disk;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
 use oarlock_storage::snapshot::SnapshotFile;
-use oarlock_storage::start::{self, LogFacts};
+use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use openraft::{EntryPayload, RaftLogReader};
 use serde_json::{Map, Value, json};
 
@@ -89,9 +89,10 @@ impl Opened {
         let mut log = log.expect("the log opens");
         let last_purged = log.bounds().1;
         let options = Options::new(dir.path().to_owned(), identity.cluster_id);
-        let snapshots = start::open_snapshots(&options, last_purged).expect("snapshots open");
+        let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots open");
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
-        let (_, handle) = start::open(&options, snapshots, &facts, fatal).expect("a state opens");
+        let (_, handle) =
+            recovery::open(&options, snapshots, &facts, fatal).expect("a state opens");
         assert!(!handle.was_rebuilt(), "the stored view is used as it is");
         let (stored, applied) = handle.with_position(|machine, position| {
             (machine.clone(), position.last_log_id.expect("something was applied").index)

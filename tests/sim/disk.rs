@@ -4,9 +4,9 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use oarlock_storage::files::{FileHandle, Files};
-use oarlock_storage::kit::MemoryFiles;
-pub(crate) use oarlock_storage::kit::Survival;
+use oarlock_storage::disk::{FileHandle, Files};
+use oarlock_storage::testing::MemoryFiles;
+pub(crate) use oarlock_storage::testing::Survival;
 
 use crate::evidence::{Evidence, FaultId};
 use crate::trace::{Trace, hash, lock};

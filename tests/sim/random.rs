@@ -1,14 +1,14 @@
 //! The only source of randomness in a simulation. One seed always gives the same numbers.
 
-use oarlock_storage::kit;
+use oarlock_storage::testing;
 
 /// A stream of random numbers.
 #[derive(Debug, Clone)]
-pub(crate) struct Random(kit::Random);
+pub(crate) struct Random(testing::Random);
 
 impl Random {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut random = Self(kit::Random::new(seed ^ 0x6f61_726c_6f63_6b00));
+        let mut random = Self(testing::Random::new(seed ^ 0x6f61_726c_6f63_6b00));
         random.next();
         random
     }

@@ -9,7 +9,7 @@ use oarlock_core::event::Event;
 use oarlock_core::image::{Row, RowKey};
 use oarlock_core::outcome::Outcome;
 use oarlock_storage::codec;
-use oarlock_storage::machine::MachineHandle;
+use oarlock_storage::state_machine::MachineHandle;
 use oarlock_storage::types::Vote;
 
 use crate::evidence::Evidence;

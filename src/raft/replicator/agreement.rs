@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use oarlock_service::call::{Call, NodeId, Reply, ReplyBody};
 use oarlock_service::stoppage::Stoppage;
-use oarlock_storage::machine::StateSum;
 use oarlock_storage::mutex::lock;
+use oarlock_storage::state_machine::StateSum;
 
 use super::RaftReplicator;
 

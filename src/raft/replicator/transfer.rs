@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oarlock_service::call::{NodeId, Transfer};
 use oarlock_service::replicator::{Leadership, ProposeError, Replicator};
-use oarlock_storage::machine::RaftHandle;
+use oarlock_storage::state_machine::RaftHandle;
 use openraft::async_runtime::WatchReceiver;
 
 use super::{RaftReplicator, STOPPING, leads_by};

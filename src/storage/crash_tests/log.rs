@@ -1,6 +1,6 @@
 //! Cuts the power at every call of a script that writes to the log.
 
-use super::disk::Moment;
+use super::disk_model::Moment;
 use super::oracle::{Oracle, State};
 use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::{Script, entry, record, vote};

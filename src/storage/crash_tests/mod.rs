@@ -9,13 +9,13 @@
 //! Everything runs in one thread from one seed, so each point has a name that repeats it.
 //! `docs/testing.md` says how to run the long form.
 
-mod disk;
-mod flips;
+mod bit_flips;
+mod disk_model;
 mod log;
+mod log_and_snapshots;
 mod oracle;
 mod recorder;
 mod script;
 mod settings;
 mod snapshots;
 mod sweep;
-mod together;

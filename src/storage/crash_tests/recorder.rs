@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::files::{FileHandle, Files};
+use crate::disk::{FileHandle, Files};
 
 /// The files of a directory and their bytes.
 pub(super) type Image = BTreeMap<String, Vec<u8>>;

@@ -7,9 +7,9 @@ use openraft::entry::RaftEntry;
 use openraft::vote::{RaftLeaderId, RaftLeaderIdExt, RaftVote};
 
 use super::recorder::{Recorder, Trace};
-use crate::kit::Random;
 use crate::log::LogOptions;
 use crate::log::tests::driver::{DrivenLog, Preparation, Step};
+use crate::testing::Random;
 use crate::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;

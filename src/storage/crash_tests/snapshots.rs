@@ -10,10 +10,9 @@ use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::id;
 use super::settings;
 use super::sweep::{Subject, run};
-use crate::files::Files as _;
-use crate::kit::{Hooks, MemoryFiles, Random};
-use crate::snapshot::SnapshotFile;
-use crate::snapshots::Snapshots;
+use crate::disk::Files as _;
+use crate::snapshot::{SnapshotFile, Snapshots};
+use crate::testing::{Hooks, MemoryFiles, Random};
 use crate::types::{LogId, SnapshotMeta, StoredMembership};
 
 const CLUSTER: u128 = 5 << 80;
@@ -65,7 +64,7 @@ fn build(snapshots: &Snapshots, number: usize, bytes: usize) -> Result<SnapshotF
         let key = [row.to_le_bytes(), number.to_le_bytes()].concat();
         let length = 1 + random.below(bytes);
         let value: Vec<u8> = (0..length).map(|_| random.number().to_le_bytes()[0]).collect();
-        sum = sum.wrapping_add(crate::row_sum::row_hash(&key, &value));
+        sum = sum.wrapping_add(crate::snapshot::checksum::row_hash(&key, &value));
         writer.push(&key, &value).map_err(text)?;
     }
     writer.finish(sum).map_err(text)

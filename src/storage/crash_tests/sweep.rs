@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::disk::{Moment, Survival};
+use super::disk_model::{Moment, Survival};
 use super::recorder::{Call, Image, Progress, Recorder, Trace};
 use super::settings::{self, Place};
 

@@ -4,14 +4,14 @@
 //! preallocated and zeroed, so that a sync has no blocks to allocate. A record is acknowledged only
 //! after it is synced. This module decides nothing about Raft.
 
+mod index;
+pub mod manual_writer;
+mod metadata;
+mod offline;
 mod record;
 mod recovery;
 mod segment;
 mod shared;
-pub mod stepped_log;
-mod stopped;
-mod summary;
-mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod writer;
@@ -28,14 +28,14 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
 
-use crate::files::Files;
+use crate::disk::Files;
+use crate::log::index::StoredEntry;
+use crate::log::metadata::Summary;
+pub(crate) use crate::log::offline::StoppedLog;
 use crate::log::record::LogRecord;
 use crate::log::segment::sizes;
 pub use crate::log::shared::Newest;
 use crate::log::shared::{Completion, LogContents, SharedLog};
-pub(crate) use crate::log::stopped::StoppedLog;
-use crate::log::summary::Summary;
-use crate::log::table::StoredEntry;
 pub use crate::log::writer::{Fatal, SyncObserver};
 use crate::log::writer::{Prepare, Writer, prepare_in_thread};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};

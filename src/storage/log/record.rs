@@ -19,7 +19,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::log::summary::{Effect, Summary};
+use crate::log::metadata::{Effect, Summary};
 use crate::types::{LogEntry, LogId, Vote};
 
 const KIND_HEADER: u8 = 1;

@@ -7,11 +7,11 @@ use std::io;
 use std::sync::Arc;
 
 use crate::codec::{CodecError, invalid};
-use crate::files::{FileHandle, Files};
+use crate::disk::{FileHandle, Files};
+use crate::log::index::Table;
+use crate::log::metadata::{Effect, Summary};
 use crate::log::record::{self, Content, Header, Placed, SegmentEnd};
 use crate::log::segment::{Location, Segment, segment_name};
-use crate::log::summary::{Effect, Summary};
-use crate::log::table::Table;
 use crate::log::writer::Preparing;
 
 /// Everything that was read from a log directory.

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::codec::invalid;
-use crate::files::FileHandle;
+use crate::disk::FileHandle;
 use crate::log::record;
 use crate::types::LogEntry;
 

@@ -6,11 +6,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use openraft::storage::IOFlushed;
 use tokio::sync::{oneshot, watch};
 
+use crate::log::index::Table;
+use crate::log::metadata::Summary;
 use crate::log::record::LogRecord;
-use crate::log::summary::Summary;
-use crate::log::table::Table;
-use crate::mutex::lock;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::util::mutex::lock;
 
 /// The newest vote and entry that were submitted, synced or not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! Tests of the log: openraft's own suite, crashes at every operation, and damage.
 
+mod conformance;
+mod corruption;
 mod crashes;
-mod damage;
+mod disk_full;
 pub(crate) mod driver;
-mod full;
 mod golden;
-mod suite;
 
 use std::io;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use openraft::vote::{RaftLeaderId, RaftLeaderIdExt, RaftVote};
 use openraft::{RaftLogReader, RaftTypeConfig};
 
 use super::*;
-use crate::kit::{MemoryFiles, Survival};
 use crate::log::segment::segment_name;
+use crate::testing::{MemoryFiles, Survival};
 use crate::types::Proposal;
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;
@@ -281,7 +281,7 @@ fn the_first_error_is_final_and_ends_the_process() {
 
 #[test]
 fn a_second_process_is_kept_out_of_the_directory() {
-    use crate::files::DirectoryLock;
+    use crate::disk::DirectoryLock;
     let directory = tempfile::tempdir().unwrap();
     let lock = DirectoryLock::take(directory.path()).unwrap();
     let error = DirectoryLock::take(directory.path()).err().unwrap();
@@ -296,7 +296,7 @@ async fn the_end_of_a_log_is_durably_gone_when_its_cut_is_answered() {
     let files = MemoryFiles::new();
     let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));
     let (store, mut disk) =
-        stepped_log::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
+        manual_writer::open(Arc::new(files.clone()), LogOptions::default(), fatal).expect("a log");
     let mut log = store.clone();
     store.shared.submit(LogRecord::vote(vote(1)), Completion::Unawaited).expect("queued");
     let entries = (0..=5).map(|index| blank(1, index)).collect();

@@ -11,11 +11,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::files::{FileHandle, Files, if_exists, preallocate};
+use crate::disk::{FileHandle, Files, if_exists, preallocate};
+use crate::log::metadata::{Effect, Summary};
 use crate::log::record::{Header, LogRecord, SEAL_BYTES};
 use crate::log::segment::{Location, Segment, segment_name, sizes};
 use crate::log::shared::{Completion, Operation, SharedLog};
-use crate::log::summary::{Effect, Summary};
 
 /// Receives the duration of each sync and the number of bytes it made durable.
 pub type SyncObserver = Box<dyn Fn(Duration, usize) + Send + Sync>;

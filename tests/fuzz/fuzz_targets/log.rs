@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use oarlock_storage::kit::MemoryFiles;
 use oarlock_storage::log::{LogOptions, LogStore};
+use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::types::{LogEntry, LogId, Vote};
 use openraft::RaftLogReader as _;
 use openraft::entry::RaftEntry as _;

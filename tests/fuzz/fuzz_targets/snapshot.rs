@@ -5,9 +5,9 @@ use std::sync::Arc;
 use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
 use oarlock_storage::codec;
-use oarlock_storage::files::Files;
-use oarlock_storage::kit::MemoryFiles;
+use oarlock_storage::disk::Files;
 use oarlock_storage::snapshot::{Header, SnapshotFile, SnapshotWriter};
+use oarlock_storage::testing::MemoryFiles;
 
 const CLUSTER: u128 = 7;
 const NAME: &str = "snapshot";

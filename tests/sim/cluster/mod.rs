@@ -9,7 +9,7 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use oarlock_storage::machine::MachineHandle;
+use oarlock_storage::state_machine::MachineHandle;
 
 use crate::clients::Doors;
 use crate::disk::Survival;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use oarlock_storage::directory::on_disk;
-use oarlock_storage::kit::MemoryFiles;
+use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::log::{LogOptions, LogStore};
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::types::SnapshotMeta;
 use openraft::vote::RaftLeaderId;
 

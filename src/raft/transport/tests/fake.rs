@@ -9,8 +9,7 @@ use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::Newest;
-use oarlock_storage::snapshot::{Incoming, SnapshotFile};
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::{Incoming, SnapshotFile, Snapshots};
 use oarlock_storage::types::{
     LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };

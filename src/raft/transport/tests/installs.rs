@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use oarlock_core::machine::Machine;
-use oarlock_storage::kit::MemoryFiles;
-use oarlock_storage::snapshots::Snapshots;
+use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::types::{
     LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };

@@ -8,10 +8,10 @@ use futures_util::FutureExt;
 use openraft::storage::RaftLogStorage;
 use tokio::sync::oneshot;
 
-use crate::files::{Files, preallocate};
+use crate::disk::{Files, preallocate};
+use crate::log::manual_writer::{PREPARE_AT_ONCE, open_with};
 use crate::log::record::LogRecord;
 use crate::log::shared::Completion;
-use crate::log::stepped_log::{PREPARE_AT_ONCE, open_with};
 use crate::log::writer::{Prepare, Writer};
 use crate::log::{LogOptions, LogStore};
 use crate::types::{LogEntry, LogId, Vote};

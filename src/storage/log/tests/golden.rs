@@ -2,8 +2,8 @@
 //! not a new expectation.
 
 use super::*;
+use crate::log::metadata::Summary;
 use crate::log::record::{self, Header, LogRecord};
-use crate::log::summary::Summary;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))

@@ -1,0 +1,249 @@
+//! The disk reserve: space that is taken in advance and released when the disk is full, so that
+//! releases, snapshots and log entries that free space still succeed.
+//!
+//! The caller checks at intervals of its own; this module runs no task. Between two checks another program can fill the
+//! disk: then the log takes the reserve by itself, see [`on_disk`](crate::disk::directory::on_disk). While the state
+//! is [`DiskState::Low`] the leader rejects new grants. The reserve is taken again once there is room for twice its size.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::disk;
+use crate::util::mutex::lock;
+
+const FILE_NAME: &str = "reserve";
+const BLOCK_BYTES: usize = 1024 * 1024;
+
+/// Whether the disk has room for new locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskState {
+    /// The reserve is in place, and at least as much space is free.
+    Enough,
+    /// Reject commands that need more space.
+    Low,
+}
+
+/// Measures the bytes free on the file system of a path.
+type Probe = Box<dyn Fn(&Path) -> io::Result<u64> + Send + Sync>;
+
+/// The reserve of one data directory.
+pub struct DiskReserve {
+    path: PathBuf,
+    /// By default room for some seconds of log at full speed, and a snapshot of a usual cluster.
+    bytes: u64,
+    /// Whether the reserve is in place. Locked while it is taken or released.
+    in_place: Mutex<bool>,
+    low: AtomicBool,
+    free: Probe,
+}
+
+impl DiskReserve {
+    /// Finds the reserve that an earlier process took. Writes nothing.
+    pub fn find(dir: &Path, bytes: u64) -> Self {
+        Self::find_with(dir, bytes, Box::new(free_bytes))
+    }
+
+    fn find_with(dir: &Path, bytes: u64, free: Probe) -> Self {
+        let path = dir.join(FILE_NAME);
+        let in_place = std::fs::metadata(&path).is_ok_and(|found| found.len() == bytes);
+        Self { path, bytes, in_place: Mutex::new(in_place), low: AtomicBool::new(false), free }
+    }
+
+    /// Takes the reserve unless it is in place. A disk too full for it is not an error: the node starts in the state
+    /// [`DiskState::Low`].
+    pub fn begin(&self) -> io::Result<()> {
+        if begins_with_zeros(&self.path)? {
+            *lock(&self.in_place) = false;
+            self.give_back()?;
+        }
+        self.check().map(drop)
+    }
+
+    /// Returns the state at the last check, without a look at the disk.
+    pub fn state(&self) -> DiskState {
+        if self.low.load(Ordering::Acquire) { DiskState::Low } else { DiskState::Enough }
+    }
+
+    /// Checks the free space, and takes the reserve again if there is room. Blocks for a write of
+    /// the whole reserve when it does.
+    pub fn check(&self) -> io::Result<DiskState> {
+        let mut in_place = lock(&self.in_place);
+        if !*in_place && self.free_now()? >= self.bytes.saturating_mul(2) {
+            match self.take().map_err(disk::quota_as_full) {
+                Ok(()) => *in_place = true,
+                Err(error) if error.kind() == ErrorKind::StorageFull => drop(self.give_back()?),
+                Err(error) => return Err(error),
+            }
+        }
+        let low = !*in_place || self.free_now()? < self.bytes;
+        self.note(low);
+        Ok(self.state())
+    }
+
+    /// Releases the reserve, because the disk is full. Returns whether that freed anything.
+    pub fn release(&self) -> io::Result<bool> {
+        let mut in_place = lock(&self.in_place);
+        *in_place = false;
+        let has_freed = self.give_back()?;
+        if has_freed {
+            self.note(true);
+        }
+        Ok(has_freed)
+    }
+
+    fn note(&self, low: bool) {
+        if self.low.swap(low, Ordering::AcqRel) == low {
+            return;
+        }
+        if low {
+            tracing::error!(
+                reserve_bytes = self.bytes,
+                "the disk is nearly full: no new locks are granted before twice reserve_bytes are free"
+            );
+        } else {
+            tracing::info!("the disk has room again");
+        }
+    }
+
+    fn give_back(&self) -> io::Result<bool> {
+        let opened = disk::if_exists(OpenOptions::new().write(true).open(&self.path))?;
+        let Some(file) = opened else { return Ok(false) };
+        let has_bytes = file.metadata()?.len() > 0;
+        file.set_len(0)?;
+        file.sync_all()?;
+        Ok(has_bytes)
+    }
+
+    fn take(&self) -> io::Result<()> {
+        let file = OpenOptions::new().create(true).truncate(true).write(true).open(&self.path)?;
+        // Written, not only allocated: a sparse file reserves nothing.
+        let mut noise = Noise(NOISE_SEED);
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut offset = 0;
+        while offset < self.bytes {
+            noise.fill(&mut block);
+            let part = (self.bytes - offset).min(BLOCK_BYTES as u64);
+            file.write_all_at(&block[..usize::try_from(part).unwrap_or(BLOCK_BYTES)], offset)?;
+            offset += part;
+        }
+        file.sync_all()?;
+        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    }
+
+    fn free_now(&self) -> io::Result<u64> {
+        (self.free)(self.path.parent().unwrap_or(Path::new(".")))
+    }
+}
+
+/// Whether the file is a reserve of zeros, as earlier builds wrote it. A file system that
+/// compresses reserves no space for zeros.
+fn begins_with_zeros(path: &Path) -> io::Result<bool> {
+    let mut first = [0; 64];
+    match File::open(path).and_then(|file| file.read_exact_at(&mut first, 0)) {
+        Ok(()) => Ok(first == [0; 64]),
+        // There is no file yet, or the reserve was released.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Any number but zero.
+const NOISE_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Bytes that file systems can neither compress nor deduplicate: Marsaglia's xorshift64.
+struct Noise(u64);
+
+impl Noise {
+    fn fill(&mut self, block: &mut [u8]) {
+        for word in block.chunks_exact_mut(8) {
+            self.0 ^= self.0 << 13;
+            self.0 ^= self.0 >> 7;
+            self.0 ^= self.0 << 17;
+            word.copy_from_slice(&self.0.to_le_bytes());
+        }
+    }
+}
+
+fn free_bytes(path: &Path) -> io::Result<u64> {
+    let found = rustix::fs::statvfs(path)?;
+    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    fn begun(dir: &Path, bytes: u64, free: Probe) -> DiskReserve {
+        let reserve = DiskReserve::find_with(dir, bytes, free);
+        reserve.begin().expect("a reserve");
+        reserve
+    }
+
+    #[test]
+    fn the_reserve_is_taken_released_and_taken_again() {
+        let dir = tempfile::tempdir().expect("directory");
+        let free = Arc::new(AtomicU64::new(1 << 30));
+        let probe = Arc::clone(&free);
+        let open = || {
+            let probe = Arc::clone(&probe);
+            begun(dir.path(), 3 << 20, Box::new(move |_| Ok(probe.load(Ordering::Relaxed))))
+        };
+        let reserve = open();
+        let size = || std::fs::metadata(dir.path().join(FILE_NAME)).expect("file").len();
+        assert_eq!((reserve.state(), size()), (DiskState::Enough, 3 << 20));
+
+        free.store(2 << 20, Ordering::Relaxed);
+        assert_eq!(reserve.check().expect("check"), DiskState::Low);
+        assert!(reserve.release().expect("release"));
+        assert!(!reserve.release().expect("release"), "nothing is left");
+        assert_eq!((reserve.state(), size()), (DiskState::Low, 0));
+        free.store(5 << 20, Ordering::Relaxed);
+        assert_eq!(reserve.check().expect("check"), DiskState::Low, "not room enough to retake it");
+        assert_eq!(open().state(), DiskState::Low, "a start without room is a start");
+        free.store(6 << 20, Ordering::Relaxed);
+        assert_eq!(reserve.check().expect("check"), DiskState::Enough);
+        assert_eq!(size(), 3 << 20);
+    }
+
+    #[test]
+    fn the_reserve_cannot_be_compressed_and_one_of_zeros_is_written_again() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join(FILE_NAME);
+        let (bytes, room) = (2 << 20, 1 << 30);
+        std::fs::write(&path, vec![0; 2 << 20]).expect("a reserve of zeros");
+        let open = || begun(dir.path(), bytes, Box::new(move |_| Ok(room)));
+        assert_eq!(open().state(), DiskState::Enough);
+        let written = std::fs::read(&path).expect("read");
+        assert_eq!(written.len() as u64, bytes);
+        let words: BTreeSet<&[u8]> = written.chunks(8).collect();
+        assert_eq!(words.len(), written.len() / 8, "no word repeats");
+        let mut counts = [0_u32; 256];
+        for byte in &written {
+            counts[usize::from(*byte)] += 1;
+        }
+        // Each byte value is expected 8,192 times. Such small differences are no use to a
+        // compressor.
+        assert!(counts.iter().all(|count| (7_600..8_800).contains(count)), "{counts:?}");
+
+        let made = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+        open();
+        let now = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+        assert_eq!(made, now, "a reserve in place is not written again");
+    }
+
+    #[test]
+    fn the_real_disk_answers() {
+        let dir = tempfile::tempdir().expect("directory");
+        assert!(free_bytes(dir.path()).expect("statvfs") > 0);
+    }
+}

@@ -1,0 +1,66 @@
+//! The log without a writer thread, for a simulation that decides how long the disk takes. Contents
+//! and order of the writes are the real ones.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::disk::{Files, preallocate};
+use crate::log::shared::Operation;
+use crate::log::writer::{Fatal, Prepare, Writer};
+use crate::log::{Closer, LogOptions, LogStore, parts};
+
+/// Writes what is queued in the [`LogStore`] that was opened with it.
+pub struct SteppedLog {
+    writer: Writer,
+    group: Option<Vec<Operation>>,
+}
+
+/// Creates a segment before the writer goes on. An error appears only when the file is awaited, as
+/// with a thread.
+pub(super) const PREPARE_AT_ONCE: Prepare = |files, name, size| {
+    let outcome = preallocate(&*files, &name, size);
+    Ok(Box::new(move || outcome))
+};
+
+/// Opens a log without a writer thread.
+pub fn open(
+    files: Arc<dyn Files>,
+    options: LogOptions,
+    fatal: Fatal,
+) -> io::Result<(LogStore, SteppedLog)> {
+    let (store, writer) = open_with(files, options, fatal, PREPARE_AT_ONCE)?;
+    Ok((store, SteppedLog { writer, group: None }))
+}
+
+/// Opens a log, and returns the writer for the caller to run. `prepare` creates the segments.
+pub(super) fn open_with(
+    files: Arc<dyn Files>,
+    options: LogOptions,
+    fatal: Fatal,
+    prepare: Prepare,
+) -> io::Result<(LogStore, Writer)> {
+    let (shared, writer) = parts(files, options, Box::new(|_, _| {}), fatal, prepare)?;
+    writer.witness()?;
+    let closer = Closer { shared: Arc::clone(&shared), writer: None };
+    Ok((LogStore { shared, _closer: Arc::new(closer) }, writer))
+}
+
+impl SteppedLog {
+    /// Takes all that is queued as the next group. Returns false if there is nothing, or if the
+    /// previous group is not written yet.
+    pub fn begin(&mut self) -> bool {
+        if self.group.is_some() || self.writer.shared.state().queue.is_empty() {
+            return false;
+        }
+        self.group = self.writer.next_group();
+        self.group.is_some()
+    }
+
+    /// Writes and syncs the group, and answers its callers. The first error is final.
+    pub fn finish(&mut self) {
+        let Some(group) = self.group.take() else { return };
+        if let Err(error) = self.writer.write_group(group) {
+            self.writer.give_up(&error.to_string());
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! Tests of the state machine and its disk. Entries are applied here; the modules look at what is on disk
+//! then, and at what a node starts from after a loss.
+
+mod golden;
+mod interleavings;
+mod load;
+mod sled_hangs;
+mod snapshots;
+mod state_store;
+mod stopped;
+pub(crate) mod thread_schedules;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::stream;
+use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
+use oarlock_core::image::{Row, RowKey};
+use oarlock_core::machine::Machine;
+use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
+use openraft::storage::{RaftStateMachine, Snapshot};
+use openraft::vote::RaftLeaderId;
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+
+use crate::codec;
+use crate::disk::{Disk, Files};
+use crate::options::Options;
+use crate::snapshot::{SnapshotFile, Snapshots};
+use crate::state_machine::flush_queue::ChangedRow;
+use crate::state_machine::flusher::encoded;
+use crate::state_machine::recovery::{self, LogFacts};
+use crate::state_machine::{MachineHandle, StateMachine, compared_at};
+use crate::state_store::View;
+use crate::state_store::kv::Trees;
+use crate::state_store::sled_kv::{SledTrees, open_unlocked};
+use crate::testing::MemoryFiles;
+use crate::types::{CommittedLeaderId, LogEntry, LogId, Proposal, SnapshotMeta};
+
+const CLUSTER: u128 = 11 << 77;
+
+fn id(index: u64) -> LogId {
+    LogId::new(CommittedLeaderId::new(1 + index / 100, 1), index)
+}
+
+/// Returns the log position of this entry, without members.
+fn at(index: u64) -> SnapshotMeta {
+    SnapshotMeta { last_log_id: Some(id(index)), ..SnapshotMeta::default() }
+}
+
+/// Returns the name of a lock. Two of them have row keys with one hash.
+fn lock_name(number: u64) -> LockName {
+    let name = match number {
+        0 => "job002aaaAbaaa".to_owned(),
+        1 => "job000aaa1caaO".to_owned(),
+        other => format!("lock/{other}"),
+    };
+    LockName::new(&name).expect("a name")
+}
+
+/// Each entry opens a lease, renews or releases an older one, and lets some expire.
+fn core_entry(index: u64) -> Entry {
+    let at = LeaseTime(index * 40_000);
+    let mode = if index.is_multiple_of(3) { Mode::Shared } else { Mode::Exclusive };
+    let acquire = Acquire {
+        lease_id: LeaseId(u128::from(index) << 64 | 5),
+        name: lock_name(index % 37),
+        owner: Owner::new("tester").expect("an owner"),
+        mode,
+        term: LeaseTerm::Ttl(Ttl::new(2_000).expect("a ttl")),
+        wait: Wait::new(1_000).expect("a wait"),
+        grace: Grace::new(500).expect("a grace"),
+        request_id: index.is_multiple_of(2).then(|| RequestId(u128::from(index))),
+        metadata: Metadata::default(),
+        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+    };
+    let old = |back: u64| LeaseId(u128::from(index.saturating_sub(back)) << 64 | 5);
+    let commands = vec![
+        (at, Command::Acquire(acquire)),
+        (at, Command::Renew { lease_id: old(7) }),
+        (at, Command::Release { lease_id: old(11) }),
+    ];
+    Entry { level: LEVEL, wall_ms: index, commands }
+}
+
+fn log_entry(index: u64) -> LogEntry {
+    LogEntry {
+        log_id: id(index),
+        payload: EntryPayload::Normal(Proposal(core_entry(index).into())),
+    }
+}
+
+/// Returns the machine after the entries up to `last`.
+fn model(last: u64) -> Machine {
+    let mut machine = Machine::new();
+    for index in 1..=last {
+        machine.apply(&core_entry(index)).expect("a known level");
+    }
+    machine
+}
+
+fn image(machine: &Machine) -> Vec<(RowKey, Row)> {
+    machine.rows().collect()
+}
+
+struct Node {
+    machine: StateMachine,
+    handle: MachineHandle,
+    failures: Arc<Mutex<Vec<String>>>,
+}
+
+/// Opens a node's store over a log that holds the entries in `first..=last`.
+fn try_open(dir: &Path, first: u64, last: u64) -> io::Result<Node> {
+    let failures = Arc::new(Mutex::new(Vec::new()));
+    let heard = Arc::clone(&failures);
+    let fatal = Arc::new(move |why: &str| heard.lock().expect("lock").push(why.to_owned()));
+    let options = Options {
+        batch_interval: Duration::from_millis(1),
+        ..Options::new(dir.to_owned(), CLUSTER)
+    };
+    let has = |asked: LogId| Ok((first..=last).contains(&asked.index) && asked == id(asked.index));
+    let last_purged = (first > 1).then(|| id(first - 1));
+    let snapshots = recovery::open_snapshots(&options, last_purged)?;
+    let facts = LogFacts { has: &has, last_purged };
+    let (machine, handle) = recovery::open(&options, snapshots, &facts, fatal)?;
+    Ok(Node { machine, handle, failures })
+}
+
+fn open(dir: &Path, first: u64, last: u64) -> Node {
+    try_open(dir, first, last).expect("open")
+}
+
+impl Node {
+    async fn apply(&mut self, indexes: impl Iterator<Item = u64> + Send) {
+        let entries = indexes.map(|index| Ok((log_entry(index), None)));
+        self.machine.apply(stream::iter(entries)).await.expect("apply");
+    }
+
+    async fn snapshot(&mut self) -> SnapshotFile {
+        let mut builder = self.machine.get_snapshot_builder().await;
+        builder.build_snapshot().await.expect("build").snapshot
+    }
+
+    fn applied(&self) -> Option<u64> {
+        self.handle.with_position(|_, position| position.last_log_id.map(|id| id.index))
+    }
+
+    fn image(&self) -> Vec<(RowKey, Row)> {
+        self.handle.with(image)
+    }
+
+    fn close(self) {
+        self.handle.close(Duration::MAX);
+    }
+}
+
+fn directory() -> tempfile::TempDir {
+    tempfile::tempdir().expect("directory")
+}
+
+fn trees(dir: &Path) -> SledTrees {
+    SledTrees::open(dir, 1 << 20).expect("a directory")
+}
+
+fn begin(trees: &SledTrees) -> View {
+    let tree = trees.open("view").expect("a tree");
+    View::begin("view".to_owned(), tree, CLUSTER).expect("a view")
+}
+
+fn write(view: &mut View, rows: Vec<ChangedRow>, position: Option<&SnapshotMeta>) {
+    view.write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {}).expect("written");
+}
+
+/// Returns the sled directory in use.
+fn view_of(dir: &Path) -> PathBuf {
+    let mut views = names(&dir.join("state"), "state-");
+    assert_eq!(views.len(), 1, "{views:?}");
+    dir.join("state").join(views.remove(0))
+}
+
+fn names(dir: &Path, prefix: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).expect("list");
+    let all = entries.map(|entry| entry.expect("entry").file_name().to_string_lossy().into_owned());
+    let mut names: Vec<_> = all.filter(|name| name.starts_with(prefix)).collect();
+    names.sort();
+    names
+}
+
+fn snapshot_path(dir: &Path, index: u64) -> PathBuf {
+    dir.join("snapshots").join(format!("snapshot-{}-{index}.osnap", 1 + index / 100))
+}
+
+#[tokio::test]
+async fn a_restart_finds_the_machine_as_it_was() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 300);
+    for begin in (0..300).step_by(20) {
+        node.apply(begin + 1..=begin + 20).await;
+        assert_eq!(node.handle.applied().borrow().map(|id| id.index), Some(begin + 20));
+    }
+    assert_eq!(node.image(), image(&model(300)));
+    node.close();
+    let node = open(dir.path(), 1, 300);
+    assert!(!node.handle.was_rebuilt());
+    assert_eq!((node.applied(), node.image()), (Some(300), image(&model(300))));
+}
+
+#[tokio::test]
+async fn entries_without_commands_move_the_position_and_the_membership() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 2);
+    let members = openraft::Membership::new_with_defaults(vec![[1, 2].into()], []);
+    let entries = [
+        LogEntry { log_id: id(1), payload: EntryPayload::Membership(members) },
+        LogEntry { log_id: id(2), payload: EntryPayload::Blank },
+    ];
+    let entries = entries.into_iter().map(|entry| Ok((entry, None)));
+    node.machine.apply(stream::iter(entries)).await.expect("apply");
+    node.close();
+    let mut node = open(dir.path(), 1, 2);
+    let (applied, membership) = node.machine.applied_state().await.expect("state");
+    assert_eq!((applied, *membership.log_id()), (Some(id(2)), Some(id(1))));
+}
+
+#[tokio::test]
+async fn an_entry_of_an_unknown_level_ends_the_process() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 20);
+    node.apply(1..=10).await;
+    let core = Entry { level: LEVEL + 1, ..core_entry(11) };
+    let entry = LogEntry { log_id: id(11), payload: EntryPayload::Normal(Proposal(core.into())) };
+    let applied = node.machine.apply(stream::iter([Ok((entry, None))])).await;
+    assert!(applied.is_err());
+    let failures = node.failures.lock().expect("lock").clone();
+    assert!(failures[0].contains("upgrade this node"), "{failures:?}");
+    assert_eq!((node.applied(), node.image()), (Some(10), image(&model(10))));
+    node.close();
+    let node = open(dir.path(), 1, 20);
+    assert!(node.applied() <= Some(10), "nothing of the entry reached the disk");
+}
+
+#[tokio::test]
+async fn an_entry_that_was_applied_before_ends_the_process() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 20);
+    node.apply(1..=10).await;
+    let again = node.machine.apply(stream::iter([Ok((log_entry(10), None))])).await;
+    assert!(again.is_err());
+    assert_eq!(node.failures.lock().expect("lock").len(), 1);
+}
+
+#[tokio::test]
+async fn events_are_heard_in_order() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 50);
+    let revisions = Arc::new(Mutex::new(Vec::new()));
+    let heard = Arc::clone(&revisions);
+    node.handle.on_events(Box::new(move |events, outcomes| {
+        assert_eq!(outcomes.len(), 3);
+        heard.lock().expect("lock").extend(events.iter().map(|event| event.revision));
+    }));
+    node.apply(1..=50).await;
+    let revisions = revisions.lock().expect("lock");
+    assert!(revisions.len() > 50 && revisions.is_sorted());
+}
+
+/// During an upgrade, rows that a later release encodes in another way would look like damage, and the leader
+/// would grant nothing.
+#[test]
+fn sums_of_rows_of_two_versions_have_no_number_in_common() {
+    let at = |version| [0, 300, u64::MAX >> 8].map(|index| compared_at(version, index));
+    assert_eq!(at(1), [0, 300, u64::MAX >> 8], "released builds send the index");
+    let all: std::collections::BTreeSet<u64> = (1..=u8::MAX).flat_map(at).collect();
+    assert_eq!(all.len(), 3 * usize::from(u8::MAX));
+}

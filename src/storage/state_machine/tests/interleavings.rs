@@ -1,0 +1,195 @@
+//! Runs the store's steps in every order: apply, begin a snapshot, write the view, install a snapshot.
+//! Each snapshot has to be the machine at its entry, and so has what a restart finds.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use futures_util::FutureExt;
+
+use super::*;
+use crate::state_machine::SnapshotBuilder;
+use crate::testing::manual_flusher::{self, SteppedView};
+use crate::testing::{MemoryFiles, Random, Survival};
+
+/// Steps in one order, so that all orders take a second.
+const STEPS: u32 = 5;
+/// Entries that a node can apply in any test here.
+const ENTRIES: u64 = 130;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Apply,
+    Snapshot,
+    Write,
+    Install,
+    Restart,
+    PowerCut,
+}
+
+const USUAL: [Step; 4] = [Step::Apply, Step::Snapshot, Step::Write, Step::Install];
+
+/// Every second entry changes more rows than the view takes at once, and the others change none. So the last
+/// rows of a position are taken while earlier ones wait.
+pub(super) fn busy_entry(index: u64) -> LogEntry {
+    if index.is_multiple_of(2) {
+        return LogEntry { log_id: id(index), payload: EntryPayload::Blank };
+    }
+    let entries = (0..3).map(|part| core_entry(3 * index + part));
+    let commands = entries.flat_map(|entry| entry.commands).collect();
+    let core = Entry { level: LEVEL, wall_ms: index, commands };
+    LogEntry { log_id: id(index), payload: EntryPayload::Normal(Proposal(core.into())) }
+}
+
+/// Returns the rows after that many entries.
+pub(super) fn rows_at(index: u64) -> &'static [(RowKey, Row)] {
+    static ROWS: OnceLock<Vec<Vec<(RowKey, Row)>>> = OnceLock::new();
+    let rows = ROWS.get_or_init(|| {
+        let mut machine = Machine::new();
+        let after = |index| {
+            if let EntryPayload::Normal(proposal) = busy_entry(index).payload
+                && index > 0
+            {
+                machine.apply(&proposal.0).expect("a known level");
+            }
+            image(&machine)
+        };
+        (0..=ENTRIES).map(after).collect()
+    });
+    &rows[usize::try_from(index).expect("small")]
+}
+
+pub(super) fn index_of(file: &SnapshotFile) -> u64 {
+    file.meta().last_log_id.map_or(0, |id| id.index)
+}
+
+/// Fails unless the snapshot is the machine at its entry.
+pub(super) fn judge(file: &SnapshotFile) {
+    let rows: io::Result<BTreeMap<_, _>> = file.rows().expect("readable").collect();
+    let index = index_of(file);
+    let is_it = rows.expect("readable").into_iter().eq(rows_at(index).iter().cloned());
+    assert!(is_it, "not the rows at entry {index}");
+}
+
+/// A node whose writer the test moves.
+pub(super) struct Driven {
+    pub(super) snapshots: MemoryFiles,
+    pub(super) views: MemoryFiles,
+    pub(super) machine: StateMachine,
+    pub(super) handle: MachineHandle,
+    pub(super) keeper: SteppedView,
+    applied: u64,
+    /// Snapshots that were asked for, and the entry at that time.
+    wanted: Vec<(u64, SnapshotBuilder)>,
+}
+
+impl Driven {
+    pub(super) fn open(snapshots: MemoryFiles, views: MemoryFiles) -> Self {
+        let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
+        let fatal = Arc::new(|why: &str| panic!("{why}"));
+        let (machine, handle, keeper) = manual_flusher::open(
+            Arc::new(snapshots.clone()),
+            Arc::new(views.clone()),
+            CLUSTER,
+            &facts,
+            fatal,
+        )
+        .expect("it opens");
+        let applied = handle.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
+        let found = handle.with(image);
+        assert!(found == rows_at(applied), "not the rows at entry {applied}");
+        Self { snapshots, views, machine, handle, keeper, applied, wanted: Vec::new() }
+    }
+
+    pub(super) fn apply(&mut self) {
+        self.applied += 1;
+        let entries = stream::iter([Ok((busy_entry(self.applied), None))]);
+        self.machine.apply(entries).now_or_never().expect("it never waits").expect("applied");
+    }
+
+    fn install(&mut self) {
+        let index = self.applied + 3;
+        let rows = rows_at(index);
+        let snapshots = self.handle.snapshots();
+        let file = snapshots.begin(at(index), rows.len() as u64).expect("begun");
+        let file = file.write_all(rows.iter().map(|(key, row)| (key, row))).expect("written");
+        let position = at(index);
+        let installed = self.machine.install_snapshot(&position, file);
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        runtime.block_on(installed).expect("installed");
+        self.applied = index;
+    }
+
+    fn step(&mut self, step: Step) {
+        match step {
+            Step::Apply => self.apply(),
+            Step::Snapshot => {
+                let builder = self.machine.get_snapshot_builder().now_or_never();
+                self.wanted.push((self.applied, builder.expect("it never waits")));
+            }
+            Step::Write => self.keeper.work(),
+            Step::Install => self.install(),
+            Step::Restart => *self = Self::open(self.snapshots.clone(), self.views.clone()),
+            Step::PowerCut => {
+                let survival = Survival::Sectors(self.applied);
+                *self = Self::open(self.snapshots.crash(survival), self.views.crash(survival));
+            }
+        }
+    }
+
+    /// Lets the writer finish, and judges all that it wrote.
+    fn finish(mut self) {
+        let mut steps = 0;
+        while self.keeper.has_work() {
+            self.keeper.work();
+            steps += 1;
+            assert!(steps < 1_000, "the writer never ends");
+        }
+        for (since, mut builder) in self.wanted.drain(..) {
+            let built = builder.build_snapshot().now_or_never().expect("an answer");
+            let file = built.expect("a snapshot").snapshot;
+            assert!(index_of(&file) >= since, "{} for {since}", index_of(&file));
+            judge(&file);
+        }
+        if let Some(file) = self.handle.snapshots().current() {
+            judge(&file);
+        }
+        let again = Self::open(self.snapshots.clone(), self.views.clone());
+        assert_eq!(again.applied, self.applied, "the view has all that was applied");
+    }
+}
+
+fn run(steps: &[Step]) {
+    let failed = std::panic::catch_unwind(|| {
+        let mut node = Driven::open(MemoryFiles::new(), MemoryFiles::new());
+        for step in steps {
+            node.step(*step);
+        }
+        node.finish();
+    });
+    assert!(failed.is_ok(), "in this order: {steps:?}");
+}
+
+#[test]
+fn every_order_of_steps_leaves_each_snapshot_the_machine_at_its_entry() {
+    for number in 0..USUAL.len().pow(STEPS) {
+        let digit = |place| USUAL[number / USUAL.len().pow(place) % USUAL.len()];
+        run(&(0..STEPS).map(digit).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn long_orders_with_restarts_and_power_cuts_do_so_too() {
+    for seed in 1..=100 {
+        let mut random = Random::new(seed);
+        let step = |_| match random.below(20) {
+            0..8 => Step::Apply,
+            8..16 => Step::Write,
+            16 | 17 => Step::Snapshot,
+            18 => Step::Install,
+            _ if random.below(2) == 0 => Step::Restart,
+            _ => Step::PowerCut,
+        };
+        run(&(0..40).map(step).collect::<Vec<_>>());
+    }
+}

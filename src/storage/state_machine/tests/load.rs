@@ -1,0 +1,64 @@
+//! Takes snapshots one after the other while entries are applied, with the real threads, sled and disk.
+//! `OARLOCK_SNAPSHOTS` sets their number, and `OARLOCK_SNAPSHOT_RESTARTS` that of the restarts.
+
+use std::sync::mpsc;
+
+use super::interleavings::{busy_entry, index_of};
+use super::*;
+
+/// Time between two entries.
+const PACE: Duration = Duration::from_millis(1);
+
+fn number(name: &str, usual: u64) -> u64 {
+    std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(usual)
+}
+
+/// Applies entries to a second machine, and compares each snapshot with it.
+fn judge_all(files: &mpsc::Receiver<SnapshotFile>) {
+    let (mut machine, mut applied) = (Machine::new(), 0);
+    for file in files {
+        while applied < index_of(&file) {
+            applied += 1;
+            let EntryPayload::Normal(proposal) = busy_entry(applied).payload else { continue };
+            machine.apply(&proposal.0).expect("a known level");
+        }
+        let found = image(&file.machine().expect("its rows are a state"));
+        assert!(found == image(&machine), "not the state at entry {applied}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_snapshot_under_load_is_the_machine_at_its_entry_and_so_is_each_restart() {
+    let restarts = number("OARLOCK_SNAPSHOT_RESTARTS", 3);
+    let wanted = number("OARLOCK_SNAPSHOTS", 150) / restarts;
+    for _ in 0..restarts {
+        let dir = directory();
+        let (tell, files) = mpsc::sync_channel(64);
+        let judge = std::thread::spawn(move || judge_all(&files));
+        let mut node = open(dir.path(), 1, u64::MAX);
+        // As for a backup: the writer does not pause.
+        let hurries = node.handle.await_snapshot();
+        let mut index = 0;
+        for _ in 0..wanted {
+            let mut builder = node.machine.get_snapshot_builder().await;
+            let mut building = tokio::spawn(async move { builder.build_snapshot().await });
+            let built = loop {
+                index += 1;
+                let entries = stream::iter([Ok((busy_entry(index), None))]);
+                node.machine.apply(entries).await.expect("applied");
+                if let Ok(built) = tokio::time::timeout(PACE, &mut building).await {
+                    break built;
+                }
+            };
+            let file = built.expect("no panic").expect("a snapshot").snapshot;
+            tell.send(file).expect("heard");
+        }
+        drop((tell, hurries));
+        judge.join().expect("every snapshot is right");
+        let before = node.image();
+        node.close();
+        let again = open(dir.path(), 1, u64::MAX);
+        assert_eq!(again.applied(), Some(index));
+        assert!(again.image() == before, "the restart found another state");
+    }
+}

@@ -1,0 +1,183 @@
+//! The state of a stopped node, read from its directory.
+
+use std::collections::BTreeMap;
+
+use openraft::storage::{IOFlushed, RaftLogStorage};
+
+use super::*;
+use crate::disk::DirectoryLock;
+use crate::identity::Identity;
+use crate::log::{LogOptions, LogStore};
+use crate::source::{Origin, Source, Summary};
+use crate::stopped_node::{self, StoppedNode};
+use crate::types::Vote;
+
+/// Writes the log of a node: a vote and the entries up to `last`. Then forgets those up to `purged`.
+async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
+    let identity =
+        Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
+    identity.save(dir).expect("saved");
+    let files = Arc::new(Disk::open(&dir.join("log")).expect("a directory"));
+    let options = LogOptions { segment_bytes: 4_096, ..LogOptions::default() };
+    let fatal = Arc::new(|why: &str| panic!("{why}"));
+    let mut log = LogStore::open(files, options, Box::new(|_, _| {}), fatal).expect("a log");
+    log.save_vote(&Vote::new(9, 1)).await.expect("a vote");
+    let blank = LogEntry { log_id: id(0), payload: EntryPayload::Blank };
+    let entries = std::iter::once(blank).chain((1..=last).map(log_entry));
+    log.append(entries, IOFlushed::noop()).await.expect("entries");
+    if let Some(index) = purged {
+        log.purge(id(index)).await.expect("a purge");
+    }
+    log.synced()().await.expect("synced");
+}
+
+/// Takes snapshots at these entries.
+async fn write_snapshots(dir: &Path, at: &[u64]) {
+    let mut node = open(dir, 1, 1_000);
+    let mut next = 1;
+    for last in at {
+        node.apply(next..=*last).await;
+        node.snapshot().await;
+        next = last + 1;
+    }
+    node.close();
+}
+
+fn read(dir: &Path) -> Result<StoppedNode, String> {
+    stopped_node::read(dir, &|_| {}).map_err(|error| error.to_string())
+}
+
+fn flip(path: &Path) {
+    let mut bytes = std::fs::read(path).expect("read");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 4;
+    std::fs::write(path, bytes).expect("written");
+}
+
+/// All files below a directory with their contents.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            found.extend(contents(&path));
+        } else {
+            found.insert(path.clone(), std::fs::read(&path).expect("read"));
+        }
+    }
+    found
+}
+
+#[tokio::test]
+async fn a_stopped_node_gives_the_state_after_its_last_entry_and_stays_as_it_is() {
+    let dir = directory();
+    write_snapshots(dir.path(), &[40, 80]).await;
+    write_log(dir.path(), 150, Some(40)).await;
+    let before = contents(dir.path());
+    let found = read(dir.path()).expect("a state");
+    assert_eq!(image(&found.machine), image(&model(150)));
+    assert_eq!(found.position.last_log_id, Some(id(150)));
+    let told = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
+    let Summary { cluster_id, term, applied_index, origin, .. } = told;
+    assert_eq!((cluster_id, term, applied_index), (CLUSTER, 2, 150));
+    assert_eq!(origin, Origin::Node { id: 3, written_wall_ms: Some(150) });
+    assert_eq!(contents(dir.path()), before);
+}
+
+#[tokio::test]
+async fn a_node_without_a_snapshot_has_all_of_its_state_in_the_log() {
+    let dir = directory();
+    write_log(dir.path(), 60, None).await;
+    let found = read(dir.path()).expect("a state");
+    assert_eq!(image(&found.machine), image(&model(60)));
+}
+
+#[tokio::test]
+async fn a_damaged_snapshot_counts_as_long_as_the_log_makes_up_for_it() {
+    let dir = directory();
+    write_snapshots(dir.path(), &[40, 80]).await;
+    write_log(dir.path(), 90, Some(40)).await;
+    flip(&snapshot_path(dir.path(), 80));
+    let found = read(dir.path()).expect("the snapshot before it, and the log");
+    assert_eq!(image(&found.machine), image(&model(90)));
+
+    flip(&snapshot_path(dir.path(), 40));
+    let why = read(dir.path()).err().expect("nothing has the entries up to 40");
+    assert!(why.contains("begins with entry 41") && why.contains("newest backup"), "{why}");
+}
+
+#[tokio::test]
+async fn a_damaged_snapshot_that_is_newer_than_the_log_is_not_forgotten() {
+    for name in ["snapshot-1-80.osnap", "snapshot-1-80.osnap.bad"] {
+        let dir = directory();
+        write_snapshots(dir.path(), &[40, 80]).await;
+        write_log(dir.path(), 70, None).await;
+        flip(&snapshot_path(dir.path(), 80));
+        let renamed = dir.path().join("snapshots").join(name);
+        std::fs::rename(snapshot_path(dir.path(), 80), renamed).expect("renamed");
+        let why = read(dir.path()).err().expect("locks may be missing");
+        assert!(why.contains("the log ends with entry 70"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_log_is_refused_with_what_to_use_instead() {
+    let dir = directory();
+    write_log(dir.path(), 150, None).await;
+    flip(&dir.path().join("log/log-0000000000000001.seg"));
+    let why = read(dir.path()).err().expect("entries are missing");
+    assert!(why.contains("the log is damaged") && why.contains("another node"), "{why}");
+    assert!(!why.contains("under a new id"), "that needs peers: {why}");
+    std::fs::remove_dir_all(dir.path().join("log")).expect("removed");
+    let why = read(dir.path()).err().expect("there is no log");
+    assert!(why.contains("the log is gone"), "{why}");
+}
+
+#[tokio::test]
+async fn a_log_of_a_newer_release_is_refused_with_its_level() {
+    let dir = directory();
+    write_log(dir.path(), 0, None).await;
+    let files = Arc::new(Disk::open(&dir.path().join("log")).expect("a directory"));
+    let fatal = Arc::new(|why: &str| panic!("{why}"));
+    let observe = Box::new(|_, _| {});
+    let log = LogStore::open(files, LogOptions::default(), observe, fatal);
+    let mut log = log.expect("a log");
+    let core = Entry { level: LEVEL + 1, wall_ms: 0, commands: Vec::new() };
+    let payload = EntryPayload::Normal(Proposal(core.into()));
+    log.append([LogEntry { log_id: id(1), payload }], IOFlushed::noop()).await.expect("an entry");
+    log.synced()().await.expect("synced");
+    drop(log);
+    let why = read(dir.path()).err().expect("its rules are unknown");
+    let level = format!("has level {}", LEVEL + 1);
+    assert!(why.contains("or a later one") && why.contains(&level), "{why}");
+}
+
+#[tokio::test]
+async fn a_node_that_runs_is_not_read_and_one_that_is_read_does_not_start() {
+    let dir = directory();
+    write_log(dir.path(), 5, None).await;
+    let running = DirectoryLock::take(dir.path()).expect("it starts");
+    let why = read(dir.path()).err().expect("it runs");
+    assert!(why.contains("still runs: stop it"), "{why}");
+    drop(running);
+    let _reading = DirectoryLock::keep_down(dir.path()).expect("it is down");
+    read(dir.path()).expect("a second reader does no harm");
+    assert!(DirectoryLock::take(dir.path()).is_err());
+}
+
+#[test]
+fn a_new_cluster_does_not_begin_in_the_directory_of_the_old_one() {
+    let dir = directory();
+    let old = dir.path().join("old");
+    std::fs::create_dir(&old).expect("a directory");
+    std::os::unix::fs::symlink(&old, dir.path().join("link")).expect("a link");
+    let source = Source::Node(&old);
+    for target in ["old", "old/new", "old/new/deeper", "link", "link/new"] {
+        let why = source.create_target(&dir.path().join(target));
+        let why = why.expect_err(target).to_string();
+        assert!(why.contains("Move it away"), "{target}: {why}");
+    }
+    assert_eq!(names(&old, ""), [""; 0]);
+    source.create_target(&dir.path().join("older/new")).expect("it lies elsewhere");
+    assert!(dir.path().join("older/new").is_dir());
+}

@@ -1,0 +1,53 @@
+//! Runs the writer's thread beside apply and snapshots, under a scheduler that tries many orders of
+//! their steps.
+
+use std::cell::Cell;
+
+use futures_util::FutureExt;
+
+use super::interleavings::{Driven, index_of, judge};
+use super::*;
+use crate::testing::MemoryFiles;
+
+thread_local! {
+    static IS_SCHEDULED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the scheduler runs this thread. It runs all of its threads on one of the system.
+pub(crate) fn is_scheduled() -> bool {
+    IS_SCHEDULED.get()
+}
+
+const ENTRIES: u64 = 5;
+
+/// Applies entries, and begins a snapshot after each second one, while the writer runs.
+fn apply_and_cut() {
+    let Driven { mut machine, handle, keeper, snapshots, views, .. } =
+        Driven::open(MemoryFiles::new(), MemoryFiles::new());
+    let writer = shuttle::thread::spawn(|| keeper.run());
+    let mut wanted = Vec::new();
+    for index in 1..=ENTRIES {
+        let entries = stream::iter([Ok((interleavings::busy_entry(index), None))]);
+        machine.apply(entries).now_or_never().expect("it never waits").expect("applied");
+        if index % 2 == 0 {
+            let builder = machine.get_snapshot_builder().now_or_never().expect("it never waits");
+            wanted.push((index, builder));
+        }
+    }
+    for (since, mut builder) in wanted {
+        let built = shuttle::future::block_on(builder.build_snapshot()).expect("a snapshot");
+        assert!(index_of(&built.snapshot) >= since);
+        judge(&built.snapshot);
+    }
+    handle.stop();
+    writer.join().expect("no panic");
+    // Judges the state that it finds.
+    drop(Driven::open(snapshots, views));
+}
+
+#[test]
+fn whatever_the_scheduler_does_no_snapshot_mixes_two_entries() {
+    IS_SCHEDULED.set(true);
+    shuttle::check_random(apply_and_cut, 500);
+    shuttle::check_pct(apply_and_cut, 500, 3);
+}

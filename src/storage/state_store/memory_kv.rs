@@ -1,0 +1,39 @@
+//! A tree in memory: the view of a node whose sled hangs, and the content of a tree of the simulation.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Bound;
+use std::sync::Mutex;
+
+use crate::state_store::kv::{Change, ROWS_AT_ONCE, Rows, Tree};
+use crate::util::mutex::lock;
+
+#[derive(Default)]
+pub(crate) struct MemoryTree(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+
+impl Tree for MemoryTree {
+    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
+        let mut rows = lock(&self.0);
+        for (key, value) in changes {
+            match value {
+                Some(value) => rows.insert(key, value),
+                None => rows.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Ok(lock(&self.0).get(key).cloned())
+    }
+
+    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
+        let rows = lock(&self.0);
+        let next = rows.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+        Ok(next.take(ROWS_AT_ONCE).map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+}

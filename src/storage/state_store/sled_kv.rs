@@ -1,0 +1,178 @@
+//! Trees in sled.
+//!
+//! sled's `flush` is no fsync on Linux, so a sync is done here. sled may panic on damaged files, so
+//! every call into it is guarded.
+
+use std::fs::File;
+use std::io;
+use std::ops::Bound;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::codec::invalid;
+use crate::disk::{Disk, Files, if_exists, quota_as_full};
+use crate::state_store::kv::{Change, ROWS_AT_ONCE, Rows, Tree, Trees};
+
+/// Pause between two tries to open a sled that is still closing.
+const LOCKED_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maximum number of tries to open a sled that is still closing: ten seconds in all, far more than its
+/// jobs take.
+const LOCKED_TRIES_MAX: u32 = 500;
+
+/// Runs a call into sled, and turns a panic into an error. `StorageFull` means that the same call
+/// may succeed later. Any other error is `InvalidData`: the tree cannot be used.
+fn guard<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
+        let formatted = panic.downcast_ref::<String>().map(String::as_str);
+        let text =
+            formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        Err(invalid(format!("sled panicked: {text}")))
+    });
+    result.map_err(quota_as_full).map_err(|error| match error.kind() {
+        io::ErrorKind::StorageFull => error,
+        _ => invalid(error.to_string()),
+    })
+}
+
+/// A directory of sled databases.
+pub(crate) struct SledTrees {
+    files: Disk,
+    cache_bytes: u64,
+}
+
+impl SledTrees {
+    /// Opens the directory, creating it if need be.
+    pub(crate) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
+        Ok(Self { files: Disk::open(dir)?, cache_bytes })
+    }
+}
+
+impl Trees for SledTrees {
+    fn files(&self) -> &dyn Files {
+        &self.files
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn Tree>> {
+        let path = self.files.dir.join(name);
+        // The flusher also collects sled's garbage and does its only real fsync.
+        let config = sled::Config::new()
+            .path(&path)
+            .cache_capacity(self.cache_bytes)
+            .flush_every_ms(Some(500));
+        let db = guard(|| Ok(open_unlocked(&config)?))?;
+        Ok(Box::new(SledTree { path, db: Some(db) }))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        if_exists(std::fs::remove_dir_all(self.files.dir.join(name))).map(drop)
+    }
+}
+
+struct SledTree {
+    path: PathBuf,
+    /// `None` only while it is dropped.
+    db: Option<sled::Db>,
+}
+
+impl SledTree {
+    fn guarded<T>(&self, call: impl FnOnce(&sled::Db) -> io::Result<T>) -> io::Result<T> {
+        guard(|| call(self.db.as_ref().ok_or_else(|| invalid("it is closed"))?))
+    }
+}
+
+impl Tree for SledTree {
+    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
+        let mut batch = sled::Batch::default();
+        for (key, value) in changes {
+            match value {
+                Some(value) => batch.insert(key, value),
+                None => batch.remove(key),
+            }
+        }
+        self.guarded(|db| Ok(db.apply_batch(batch)?))
+    }
+
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.guarded(|db| Ok(db.get(key)?.map(|value| value.to_vec())))
+    }
+
+    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
+        self.guarded(|db| {
+            let after = db.range::<&[u8], _>((Bound::Excluded(key), Bound::Unbounded));
+            let rows = after.take(ROWS_AT_ONCE).map(|row| {
+                let (key, value) = row?;
+                Ok((key.to_vec(), value.to_vec()))
+            });
+            rows.collect()
+        })
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.guarded(|db| {
+            db.flush()?;
+            sync_tree(&self.path)
+        })
+    }
+}
+
+impl Drop for SledTree {
+    fn drop(&mut self) {
+        let db = self.db.take();
+        let closed = guard(move || {
+            drop(db);
+            Ok(())
+        });
+        if let Err(error) = closed {
+            tracing::warn!(%error, "closing the view failed; it will be rebuilt if need be");
+        }
+    }
+}
+
+/// fsyncs the files of a directory, the directories below it, itself and its parent.
+fn sync_tree(path: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(path)? {
+        let entry = entry?.path();
+        if entry.is_dir() {
+            // sled has one subdirectory: `blobs`.
+            for blob in std::fs::read_dir(&entry)? {
+                File::open(blob?.path())?.sync_all()?;
+            }
+        }
+        File::open(&entry)?.sync_all()?;
+    }
+    File::open(path)?.sync_all()?;
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// Opens sled, and retries while its file is locked: a closed sled of this process keeps the lock
+/// until its last background job ends. No other process can hold it, because this one has locked
+/// the data directory.
+pub(crate) fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
+    let mut left = LOCKED_TRIES_MAX;
+    loop {
+        match config.open() {
+            Err(sled::Error::Io(error))
+                if left > 0 && error.to_string().contains("could not acquire lock") =>
+            {
+                left -= 1;
+                std::thread::park_timeout(LOCKED_PAUSE);
+            }
+            opened => return opened,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_used_up_quota_is_a_full_disk_and_a_panic_is_damage() {
+        let quota = guard::<()>(|| Err(io::ErrorKind::QuotaExceeded.into()));
+        assert_eq!(quota.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
+        let panicked = guard::<()>(|| panic!("damaged"));
+        assert_eq!(panicked.map_err(|error| error.kind()), Err(io::ErrorKind::InvalidData));
+    }
+}

@@ -1,0 +1,141 @@
+//! A value behind a mutex, and threads that wait for its changes.
+//!
+//! Tests can run the same code under a scheduler that tries many orders of its threads.
+
+use std::time::Duration;
+
+#[cfg(not(test))]
+pub(crate) use standard::{Guard, Monitor};
+#[cfg(test)]
+pub(crate) use switched::{Guard, Monitor};
+
+mod standard {
+    use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+    use super::Duration;
+    use crate::util::mutex::lock;
+
+    pub(crate) type Guard<'a, T> = MutexGuard<'a, T>;
+
+    pub(crate) struct Monitor<T> {
+        value: Mutex<T>,
+        changed: Condvar,
+    }
+
+    impl<T> Monitor<T> {
+        pub(crate) fn new(value: T) -> Self {
+            Self { value: Mutex::new(value), changed: Condvar::new() }
+        }
+
+        pub(crate) fn lock(&self) -> Guard<'_, T> {
+            lock(&self.value)
+        }
+
+        /// Wakes all threads that wait.
+        pub(crate) fn notify(&self) {
+            self.changed.notify_all();
+        }
+
+        /// Waits for the next call of [`Self::notify`], or until the limit is over. May return early.
+        pub(crate) fn wait<'a>(
+            &self,
+            guard: Guard<'a, T>,
+            limit: Option<Duration>,
+        ) -> Guard<'a, T> {
+            match limit {
+                Some(limit) => {
+                    let waited = self.changed.wait_timeout(guard, limit);
+                    waited.unwrap_or_else(PoisonError::into_inner).0
+                }
+                None => self.changed.wait(guard).unwrap_or_else(PoisonError::into_inner),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod switched {
+    use std::ops::{Deref, DerefMut};
+
+    use super::{Duration, standard};
+
+    /// Uses the threads of the test scheduler if it is created by one of them.
+    pub(crate) enum Monitor<T> {
+        Standard(standard::Monitor<T>),
+        Scheduled(Box<(shuttle::sync::Mutex<T>, shuttle::sync::Condvar)>),
+    }
+
+    pub(crate) enum Guard<'a, T> {
+        Standard(standard::Guard<'a, T>),
+        Scheduled(shuttle::sync::MutexGuard<'a, T>),
+    }
+
+    impl<T> Monitor<T> {
+        pub(crate) fn new(value: T) -> Self {
+            if crate::state_machine::tests::thread_schedules::is_scheduled() {
+                let value = shuttle::sync::Mutex::new(value);
+                Self::Scheduled(Box::new((value, shuttle::sync::Condvar::new())))
+            } else {
+                Self::Standard(standard::Monitor::new(value))
+            }
+        }
+
+        pub(crate) fn lock(&self) -> Guard<'_, T> {
+            match self {
+                Self::Standard(monitor) => Guard::Standard(monitor.lock()),
+                Self::Scheduled(parts) => Guard::Scheduled(parts.0.lock().expect("no panic")),
+            }
+        }
+
+        pub(crate) fn notify(&self) {
+            match self {
+                Self::Standard(monitor) => monitor.notify(),
+                Self::Scheduled(parts) => parts.1.notify_all(),
+            }
+        }
+
+        pub(crate) fn wait<'a>(
+            &'a self,
+            guard: Guard<'a, T>,
+            limit: Option<Duration>,
+        ) -> Guard<'a, T> {
+            match (self, guard) {
+                (Self::Standard(monitor), Guard::Standard(guard)) => {
+                    Guard::Standard(monitor.wait(guard, limit))
+                }
+                (Self::Scheduled(parts), Guard::Scheduled(guard)) if limit.is_none() => {
+                    Guard::Scheduled(parts.1.wait(guard).expect("no panic"))
+                }
+                // A limit may be over at any time.
+                (Self::Scheduled(_), guard) => {
+                    drop(guard);
+                    shuttle::thread::yield_now();
+                    self.lock()
+                }
+                (Self::Standard(_), Guard::Scheduled(_)) => {
+                    unreachable!("a guard of another monitor")
+                }
+            }
+        }
+    }
+
+    impl<T> Deref for Guard<'_, T> {
+        type Target = T;
+
+        fn deref(&self) -> &T {
+            match self {
+                Self::Standard(guard) => guard,
+                Self::Scheduled(guard) => guard,
+            }
+        }
+    }
+
+    impl<T> DerefMut for Guard<'_, T> {
+        fn deref_mut(&mut self) -> &mut T {
+            match self {
+                Self::Standard(guard) => guard,
+                Self::Scheduled(guard) => guard,
+            }
+        }
+    }
+}
