@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use oarlock_observe::date::Dates;
-use oarlock_observe::neighbour;
+use oarlock_observe::socket_owner;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::called::node_state::NodeState;
@@ -13,9 +13,9 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::{Cancellation, Request};
 use oarlock_service::traces::Entrance;
 
-use super::together::Together;
-use crate::net::browser::Names;
-use crate::net::client::Client;
+use super::batch::Together;
+use crate::net::csrf::TrustedHosts;
+use crate::net::disconnect::Client;
 
 /// Writes the page of `/metrics`.
 pub type MetricsPage = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
@@ -33,7 +33,7 @@ pub struct App<R: Replicator> {
     /// Whether another listener serves administration and metrics.
     pub(super) is_for_clients: bool,
     /// The names under which browsers reach this node.
-    pub(super) names: Names,
+    pub(super) names: TrustedHosts,
     /// Whether a connection within this machine comes from a process of the node's own user.
     pub(super) is_own: fn(SocketAddr, SocketAddr) -> bool,
     /// Where the traces of requests begin.
@@ -55,8 +55,8 @@ impl<R: Replicator> App<R> {
             client: Client::default(),
             clock: Stopwatch::start(),
             is_for_clients: false,
-            names: Names::default(),
-            is_own: neighbour::is_own,
+            names: TrustedHosts::default(),
+            is_own: socket_owner::is_own,
             entrance: Entrance::default(),
             dates: Arc::default(),
             is_shared: false,
@@ -72,7 +72,7 @@ impl<R: Replicator> App<R> {
 
     /// For a node that browsers reach under these names, too.
     #[must_use]
-    pub fn named(self, names: Names) -> Self {
+    pub fn named(self, names: TrustedHosts) -> Self {
         Self { names, ..self }
     }
 

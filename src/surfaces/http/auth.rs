@@ -16,9 +16,9 @@ use super::app::App;
 use super::route::Route;
 use super::wire::error::Refusal;
 use super::wire::problems;
-use crate::net::browser;
+use crate::net::csrf;
 use crate::net::http::HttpRequest;
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// Identifies the caller, where that matters, and refuses one that has none of the verbs.
 pub(super) fn authorize<'a, R: Replicator>(
@@ -47,7 +47,7 @@ pub(super) fn refuse_foreign<R: Replicator>(
     request: &HttpRequest,
 ) -> Result<(), Refusal> {
     let is_open = || !app.service.requires_credentials();
-    match browser::refusal(request, &app.names, is_open) {
+    match csrf::rejection_reason(request, &app.names, is_open) {
         Some(why) => Err(problems::FORBIDDEN.refuse(why)),
         None => Ok(()),
     }
@@ -104,8 +104,8 @@ mod tests {
                 address,
                 local_address: None,
                 certificate: None,
-                is_extra: false,
-                patience: crate::net::patience::Patience::default(),
+                is_over_limit: false,
+                write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
             }
         };
         let from = peer("127.0.0.1:5");

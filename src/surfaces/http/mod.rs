@@ -8,22 +8,22 @@
 //! `wire` reads requests and writes answers for all of them. No file imports a file that imports it.
 
 mod app;
-mod asking;
+mod service_calls;
 mod auth;
-mod beside;
-mod calls;
+mod mounts;
+mod handlers;
 mod connection;
-mod explain;
-mod page;
+mod error_context;
+mod ui;
 mod request;
 mod route;
 mod routes;
-mod together;
+mod batch;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
 pub use app::{App, MetricsPage};
-pub use beside::Surfaces;
+pub use mounts::Surfaces;
 pub use routes::Api;

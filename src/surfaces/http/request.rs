@@ -14,7 +14,7 @@ use super::route::Route;
 use super::wire::error::{Refusal, unexpected};
 use super::wire::query::Parameters;
 use super::wire::{body, name};
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// A request whose caller may make it.
 pub(super) struct ApiRequest<R: Replicator> {

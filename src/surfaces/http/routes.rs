@@ -19,37 +19,37 @@ use tower_service::Service as _;
 
 use super::app::App;
 use super::auth;
-use super::beside::{self, Surfaces};
-use super::calls::frequent::{FrequentKind, answer_routed};
-use super::calls::{
-    backup, edits, freezes, hold, holders, leases, locks, many, members, node, overview, plans,
-    records, sessions, tokens, watch,
+use super::mounts::{self, Surfaces};
+use super::handlers::fast_dispatch::{FrequentKind, answer_routed};
+use super::handlers::{
+    backup, edits, freezes, hold, holders, leases, locks, multi_lock, members, node, overview, scheduled_freezes,
+    values_history, sessions, tokens, watch,
 };
-use super::page;
+use super::ui;
 use super::request::{Admitted, ApiRequest};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
 use super::wire::error::{Refusal, unexpected};
 use super::wire::problems;
 use crate::net::credentials;
-use crate::net::surface::Peer;
+use crate::net::protocol::Peer;
 
 /// Every path with the verbs that open it, its methods and their handlers.
 #[rustfmt::skip]
 pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
     let frequent = |kind| move |request: ApiRequest<R>| answer_routed(kind, request);
     vec![
-        (Route::new("/", &[]), get(at_once(page::index::<R>))),
-        (Route::new("/page/{file}", &[]), get(at_once(page::part::<R>))),
+        (Route::new("/", &[]), get(at_once(ui::index::<R>))),
+        (Route::new("/page/{file}", &[]), get(at_once(ui::part::<R>))),
         (Route::new("/livez", &[]), get(node::live())),
         (Route::new("/readyz", &[]), get(at_once(node::ready::<R>))),
         (Route::new("/metrics", needs::LIST).for_administration(), get(at_once(node::metrics::<R>))),
         (Route::new("/openapi.json", &[]), get(node::openapi())),
-        (Route::new("/v1/locks", needs::LIST).except(&[("POST", needs::HOLD)]), get(locks::list::<R>).post(many::acquire::<R>)),
+        (Route::new("/v1/locks", needs::LIST).except(&[("POST", needs::HOLD)]), get(locks::list::<R>).post(multi_lock::acquire::<R>)),
         (Route::new("/v1/overview", needs::LIST), get(overview::get::<R>)),
         (LOCK, get(frequent(FrequentKind::Inspect)).post(frequent(FrequentKind::Acquire)).delete(locks::force_release::<R>)),
         (LEASE, get(leases::look::<R>).patch(edits::lease::<R>).delete(frequent(FrequentKind::Release))),
         (LEASE_RENEW, post(frequent(FrequentKind::Renew))),
-        (Route::new("/v1/leases/{id}/hand-over", needs::HOLD), post(many::hand_over::<R>)),
+        (Route::new("/v1/leases/{id}/hand-over", needs::HOLD), post(multi_lock::hand_over::<R>)),
         (Route::new("/v1/holders", needs::HOLD), get(holders::look::<R>)),
         (Route::new("/v1/holders/renew", needs::HOLD), post(holders::renew::<R>)),
         (Route::new("/v1/holders/release", needs::HOLD), post(holders::release::<R>)),
@@ -60,14 +60,14 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
         (Route::new("/v1/freezes", needs::ASK).except(&[("POST", needs::HOLD)]), get(freezes::list::<R>).post(freezes::freeze::<R>)),
         (Route::new("/v1/freezes/lift", needs::FORCE), post(freezes::lift::<R>)),
         (Route::new("/v1/freezes/edit", needs::FORCE), post(edits::freeze::<R>)),
-        (Route::new("/v1/freezes/{id}", needs::UNPLAN), delete(plans::remove::<R>)),
+        (Route::new("/v1/freezes/{id}", needs::UNPLAN), delete(scheduled_freezes::remove::<R>)),
         (Route::new("/v1/fence", needs::ASK), post(locks::fence::<R>)),
         (
             Route::new("/v1/values/{name}", needs::ASK).except(&[("PUT", needs::HOLD), ("DELETE", needs::HOLD)]),
-            get(records::value::<R>).put(records::set_value::<R>).delete(records::delete_value::<R>),
+            get(values_history::value::<R>).put(values_history::set_value::<R>).delete(values_history::delete_value::<R>),
         ),
-        (Route::new("/v1/history", needs::LIST), get(records::grant::<R>)),
-        (Route::new("/v1/history/{name}", needs::LIST), get(records::history::<R>)),
+        (Route::new("/v1/history", needs::LIST), get(values_history::grant::<R>)),
+        (Route::new("/v1/history/{name}", needs::LIST), get(values_history::history::<R>)),
         (Route::new("/v1/cluster", needs::LIST), get(at_once(node::cluster::<R>))),
         (Route::new("/v1/cluster/level", needs::LIST), get(at_once(node::level::<R>))),
         (Route::new("/v1/cluster/stoppages", needs::LIST), get(node::stoppages::<R>)),
@@ -143,8 +143,8 @@ impl<R: Replicator> Api<R> {
 
     /// Answers one request.
     pub async fn answer(&self, mut request: HttpRequest) -> Response {
-        if let Some((surface, prefix)) = beside::find(&self.surfaces, request.uri().path()) {
-            return beside::pass(&self.app, surface, prefix, request).await;
+        if let Some((surface, prefix)) = mounts::find(&self.surfaces, request.uri().path()) {
+            return mounts::pass(&self.app, surface, prefix, request).await;
         }
         request.extensions_mut().insert(self.app.clone());
         let mut router = self.router.clone();

@@ -20,16 +20,16 @@ use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 
-use super::fast_request::FastRequest;
+use super::fast_parser::FastRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
 use crate::http::auth;
-use crate::http::calls::frequent::{self, Frequent, FrequentCall};
+use crate::http::handlers::fast_dispatch::{self, Frequent, FrequentCall};
 use crate::http::wire::error::Refusal;
 use crate::http::wire::json;
 use crate::http::wire::json::JsonAnswer;
 use crate::net::credentials;
-use crate::net::surface::{Peer, close};
+use crate::net::protocol::{Peer, close};
 use crate::net::timeouts::{READ_BYTES, TimeoutStream};
 
 /// What each of the two buffers of an idle connection keeps at most: most requests and answers fit.
@@ -88,10 +88,10 @@ impl<R: Replicator> FastPath<'_, R> {
             self.app.client.start_request();
             let answered = {
                 let call = pin!(async {
-                    self.app.client.checked().await;
+                    self.app.client.wait_for_disconnect_check().await;
                     answer_to(self.app, self.peer, &request, true).await
                 });
-                unless_missed(call, |context| self.stream.poll_missed(context)).await
+                unless_missed(call, |context| self.stream.poll_abandoned(context)).await
             };
             let Some(answered) = answered else { return Ok(After::End) };
             self.app.client.end_request();
@@ -102,7 +102,7 @@ impl<R: Replicator> FastPath<'_, R> {
                 return Ok(After::End);
             }
             read.drain(..bytes);
-            self.stream.take_ahead(&mut read);
+            self.stream.take_read_ahead(&mut read);
             // Skip a stray CRLF after the body; some clients send one.
             let blank = read.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             read.drain(..blank);
@@ -217,17 +217,17 @@ async fn dispatch<R: Replicator>(
 ) -> Result<JsonAnswer, Refusal> {
     let call = FrequentCall::new(request.kind, request.argument)?;
     let FastRequest { idempotency_key, body, .. } = *request;
-    frequent::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
+    fast_dispatch::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
 }
 
 /// The result of a call, or of a connection of hyper; `None` if the present request has lost the client that it needs.
 pub(crate) async fn unless_missed<F: Future>(
     mut call: Pin<&mut F>,
-    mut poll_missed: impl FnMut(&mut Context<'_>) -> Poll<()>,
+    mut poll_abandoned: impl FnMut(&mut Context<'_>) -> Poll<()>,
 ) -> Option<F::Output> {
     poll_fn(|context| match call.as_mut().poll(context) {
         Poll::Ready(answer) => Poll::Ready(Some(answer)),
-        Poll::Pending => poll_missed(context).map(|()| None),
+        Poll::Pending => poll_abandoned(context).map(|()| None),
     })
     .await
 }

@@ -16,7 +16,7 @@ use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncReadExt as _;
 
 use crate::http::routes::Api;
-use crate::net::surface::{CloseReason, Peer};
+use crate::net::protocol::{CloseReason, Peer};
 use crate::net::timeouts::TimeoutStream;
 
 /// The first bytes of every HTTP/2 connection.
@@ -62,7 +62,7 @@ pub(crate) async fn serve<R: Replicator>(
         ended = connection.as_mut() => Some(ended),
         why = end => {
             connection.as_mut().graceful_shutdown();
-            why.last(address, connection).await
+            why.finish_response(address, connection).await
         }
     };
     if let Some(Err(error)) = ended {
@@ -77,6 +77,6 @@ async fn answer<R: Replicator>(
     let (api, peer) = &*connection;
     request.extensions_mut().insert(peer.clone());
     // hyper drops the answer of a request whose client is gone. Others of the connection go on.
-    api.app.client.checked().await;
+    api.app.client.wait_for_disconnect_check().await;
     Ok(api.answer(request.map(Body::new)).await)
 }

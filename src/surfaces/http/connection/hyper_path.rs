@@ -23,15 +23,15 @@ use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fast_path::{unless_missed, write_refusal};
-use super::shared_stream::SharedStream;
+use super::hyper_stream::SharedStream;
 use crate::http::app::App;
-use crate::http::calls::sse;
+use crate::http::handlers::sse;
 use crate::http::routes::Api;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::problems;
-use crate::net::client::Client;
-use crate::net::patience::MayPause;
-use crate::net::surface::{self, CloseReason, Peer};
+use crate::net::disconnect::Client;
+use crate::net::slow_reader::SlowReaderAllowed;
+use crate::net::protocol::{self, CloseReason, Peer};
 use crate::net::timeouts::TimeoutStream;
 
 /// Bytes that the head of one request may have. The longest name, encoded, takes 1.5 KiB.
@@ -64,8 +64,8 @@ pub(crate) async fn serve<R: Replicator>(
     let ended = converse(&stream, Arc::clone(&connection), end).await;
     let (Some(ended), Some(stream)) = (ended, stream.into_inner()) else { return };
     let refusal = match ended {
-        Ok(()) => (peer.is_extra && app.client.phase() == 0).then(Refusal::connections_full),
-        Err(_) if stream.has_lost_head() => Some(Refusal::head_timeout()),
+        Ok(()) => (peer.is_over_limit && app.client.phase() == 0).then(Refusal::connections_full),
+        Err(_) if stream.has_head_timed_out() => Some(Refusal::head_timeout()),
         Err(error) => {
             tracing::debug!(peer = %address, %error, "serve a connection");
             unreadable(&error)
@@ -74,7 +74,7 @@ pub(crate) async fn serve<R: Replicator>(
     if let Some(refusal) = refusal {
         refuse(app, stream, refusal).await;
     } else if !close(stream, is_sending.load(Ordering::Acquire)).await {
-        app.client.lose_answers(address, app.service.observer());
+        app.client.report_unread_responses(address, app.service.observer());
     }
 }
 
@@ -124,7 +124,7 @@ fn unreadable(error: &hyper::Error) -> Option<Refusal> {
 /// Closes the sending side, and gives a client that still sends time to read its answer: if unread
 /// bytes remain, the kernel sends a reset, which discards the answer. Returns whether the client was still there.
 async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
-    let is_there = surface::close(&mut stream).await.is_ok();
+    let is_there = protocol::close(&mut stream).await.is_ok();
     if is_there && lingers {
         let rest = async { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await };
         let _ = tokio::time::timeout(LINGER, rest).await;
@@ -138,24 +138,24 @@ async fn converse<R: Replicator>(
     connection: Arc<HyperConnection<R>>,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) -> Option<hyper::Result<()>> {
-    let Peer { address, is_extra, .. } = connection.peer;
+    let Peer { address, is_over_limit, .. } = connection.peer;
     let service =
         service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
     let serving = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .header_read_timeout(None)
         .half_close(true)
-        .keep_alive(!is_extra)
+        .keep_alive(!is_over_limit)
         .serve_connection(TokioIo::new(stream.clone()), service);
     let mut connection = pin!(serving);
     let why = tokio::select! {
         biased;
-        ended = unless_missed(connection.as_mut(), |it| stream.poll_missed(it)) => return ended,
+        ended = unless_missed(connection.as_mut(), |it| stream.poll_abandoned(it)) => return ended,
         why = end => why,
     };
     connection.as_mut().graceful_shutdown();
-    let rest = unless_missed(connection, |context| stream.poll_missed(context));
-    why.last(address, rest).await.flatten()
+    let rest = unless_missed(connection, |context| stream.poll_abandoned(context));
+    why.finish_response(address, rest).await.flatten()
 }
 
 /// Answers one request.
@@ -166,17 +166,17 @@ async fn answer<R: Replicator>(
     let HyperConnection { api, peer, is_sending } = &*connection;
     let client = api.app.client.clone();
     client.start_request();
-    peer.patience.allow_pauses(false);
+    peer.write_timeout.allow_slow_reader(false);
     let phase = PhaseGuard(client.clone());
-    client.checked().await;
+    client.wait_for_disconnect_check().await;
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;
-    let answer = if peer.is_extra && !PROBES.contains(&request.uri().path()) {
+    let answer = if peer.is_over_limit && !PROBES.contains(&request.uri().path()) {
         Refusal::connections_full().into_response()
     } else {
         api.answer(request.map(Body::new)).await
     };
-    peer.patience.allow_pauses(answer.extensions().get::<MayPause>().is_some());
+    peer.write_timeout.allow_slow_reader(answer.extensions().get::<SlowReaderAllowed>().is_some());
     if answer.headers().contains_key(CONNECTION) {
         is_sending.store(true, Ordering::Release);
     }
@@ -184,7 +184,7 @@ async fn answer<R: Replicator>(
         return Ok(answer);
     }
     if is_get && sse::is_stream(&answer) {
-        client.need_input();
+        client.abort_on_eof();
     }
     Ok(kept(answer, phase))
 }

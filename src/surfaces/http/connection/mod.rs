@@ -8,10 +8,10 @@
 //! ```
 
 mod fast_path;
-mod fast_request;
+mod fast_parser;
 mod http2_path;
 mod hyper_path;
 mod serve;
-mod shared_path;
-mod shared_stream;
+mod multiplexed;
+mod hyper_stream;
 mod upgrade;

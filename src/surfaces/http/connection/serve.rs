@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use oarlock_service::replicator::Replicator;
 
 use super::fast_path::{After, FastPath};
-use super::{http2_path, hyper_path, shared_path};
+use super::{http2_path, hyper_path, multiplexed};
 use crate::http::app::App;
 use crate::http::routes::Api;
 use crate::http::wire::problems;
-use crate::net::client::Client;
-use crate::net::surface::{ClientStream, CloseReason, Peer, Surface};
+use crate::net::disconnect::Client;
+use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol};
 use crate::net::timeouts::TimeoutStream;
 
 /// Serves frequent requests, one after the other or side by side.
@@ -26,14 +26,14 @@ async fn serve_frequent<R: Replicator>(
     match (FastPath { app, peer, stream, closing }).serve().await? {
         After::Shared { authorization } => {
             // Boxed, because most connections never come here.
-            let shared = shared_path::serve(app, peer, stream, closing, authorization.as_deref());
+            let shared = multiplexed::serve(app, peer, stream, closing, authorization.as_deref());
             Box::pin(shared).await.map(|()| After::End)
         }
         after => Ok(after),
     }
 }
 
-impl<R: Replicator> Surface for Api<R> {
+impl<R: Replicator> Protocol for Api<R> {
     async fn connection(
         mut self,
         stream: ClientStream,
@@ -42,10 +42,10 @@ impl<R: Replicator> Surface for Api<R> {
     ) {
         let address = peer.address;
         self.app = self.app.of_connection();
-        let mut stream = TimeoutStream::new(stream, self.app.client.clone()).with(&peer.patience);
+        let mut stream = TimeoutStream::new(stream, self.app.client.clone()).with_write_timeout(&peer.write_timeout);
         let mut end = pin!(end);
         // Traces begin with headers that the fast path does not read.
-        if !self.app.entrance.is_open() && !peer.is_extra {
+        if !self.app.entrance.is_open() && !peer.is_over_limit {
             let closing = AtomicBool::new(false);
             let app = &self.app;
             let peer = &peer;
@@ -55,7 +55,7 @@ impl<R: Replicator> Surface for Api<R> {
                 after = fast_path.as_mut() => after,
                 why = end.as_mut() => {
                     closing.store(true, Ordering::Release);
-                    let last = why.last(address, fast_path).await;
+                    let last = why.finish_response(address, fast_path).await;
                     last.map_or(Ok(After::End), |last| last.and(Ok(After::End)))
                 }
             };
@@ -64,13 +64,13 @@ impl<R: Replicator> Surface for Api<R> {
                 Ok(After::End | After::Shared { .. }) => return,
                 Err(error) => {
                     if error.kind() != io::ErrorKind::TimedOut {
-                        self.app.client.lose_answers(address, self.app.service.observer());
+                        self.app.client.report_unread_responses(address, self.app.service.observer());
                     }
                     return tracing::debug!(peer = %address, %error, "serve a connection");
                 }
             }
         }
-        if !peer.is_extra && self.speaks_http2() {
+        if !peer.is_over_limit && self.speaks_http2() {
             let is_spoken = tokio::select! {
                 biased;
                 is_spoken = Box::pin(http2_path::is_spoken(&mut stream)) => is_spoken,
@@ -85,12 +85,12 @@ impl<R: Replicator> Surface for Api<R> {
         Box::pin(hyper_path::serve(stream, self, peer, end)).await;
     }
 
-    fn is_clear_text(first: u8) -> bool {
+    fn is_plaintext(first: u8) -> bool {
         // The first letter of a method.
         first.is_ascii_uppercase()
     }
 
-    async fn refuse_clear_text(self, stream: ClientStream) {
+    async fn reject_plaintext(self, stream: ClientStream) {
         let stream = TimeoutStream::new(stream, Client::default());
         let detail = "this listener speaks TLS; send the request to https://";
         let refusal = problems::TLS_REQUIRED.refuse(detail).closing();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_tls::material::Material;
+use oarlock_tls::cert_store::CertStore;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -33,7 +33,7 @@ pub(super) async fn running(limits: Limits) -> Running {
     running_over(limits, None).await
 }
 
-pub(super) async fn running_over(limits: Limits, tls: Option<Arc<Material>>) -> Running {
+pub(super) async fn running_over(limits: Limits, tls: Option<Arc<CertStore>>) -> Running {
     let node = Node::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");

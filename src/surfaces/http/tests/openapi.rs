@@ -3,7 +3,7 @@
 //! what `/openapi.json` serves. So a node carries no schema machinery, and nothing goes out of date
 //! unseen.
 
-mod calls;
+mod operations;
 mod schemas;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::limits;
 use serde_json::{Map, Value, json};
 
-use self::calls::{Body, CALLS, Call, Sort};
+use self::operations::{Body, CALLS, Call, Sort};
 use super::{Node, every_call};
-use crate::http::calls::overview::SKIP_MAX;
+use crate::http::handlers::overview::SKIP_MAX;
 use crate::http::wire::problems::PROBLEMS;
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/openapi.json");

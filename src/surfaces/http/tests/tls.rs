@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oarlock_tls::material::{Callers, Material, TlsPaths};
+use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::ServerName;
 use tempfile::TempDir;
@@ -12,7 +12,7 @@ use tokio_rustls::client::TlsStream;
 
 /// The certificates of both ends.
 pub(super) struct Pair {
-    material: Arc<Material>,
+    material: Arc<CertStore>,
     _files: TempDir,
 }
 
@@ -33,11 +33,12 @@ impl Pair {
             std::fs::write(path(name), text).expect("a file");
         }
         let read = TlsPaths::of(&path("crt"), &path("key"), &path("ca"), "").expect("a path");
-        let material = Material::read(read, Callers::Known, &[b"http/1.1"]).expect("certificates");
+        let material =
+            CertStore::read(read, ClientAuth::Optional, &[b"http/1.1"]).expect("certificates");
         Self { material, _files: files }
     }
 
-    pub(super) fn material(&self) -> Arc<Material> {
+    pub(super) fn material(&self) -> Arc<CertStore> {
         Arc::clone(&self.material)
     }
 

@@ -8,18 +8,18 @@ use serde::de::DeserializeOwned;
 
 use super::error::Refusal;
 use super::{numbers, problems};
-use crate::net::http::{self, BodyLimits, Unread};
+use crate::net::http::{self, BodyLimits, BodyError};
 
 /// Reads a whole body.
 pub(crate) async fn read(body: Body) -> Result<Bytes, Refusal> {
     http::read(body, BodyLimits::SMALL).await.map_err(|unread| {
         let kind = match unread {
-            Unread::TooLarge(_) | Unread::FarTooLarge(_) => problems::BODY_TOO_LARGE,
-            Unread::TooSlow => problems::BODY_TIMEOUT,
-            Unread::Broken => problems::BAD_REQUEST,
+            BodyError::TooLarge(_) | BodyError::FarTooLarge(_) => problems::BODY_TOO_LARGE,
+            BodyError::TooSlow => problems::BODY_TIMEOUT,
+            BodyError::Broken => problems::BAD_REQUEST,
         };
         let refusal = kind.refuse(unread.to_string());
-        if unread.ends_connection() { refusal.closing() } else { refusal }
+        if unread.closes_connection() { refusal.closing() } else { refusal }
     })
 }
 

@@ -7,7 +7,7 @@ use oarlock_core::ids::Reason;
 use oarlock_core::outcome::{Contention, EndReason, HOLDERS_SHOWN_MAX};
 use oarlock_core::query::LockView;
 use oarlock_core::time::LeaseTime;
-use oarlock_text::span::span_ms;
+use oarlock_text::duration::span_ms;
 
 use super::translate::{self, remaining};
 

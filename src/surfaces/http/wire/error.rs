@@ -13,7 +13,7 @@ use oarlock_service::error::ServiceError;
 use serde::Serialize;
 
 use super::problems::{self, ProblemKind};
-use crate::net::http::{encode, with_type};
+use crate::net::http::{encode, typed_response};
 
 /// An answer that refuses a request.
 #[derive(Debug)]
@@ -162,7 +162,7 @@ impl IntoResponse for Refusal {
         let Parts { problem, retry_after, closes } = *self.0;
         let status = StatusCode::from_u16(problem.problem.status)
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = with_type(status, "application/problem+json", encode(&problem));
+        let mut response = typed_response(status, "application/problem+json", encode(&problem));
         let headers = response.headers_mut();
         if retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));

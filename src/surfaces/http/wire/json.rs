@@ -10,7 +10,7 @@ use oarlock_core::time::LeaseTime;
 use serde::Serialize;
 
 use super::translate;
-use crate::net::http::{JSON, with_type};
+use crate::net::http::{JSON, typed_response};
 
 /// Room for a usual answer, so that its text is not moved while it is written.
 const BYTES: usize = 512;
@@ -39,7 +39,7 @@ impl JsonAnswer {
 
 impl IntoResponse for JsonAnswer {
     fn into_response(self) -> Response {
-        with_type(self.status, JSON, self.json)
+        typed_response(self.status, JSON, self.json)
     }
 }
 

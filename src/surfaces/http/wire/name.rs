@@ -5,7 +5,7 @@ use oarlock_text::text;
 
 use super::error::Refusal;
 use super::problems;
-use crate::net::{names, new_names};
+use crate::net::{names, name_validation};
 
 /// The name at the end of a path.
 pub(crate) fn from_path(raw: &str) -> Result<LockName, Refusal> {
@@ -19,7 +19,7 @@ pub(crate) fn checked(name: &str) -> Result<LockName, Refusal> {
 
 /// Refuses the name of a lock to acquire if people could take it for another one.
 pub(crate) fn check_new(name: &str) -> Result<(), Refusal> {
-    new_names::check(name).map_err(|invalid| refused(&invalid))
+    name_validation::check(name).map_err(|invalid| refused(&invalid))
 }
 
 fn refused(invalid: &Invalid) -> Refusal {

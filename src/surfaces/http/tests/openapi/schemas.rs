@@ -10,8 +10,8 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::http::calls::locks::AfterForce;
-use crate::http::calls::node::SeenCluster;
+use crate::http::handlers::locks::AfterForce;
+use crate::http::handlers::node::SeenCluster;
 use crate::http::wire::error;
 use crate::http::wire::problems::PROBLEMS;
 

@@ -1,0 +1,233 @@
+//! Reads frequent requests straight from their bytes, without the types of a general HTTP server
+//! (docs/design.md, Fast path).
+//!
+//! A request is read here if it is HTTP/1.1, has arrived whole, asks for a frequent call and has at most one
+//! `Content-Length`. hyper reads all others, and every error of HTTP is its to answer.
+
+use std::mem::MaybeUninit;
+
+use axum::http::Method;
+use httparse::{Request, Status};
+
+use crate::http::handlers::fast_dispatch::FrequentKind;
+use crate::http::handlers::sse;
+
+/// Largest request that is plain. hyper and the handlers bound the larger ones.
+const BYTES_MAX: usize = crate::net::timeouts::READ_BYTES;
+
+/// More headers than clients and proxies send.
+const HEADERS_MAX: usize = 32;
+
+/// What a plain request says, as it was sent.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FastRequest<'a> {
+    pub(crate) kind: FrequentKind,
+    pub(crate) method: Method,
+    /// The name or id in the path.
+    pub(crate) argument: &'a str,
+    pub(crate) authorization: Option<&'a str>,
+    pub(crate) idempotency_key: Option<&'a str>,
+    /// The value of `Oarlock-Call`. On a shared connection such a request is answered out of turn.
+    pub(crate) number: Option<usize>,
+    pub(crate) body: &'a [u8],
+    /// Of the whole request; another may follow.
+    pub(crate) bytes: usize,
+}
+
+/// Why there is no plain request at the front.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NotPlain {
+    /// It has not arrived whole.
+    Incomplete,
+    /// It is another kind of request, or none.
+    Other,
+}
+
+impl<'a> FastRequest<'a> {
+    /// The request at the front, if it is a plain one.
+    pub(crate) fn read(buffer: &'a [u8]) -> Option<Self> {
+        Self::parse(buffer).ok()
+    }
+
+    pub(crate) fn parse(buffer: &'a [u8]) -> Result<Self, NotPlain> {
+        let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+        let mut request = Request::new(&mut []);
+        let head = match request.parse_with_uninit_headers(buffer, &mut headers) {
+            Ok(Status::Complete(head)) => head,
+            Ok(Status::Partial) if buffer.len() < BYTES_MAX => return Err(NotPlain::Incomplete),
+            Ok(Status::Partial) | Err(_) => return Err(NotPlain::Other),
+        };
+        let read = Self::of(&request, buffer, head).ok_or(NotPlain::Other)?;
+        if read.bytes > buffer.len() { Err(NotPlain::Incomplete) } else { Ok(read) }
+    }
+
+    /// The request with this head. Its body may not have arrived.
+    fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head: usize) -> Option<Self> {
+        let path = request.path?;
+        if request.version != Some(1) || !path.bytes().all(|byte| IN_PATHS[usize::from(byte)]) {
+            return None;
+        }
+        let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
+        let (kind, argument) = FrequentKind::of(&method, path)?;
+        let mut authorization = None;
+        let mut idempotency_key = None;
+        let mut number = None;
+        let mut length = None;
+        for header in request.headers.iter() {
+            let is = |name: &str| header.name.eq_ignore_ascii_case(name);
+            let value = || text(header.value);
+            // Their lengths tell nearly all other headers apart.
+            match header.name.len() {
+                13 if is("authorization") => once(&mut authorization, value()?)?,
+                15 if is("idempotency-key") => once(&mut idempotency_key, value()?)?,
+                14 if is("content-length") => once(&mut length, number_in(header.value)?)?,
+                12 if is("oarlock-call") => once(&mut number, number_in(header.value)?)?,
+                10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
+                    return None;
+                }
+                6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => return None,
+                // With a GET it may be the only sign of a browser, whose requests `net::csrf` checks.
+                15 if is("accept-language") && kind == FrequentKind::Inspect => return None,
+                // The others say how the body comes, ask for something before it, or come from a browser.
+                6 if is("origin") || is("expect") => return None,
+                7 if is("upgrade") || is("trailer") => return None,
+                14 if is("sec-fetch-site") => return None,
+                17 if is("transfer-encoding") => return None,
+                _ => {}
+            }
+        }
+        let bytes = head.checked_add(length.unwrap_or(0)).filter(|bytes| *bytes <= BYTES_MAX)?;
+        let body = buffer.get(head..bytes).unwrap_or_default();
+        Some(Self { kind, method, argument, authorization, idempotency_key, number, body, bytes })
+    }
+}
+
+/// The bytes of a path that can be read in one way only, and begin no query.
+const IN_PATHS: [bool; 256] = {
+    let mut table = [false; 256];
+    let mut byte = b'!';
+    while byte <= b'~' {
+        table[byte as usize] = true;
+        byte += 1;
+    }
+    let others = b"\"#<>?[\\]^`{|}";
+    let mut at = 0;
+    while at < others.len() {
+        table[others[at] as usize] = false;
+        at += 1;
+    }
+    table
+};
+
+/// What may stand in the value of a header that is read as a text.
+fn text(value: &[u8]) -> Option<&str> {
+    let is_plain = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
+    if is_plain { std::str::from_utf8(value).ok() } else { None }
+}
+
+/// A header that comes twice is for hyper and the handlers to refuse.
+fn once<T>(place: &mut Option<T>, value: T) -> Option<()> {
+    place.replace(value).is_none().then_some(())
+}
+
+/// Digits and nothing else, fewer than could overflow.
+fn number_in(value: &[u8]) -> Option<usize> {
+    let is_number = !value.is_empty() && value.len() < 9 && value.iter().all(u8::is_ascii_digit);
+    let digit = |sum: usize, byte: &u8| sum * 10 + usize::from(byte - b'0');
+    is_number.then(|| value.iter().fold(0, digit))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: &str = "/v1/leases/0123456789abcdef0123456789abcdef";
+
+    fn request(method: &str, path: &str, headers: &str, body: &str) -> String {
+        format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n{body}")
+    }
+
+    #[test]
+    fn what_clients_send_all_the_time_is_read_with_what_follows_left() {
+        let headers = "User-Agent: it\r\nAccept: */*\r\nContent-Length: 2\r\nconnection: Keep-Alive\r\n\
+                       Idempotency-Key: k\r\nauthorization: Bearer word\r\n";
+        let sent = request("POST", "/v1/locks/deploy/prod%20x", headers, "{}DELETE");
+        let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
+        assert_eq!((read.kind, read.argument), (FrequentKind::Acquire, "deploy/prod%20x"));
+        assert_eq!((read.idempotency_key, read.authorization), (Some("k"), Some("Bearer word")));
+        assert_eq!((read.body, &sent[read.bytes..]), (&b"{}"[..], "DELETE"));
+        let sent = request("DELETE", LEASE, "", "");
+        let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
+        assert_eq!(
+            (read.kind, read.body, read.bytes),
+            (FrequentKind::Release, &b""[..], sent.len())
+        );
+    }
+
+    #[test]
+    fn a_look_at_a_lease_is_left_to_hyper() {
+        assert_eq!(FastRequest::read(request("GET", LEASE, "", "").as_bytes()), None);
+    }
+
+    #[test]
+    fn a_look_through_a_browser_is_left_to_hyper() {
+        let look = |headers| request("GET", "/v1/locks/a", headers, "");
+        assert!(FastRequest::read(look("").as_bytes()).is_some());
+        assert_eq!(FastRequest::read(look("Accept-Language: de\r\n").as_bytes()), None);
+        let sent = request("POST", "/v1/locks/a", "accept-language: *\r\n", "");
+        assert!(FastRequest::read(sent.as_bytes()).is_some(), "browsers send an origin with it");
+    }
+
+    #[test]
+    fn whatever_is_unusual_or_not_there_as_a_whole_is_left_to_hyper() {
+        for headers in [
+            "content-length: 2\r\ncontent-length: 2\r\n",
+            "content-length: 2\r\ntransfer-encoding: chunked\r\n",
+            "transfer-encoding: chunked\r\n",
+            "content-length: +2\r\n",
+            "content-length: 2, 2\r\n",
+            "content-length: \r\n",
+            "content-length: 3\r\n",
+            "content-length: 18446744073709551615\r\n",
+            "content-length: 2\r\nexpect: 100-continue\r\n",
+            "content-length: 2\r\nconnection: close\r\n",
+            "content-length: 2\r\nconnection: upgrade\r\nupgrade: h2c\r\n",
+            "content-length: 2\r\naccept: text/event-stream\r\n",
+            "content-length: 2\r\nauthorization: a\r\nauthorization: b\r\n",
+            "content-length: 2\r\nidempotency-key: a\r\nidempotency-key: a\r\n",
+            "content-length: 2\r\nidempotency-key: \u{e9}\r\n",
+            "content-length: 2\r\nauthorization: Bearer \u{e9}\r\n",
+            "content-length: 2\r\nbad name: x\r\n",
+            "content-length: 2\r\norigin: http://x\r\n",
+            "content-length: 2\r\nsec-fetch-site: cross-site\r\n",
+        ] {
+            let sent = request("POST", "/v1/locks/a", headers, "{}");
+            assert_eq!(FastRequest::read(sent.as_bytes()), None, "{headers}");
+        }
+        let length = "content-length: 2\r\n";
+        for path in
+            ["/v1/locks/a?x=1", "/v1/locks", "/", "http://x/v1/locks/a", "/v1/locks/\u{e9}", "*"]
+        {
+            assert_eq!(
+                FastRequest::read(request("POST", path, length, "{}").as_bytes()),
+                None,
+                "{path}"
+            );
+        }
+        for method in ["HEAD", "PUT", "post", "DELETE"] {
+            let sent = request(method, "/v1/locks/a", length, "{}");
+            assert_eq!(FastRequest::read(sent.as_bytes()), None, "{method}");
+        }
+        let large = "x".repeat(BYTES_MAX);
+        let sent =
+            request("POST", "/v1/locks/a", &format!("content-length: {BYTES_MAX}\r\n"), &large);
+        assert_eq!(FastRequest::read(sent.as_bytes()), None, "a large one");
+        let whole = request("POST", "/v1/locks/a", length, "{}");
+        assert!(FastRequest::read(whole.as_bytes()).is_some());
+        for cut in 0..whole.len() {
+            assert_eq!(FastRequest::read(&whole.as_bytes()[..cut]), None, "{cut} bytes");
+        }
+        let old = whole.replace("HTTP/1.1", "HTTP/1.0");
+        assert_eq!(FastRequest::read(old.as_bytes()), None);
+    }
+}

@@ -1,0 +1,80 @@
+//! `POST /v1/backup`: a consistent copy of the state, as a file. `GET` tells how far the node is with it.
+//!
+//! Any node writes it from its own state, at a position that the leader gave after the request
+//! arrived. It is checksummed from the first byte to the last, so a copy that is cut off or damaged
+//! on its way is refused by `oarlock restore`.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, HeaderValue};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::stream;
+use oarlock_client::wire::BackupProgress;
+use oarlock_service::called::backups::Left;
+use oarlock_service::replicator::{Backup, Replicator};
+
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::net::http::{json_response, typed_response};
+use crate::net::slow_reader::SlowReaderAllowed;
+
+/// What is read from the disk at a time.
+const PIECE_BYTES: u64 = 256 * 1024;
+
+pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    request.nothing().await?;
+    // It ends by itself, so a stop of the node lets it end; but the number of streams is limited.
+    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
+    let bytes = backup.bytes;
+    let applied_index = backup.applied_index;
+    let service = Arc::clone(&request.app.service);
+    let caller = request.app.caller().clone();
+    let pieces = stream::try_unfold(0, move |offset| {
+        let _stream_guard = &place;
+        let backup = Arc::clone(&backup);
+        let service = Arc::clone(&service);
+        let caller = caller.clone();
+        async move {
+            let piece = tokio::select! {
+                biased;
+                () = service.revoked(&caller) => Err(io::Error::other("the credential is not valid any more")),
+                piece = read(backup, offset) => piece,
+            }?;
+            Ok::<_, io::Error>(piece.map(|piece| (piece.clone(), offset + piece.len() as u64)))
+        }
+    });
+    let mut response =
+        typed_response(StatusCode::OK, "application/octet-stream", Body::from_stream(pieces));
+    response.extensions_mut().insert(SlowReaderAllowed);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_LENGTH, bytes.into());
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let file = "attachment; filename=\"oarlock.backup\"";
+    headers.insert(CONTENT_DISPOSITION, HeaderValue::from_static(file));
+    headers.insert("oarlock-applied-index", applied_index.into());
+    Ok(response)
+}
+
+pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+    request.query(&[])?;
+    let Left { entries, rows } = request.app.service.left_to_back_up();
+    Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
+}
+
+async fn read(backup: Arc<Backup>, offset: u64) -> io::Result<Option<Bytes>> {
+    let length = PIECE_BYTES.min(backup.bytes.saturating_sub(offset));
+    if length == 0 {
+        return Ok(None);
+    }
+    let reading = tokio::task::spawn_blocking(move || {
+        let mut piece = vec![0; usize::try_from(length).unwrap_or(0)];
+        (backup.read_at)(&mut piece, offset)?;
+        Ok(Some(Bytes::from(piece)))
+    });
+    reading.await.map_err(io::Error::other)?
+}

@@ -1,0 +1,84 @@
+//! Changes the end or the reason of a lock or a freeze in place. Its token stays, and it is never open in between.
+
+use axum::response::Response;
+use oarlock_client::wire::{self, TtlMs};
+use oarlock_core::ids::Reason;
+use oarlock_core::named::{Edit, EditTarget, NewEnd};
+use oarlock_core::outcome::{Freeze, Rejection};
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use super::freezes;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::{name, problems, translate};
+use crate::net::http::json_response;
+
+/// Tokens that a refusal names if a name has many freezes.
+const TOKENS_SHOWN_MAX: usize = 10;
+
+/// Edits a lease. Its id is the right to do so.
+pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let lease_id = name::lease_id(request.argument())?;
+    let wanted: wire::EditLeaseRequest = request.json().await?;
+    let (end, reason) = changes(wanted.for_ms, wanted.reason.as_deref())?;
+    let edit = Edit { target: EditTarget::Lease(lease_id), end, reason };
+    let Reply { now, body: grant } = request.app.propose(ask::edit(edit)).await?;
+    Ok(json_response(&translate::named_lease(&grant, now)))
+}
+
+/// Edits the freeze of any client. The answer does not have its lease id.
+pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let wanted: wire::EditFreezeRequest = request.json().await?;
+    let app = &request.app;
+    let covers = freezes::covered(&wanted.name)?;
+    let (end, reason) = changes(wanted.for_ms, wanted.reason.as_deref())?;
+    let mut freeze = chosen(app.ask(ask::freezes_of(covers.clone())).await?.body, &wanted)?;
+    let target = EditTarget::Freeze { name: covers.of_freeze(), token: freeze.holder.token };
+    let Reply { now, body } = app.ask(ask::edit(Edit { target, end, reason })).await?;
+    let grant = match body {
+        Ok(grant) => grant,
+        Err(Rejection::LeaseUnknown | Rejection::LeaseGone(_)) => return Err(unknown(&wanted)),
+        Err(rejection) => return Err(app.refusal(&rejection, now).await),
+    };
+    freeze.holder.deadline = grant.deadline;
+    freeze.holder.metadata = grant.metadata;
+    Ok(json_response(&translate::freeze(&freeze, now)))
+}
+
+fn changes(for_ms: TtlMs, reason: Option<&str>) -> Result<(NewEnd, Option<Reason>), Refusal> {
+    let end = match for_ms {
+        TtlMs::Absent if reason.is_none() => {
+            return Err(Refusal::bad_request("send `for_ms`, `reason`, or both"));
+        }
+        TtlMs::Absent => NewEnd::Keep,
+        TtlMs::Forever => NewEnd::Never,
+        TtlMs::Ms(ms) => NewEnd::After(freezes::duration(ms)?),
+    };
+    Ok((end, reason.map(Reason::new).transpose()?))
+}
+
+/// The one freeze that a request means.
+fn chosen(mut freezes: Vec<Freeze>, wanted: &wire::EditFreezeRequest) -> Result<Freeze, Refusal> {
+    freezes.retain(|freeze| wanted.token.is_none_or(|token| freeze.holder.token.0 == token));
+    if freezes.len() > 1 {
+        let shown = freezes.iter().take(TOKENS_SHOWN_MAX);
+        let tokens: Vec<String> = shown.map(|freeze| freeze.holder.token.0.to_string()).collect();
+        return Err(Refusal::bad_request(format!(
+            "`{}` has {} freezes; send the `token` of one: {}",
+            wanted.name,
+            freezes.len(),
+            tokens.join(", ")
+        )));
+    }
+    freezes.pop().ok_or_else(|| unknown(wanted))
+}
+
+fn unknown(wanted: &wire::EditFreezeRequest) -> Refusal {
+    let token = wanted.token.map(|token| format!(" with token {token}")).unwrap_or_default();
+    problems::FREEZE_UNKNOWN.refuse(format!(
+        "no freeze of exactly `{}`{token} is in force; `GET /v1/freezes` lists all",
+        wanted.name
+    ))
+}

@@ -1,0 +1,212 @@
+//! Freezes a lock or all below a prefix, lists freezes and plans, and lifts the freezes of others.
+//!
+//! The name stands in the body, because a proxy may cut a slash at the end of a path, and one lock would be frozen
+//! instead of a hundred.
+
+use axum::response::Response;
+use oarlock_client::wire::{self, TtlMs};
+use oarlock_core::command::{AcquireAs, AcquireMany, Claim, ForceTarget, LeaseTerm, Mode};
+use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
+use oarlock_core::limits::EXCEPTIONS_MAX;
+use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
+use oarlock_core::terms::Terms;
+use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
+use oarlock_service::ask;
+use oarlock_service::auth::needs;
+use oarlock_service::auth::right::Scope;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use super::{command, holder_fields, scheduled_freezes};
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::name;
+use crate::http::wire::translate::{self, WithHolder};
+use crate::net::http::json_response;
+
+/// Locks that the answer to a freeze names as still held.
+const RUNNING_SHOWN_MAX: usize = 100;
+/// Locks in one look for them, and looks. Most locks below a name may be free and remembered for their build.
+const LISTED: u32 = 1_000;
+const PAGES_MAX: usize = 10;
+
+/// The name of a lock, or a beginning of names with a slash at its end.
+pub(crate) fn covered(text: &str) -> Result<LockName, Refusal> {
+    if text != "/" {
+        // A prefix is a name and a slash, so the name before it has to be one that locks can have.
+        name::checked(text.strip_suffix('/').unwrap_or(text))?;
+    }
+    Ok(LockName::new(text)?)
+}
+
+/// How long a freeze or an edited lease lasts.
+pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, Refusal> {
+    MaxHold::new(for_ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))
+}
+
+/// The holder of a freeze, and the owner that people see.
+fn maker<R: Replicator>(
+    app: &App<R>,
+    wanted: &wire::FreezeRequest,
+) -> Result<(Option<AsHolder>, Owner), Refusal> {
+    let Some(name) = &wanted.holder else {
+        if wanted.owner.is_empty() {
+            return Err(Refusal::bad_request(
+                "`owner` is missing or empty: send a text that tells people who you are",
+            ));
+        }
+        return Ok((None, command::given_owner(app, &wanted.owner)?));
+    };
+    let id = holder_fields::holder_id(app.caller(), name)?;
+    // Without a TTL of its own the freeze leaves that of the holder alone, on which its locks rely.
+    let ttl = holder_fields::holder_ttl(wanted.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
+    let kind = LeaseKind::Kept { ttl, is_background: false };
+    let owner = if wanted.owner.is_empty() { name } else { &wanted.owner };
+    Ok((Some(AsHolder { id, kind, only_if_held: false }), command::given_owner(app, owner)?))
+}
+
+fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refusal> {
+    let except = names.iter().map(|name| covered(name)).collect::<Result<Vec<_>, _>>()?;
+    if let Some(outside) = except.iter().find(|except| !covers.covers(except)) {
+        return Err(Refusal::bad_request(format!(
+            "`except` names `{outside}`, which a freeze of `{covers}` does not cover"
+        )));
+    }
+    Ok(except)
+}
+
+pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let mut wanted: wire::FreezeRequest = request.json().await?;
+    let when = scheduled_freezes::when(&mut wanted, request.app.service.wall_ms())?;
+    let max_hold = match wanted.for_ms {
+        TtlMs::Ms(ms) => Some(duration(ms)?),
+        TtlMs::Absent if when.is_none() => {
+            return Err(Refusal::bad_request(
+                "`for_ms` is missing: send a number of milliseconds, or null for a freeze until it is lifted; or plan it \
+                 with `from` and `until`, or `every`",
+            ));
+        }
+        TtlMs::Forever | TtlMs::Absent => None,
+    };
+    let (covers, except) = names_of(&wanted)?;
+    let app = &request.app;
+    let (holder, owner) = maker(app, &wanted)?;
+    let mut texts = wanted.metadata.unwrap_or_default();
+    texts.extend(wanted.reason.map(|reason| ("reason".to_owned(), reason)));
+    let mut metadata = command::metadata_of(Some(texts))?;
+    if let Some(holder) = &holder {
+        metadata = holder_fields::labelled(metadata, holder)?;
+    }
+    let request_id = command::request_id(wanted.request_id.as_deref(), request.idempotency_key()?)?;
+    if let Some(when) = when {
+        if wanted.ttl_ms.is_some() {
+            return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
+        }
+        let plan = app.service.new_plan(request_id, covers, owner, metadata, except, when);
+        return Ok(json_response(&scheduled_freezes::make(app, plan).await?));
+    }
+    let claim = Claim {
+        lease_id: app.service.mint_lease_id(),
+        name: covers.of_freeze(),
+        mode: Mode::Shared,
+        lock_delay: LockDelay::NONE,
+    };
+    let freeze = AcquireMany {
+        claims: vec![claim],
+        owner,
+        term: match wanted.ttl_ms {
+            Some(ms) if holder.is_none() => LeaseTerm::Ttl(Ttl::new(ms)?),
+            Some(_) | None => LeaseTerm::Forever,
+        },
+        wait: Wait::NONE,
+        grace: Grace::NONE,
+        request_id,
+        metadata,
+    };
+    let asked =
+        AcquireAs { request: freeze, terms: Terms { max_hold, except, ..Terms::default() } };
+    let command =
+        command::oldest_form(AcquireWith { asked, holder, take_over: None, any_count: None });
+    let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
+    let ends_in_ms = translate::remaining(grant.deadline, now);
+    let lease_id = grant.lease_id.to_string();
+    let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
+    frozen.running = running(app, &covers, grant.lease_id).await;
+    Ok(json_response(&WithHolder::new(frozen, &grant)))
+}
+
+/// What a request freezes, and what it leaves open.
+fn names_of(wanted: &wire::FreezeRequest) -> Result<(LockName, Vec<LockName>), Refusal> {
+    if wanted.except.len() > EXCEPTIONS_MAX {
+        let detail = format!("`except` has at most {EXCEPTIONS_MAX} names");
+        return Err(Refusal::bad_request(detail));
+    }
+    for name in wanted.except.iter().chain([&wanted.name]).filter(|name| *name != "/") {
+        name::check_new(name.strip_suffix('/').unwrap_or(name))?;
+    }
+    let covers = covered(&wanted.name)?;
+    let except = exceptions(&covers, &wanted.except)?;
+    Ok((covers, except))
+}
+
+/// The locks that are held below a new freeze.
+async fn running<R: Replicator>(
+    app: &App<R>,
+    covers: &LockName,
+    freeze: LeaseId,
+) -> Vec<wire::Running> {
+    let prefix = if covers.as_str() == "/" { "" } else { covers.as_str() };
+    let is_one_lock = !prefix.is_empty() && !prefix.ends_with('/');
+    let mut running = Vec::new();
+    let mut after = None;
+    for _ in 0..PAGES_MAX {
+        let page = if is_one_lock {
+            let lock = app.service.frozen_locks(freeze, ask::lock(covers.clone(), 0)).await;
+            lock.map(|lock| (lock.now, vec![lock.body], None))
+        } else {
+            let read = ask::locks(prefix.to_owned(), after.take(), LISTED);
+            let page = app.service.frozen_locks(freeze, read).await;
+            page.map(|page| (page.now, page.body.locks, page.body.next))
+        };
+        let Ok((now, locks, next)) = page else { break };
+        let held = locks.iter().filter_map(|it| Some((it.name.to_string(), it.holders.first()?)));
+        let shown = held.take(RUNNING_SHOWN_MAX - running.len());
+        running
+            .extend(shown.map(|(lock, it)| wire::Running::new(lock, translate::holder(it, now))));
+        after = next.map(|next| next.to_string());
+        if after.is_none() || running.len() >= RUNNING_SHOWN_MAX {
+            break;
+        }
+    }
+    running
+}
+
+pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let parameters = request.query(&["prefix", "lock", "consistency"])?;
+    let lock = parameters.text("lock").map(name::checked).transpose()?;
+    let prefix = parameters.prefix()?.to_owned();
+    let plans = scheduled_freezes::list(&request.app, lock.as_ref(), &prefix);
+    let service = &request.app.service;
+    let caller = request.app.caller();
+    // An empty list would say that nothing is frozen.
+    let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
+    service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
+    let only = if lock.is_none() { service.part_of_freezes(caller, &prefix) } else { None };
+    let read = ask::freezes(lock, prefix);
+    let (Reply { now, body: freezes }, staleness_ms) =
+        request.app.read(read, parameters.stale()?).await?;
+    let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
+    let mut answered = wire::Freezes::new(freezes, plans);
+    (answered.only, answered.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
+    Ok(json_response(&answered))
+}
+
+pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let wanted: wire::LiftRequest = request.json().await?;
+    let name = covered(&wanted.name)?.of_freeze();
+    let lift = ask::force_release(name, ForceTarget::All, Reason::new(&wanted.reason)?, None);
+    let ended = request.app.propose(lift).await?.body;
+    let lifted = u64::try_from(ended.len()).unwrap_or(u64::MAX);
+    Ok(json_response(&wire::Lifted { name: wanted.name, lifted }))
+}

@@ -1,0 +1,291 @@
+//! `GET /v1/hold/{name}`: a lock that lives as long as its connection.
+//!
+//! ```text
+//!  acquire (TTL = grace) -> queued* -> granted -> renew every grace/3 (at most 10 s) while the client listens; `wanted` if others wait
+//!                                                   | connection gone: renewals stop, free in grace
+//!                                                   | lease over: `lost`
+//! ```
+//!
+//! The client reads events, or plain lines if it asks for `text/plain`.
+//!
+//! Renewals go through the log. A reconnect with the same request id, at any node, finds the lease and
+//! continues it. After `lost` and after a final `refused` the node refuses a reconnect: browsers reconnect by
+//! themselves, and would take the lock again without being asked. A client may learn of a loss after another
+//! client was granted the lock, so the resource has to check the token (P10).
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use oarlock_client::stream::{End, Held};
+use oarlock_client::wire::{self, WithTerms};
+use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::limits;
+use oarlock_core::outcome::{Grant, Rejection};
+use oarlock_core::time::LeaseTime;
+use oarlock_service::ask;
+use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::call::Reply;
+use oarlock_service::labels;
+use oarlock_service::replicator::Replicator;
+use serde::de::{self, IntoDeserializer as _};
+use serde::{Deserialize as _, Serialize};
+
+use super::plain_text::{self, line};
+use super::sse::StreamEnd;
+use super::wait::{self, QueuedEvent, Wait, WaitStep};
+use super::{command, leases, sse};
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::query::Parameters;
+use crate::http::wire::translate::{self, WithHolder};
+use crate::http::wire::{contention, name, problems};
+use crate::net::csrf;
+use crate::net::http::TEXT;
+
+const KNOWN: &[&str] =
+    &["owner", "grace_ms", "wait_ms", "mode", "permits", "limit", "request_id", "as", "held"];
+const GRACE_MS: u64 = 10_000;
+/// Shortest grace. The node renews three times in it, so a shorter one would cause too much load.
+const GRACE_MS_MIN: u64 = 1_000;
+const NOTE: &str = "the node keeps the lock while this connection lives, and frees it within grace_ms \
+                    after the connection is lost. You may learn of a loss after another client was \
+                    granted the lock: let the resource refuse smaller tokens";
+
+enum HoldState<R: Replicator> {
+    Waiting(Wait<R, Box<Grant>>, Duration),
+    Held(Hold<R>),
+    Over,
+}
+
+/// What the client of a hold learns next.
+enum HoldEvent {
+    Queued(Box<QueuedEvent>),
+    /// A sign of life while the request waits.
+    Ping,
+    Granted(Box<Grant>, LeaseTime),
+    Refused(Refusal),
+    /// A renewal is over, with or without an answer. `news` is set if other requests wait than before.
+    Tick {
+        is_renewed: bool,
+        news: Option<Box<wire::Wanted>>,
+    },
+    Lost(Lost),
+    /// The node ends the stream for this reason.
+    End(&'static str),
+}
+
+/// A lease that this node keeps alive for its client.
+struct Hold<R: Replicator> {
+    app: App<R>,
+    lease_id: LeaseId,
+    lock: LockName,
+    /// Time to the next renewal.
+    pause: Duration,
+    every: Duration,
+    ended: StreamEnd,
+    /// Who waited when the client was told last.
+    wanted: Option<wire::Wanted>,
+}
+
+pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    if sse::is_return(request.headers()) {
+        // Stops a browser from reconnecting (HTML standard, "Server-sent events").
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    if !csrf::allows_side_effects(request.headers()) {
+        return Err(problems::FORBIDDEN.refuse(
+            "a link or a page of another site can have caused this request, and it would take a lock; \
+             browsers tell a node over HTTPS and on loopback that its own page asks",
+        ));
+    }
+    let lock = request.lock()?;
+    name::check_new(lock.as_str())?;
+    let parameters = request.query(KNOWN)?;
+    let grace_ms = parameters.number("grace_ms", limits::GRACE_MS_MAX)?.unwrap_or(GRACE_MS);
+    if grace_ms < GRACE_MS_MIN {
+        return Err(Refusal::bad_request("`grace_ms` has to be at least 1000"));
+    }
+    let key = request.idempotency_key()?;
+    let in_lines = plain_text::wanted(request.headers());
+    if !in_lines && parameters.text("request_id").or(key).is_none() {
+        return Err(Refusal::bad_request(
+            "`request_id` is missing: send a UUID, with which a reconnect finds its lock again",
+        ));
+    }
+    let acquire =
+        command::one(&request.app, lock.clone(), wanted(&parameters, grace_ms)?, key).await?;
+    // Before the answer begins, so that a refusal has its status.
+    request.app.service.permit(request.app.caller(), Verb::Acquire, Scope::Name(lock.as_str()))?;
+    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
+    let state = HoldState::Waiting(Wait::one(&request.app, acquire), every);
+    let write = if in_lines { HoldEvent::into_lines } else { HoldEvent::into_event };
+    let mut response = sse::respond(place, state, move |state| async move {
+        let (event, next) = state.next().await?;
+        Some((write(event), next))
+    });
+    if in_lines {
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
+    }
+    Ok(response)
+}
+
+/// The body of an acquire that says the same as these parameters.
+fn wanted(
+    parameters: &Parameters,
+    grace_ms: u64,
+) -> Result<WithTerms<wire::AcquireRequest>, Refusal> {
+    let text = |key| parameters.text(key).map(str::to_owned);
+    let parsed =
+        parameters.text("mode").map(|name| wire::Mode::deserialize(name.into_deserializer()));
+    let mode = parsed.transpose().map_err(|_: de::value::Error| {
+        Refusal::bad_request("`mode` has to be exclusive, shared or permits")
+    })?;
+    let permits_max = u64::from(limits::PERMITS_MAX);
+    let mut terms = wire::Terms::default();
+    terms.holder = text("as");
+    terms.inside = terms.holder.as_ref().map(|_| true);
+    terms.held = parameters.is_set("held")?.then_some(true);
+    let request = wire::AcquireRequest {
+        owner: text("owner"),
+        ttl_ms: wire::TtlMs::Ms(grace_ms),
+        wait_ms: parameters.number("wait_ms", limits::WAIT_MS_MAX)?,
+        mode,
+        permits: parameters.number("permits", permits_max)?,
+        limit: parameters.number("limit", permits_max)?,
+        request_id: text("request_id"),
+        grace_ms: Some(grace_ms),
+        ..wire::AcquireRequest::default()
+    };
+    Ok(WithTerms { request, terms })
+}
+
+impl<R: Replicator> HoldState<R> {
+    async fn next(self) -> Option<(HoldEvent, Self)> {
+        match self {
+            Self::Over => None,
+            Self::Waiting(mut wait, every) => Some(match wait.step(every).await {
+                WaitStep::Queued(event) => (HoldEvent::Queued(event), Self::Waiting(wait, every)),
+                WaitStep::Ping => (HoldEvent::Ping, Self::Waiting(wait, every)),
+                WaitStep::Over(answer) => match *answer {
+                    Ok((grant, now)) => {
+                        let hold = Hold::new(wait.app, &grant, now, every);
+                        (HoldEvent::Granted(grant, now), Self::Held(hold))
+                    }
+                    Err(refusal) => (HoldEvent::Refused(refusal), Self::Over),
+                },
+            }),
+            Self::Held(mut hold) => Some(match hold.renew().await {
+                Ok(is_renewed) => {
+                    let news = if is_renewed { hold.news() } else { None };
+                    (HoldEvent::Tick { is_renewed, news }, Self::Held(hold))
+                }
+                Err(last) => (last, Self::Over),
+            }),
+        }
+    }
+}
+
+impl HoldEvent {
+    fn into_event(self) -> Bytes {
+        match self {
+            Self::Queued(event) => sse::event("queued", None, &event),
+            Self::Ping | Self::Tick { news: None, .. } => sse::ping(),
+            Self::Granted(grant, now) => {
+                let held = Held { lease: translate::lease(&grant, now), note: NOTE.to_owned() };
+                sse::event("granted", None, &WithHolder::new(held, &grant))
+            }
+            // A client may come back after a refusal that another try can mend: it then keeps its place in the queue.
+            Self::Refused(refusal) if refusal.status() >= 500 => wait::refused(&refusal),
+            Self::Refused(refusal) => sse::event("refused", Some(sse::LAST), refusal.problem()),
+            Self::Tick { news: Some(wanted), .. } => sse::event("wanted", None, &wanted),
+            Self::Lost(lost) => sse::event("lost", Some(sse::LAST), &lost),
+            Self::End(why) => sse::event("end", None, &End { why: why.to_owned() }),
+        }
+    }
+
+    fn into_lines(self) -> Bytes {
+        match self {
+            Self::Queued(event) => line(&["queued", &event.place.position.to_string()]),
+            Self::Ping => line(&["ping"]),
+            Self::Granted(grant, _) => {
+                format!("granted\ntoken {}\nlease {}\n", grant.token.0, grant.lease_id).into()
+            }
+            Self::Refused(refusal) => {
+                let (kind, detail) = refusal.words();
+                line(&["refused", kind, detail])
+            }
+            // The silence lets the read timeout of the client warn it before another client can hold the lock.
+            Self::Tick { is_renewed: false, .. } => Bytes::new(),
+            Self::Tick { news: None, .. } => line(&["renewed"]),
+            Self::Tick { news: Some(wanted), .. } => {
+                format!("renewed\nwanted {}\n", wanted.waiting).into()
+            }
+            Self::Lost(lost) => {
+                line(&["lost", lost.how, lost.reason.as_deref().unwrap_or_default()])
+            }
+            Self::End(why) => line(&["end", why]),
+        }
+    }
+}
+
+/// The last event of a hold whose lease has ended.
+#[derive(Serialize)]
+struct Lost {
+    lock: String,
+    how: &'static str,
+    /// The reason that an operator gave for a force release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+}
+
+impl<R: Replicator> Hold<R> {
+    fn new(app: App<R>, grant: &Grant, now: LeaseTime, every: Duration) -> Self {
+        // A lease that a reconnect continues may expire soon.
+        let left = Duration::from_millis(translate::remaining(grant.deadline, now).unwrap_or(0));
+        let pause = if left > every * 2 { every } else { Duration::ZERO };
+        let ended = sse::end_of(&app);
+        let lock = grant.name.clone();
+        Self { app, lease_id: grant.lease_id, lock, pause, every, ended, wanted: None }
+    }
+
+    /// Who waits, if another request waits first than before, or a newer build.
+    fn news(&mut self) -> Option<Box<wire::Wanted>> {
+        let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
+        let wanted = self.wanted.as_ref()?;
+        let is_sent = previous.is_some_and(|previous| wanted.is_same(&previous));
+        (!is_sent).then(|| Box::new(wanted.clone()))
+    }
+
+    /// Renews the lease once, after the pause, and returns whether the leader acknowledged that. If the lease or the stream
+    /// has ended, returns the last event. A renewal without an answer is no loss: the next one follows, and the lease clock
+    /// stands still without a leader.
+    async fn renew(&mut self) -> Result<bool, HoldEvent> {
+        let pause = std::mem::replace(&mut self.pause, self.every);
+        let Self { app, lease_id, lock, every, ended, .. } = self;
+        let renewed = async {
+            tokio::time::sleep(pause).await;
+            app.service.ask(&app.request.clone().within(*every), ask::renew(*lease_id)).await
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = renewed => reply,
+            why = ended => return Err(HoldEvent::End(why)),
+        };
+        let Ok(Reply { body: ruling, .. }) = reply else { return Ok(false) };
+        let Err(rejection) = ruling else { return Ok(true) };
+        let (how, reason) = match rejection {
+            Rejection::LeaseGone(ended) => {
+                let reason = app.service.reason_of(&ended).await.filter(contention::is_given);
+                (labels::lease_end(ended.how), reason.map(|reason| reason.to_string()))
+            }
+            Rejection::LeaseUnknown => ("unknown", None),
+            _ => return Ok(false),
+        };
+        Err(HoldEvent::Lost(Lost { lock: lock.to_string(), how, reason }))
+    }
+}

@@ -1,0 +1,98 @@
+//! Renews, inspects and releases holders with a name. The name and the identity of the caller are the right to do so.
+//!
+//! The name stands in the body or the query, because it is any text of a user.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::named::{HolderLease, HolderView, ReleaseHolder, RenewHolder, Role};
+use oarlock_core::outcome::{Ended, Rejection};
+use oarlock_core::time::LeaseTime;
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use super::{freezes, holder_fields};
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::{name, translate};
+use crate::net::http::json_response;
+
+pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let wanted: wire::RenewHolderRequest = request.json().await?;
+    let app = &request.app;
+    let holder = holder_fields::holder_id(app.caller(), &wanted.holder)?;
+    let renew = RenewHolder {
+        holder: holder.clone(),
+        ttl: holder_fields::holder_ttl(wanted.ttl_ms)?,
+        lock: wanted.lock.as_deref().map(name::checked).transpose()?,
+    };
+    let Reply { now, body } = app.ask(ask::renew_holder(renew)).await?;
+    match body {
+        Ok(view) => Ok(json_response(&shown(&view, now))),
+        Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
+        Err(rejection) => Err(app.refusal(&rejection, now).await),
+    }
+}
+
+pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let parameters = request.query(&["as"])?;
+    let missing = || Refusal::bad_request("`as` is missing: send the name of the holder");
+    let holder =
+        holder_fields::holder_id(request.app.caller(), parameters.text("as").ok_or_else(missing)?)?;
+    let Reply { now, body } = request.app.ask(ask::holder(holder)).await?;
+    Ok(json_response(&shown(&*body.ok_or_else(Refusal::holder_unknown)?, now)))
+}
+
+pub(crate) async fn release<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
+    let wanted: wire::ReleaseHolderRequest = request.json().await?;
+    let holder = holder_fields::holder_id(request.app.caller(), &wanted.holder)?;
+    let lock = match (&wanted.lock, &wanted.freeze) {
+        (Some(_), Some(_)) => return Err(Refusal::bad_request("send either `lock` or `freeze`")),
+        (Some(lock), None) => Some(name::checked(lock)?),
+        (None, Some(frozen)) => Some(freezes::covered(frozen)?.of_freeze()),
+        (None, None) => None,
+    };
+    let release = ask::release_holder(ReleaseHolder { holder, lock });
+    let (ended, running) = request.app.propose(release).await?.body;
+    let mut released = wire::HolderReleased::default();
+    released.holder = wanted.holder;
+    released.released = ended.iter().map(released_lock).collect();
+    released.running = running;
+    Ok(json_response(&released))
+}
+
+pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+    request.query(&[])?;
+    let mut caller = wire::WhoAmI::default();
+    caller.name = request.app.caller().credential_name().map(str::to_owned);
+    caller.rights = request.app.caller().rights().iter().map(ToString::to_string).collect();
+    Ok(json_response(&caller))
+}
+
+fn released_lock(ended: &Ended) -> wire::ReleasedLock {
+    let mut released = wire::ReleasedLock::default();
+    ended.name.shown().clone_into(&mut released.lock);
+    released.freeze = ended.name.frozen().map(str::to_owned);
+    released.token = ended.token.map(|token| token.0);
+    released
+}
+
+fn shown(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
+    let lease = |HolderLease { grant, role }: &HolderLease| {
+        let frozen = grant.name.frozen().map(str::to_owned);
+        let mut lease = wire::HolderLease::new(translate::lease(grant, now), frozen);
+        lease.inside = *role == Role::Inside;
+        lease
+    };
+    let places = view.waiting.iter();
+    let mut holder = wire::NamedHolder::default();
+    holder.holder = view.name.to_string();
+    holder.ttl_ms = view.ttl_ms;
+    holder.remaining_ms = translate::remaining(view.deadline, now);
+    holder.leases = view.leases.iter().map(lease).collect();
+    holder.waiting =
+        places.map(|it| wire::HolderPlace::new(it.name.to_string(), it.position)).collect();
+    holder
+}

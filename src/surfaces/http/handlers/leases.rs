@@ -1,0 +1,69 @@
+//! Renews, releases and inspects leases. The lease id is the right to do so.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::query::LeaseView;
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::translate::{self, WithHolder};
+use crate::http::wire::{json, name};
+use crate::net::http::json_response;
+
+/// Answers with the JSON of the lease.
+pub(crate) async fn renew<R: Replicator>(
+    app: &App<R>,
+    lease_id: LeaseId,
+) -> Result<Vec<u8>, Refusal> {
+    let Reply { now, body: grant } = app.propose(ask::renew(lease_id)).await?;
+    let mut renewed = json::lease(&grant, now);
+    if let Some(wanted) = wanted(app, &grant.name) {
+        json::extend(&mut renewed, &wanted);
+    }
+    Ok(renewed)
+}
+
+/// Who waits for a lock, for its holder.
+pub(crate) fn wanted<R: Replicator>(app: &App<R>, name: &LockName) -> Option<wire::Wanted> {
+    let (first, waiting, newest) = app.service.wanted(name)?;
+    Some(wire::Wanted::new(waiting, translate::waiter(&first), newest))
+}
+
+/// Answers with the JSON of what was released.
+pub(crate) async fn release<R: Replicator>(
+    app: &App<R>,
+    lease_id: LeaseId,
+) -> Result<Vec<u8>, Refusal> {
+    let ended = app.propose(ask::release(lease_id)).await?.body;
+    Ok(json::released(&ended))
+}
+
+pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let lease_id = name::lease_id(request.argument())?;
+    let parameters = request.query(&["consistency"])?;
+    let (reply, staleness_ms) = request.app.read(ask::lease(lease_id), parameters.stale()?).await?;
+    let state = match &reply.body {
+        LeaseView::Held(grant) => {
+            let held = wire::LeaseState::Held(translate::lease(grant, reply.now));
+            return Ok(json_response(&wire::Aged { body: WithHolder::new(held, grant), staleness_ms }));
+        }
+        LeaseView::Waiting { name, owner, mode, position, waiting_ms } => {
+            wire::LeaseState::Waiting {
+                lease_id: lease_id.to_string(),
+                lock: name.to_string(),
+                owner: owner.to_string(),
+                mode: translate::mode(*mode).0,
+                position: *position,
+                waiting_ms: *waiting_ms,
+            }
+        }
+        LeaseView::Ended(ended) => return Err(Box::pin(request.app.lease_gone(ended)).await),
+        LeaseView::Unknown => return Err(Refusal::lease_unknown()),
+    };
+    Ok(json_response(&wire::Aged { body: state, staleness_ms }))
+}

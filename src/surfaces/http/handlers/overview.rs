@@ -1,0 +1,51 @@
+//! Counts locks and waiters, and lists the locks that need attention first. The called node answers from its own state.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::limits::NAME_BYTES_MAX;
+use oarlock_core::query::LockView;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::translate;
+use crate::net::http::json_response;
+
+/// Locks before a page. The node keeps their names while it searches.
+pub(crate) const SKIP_MAX: u64 = 100_000;
+/// Words of a search. The node looks for each in the texts of every client.
+const WORDS_MAX: usize = 8;
+
+pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let parameters = request.query(&["prefix", "find", "skip", "limit"])?;
+    let find = parameters.text("find").unwrap_or_default();
+    if find.len() > NAME_BYTES_MAX || find.split_whitespace().count() > WORDS_MAX {
+        let detail = format!("`find` has at most {WORDS_MAX} words and {NAME_BYTES_MAX} bytes");
+        return Err(Refusal::bad_request(detail));
+    }
+    let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
+    let limit = parameters.limit()?;
+    let prefix = parameters.prefix()?;
+    let service = &request.app.service;
+    let caller = request.app.caller();
+    let (Reply { now, body: found }, age) =
+        service.overview(caller, prefix, find, skip, limit).await?;
+    let shown = |view: &LockView| {
+        let reopens_in_ms = translate::remaining(view.closed_until, now);
+        wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms)
+    };
+    let mut overview = wire::Overview::default();
+    overview.held = found.held;
+    overview.queues = found.queues;
+    overview.waiting = found.waiting;
+    overview.longest = found.longest.map(|(since, lock, waiter)| {
+        let waiter = wire::Waiter { waiting_ms: now.ms_since(since), ..translate::waiter(&waiter) };
+        wire::LongestWait::new(lock.to_string(), waiter)
+    });
+    overview.found = found.found;
+    overview.locks = found.locks.iter().map(shown).collect();
+    overview.only = service.part(caller, prefix)?.unwrap_or_default();
+    overview.staleness_ms = Some(translate::staleness(age));
+    Ok(json_response(&overview))
+}

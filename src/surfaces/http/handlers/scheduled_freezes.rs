@@ -1,0 +1,157 @@
+//! Plans freezes, and removes plans.
+
+use axum::response::Response;
+use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
+use oarlock_core::ids::LockName;
+use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
+use oarlock_service::call::PlansRefusal;
+use oarlock_service::caller::Caller;
+use oarlock_service::plans::calendar::{Recurrence, Window, moment_ms};
+use oarlock_service::plans::plan::{Plan, Standing, When};
+use oarlock_service::replicator::Replicator;
+
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::{problems, translate};
+use crate::net::http::{json_response, rfc3339};
+
+/// How far ahead windows are shown.
+const SHOWN_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// The plan that the request asks for. A request with only `until` wants a freeze that begins now, and gets its `for_ms`.
+pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Option<When>, Refusal> {
+    let refused = |why: &str| Err(Refusal::bad_request(why));
+    let parsed = wanted.until.as_deref().map(|text| moment_ms("until", text));
+    let until = parsed.transpose().map_err(Refusal::bad_request)?;
+    let is_said = wanted.for_ms != TtlMs::Absent;
+    if is_said && (until.is_some() || wanted.from.is_some() || wanted.every.is_some()) {
+        return refused(
+            "`for_ms` is for a freeze that begins now; leave it out beside `from`, `until` and `every`",
+        );
+    }
+    if let Some(every) = &wanted.every {
+        if until.is_some() || wanted.from.is_some() {
+            return refused(
+                "`every` says when a freeze begins and ends; leave out `from` and `until`",
+            );
+        }
+        let Some(zone) = &wanted.zone else {
+            return refused("`zone` is missing: the time zone of `every`, such as `Europe/Berlin`");
+        };
+        Recurrence::parse(every, zone).map_err(Refusal::bad_request)?;
+        return Ok(Some(When::Weekly { every: every.clone(), zone: zone.clone() }));
+    }
+    if wanted.zone.is_some() {
+        return refused(
+            "`zone` belongs to `every`; `from` and `until` have an offset such as `+01:00`",
+        );
+    }
+    let Some(until_ms) = until else {
+        return match wanted.from {
+            Some(_) => refused("`until` is missing: the end of the freeze"),
+            None => Ok(None),
+        };
+    };
+    let from = wanted.from.as_deref().map(|text| moment_ms("from", text));
+    let from_ms = from.transpose().map_err(Refusal::bad_request)?;
+    let lasts_ms = until_ms.saturating_sub(from_ms.unwrap_or(now_ms).max(now_ms));
+    if !(MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&lasts_ms) {
+        return refused(
+            "`until` is at least a second and at most 366 days after the beginning, and not over yet",
+        );
+    }
+    if let Some(from_ms) = from_ms {
+        return Ok(Some(When::Once(Window { from_ms, until_ms })));
+    }
+    wanted.for_ms = TtlMs::Ms(lasts_ms);
+    Ok(None)
+}
+
+/// Plans a freeze.
+pub(crate) async fn make<R: Replicator>(app: &App<R>, wanted: Plan) -> Result<wire::Plan, Refusal> {
+    let plan = app.service.plan_freeze(&app.request, wanted).await??;
+    let now_ms = app.service.wall_ms();
+    let (plans, _) = app.service.plans(app.caller());
+    let standing = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, standing)| *standing);
+    Ok(shown(&plan, standing.unwrap_or(Standing::Waits), now_ms, app.caller()))
+}
+
+pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let plan = request.argument().to_owned();
+    request.nothing().await?;
+    if !request.app.service.remove_plan(&request.app.request, &plan).await? {
+        return Err(problems::PLAN_UNKNOWN.refuse(format!(
+            "no planned freeze has the id {plan:?}; `GET /v1/freezes` lists all"
+        )));
+    }
+    Ok(json_response(&wire::PlanRemoved { plan, removed: true }))
+}
+
+/// The plans that concern a lock, or names with a prefix.
+pub(crate) fn list<R: Replicator>(
+    app: &App<R>,
+    lock: Option<&LockName>,
+    prefix: &str,
+) -> Vec<wire::Plan> {
+    let (plans, now_ms) = app.service.plans(app.caller());
+    let concerns = |(plan, _): &&(Plan, Standing)| match lock {
+        Some(lock) => plan.covers.covers(lock) && !plan.except.iter().any(|it| it.covers(lock)),
+        None => plan.covers.as_str().starts_with(prefix),
+    };
+    let shown = plans
+        .iter()
+        .filter(concerns)
+        .map(|(plan, standing)| shown(plan, *standing, now_ms, app.caller()));
+    shown.filter(|plan| !plan.windows.is_empty() || plan.problem.is_some()).collect()
+}
+
+fn shown(plan: &Plan, standing: Standing, now_ms: u64, caller: &Caller) -> wire::Plan {
+    let unreadable = plan.unreadable();
+    let mut windows = if unreadable.is_some() { Vec::new() } else { plan.windows(now_ms) };
+    let (state, missing) = match standing {
+        Standing::Waits => (PlanState::Waits, None),
+        Standing::InForce => (PlanState::InForce, None),
+        Standing::Lifted => (PlanState::Lifted, None),
+        Standing::Missing => {
+            let why = "its freeze should be in force and is not; the log of the leader says why";
+            (PlanState::Missing, Some(why.to_owned()))
+        }
+    };
+    let problem = unreadable.map(|why| {
+        format!("this node cannot tell when it is in force, so it would keep it frozen: {why}")
+    });
+    let soon = now_ms.saturating_add(SHOWN_MS);
+    let next = windows.iter().take_while(|window| window.from_ms < soon).count();
+    windows.truncate(next.max(1));
+    let windows = windows.iter().map(|window| PlannedWindow {
+        from: rfc3339(window.from_ms),
+        until: rfc3339(window.until_ms),
+    });
+    let except = plan.except.iter().map(ToString::to_string).collect();
+    let names = (plan.id.clone(), plan.covers.to_string(), plan.owner.to_string());
+    let mut shown =
+        wire::Plan::new(names, translate::metadata(&plan.metadata), except, windows.collect())
+            .standing(state, problem.or(missing));
+    shown.own = plan.is_made_by(caller.credential_name());
+    match &plan.when {
+        When::Once(_) => shown,
+        When::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),
+    }
+}
+
+impl From<PlansRefusal> for Refusal {
+    fn from(refusal: PlansRefusal) -> Self {
+        match refusal {
+            PlansRefusal::TooMany { limit } => {
+                Self::full(problems::FREEZES_FULL, "planned freezes", limit)
+            }
+            PlansRefusal::Unreadable(why) => {
+                Self::bad_request(format!("the leader refuses the plan: {why}"))
+            }
+            PlansRefusal::TooLarge => Self::bad_request(
+                "the texts of a planned freeze are too long: together they may have about 3,500 bytes",
+            ),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Opens, renews, inspects and closes sessions.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::command::OpenSession;
+use oarlock_core::ids::SessionId;
+use oarlock_core::query::SessionView;
+use oarlock_core::time::Ttl;
+use oarlock_service::ask;
+use oarlock_service::call::Reply;
+use oarlock_service::replicator::Replicator;
+
+use super::command;
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::{name, translate};
+use crate::net::http::{json_response, encode};
+
+pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let wanted: wire::SessionRequest = request.json().await?;
+    let key = request.idempotency_key()?;
+    let open = OpenSession {
+        session_id: request.app.service.mint_session_id(),
+        owner: command::given_owner(&request.app, &wanted.owner)?,
+        ttl: Ttl::new(wanted.ttl_ms)?,
+        request_id: command::request_id(wanted.request_id.as_deref(), key)?,
+        metadata: command::metadata_of(wanted.metadata)?,
+    };
+    let Reply { now, body: info } = request.app.propose(ask::open_session(open)).await?;
+    Ok(json_response(&translate::session(&info, now)))
+}
+
+/// Answers with the JSON of the session.
+pub(crate) async fn renew<R: Replicator>(
+    app: &App<R>,
+    session_id: SessionId,
+) -> Result<Vec<u8>, Refusal> {
+    let Reply { now, body: info } = app.propose(ask::renew_session(session_id)).await?;
+    Ok(encode(&translate::session(&info, now)))
+}
+
+pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let session_id = name::session_id(request.argument())?;
+    request.nothing().await?;
+    let leases_ended = request.app.propose(ask::close_session(session_id)).await?.body;
+    let session_id = session_id.to_string();
+    Ok(json_response(&wire::SessionClosed { closed: true, session_id, leases_ended }))
+}
+
+pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let session_id = name::session_id(request.argument())?;
+    let parameters = request.query(&["consistency"])?;
+    let (reply, staleness_ms) =
+        request.app.read(ask::session(session_id), parameters.stale()?).await?;
+    match &reply.body {
+        SessionView::Open(info) => {
+            let body = translate::session(info, reply.now);
+            Ok(json_response(&wire::Aged { body, staleness_ms }))
+        }
+        SessionView::Ended { how } => Err(Refusal::session_gone(*how)),
+        SessionView::Unknown => Err(Refusal::session_unknown()),
+    }
+}

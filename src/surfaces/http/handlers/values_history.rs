@@ -1,0 +1,134 @@
+//! Values and histories of locks.
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{Token, Value};
+use oarlock_core::limits;
+use oarlock_core::recent::Asked;
+use oarlock_service::ask;
+use oarlock_service::replicator::Replicator;
+
+use crate::http::app::App;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::Refusal;
+use crate::http::wire::query::Parameters;
+use crate::http::wire::{name, problems, translate};
+use crate::net::http::{json_response, rfc3339};
+
+const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all locks together, and of \
+                    older ones the last 16 of up to 1,024 locks";
+
+pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let lock = request.lock()?;
+    let parameters = request.query(&["consistency"])?;
+    let read = ask::lock(lock, 0);
+    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
+    let view = &reply.body;
+    match translate::lock(view, reply.now).value {
+        Some(body) => Ok(json_response(&wire::Aged { body, staleness_ms })),
+        None => Err(problems::NO_VALUE.refuse(format!("the lock `{}` has no value", view.name))),
+    }
+}
+
+pub(crate) async fn set_value<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
+    let lock = request.lock()?;
+    let wanted: wire::ValueRequest = request.json().await?;
+    let lease_id = name::lease_id(&wanted.lease_id)?;
+    let value = wanted.value.as_deref().map(Value::new).transpose()?;
+    let written = request.app.propose(ask::set_value(lock.clone(), lease_id, value)).await?.body;
+    let lock = lock.as_str();
+    Ok(match written {
+        Some(info) => json_response(&translate::value(lock, &info, true)),
+        None => deleted(lock, true),
+    })
+}
+
+pub(crate) async fn delete_value<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, Refusal> {
+    let lock = request.lock()?;
+    request.nothing().await?;
+    let existed = request.app.propose(ask::delete_value(lock.clone())).await?.body;
+    Ok(deleted(lock.as_str(), existed))
+}
+
+fn deleted(lock: &str, deleted: bool) -> Response {
+    json_response(&wire::ValueDeleted { lock: lock.to_owned(), deleted })
+}
+
+pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let lock = request.lock()?;
+    let parameters = request.query(&["limit", "before", "consistency"])?;
+    let limit = parameters.limit()?;
+    let before = parameters.number("before", limits::TOKEN_MAX)?.map(Token);
+    let read = ask::history(lock.clone(), before, limit);
+    let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
+    let page = &reply.body;
+    let body = wire::History {
+        lock: lock.to_string(),
+        grants: page.grants.iter().map(translate::past_grant).collect(),
+        next: page.next.map(|token| token.0),
+        note: NOTE.to_owned(),
+    };
+    Ok(json_response(&wire::Aged { body, staleness_ms }))
+}
+
+/// The grant that had this token, or the newest ones of many locks.
+pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+    let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
+    if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
+        return recent(&request.app, &parameters).await;
+    }
+    let Some(token) = parameters.number("token", limits::TOKEN_MAX)? else {
+        return Err(Refusal::bad_request(
+            "name the grant or the lock: `/v1/history?token=`, `/v1/history?prefix=` or `/v1/history/{name}`",
+        ));
+    };
+    let (reply, staleness_ms) =
+        request.app.read(ask::grant(Token(token)), parameters.stale()?).await?;
+    let Some(grant) = &reply.body else {
+        return Err(problems::TOKEN_UNKNOWN.refuse(format!(
+            "the cluster remembers no grant with the token {token}; the history keeps the newest grants"
+        )));
+    };
+    let body = translate::past_grant(grant);
+    Ok(json_response(&wire::Aged { body, staleness_ms }))
+}
+
+/// The newest grants, from the state of this node alone.
+async fn recent<R: Replicator>(app: &App<R>, parameters: &Parameters) -> Result<Response, Refusal> {
+    let asked = match (parameters.text("lock"), parameters.text("token")) {
+        (None, None) => Asked::Prefix(parameters.prefix()?.to_owned()),
+        (Some(lock), None) if parameters.text("prefix").is_none() => {
+            Asked::Lock(name::checked(lock)?)
+        }
+        (Some(_) | None, _) => {
+            return Err(Refusal::bad_request("send one of `token`, `prefix` and `lock`"));
+        }
+    };
+    if !parameters.stale()? && parameters.text("consistency").is_some() {
+        return Err(Refusal::bad_request("only the history of one lock can be linearizable"));
+    }
+    let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
+    let only = match &asked {
+        Asked::Prefix(prefix) => app.service.part(app.caller(), prefix)?.unwrap_or_default(),
+        Asked::Lock(_) => Vec::new(),
+    };
+    let (found, age) = app.service.recent_grants(app.caller(), asked, after).await?;
+    let (freezes, grants): (Vec<_>, Vec<_>) =
+        found.grants.iter().partition(|grant| grant.name.frozen().is_some());
+    let (exceptions, freezes): (Vec<_>, Vec<_>) =
+        freezes.into_iter().partition(|it| it.is_exception());
+    let shown = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();
+    let mut body = wire::RecentGrants::default();
+    (body.grants, body.freezes) = (shown(grants), shown(freezes));
+    for open in exceptions.into_iter().rev().map(translate::past_grant) {
+        body.except.entry(open.token.to_string()).or_default().push(open.lock);
+    }
+    body.complete_from = found.complete_from_wall_ms.map(rfc3339);
+    (body.more, body.next, body.only) = (found.more, found.next, only);
+    Ok(json_response(&wire::Aged { body, staleness_ms: Some(translate::staleness(age)) }))
+}

@@ -1,0 +1,103 @@
+//! Other protocols that share the listener.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{Request, StatusCode};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+use super::Node;
+use crate::net::http::{HttpRequest, HttpProtocol, AuthResult, typed_response};
+use crate::net::protocol::{CloseReason, Peer, Protocol as _};
+
+/// Tells who calls.
+struct Mirror;
+
+impl HttpProtocol for Mirror {
+    fn prefixes(&self) -> &'static [&'static str] {
+        &["/mirror"]
+    }
+
+    fn needs_http2(&self) -> bool {
+        true
+    }
+
+    fn handle(&self, request: AuthResult, _http: HttpRequest) -> BoxFuture<'_, Response> {
+        let text = request.map_or_else(|error| error.to_string(), |it| it.caller.name().to_owned());
+        Box::pin(async { typed_response(StatusCode::OK, "text/plain", text) })
+    }
+}
+
+impl Node {
+    pub(super) fn with_mirror(mut self) -> Self {
+        self.api = self.api.clone().beside(Arc::new([Box::new(Mirror)]));
+        self
+    }
+
+    pub(super) fn connect(&self) -> DuplexStream {
+        let (client, server) = duplex(1 << 16);
+        let address = "127.0.0.1:5".parse().expect("an address");
+        let peer = Peer {
+            address,
+            local_address: None,
+            certificate: None,
+            is_over_limit: false,
+            write_timeout: crate::net::slow_reader::WriteTimeoutMode::default(),
+        };
+        let never = pending::<CloseReason>();
+        tokio::spawn(self.api.clone().connection(Box::new(server), peer, never));
+        client
+    }
+}
+
+#[tokio::test]
+async fn another_protocol_learns_who_calls() {
+    let node = Node::new().with_mirror();
+    assert_eq!(node.get("/mirror").await.text, "-");
+    let admin = node.close().await;
+    let (token, _) = node.token(&admin, &["acquire"], json!({})).await;
+    let basic = |token: &str| format!("Basic {}", STANDARD.encode(format!("any:{token}")));
+    for (header, told) in [
+        (format!("Bearer {token}"), "one"),
+        (basic(&token), "one"),
+        (basic("guessed"), "token"),
+        (String::new(), "Bearer"),
+    ] {
+        let request = Request::builder().uri("/mirror/a/b").header("authorization", &header);
+        let answer = node.request(request.body(Body::empty()).expect("a request")).await;
+        assert!(answer.text.contains(told), "{header}: {}", answer.text);
+    }
+    assert_eq!(node.get("/mirrors").await.status, StatusCode::NOT_FOUND);
+}
+
+#[tokio::test]
+async fn one_listener_speaks_both_versions_of_http() {
+    let node = Node::new().with_mirror();
+    let io = TokioIo::new(node.connect());
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
+    let (mut client, connection) = handshake.expect("HTTP/2");
+    tokio::spawn(connection);
+    for (path, expected) in [("/mirror", "-"), ("/livez", "alive\n"), ("/mirror", "-")] {
+        let request = Request::builder().uri(format!("http://x{path}"));
+        let request = request.body(Body::empty()).expect("a request");
+        let answer = client.send_request(request).await.expect("an answer");
+        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        assert_eq!(body, expected, "{path}");
+    }
+    let mut old = node.connect();
+    for piece in ["P", "UT /mirror HTTP/1.1\r\nhost: x\r\n", "connection: close\r\n\r\n"] {
+        old.write_all(piece.as_bytes()).await.expect("it is open");
+        tokio::task::yield_now().await;
+    }
+    let mut answer = String::new();
+    old.read_to_string(&mut answer).await.expect("an end");
+    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\n-"), "{answer}");
+}

@@ -1,0 +1,253 @@
+//! A connection that many tasks of a program share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use oarlock_core::ids::LeaseId;
+use oarlock_service::call::REQUEST_DEADLINE;
+use oarlock_service::replicator::Leadership;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use super::connections::{closed, post, response, running};
+use super::half_closed::{TAKE, WAIT};
+use crate::http::App;
+use crate::http::batch::Together;
+use crate::net::listener::Limits;
+
+const ASK: &str =
+    "GET /v1/calls HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\r\n";
+
+pub(super) async fn begin(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    begin_with(stream, ASK).await;
+}
+
+async fn begin_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), ask: &str) {
+    stream.write_all(ask.as_bytes()).await.expect("a write");
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.expect("more of the head"));
+    }
+    assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&head));
+}
+
+/// A request that may be repeated, and so travels to the leader with others.
+pub(super) fn take(lock: &str, number: usize) -> String {
+    let id = format!("{{\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\",");
+    post(&format!("/v1/locks/{lock}"), &TAKE.replacen('{', &id, 1))
+}
+
+/// Status and body of the next answers.
+pub(super) async fn answers(
+    stream: &mut (impl AsyncRead + Unpin),
+    count: usize,
+) -> Vec<(u16, String)> {
+    let mut all = Vec::new();
+    for _ in 0..count {
+        let (head, body) = response(stream).await;
+        all.push((head[9..12].parse().expect("a status"), body));
+    }
+    all
+}
+
+#[tokio::test]
+async fn requests_are_answered_in_their_order_however_many_are_sent_at_once() {
+    let running = running(Limits::default()).await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    let names: Vec<String> = (0..1_000).map(|number| format!("job/{number}")).collect();
+    let requests = names.iter().enumerate().map(|(number, name)| match number % 3 {
+        0 => post(&format!("/v1/locks/{name}"), TAKE),
+        _ => take(name, number),
+    });
+    let requests: String = requests.collect();
+    let (mut reader, mut writer) = stream.split();
+    let writing = async { writer.write_all(requests.as_bytes()).await.expect("a write") };
+    let ((), answers) = tokio::join!(writing, answers(&mut reader, names.len()));
+    for (name, (status, body)) in names.iter().zip(answers) {
+        assert!(status == 200 && body.contains(&format!("\"lock\":\"{name}\"")), "{name}: {body}");
+    }
+}
+
+#[tokio::test]
+async fn no_request_in_the_order_waits_for_a_lock_and_the_others_are_answered() {
+    let running = running(Limits::default()).await;
+    running.node.take("/v1/locks/a").await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    let requests =
+        [post("/v1/locks/a", WAIT), post("/v1/locks/b", WAIT), post("/v1/locks/c", "{}")];
+    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    let answers = answers(&mut stream, 3).await;
+    assert_eq!(answers.iter().map(|it| it.0).collect::<Vec<_>>(), [409, 200, 400]);
+    assert!(answers[0].1.contains("lock-held"), "{answers:?}");
+}
+
+#[tokio::test]
+async fn a_request_that_stands_in_the_queue_is_not_waited_for_there() {
+    let running = running(Limits::default()).await;
+    running.node.take("/v1/locks/a").await;
+    let id = r#"{"request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111","#;
+    let request = post("/v1/locks/a", &WAIT.replacen('{', id, 1));
+    let mut waiting = running.connect().await;
+    waiting.write_all(request.as_bytes()).await.expect("a write");
+    running.waiters(1).await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    stream.write_all(request.as_bytes()).await.expect("a write");
+    let answers = answers(&mut stream, 1).await;
+    assert!(answers[0].0 == 409 && answers[0].1.contains("stands in the queue"), "{answers:?}");
+}
+
+#[tokio::test]
+async fn another_kind_of_request_is_refused_and_ends_the_connection() {
+    let running = running(Limits::default()).await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    let requests =
+        [&post("/v1/locks/a", TAKE), "GET /v1/watch HTTP/1.1\r\n\r\n", &post("/v1/locks/b", TAKE)];
+    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    let answers = answers(&mut stream, 2).await;
+    assert_eq!((answers[0].0, answers[1].0), (200, 400), "{answers:?}");
+    assert!(answers[1].1.contains("acquire, inspect, renew and release"), "{answers:?}");
+    assert_eq!(closed(&mut stream).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_hung_up_gets_none_of_the_locks() {
+    let node = Node::new();
+    let mut client = node.connect();
+    begin(&mut client).await;
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let requests = [post("/v1/locks/a", TAKE), post("/v1/locks/b", TAKE)];
+    client.write_all(requests.concat().as_bytes()).await.expect("a write");
+    sleep(Duration::from_millis(400)).await;
+    drop(client);
+    sleep(Duration::from_secs(1)).await;
+    node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.service.node_state().totals.leases_held, 0);
+}
+
+#[tokio::test]
+async fn requests_that_arrive_together_have_their_own_outcomes() {
+    let running = running(Limits::default()).await;
+    let (lease, _) = running.node.take("/v1/locks/held").await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    let gone = format!("{:032x}", 7);
+    let requests = [
+        take("a", 1),
+        take("held", 2),
+        format!("POST /v1/leases/{lease}/renew HTTP/1.1\r\n\r\n"),
+        format!("DELETE /v1/leases/{gone} HTTP/1.1\r\n\r\n"),
+        take("a", 1),
+        take("a", 3),
+        format!("DELETE /v1/leases/{lease} HTTP/1.1\r\n\r\n"),
+        take("held", 4),
+    ];
+    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    let answers = answers(&mut stream, requests.len()).await;
+    let statuses: Vec<u16> = answers.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [200, 409, 200, 404, 200, 409, 200, 200], "{answers:?}");
+    assert!(answers[1].1.contains("lock-held") && answers[2].1.contains(&lease), "{answers:?}");
+    let lease_of = |nth: usize| serde_json::from_str::<Value>(&answers[nth].1).expect("JSON");
+    assert_eq!(lease_of(0)["lease_id"], lease_of(4)["lease_id"], "it was repeated");
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_arrive_together_wait_for_a_leader() {
+    let node = Node::new();
+    let mut client = node.connect();
+    begin(&mut client).await;
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    client.write_all([take("a", 1), take("b", 2)].concat().as_bytes()).await.expect("a write");
+    sleep(Duration::from_secs(3)).await;
+    node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
+    let told = answers(&mut client, 2).await;
+    assert_eq!((told[0].0, told[1].0), (200, 200), "{told:?}");
+    // Without one, all end with the deadline of a request.
+    node.solo.set_leadership(Leadership { leader_id: None, term: 4, serving_here: false });
+    client.write_all([take("c", 3), take("d", 4)].concat().as_bytes()).await.expect("a write");
+    sleep(REQUEST_DEADLINE).await;
+    let told = timeout(Duration::from_secs(1), answers(&mut client, 2)).await.expect("in time");
+    assert!(told.iter().all(|it| it.0 == 503 && it.1.contains("not_done")), "{told:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_whose_answer_was_lost_stays_in_doubt_if_its_repeat_is_not_done() {
+    let node = Node::new();
+    let together = Arc::<Together>::default();
+    let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
+    let app = app.gathering(&together);
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let lose = async {
+        while together.take().is_empty() {
+            yield_now().await;
+        }
+    };
+    let renew = oarlock_service::ask::renew(LeaseId(7));
+    let (answer, ()) = tokio::join!(app.ask(renew), lose);
+    let refusal = answer.expect_err("there is no leader");
+    let problem = serde_json::to_value(refusal.problem()).expect("JSON");
+    assert_eq!(problem["outcome"], "unknown", "{problem}");
+}
+
+#[tokio::test]
+async fn a_node_that_stops_answers_what_it_has_read() {
+    let mut running = running(Limits::default()).await;
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    stream.write_all(post("/v1/locks/a", TAKE).as_bytes()).await.expect("a write");
+    assert_eq!(answers(&mut stream, 1).await[0].0, 200);
+    running.stop();
+    assert_eq!(closed(&mut stream).await, "");
+    running.ended().await;
+}
+
+#[tokio::test]
+async fn each_request_is_made_with_the_token_of_the_first_until_that_is_revoked() {
+    let running = running(Limits::default()).await;
+    let admin = running.node.close().await;
+    let (token, id) = running.node.token(&admin, &["acquire:team/"], json!({})).await;
+    let mut stream = running.connect().await;
+    let with_token = format!("upgrade\r\nauthorization: Bearer {token}\r\n");
+    begin_with(&mut stream, &ASK.replacen("upgrade\r\n", &with_token, 1)).await;
+    let as_admin = format!(" HTTP/1.1\r\nauthorization: Bearer {admin}\r\n");
+    let requests = [
+        take("team/a", 1),
+        take("other", 2),
+        take("other", 3).replacen(" HTTP/1.1\r\n", &as_admin, 1),
+        take("other", 4),
+    ];
+    stream.write_all(requests.concat().as_bytes()).await.expect("a write");
+    let told = answers(&mut stream, 4).await;
+    let statuses: Vec<u16> = told.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [200, 403, 200, 403], "{told:?}");
+    let path = format!("/v1/tokens/{id}");
+    assert_eq!(running.node.ask("DELETE", &path, Value::Null, &admin).await.0, 200);
+    stream.write_all(post("/v1/locks/team/b", TAKE).as_bytes()).await.expect("a write");
+    assert_eq!(answers(&mut stream, 1).await[0].0, 401);
+}
+
+#[tokio::test]
+async fn a_holder_waits_in_the_background_there_and_never_on_the_connection() {
+    let running = running(Limits::default()).await;
+    running.node.take("/v1/locks/a").await;
+    let id = r#""request_id":"8a4f31b4-5a5c-4a3a-9d50-000000000001""#;
+    let background =
+        post("/v1/locks/a", &format!(r#"{{"as":"anna","ttl_ms":null,"background":true,{id}}}"#));
+    let waits = post("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"wait_ms":60000}"#);
+    let mut plain = running.connect().await;
+    plain.write_all(background.as_bytes()).await.expect("a write");
+    assert_eq!(answers(&mut plain, 1).await[0].0, 202);
+    let mut stream = running.connect().await;
+    begin(&mut stream).await;
+    stream.write_all((background + &waits).as_bytes()).await.expect("a write");
+    let statuses: Vec<u16> = answers(&mut stream, 2).await.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [202, 409]);
+    assert_eq!(running.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
+}

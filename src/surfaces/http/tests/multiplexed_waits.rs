@@ -1,0 +1,212 @@
+//! Requests that wait briefly on a shared connection, and are answered out of turn.
+
+use std::time::Duration;
+
+use oarlock_service::replicator::Leadership;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::sleep;
+
+use super::Node;
+use super::connections::{post, response};
+use super::half_closed::WAIT;
+use super::multiplexed::{answers, begin, take};
+
+/// A request with a number that is ready to wait for the lock `a`.
+fn numbered(number: usize, fields: &str) -> String {
+    let id = format!("\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\"");
+    with_number(
+        number,
+        &format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":60000,{fields}{id}}}"#),
+    )
+}
+
+fn with_number(number: usize, body: &str) -> String {
+    post("/v1/locks/a", body).replacen("\r\n", &format!("\r\nOarlock-Call: {number}\r\n"), 1)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_with_a_number_waits_and_holds_up_no_other() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all([numbered(7, ""), take("b", 1)].concat().as_bytes()).await.expect("a write");
+    let (head, body) = response(&mut client).await;
+    assert!(!head.contains("oarlock-call") && body.contains(r#""lock":"b""#), "{head}{body}");
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    let (head, body) = response(&mut client).await;
+    assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 7\r\n"), "{head}");
+    assert!(body.contains(r#""lock":"a""#), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    let (head, body) = response(&mut client).await;
+    assert!(head.contains("oarlock-call: 1") && body.contains("stands in the queue"), "{body}");
+    assert!(body.contains(r#""outcome":"unknown""#), "{body}");
+    let mut later = node.connect();
+    later.write_all(post("/v1/locks/a", WAIT).as_bytes()).await.expect("a write");
+    sleep(Duration::from_secs(1)).await;
+    let mut own = node.connect();
+    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    // The paused clock passes the grace.
+    sleep(Duration::from_secs(10)).await;
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert_eq!(answers(&mut own, 1).await[0].0, 200);
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_id_is_in_the_header_waits_there_as_well() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
+    let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
+    client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("a write");
+    let told = answers(&mut client, 1).await;
+    assert!(told[0].1.contains("stands in the queue"), "{told:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let mut client = node.connect();
+    begin(&mut client).await;
+    let without_id = with_number(2, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
+    let admin = node.close().await;
+    let (token, _) = node.token(&admin, &["acquire"], json!({ "waiting": 9 })).await;
+    let by = |token: &str, request: String| {
+        request.replacen("\r\n", &format!("\r\nauthorization: Bearer {token}\r\n"), 1)
+    };
+    let without_grace = numbered(1, r#""grace_ms":0,"#);
+    for request in [by(&admin, without_grace), by(&admin, without_id), by(&token, numbered(3, ""))]
+    {
+        client.write_all(request.as_bytes()).await.expect("a write");
+        let told = answers(&mut client, 1).await;
+        assert!(told[0].0 == 409 && !told[0].1.contains("stands in the queue"), "{told:?}");
+        assert_eq!(node.service.node_state().totals.leases_waiting, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_hung_up_there_gets_the_lock_only_for_its_grace() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    drop(queued(&node, &numbered(1, "")).await);
+    sleep(Duration::from_millis(10)).await;
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert_eq!(node.service.node_state().totals.leases_held, 1);
+    // The paused clock passes the grace, but not the TTL.
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(node.service.node_state().totals.leases_held, 0);
+}
+
+/// A shared connection on which this request stands in the queue, as the only one.
+async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+    let mut client = node.connect();
+    begin(&mut client).await;
+    client.write_all(request.as_bytes()).await.expect("a write");
+    // The paused clock moves once the node is idle.
+    sleep(Duration::from_millis(10)).await;
+    assert_eq!(node.service.node_state().totals.leases_waiting, 1);
+    client
+}
+
+/// The body of the next answer, which has this status.
+async fn answer(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
+    let told = answers(client, 1).await;
+    assert_eq!(told[0].0, status, "{told:?}");
+    serde_json::from_str(&told[0].1).expect("JSON")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_freeze_that_begins_during_a_brief_wait_holds_the_waiter_back_until_it_is_lifted() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = queued(&node, &numbered(1, "")).await;
+    node.post("/v1/freezes", r#"{"name":"/","owner":"anna","for_ms":60000}"#).await.ok();
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert_eq!(answer(&mut client, 409).await["outcome"], "unknown");
+    assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
+    let mut own = node.connect();
+    own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
+    node.post("/v1/freezes/lift", r#"{"name":"/","reason":"done"}"#).await.ok();
+    assert_eq!(answer(&mut own, 200).await["waited_ms"], 150);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_brief_wait_ends_with_its_session() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
+    let session_id = session["session_id"].as_str().expect("an id");
+    let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
+    let body = json!({ "session_id": session_id, "wait_ms": 60_000, "request_id": request_id });
+    let mut client = queued(&node, &with_number(1, &body.to_string())).await;
+    node.delete(&format!("/v1/sessions/{session_id}")).await.ok();
+    assert_eq!(answer(&mut client, 410).await["outcome"], "not_done");
+    assert_eq!(node.service.node_state().totals.leases_waiting, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newer_build_ends_the_brief_wait_of_an_older_one() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let mut client = queued(&node, &numbered(1, r#""build":11,"#)).await;
+    client.write_all(numbered(2, r#""build":12,"#).as_bytes()).await.expect("a write");
+    assert_eq!(answer(&mut client, 412).await["type"], "superseded");
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    let (head, _) = response(&mut client).await;
+    assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 2\r\n"), "{head}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_brief_wait_goes_on_under_the_next_leader() {
+    let node = Node::new();
+    let (lease, token) = node.take("/v1/locks/a").await;
+    let mut client = queued(&node, &numbered(1, "")).await;
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    sleep(Duration::from_millis(10)).await;
+    node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert!(answer(&mut client, 200).await["token"].as_u64() > Some(token));
+    let totals = node.service.node_state().totals;
+    assert_eq!((totals.leases_held, totals.leases_waiting), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_brief_wait_that_ends_without_a_leader_does_not_claim_that_nothing_was_done() {
+    let node = Node::new();
+    node.take("/v1/locks/a").await;
+    let mut client = queued(&node, &numbered(1, "")).await;
+    node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let (_, body) = response(&mut client).await;
+    assert!(body.contains(r#""outcome":"unknown""#), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_named_holder_keeps_its_one_place_when_its_brief_wait_moves() {
+    let node = Node::new();
+    let (lease, _) = node.take("/v1/locks/a").await;
+    let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
+    let body = json!({ "as": "anna", "ttl_ms": null, "wait_ms": 60_000, "request_id": request_id });
+    let mut client = queued(&node, &with_number(1, &body.to_string())).await;
+    assert_eq!(answer(&mut client, 409).await["outcome"], "unknown");
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    let held = node.get("/v1/locks/a").await.ok();
+    assert_eq!(held["held"], true, "the holder had kept its place");
+    let repeated = node.post("/v1/locks/a", &body.to_string()).await.ok();
+    assert_eq!(repeated["token"], held["holders"][0]["token"], "{held}");
+    let totals = node.service.node_state().totals;
+    assert_eq!((totals.leases_held, totals.leases_waiting), (1, 0));
+}

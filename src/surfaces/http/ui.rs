@@ -1,0 +1,83 @@
+//! `/` and the files of the page that it shows in browsers. Other clients get the calls as text.
+//!
+//! The page needs no rights, because it has no data: its script asks for that with the credentials of the user.
+
+use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::http::header::{HeaderValue, REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use oarlock_service::replicator::Replicator;
+
+use super::handlers::node;
+use super::request::ApiRequest;
+use super::wire::error::Refusal;
+use crate::net::http::{TEXT, typed_response};
+
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+const INDEX: &str = include_str!("ui/index.html");
+/// Name, content type and text of each file.
+const FILES: [(&str, &str, &str); 20] = [
+    ("page.css", "text/css; charset=utf-8", include_str!("ui/page.css")),
+    ("icon.svg", "image/svg+xml", include_str!("ui/icon.svg")),
+    ("address.js", SCRIPT, include_str!("ui/address.js")),
+    ("bars.js", SCRIPT, include_str!("ui/bars.js")),
+    ("dialogs.js", SCRIPT, include_str!("ui/dialogs.js")),
+    ("freeze-dialogs.js", SCRIPT, include_str!("ui/freeze-dialogs.js")),
+    ("freezes.js", SCRIPT, include_str!("ui/freezes.js")),
+    ("list.js", SCRIPT, include_str!("ui/list.js")),
+    ("lock.js", SCRIPT, include_str!("ui/lock.js")),
+    ("main.js", SCRIPT, include_str!("ui/main.js")),
+    ("members.js", SCRIPT, include_str!("ui/members.js")),
+    ("node.js", SCRIPT, include_str!("ui/node.js")),
+    ("people.js", SCRIPT, include_str!("ui/people.js")),
+    ("reading.js", SCRIPT, include_str!("ui/reading.js")),
+    ("rights.js", SCRIPT, include_str!("ui/rights.js")),
+    ("show.js", SCRIPT, include_str!("ui/show.js")),
+    ("spans.js", SCRIPT, include_str!("ui/spans.js")),
+    ("summary.js", SCRIPT, include_str!("ui/summary.js")),
+    ("timeline.js", SCRIPT, include_str!("ui/timeline.js")),
+    ("words.js", SCRIPT, include_str!("ui/words.js")),
+];
+
+/// Only files of this node, no code within the HTML, no text that becomes markup, and no foreign frame around it,
+/// in which a user could be led to click.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; trusted-types 'none'";
+
+pub(super) fn index<R: Replicator>(request: &ApiRequest<R>) -> Response {
+    let mut response = if wants_html(request.headers()) {
+        file(HTML, INDEX)
+    } else {
+        typed_response(StatusCode::OK, TEXT, node::INDEX)
+    };
+    response.headers_mut().insert(VARY, HeaderValue::from(ACCEPT));
+    response
+}
+
+pub(super) fn part<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+    let found = FILES.iter().find(|(name, ..)| *name == request.argument());
+    found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(Refusal::not_found)
+}
+
+/// Whether the client names HTML. `*/*`, which `curl` sends, does not.
+fn wants_html(headers: &HeaderMap) -> bool {
+    let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    accepted.flat_map(|value| value.split(',')).any(|range| {
+        range.split(';').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("text/html"))
+    })
+}
+
+fn file(content_type: &'static str, text: &'static str) -> Response {
+    let headers = [
+        (CONTENT_TYPE, content_type),
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "no-referrer"),
+        // After an upgrade the files have to fit each other.
+        (CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, text).into_response()
+}
