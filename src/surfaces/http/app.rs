@@ -1,4 +1,4 @@
-//! The state that handlers share: the service, the request, and the settings of the listener.
+//! The context in which a handler runs: the service, the caller and the listener's settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,36 +17,42 @@ use super::batch::Together;
 use crate::net::csrf::TrustedHosts;
 use crate::net::disconnect::Client;
 
-/// Writes the page of `/metrics`.
+/// Renders the body of `GET /metrics` from the node's current state.
 pub type MetricsPage = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
 
-/// The state that handlers share.
+/// The context of an HTTP request: the service, the caller, the client's connection and the
+/// listener's settings.
+///
+/// The listener creates one `App`. It is cloned for each connection, and again for each
+/// authenticated request, so a handler takes everything that it needs from one argument.
 pub struct App<R: Replicator> {
     pub service: Arc<Service<R>>,
     pub metrics: MetricsPage,
-    /// Travels with each call. A request of an identified caller has its own copy of the `App`.
+    /// The caller, deadline and cancellation that are passed with each call to the service.
     pub(super) request: Request,
-    /// The other end of the connection; each connection has its own.
+    /// Detects that the client has disconnected. Each connection has its own.
     pub(super) client: Client,
-    /// The clock of quotas.
+    /// The monotonic clock that request rate quotas are measured with.
     pub(super) clock: Stopwatch,
-    /// Whether another listener serves administration and metrics.
+    /// Whether this listener serves only client routes, because the node has a separate listener
+    /// for administration and metrics.
     pub(super) is_for_clients: bool,
-    /// The names under which browsers reach this node.
+    /// The host names under which browsers may reach this node.
     pub(super) names: TrustedHosts,
-    /// Whether a connection within this machine comes from a process of the node's own user.
+    /// Checks whether a local connection, given by its remote and local address, belongs to root or
+    /// to the user that the node runs as. A field so that tests can replace it.
     pub(super) is_own: fn(SocketAddr, SocketAddr) -> bool,
-    /// Where the traces of requests begin.
+    /// Creates the root span of each request.
     pub(super) entrance: Entrance,
     pub(super) dates: Arc<Dates>,
-    /// Whether many tasks of the client share the connection.
+    /// Whether the connection is multiplexed; see `connection::multiplexed`.
     pub(super) is_shared: bool,
-    /// Where requests that arrived together leave their commands.
+    /// If set, commands are added to this batch instead of being proposed one by one.
     pub(super) together: Option<Arc<Together>>,
 }
 
 impl<R: Replicator> App<R> {
-    /// For anonymous requests.
+    /// Creates the context of a listener. Its caller is anonymous until a request is authenticated.
     pub fn new(service: Arc<Service<R>>, metrics: MetricsPage) -> Self {
         Self {
             service,
@@ -64,13 +70,13 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    /// For a listener whose requests are traced.
+    /// Enables tracing of this listener's requests.
     #[must_use]
     pub fn traced(self, entrance: Entrance) -> Self {
         Self { entrance, ..self }
     }
 
-    /// For a node that browsers reach under these names, too.
+    /// Sets further host names under which browsers may reach this node.
     #[must_use]
     pub fn named(self, names: TrustedHosts) -> Self {
         Self { names, ..self }
@@ -80,37 +86,38 @@ impl<R: Replicator> App<R> {
         &self.request.caller
     }
 
-    /// A copy for the requests of one caller.
+    /// Returns a copy for a request of an authenticated caller.
     pub(super) fn of(&self, caller: Caller) -> Self {
         let mut app = self.clone();
         app.request.caller = caller;
         app
     }
 
-    /// A copy for the requests of a new connection.
+    /// Returns a copy for a new connection. Its requests are cancelled if that client disconnects.
     pub(super) fn of_connection(&self) -> Self {
         let client = Client::new(&self.service.pauses);
         Self { request: client.request(Caller::default()), client, ..self.clone() }
     }
 
-    /// A copy for a connection that many tasks share.
+    /// Returns a copy for a multiplexed connection.
     pub(super) fn shared(&self) -> Self {
         Self { is_shared: true, ..self.clone() }
     }
 
-    /// A copy for requests that are cancelled from the start.
+    /// Returns a copy whose requests are already cancelled, for a client that may have timed out.
     pub(super) fn cancelled(&self) -> Self {
         let cancellation = Cancellation::default();
         cancellation.cancel();
         Self { request: self.request.clone().until(&cancellation), ..self.clone() }
     }
 
-    /// A copy for requests that arrive together.
+    /// Returns a copy that proposes its commands through `batch`.
     pub(super) fn gathering(&self, together: &Arc<Together>) -> Self {
         Self { together: Some(Arc::clone(together)), ..self.clone() }
     }
 
-    /// For a listener beside one for administration and metrics.
+    /// Restricts the listener to client routes. Administration and metrics get 421
+    /// `other-listener`.
     #[must_use]
     pub fn for_clients(self) -> Self {
         Self { is_for_clients: true, ..self }

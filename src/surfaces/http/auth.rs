@@ -1,7 +1,9 @@
-//! Decides whether a caller may make a request, by the verbs that its route needs.
+//! Authenticates requests and authorizes them by route.
 //!
-//! A caller without the verb is refused before its body is read. The service, which every call passes,
-//! decides over which names the verb is given.
+//! Authorization has two stages. This module checks that the caller has one of the actions that the
+//! route requires, for any prefix, and does so before the body is read. The service then checks
+//! that the permission covers the specific lock names. Every protocol goes through that second
+//! check.
 
 use std::net::IpAddr;
 
@@ -20,7 +22,11 @@ use crate::net::csrf;
 use crate::net::http::HttpRequest;
 use crate::net::protocol::Peer;
 
-/// Identifies the caller, where that matters, and refuses one that has none of the verbs.
+/// Authenticates the caller, charges the request to its rate quota, and checks that it has one of
+/// the route's actions.
+///
+/// Returns `None` if the cluster requires no credentials or the route is public. The `credentials`
+/// are not parsed in that case.
 pub(super) fn authorize<'a, R: Replicator>(
     app: &App<R>,
     route: &Route,
@@ -41,7 +47,7 @@ pub(super) fn authorize<'a, R: Replicator>(
     Ok(Some(caller))
 }
 
-/// Refuses what a page of another site had a browser send.
+/// Rejects a request that a web page of another site made a browser send (CSRF).
 pub(super) fn refuse_foreign<R: Replicator>(
     app: &App<R>,
     request: &HttpRequest,
@@ -53,7 +59,7 @@ pub(super) fn refuse_foreign<R: Replicator>(
     }
 }
 
-/// What proxies and browsers leave in the requests that they pass on or make.
+/// Headers which show that a request was forwarded by a proxy or sent by a browser.
 const TRACES: [&str; 8] = [
     "forwarded",
     "x-forwarded-for",
@@ -65,21 +71,24 @@ const TRACES: [&str; 8] = [
     "sec-fetch-site",
 ];
 
-/// Whether a request was made on the machine of this node itself, and not passed on to it by a
-/// proxy or made by a page in a browser, as far as that can be seen.
+/// Whether a request originated on this node's host, as far as its addresses and headers show.
+///
+/// A local source address is not enough, because a reverse proxy or a browser on the same host can
+/// relay a remote party's request.
 pub(super) fn is_local(peer: Option<&Peer>, headers: &HeaderMap) -> bool {
     let Some(peer) = peer else { return false };
     let passed_on = TRACES.into_iter().any(|name| headers.contains_key(name));
     let from = peer.address.ip().to_canonical();
-    // A machine that calls one of its own addresses calls from that address.
+    // A host that connects to one of its own addresses uses that address as the source.
     let own = peer.local_address.map(|address| address.ip().to_canonical());
     let mut names = headers.get_all(HOST).iter();
     let by_its_address = names.all(|host| host.to_str().is_ok_and(|host| is_here(host, own)));
     (from.is_loopback() || own == Some(from)) && by_its_address && !passed_on
 }
 
-/// Whether a host, with or without a port, is the loopback or the address that was called. A name says nothing: a
-/// foreign one may lead here as well.
+/// Whether a `Host` value, with or without a port, is `localhost`, a loopback address or the
+/// address that the client connected to. Other host names are not accepted, because anyone can make
+/// a name resolve to this host.
 fn is_here(host: &str, own: Option<IpAddr>) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -97,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_calls_a_node_from_its_own_address_sits_at_the_machine() {
+    fn request_is_local_only_from_own_address_without_proxy_headers() {
         let peer = |address: &str| {
             let address = address.parse().expect("an address");
             Peer {

@@ -1,11 +1,17 @@
-//! Commands of requests that arrived together, on their way to the leader as one call.
+//! Batches the commands of one multiplexed connection into a single RPC to the leader.
+//!
+//! Requests that arrive in the same read would otherwise each cost an RPC. Their handlers add their
+//! commands to a [`CommandBatch`], which the connection drains after it has polled all its
+//! requests.
 //!
 //! ```text
-//!  request A ─ propose ─┐                                      ┌─> outcome A
-//!  request B ─ propose ─┼─> take -> one call -> one log entry ─┤
-//!  request C ─ propose ─┘                                      └─> error: C proposes its command alone
+//!  request A ─ propose ─┐                                     ┌─> outcome A
+//!  request B ─ propose ─┼─> take -> one RPC -> one log entry ─┤
+//!  request C ─ propose ─┘                                     └─> error: C is retried individually
 //! ```
-//! Only commands that may be repeated travel so.
+//!
+//! Only idempotent commands are batched, because a command is retried after an error even if the
+//! batch may have been applied.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -21,25 +27,27 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 use tokio::sync::oneshot;
 
-/// Maximum number of commands in one call. The refusal of each may name ten holders with their metadata, and all fit into a
-/// frame between nodes.
+/// Maximum number of commands in one RPC. Each rejection may list ten holders with their metadata,
+/// and all outcomes must fit into one frame of the peer protocol.
 const TOGETHER_MAX: usize = 64;
 
 type Answer = Result<Reply, ServiceError>;
 
-/// A command, and the request that waits for its outcome.
+/// A command in a batch, with the channel on which its handler waits for the outcome.
 pub(super) struct Gathered {
     request: Request,
     command: Command,
     answer: oneshot::Sender<Answer>,
 }
 
-/// The commands of one connection that were not sent yet, all of one caller.
+/// The commands of one multiplexed connection that have not been sent to the leader yet. All are
+/// from the same caller, because the batch is authorized as one request.
 #[derive(Default)]
 pub(super) struct Together(Mutex<Vec<Gathered>>);
 
 impl Together {
-    /// Proposes a command with those of other requests. `None` if it has to go alone.
+    /// Adds a command to the batch and waits for its outcome. Returns `None` if the request cannot
+    /// be batched and must be sent individually.
     pub(super) async fn propose(&self, request: &Request, call: &Call) -> Option<Answer> {
         let Call::Propose(command) = call else { return None };
         let (answer, answered) = oneshot::channel();
@@ -49,7 +57,8 @@ impl Together {
                 .first()
                 .is_some_and(|first| !first.request.caller.is_same(&request.caller));
             let may_be_repeated = Descriptor::of(command).retry == Retry::Repeat;
-            // The leader checks more of these commands than it does for a batch.
+            // The leader runs additional checks on commands for named holders, which it does not
+            // run on a batch.
             let is_of_level_6 = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
             if is_of_another || !may_be_repeated || is_of_level_6 {
                 return None;
@@ -59,7 +68,7 @@ impl Together {
         Some(answered.await.unwrap_or_else(|_| Err(ServiceError::unknown("the connection ends"))))
     }
 
-    /// The oldest commands that were not taken yet, for one call.
+    /// Removes and returns the oldest commands, at most [`BATCH_SIZE_MAX`].
     pub(super) fn take(&self) -> Vec<Gathered> {
         let mut gathered = self.gathered();
         let count = gathered.len().min(TOGETHER_MAX);
@@ -72,7 +81,7 @@ impl Together {
     }
 }
 
-/// Proposes commands as one call, and gives each request its outcome.
+/// Proposes the commands in one RPC, and delivers each outcome to its handler.
 pub(super) async fn propose_all<R: Replicator>(service: &Service<R>, gathered: Vec<Gathered>) {
     let Some(request) = gathered.first().map(|it| it.request.clone()) else { return };
     let (commands, senders): (Vec<_>, Vec<_>) =
@@ -82,12 +91,13 @@ pub(super) async fn propose_all<R: Replicator>(service: &Service<R>, gathered: V
         Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
     };
     for (sender, result) in senders.into_iter().zip(results) {
-        // The connection may have ended.
+        // The receiver is gone if the connection has been closed.
         let _ = sender.send(result.and_then(|outcome| alive(outcome, now)));
     }
 }
 
-/// The answer with that outcome, unless it is a grant that has expired by now.
+/// Wraps an outcome in a response. A grant that has already expired must not be reported as a
+/// success, so it becomes an error with an unknown outcome.
 fn alive(outcome: Outcome, now: LeaseTime) -> Answer {
     if let Outcome::Granted(grant) = &outcome
         && grant.deadline.is_some_and(|at| at <= now)

@@ -1,4 +1,8 @@
-//! Adds to a refusal what this node knows: who lost the lock, who froze it, and how long a wait may take.
+//! Adds context to errors and inspections: how the last holder lost the lock, who froze it, and how
+//! long a wait may take.
+//!
+//! A rejection from the state machine contains only the bare facts. The methods here look up the
+//! rest through the service. `wire::contention` turns the result into text.
 
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::Freeze;
@@ -17,8 +21,8 @@ use super::wire::{contention, translate};
 use super::app::App;
 
 impl<R: Replicator> App<R> {
-    /// Explains to a client that does not wait yet why the lock is not available. For a closed lock it
-    /// says how the last holder lost it.
+    /// Explains why a lock is unavailable to a client that is not queued yet. For a lock in
+    /// lock-delay, the explanation includes how the last holder lost it.
     pub(super) async fn why(&self, contention: &Contention, now: LeaseTime) -> Why {
         let loss = match contention.closed_until {
             Some(until) => self.service.loss_behind(&contention.name, until).await,
@@ -27,12 +31,14 @@ impl<R: Replicator> App<R> {
         self.estimated(contention, contention.queue_length, now, loss)
     }
 
-    /// Explains why a lock is not available to a client with `ahead` waiters before it, from the present state of this node.
+    /// Explains why a lock is unavailable to a client with `ahead` waiters before it. Uses only
+    /// this node's current state.
     pub(super) fn why_here(&self, contention: &Contention, ahead: u64, now: LeaseTime) -> Why {
         self.estimated(contention, ahead, now, self.last_loss(contention))
     }
 
-    /// Explains why a lock is not available to a client that passes all freezes, from the present state of this node.
+    /// Explains why a lock is unavailable to a client that bypasses all freezes. Uses only this
+    /// node's current state.
     pub(super) fn why_past_freezes(&self, contention: &Contention, now: LeaseTime) -> Why {
         let known = self.circumstances(contention, now, self.last_loss(contention));
         contention::why_with(contention, now, &known)
@@ -56,12 +62,13 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    /// The freezes that cover a lock, as this node knows them.
+    /// Returns the freezes that cover a lock, according to this node's state.
     pub(crate) fn freezes_over(&self, lock: &LockName, now: LeaseTime) -> Vec<Freeze> {
         let (freezes, _) = self.service.coordination_of(self.caller(), lock);
         freezes.iter().map(|it| translate::freeze(it, now)).collect()
     }
 
+    /// Builds the explanation and adds either the freezes or, if there are none, an estimated wait.
     fn estimated(
         &self,
         contention: &Contention,
@@ -81,19 +88,20 @@ impl<R: Replicator> App<R> {
         let usual =
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
         let estimate = if known.is_reserved {
-            // The usual hold of jobs says nothing about a reservation. Only its end does.
+            // Typical hold times do not predict the length of a reservation. Use its deadline.
             let left_ms = translate::remaining(first.and_then(|holder| holder.deadline), now);
             left_ms.map(|ms| ms.saturating_add(usual(None).unwrap_or(0)))
         } else {
             usual(first)
         };
-        // No request is granted before the lock reopens.
+        // No request is granted before the lock-delay is over.
         let closed_ms = why.reopens_in_ms.unwrap_or(0);
         let estimate_ms = if busy { estimate.map(|ms| ms.max(closed_ms)) } else { None };
         Why { estimate_ms, ..why }
     }
 
-    /// The refusal of a call. For a lease that an operator ended, it has the reason.
+    /// Converts a rejection to an error. For a lease that an operator force-released, the error
+    /// includes the operator's reason.
     pub(super) async fn refusal(&self, rejection: &Rejection, now: LeaseTime) -> Refusal {
         match rejection {
             Rejection::LeaseGone(ended) => self.lease_gone(ended).await,
@@ -101,7 +109,8 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    /// The refusal of a holder that does not have a lock: who has it now, and how this holder lost it if the history knows.
+    /// Builds the `not-held` error for a named holder. It reports the current holder of the lock
+    /// and, if the history still has the grant, how the named holder lost it.
     pub(super) async fn not_held(
         &self,
         holder: &HolderId,
@@ -114,7 +123,8 @@ impl<R: Replicator> App<R> {
         refusal.because(self.why(contention, now).await)
     }
 
-    /// The refusal of a call with a lease that has ended, with the reason or the newer build that ended it.
+    /// Builds the error for a request whose lease no longer exists. It adds the cause if available:
+    /// the build that superseded the lease, the time limit that expired, or the operator's reason.
     pub(super) async fn lease_gone(&self, ended: &Ended) -> Refusal {
         let refusal = Refusal::lease_gone(ended);
         if ended.how == EndReason::Superseded {
@@ -132,8 +142,9 @@ impl<R: Replicator> App<R> {
     }
 }
 
-/// Adds who froze the lock. A freeze keeps all others out, also while the lock is held, and nothing tells when its owner
-/// will lift it.
+/// Adds the freezes of a lock to an explanation. They are reported even while the lock is held,
+/// because they block all other clients. There is no wait estimate, because the owner of a freeze
+/// can lift it at any time.
 fn frozen(why: Why, freezes: &[Freeze]) -> Why {
     let frozen = format!("frozen: {}", contention::frozen(freezes));
     let text = if why.cause == Cause::Free { frozen } else { format!("{frozen}; {}", why.text) };

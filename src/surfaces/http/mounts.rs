@@ -1,4 +1,7 @@
-//! Requests for other protocols that share this listener. They pass here instead of the router.
+//! Other HTTP-based protocols that are mounted on this listener under their own path prefixes.
+//!
+//! Their requests bypass the router, so this module applies the same cross-site check,
+//! authentication, metrics and tracing that `routes` applies to the native API.
 
 use std::sync::Arc;
 
@@ -13,10 +16,11 @@ use super::app::App;
 use super::auth;
 use crate::net::http::{self, HttpRequest, HttpProtocol};
 
-/// The other protocols of a listener.
+/// The protocols that share a listener with the native API.
 pub type Surfaces = Arc<[Box<dyn HttpProtocol>]>;
 
-/// The protocol that serves a path, and the prefix by which it was found.
+/// Finds the protocol that serves a path, and the prefix that matched. A prefix matches whole path
+/// segments only: `/a` matches `/a/b` but not `/ab`.
 pub(super) fn find<'a>(
     surfaces: &'a Surfaces,
     path: &str,
@@ -30,7 +34,8 @@ pub(super) fn find<'a>(
     })
 }
 
-/// Has another protocol answer a request, which is counted and traced like every other.
+/// Passes a request to a mounted protocol, and records its metrics and trace. An authentication
+/// error is passed on as well, so that the protocol can report it in its own format.
 pub(super) async fn pass<R: Replicator>(
     app: &App<R>,
     surface: &dyn HttpProtocol,
@@ -64,7 +69,7 @@ fn identify<R: Replicator>(
     let asked = format_args!("{} {prefix}", request.method());
     let caller = http::identify(&app.service, request, asked)?;
     caller.count_request(app.clock.time())?;
-    // A stranger is refused before its body is read.
+    // Reject a caller without any permission on locks before the body is read.
     app.service.permit_one_of(&caller, &[Verb::Acquire, Verb::Inspect, Verb::Force], asked)?;
     Ok(caller)
 }

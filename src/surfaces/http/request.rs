@@ -1,4 +1,4 @@
-//! What a handler gets from axum: the request, and the `App` with its caller.
+//! The axum extractor from which handlers read their request.
 
 use axum::body::Body;
 use axum::extract::{FromRequest, Request as HttpRequest};
@@ -16,7 +16,7 @@ use super::wire::query::Parameters;
 use super::wire::{body, name};
 use crate::net::protocol::Peer;
 
-/// A request whose caller may make it.
+/// An authorized HTTP request, with the [`App`] of its caller and the route that it matched.
 pub(super) struct ApiRequest<R: Replicator> {
     pub(super) app: App<R>,
     route: Route,
@@ -24,7 +24,7 @@ pub(super) struct ApiRequest<R: Replicator> {
     body: Body,
 }
 
-/// What a request carries to its handler: the `App` of its caller, and the path.
+/// The request extension in which the authorization middleware passes its result to the handler.
 pub(super) type Admitted<R> = (App<R>, Route);
 
 impl<R: Replicator, S: Sync> FromRequest<S> for ApiRequest<R> {
@@ -39,7 +39,7 @@ impl<R: Replicator, S: Sync> FromRequest<S> for ApiRequest<R> {
 }
 
 impl<R: Replicator> ApiRequest<R> {
-    /// The name or id in the path, as it was sent.
+    /// Returns the lock name or id in the path, still percent-encoded.
     pub(super) fn argument(&self) -> &str {
         self.route.argument(self.parts.uri.path()).unwrap_or_default()
     }
@@ -52,17 +52,17 @@ impl<R: Replicator> ApiRequest<R> {
         &self.parts.headers
     }
 
-    /// The connection that the request came over.
+    /// Returns the addresses and client certificate of the request's connection.
     pub(super) fn peer(&self) -> Option<&Peer> {
         self.parts.extensions.get()
     }
 
-    /// The query, which may have these parameters and no others.
+    /// Parses the query string. Parameters that are not in `known` are rejected.
     pub(super) fn query(&self, known: &[&str]) -> Result<Parameters, Refusal> {
         Parameters::read(self.parts.uri.query(), known)
     }
 
-    /// The value of the `Idempotency-Key` header.
+    /// Returns the `Idempotency-Key` header. A request with more than one is rejected.
     pub(super) fn idempotency_key(&self) -> Result<Option<&str>, Refusal> {
         let mut values = self.headers().get_all("idempotency-key").iter();
         let Some(value) = values.next() else { return Ok(None) };
@@ -74,18 +74,18 @@ impl<R: Replicator> ApiRequest<R> {
         text.map_err(|_| Refusal::bad_request("Idempotency-Key has to be a UUID"))
     }
 
-    /// Reads the body.
+    /// Reads the whole body, subject to the size and time limits.
     pub(super) async fn bytes(&mut self) -> Result<Bytes, Refusal> {
         body::read(std::mem::take(&mut self.body)).await
     }
 
-    /// Reads the JSON object of a call that takes no parameters.
+    /// Parses the body as a JSON object, and rejects any query parameter.
     pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
         self.query(&[])?;
         body::parse(&self.bytes().await?)
     }
 
-    /// Reads a call that takes neither parameters nor a body: nothing, or `{}`.
+    /// Checks that the request has no query parameter, and that its body is empty or `{}`.
     pub(super) async fn nothing(&mut self) -> Result<(), Refusal> {
         self.query(&[])?;
         body::expect_nothing(&self.bytes().await?)

@@ -1,42 +1,45 @@
-//! A path of the native API: its name in metrics and traces, and the verbs that it needs.
+//! The metadata of a route: its path pattern and the actions that a caller needs for it.
 //!
-//! `routes` has the table of all paths with their methods and handlers. Here are those that the fast path
-//! has to know as well.
+//! The table of all routes and handlers is in `routes`. The routes defined here are those that the
+//! fast path needs as well.
 
 use axum::http::Method;
 use oarlock_service::auth::needs;
 use oarlock_service::auth::right::Verb;
 
-/// `POST` acquires, `GET` inspects, `DELETE` forces a release.
+/// `POST` acquires the lock, `GET` inspects it, and `DELETE` force-releases it.
 pub(super) static LOCK: Route = Route::new("/v1/locks/{name}", needs::LIST)
     .except(&[("POST", needs::HOLD), ("DELETE", needs::FORCE)]);
 pub(super) static LEASE: Route = Route::new("/v1/leases/{id}", needs::HOLD);
 pub(super) static LEASE_RENEW: Route = Route::new("/v1/leases/{id}/renew", needs::HOLD);
 pub(super) static SESSION_RENEW: Route = Route::new("/v1/sessions/{id}/renew", needs::HOLD);
-/// Requests to paths that do not exist.
+/// The route under which requests for unknown paths are counted.
 pub(super) static UNKNOWN: Route = Route::new("unknown", &[]);
 
-/// Verbs of some methods of a path.
+/// Pairs of an HTTP method and the actions that it requires instead of the route's default.
 type Exceptions = &'static [(&'static str, &'static [Verb])];
 
+/// A path pattern of the native API, such as `/v1/locks/{name}`, with its access rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Route {
-    /// The path with a placeholder for a name or an id. Metrics use it as a label, which therefore has a
-    /// bounded number of values.
+    /// The path, with a placeholder for a lock name or an id. Metrics use the pattern as a label
+    /// instead of the actual path, which bounds the label's cardinality.
     pub(super) pattern: &'static str,
-    /// What stands before and after the placeholder.
+    /// The parts of the pattern before and after the placeholder.
     around: (&'static str, &'static str),
     verbs: &'static [Verb],
     exceptions: Exceptions,
-    /// Whether the path exists without a name, so that its handler can say what is missing.
+    /// Whether the route also matches an empty name, so that the client gets `bad-name` from the
+    /// handler instead of a 404.
     has_empty_name: bool,
-    /// Whether only a listener for administration serves it, if the node has one.
+    /// Whether the route is restricted to the administration listener, if the node has one.
     pub(super) is_administration: bool,
 }
 
 impl Route {
-    /// A path for callers with any of these verbs. Without verbs it is for all callers: it reveals nothing
-    /// about locks, or its handler checks another proof.
+    /// Creates a route for callers that have at least one of `verbs`. An empty list makes the route
+    /// public. Such a route must reveal nothing about locks, or its handler must authenticate the
+    /// caller in another way.
     pub(super) const fn new(pattern: &'static str, verbs: &'static [Verb]) -> Self {
         Self {
             pattern,
@@ -48,7 +51,7 @@ impl Route {
         }
     }
 
-    /// Some methods need other verbs.
+    /// Requires different actions for some methods.
     pub(super) const fn except(self, exceptions: Exceptions) -> Self {
         Self { exceptions, ..self }
     }
@@ -61,7 +64,8 @@ impl Route {
         Self { has_empty_name: false, ..self }
     }
 
-    /// The path for axum. A name may have slashes.
+    /// Returns the paths to register with axum. `{name}` becomes a wildcard, because lock names may
+    /// contain slashes.
     pub(super) fn paths(&self) -> Vec<String> {
         let Some(before) = self.pattern.strip_suffix("{name}") else {
             return vec![self.pattern.to_owned()];
@@ -73,19 +77,20 @@ impl Route {
         paths
     }
 
-    /// The caller needs one of these verbs.
+    /// Returns the actions of which the caller needs at least one for this method.
     pub(super) fn verbs(&self, method: &Method) -> &'static [Verb] {
         let exception = self.exceptions.iter().find(|(name, _)| method.as_str() == *name);
         exception.map_or(self.verbs, |(_, verbs)| verbs)
     }
 
-    /// The name or id in a path, as it was sent; `None` if the path is not of this route.
+    /// Extracts the lock name or id from a path, still percent-encoded. Returns `None` if the path
+    /// does not match this route.
     pub(super) fn argument<'a>(&self, path: &'a str) -> Option<&'a str> {
         path.strip_prefix(self.around.0)?.strip_suffix(self.around.1)
     }
 }
 
-/// Splits a pattern at its placeholder.
+/// Returns the parts of a pattern before and after its placeholder.
 const fn split(pattern: &str) -> (&str, &str) {
     let bytes = pattern.as_bytes();
     let mut begin = 0;

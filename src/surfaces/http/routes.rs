@@ -1,5 +1,7 @@
-//! The paths of the native API. axum finds the handler; `admit` checks each request before, and counts and
-//! traces its answer.
+//! The route table of the native API, and the middleware that runs around every handler.
+//!
+//! axum selects the handler. [`admit`] authorizes the request first, and records metrics and the
+//! trace afterwards.
 
 use std::future::{Ready, ready};
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use super::wire::problems;
 use crate::net::credentials;
 use crate::net::protocol::Peer;
 
-/// Every path with the verbs that open it, its methods and their handlers.
+/// Returns every route with its required actions and its handlers.
 #[rustfmt::skip]
 pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
     let frequent = |kind| move |request: ApiRequest<R>| answer_routed(kind, request);
@@ -77,7 +79,8 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
         (Route::new("/v1/members/{id}/promote", needs::ADMINISTER), post(members::promote::<R>)),
         (Route::new("/v1/members/{id}/replace", needs::ADMINISTER), post(members::replace::<R>)),
         (Route::new("/v1/tokens", needs::ADMINISTER), get(at_once(tokens::list::<R>)).post(tokens::create::<R>)),
-        // Users of the node's machine create the first token, while there is no administrator.
+        // Public, because no administrator exists yet. The handler accepts only local users of the
+        // node's host.
         (Route::new("/v1/tokens/init", &[]).for_administration(), post(tokens::init::<R>)),
         (Route::new("/v1/tokens/{id}", needs::ADMINISTER), delete(tokens::revoke::<R>)),
         (Route::new("/v1/backup", needs::BACK_UP).for_administration(), get(at_once(backup::progress::<R>)).post(backup::take::<R>)),
@@ -86,7 +89,7 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
     ]
 }
 
-/// A handler that waits for nothing.
+/// Adapts a synchronous handler to axum.
 fn at_once<R: Replicator, A: IntoResponse>(
     handler: fn(&ApiRequest<R>) -> A,
 ) -> impl Fn(ApiRequest<R>) -> Ready<A> + Clone {
@@ -108,7 +111,7 @@ fn router<R: Replicator>() -> Router {
     router
 }
 
-/// The native API as one listener serves it.
+/// The HTTP server of one listener: the native API and any protocols that are mounted next to it.
 pub struct Api<R: Replicator> {
     pub(super) app: App<R>,
     router: Router,
@@ -130,18 +133,18 @@ impl<R: Replicator> Api<R> {
         Self { app, router: router::<R>(), surfaces: Arc::default() }
     }
 
-    /// Serves other protocols as well, at their own paths.
+    /// Mounts other protocols on this listener, under their own path prefixes.
     #[must_use]
     pub fn beside(self, surfaces: Surfaces) -> Self {
         Self { surfaces, ..self }
     }
 
-    /// Whether another protocol of this listener needs HTTP/2.
+    /// Whether a mounted protocol requires HTTP/2.
     pub(super) fn speaks_http2(&self) -> bool {
         self.surfaces.iter().any(|surface| surface.needs_http2())
     }
 
-    /// Answers one request.
+    /// Routes one request to a mounted protocol or to a handler, and returns the response.
     pub async fn answer(&self, mut request: HttpRequest) -> Response {
         if let Some((surface, prefix)) = mounts::find(&self.surfaces, request.uri().path()) {
             return mounts::pass(&self.app, surface, prefix, request).await;
@@ -149,7 +152,8 @@ impl<R: Replicator> Api<R> {
         request.extensions_mut().insert(self.app.clone());
         let mut router = self.router.clone();
         let Ok(mut response) = Box::pin(async move { router.call(request).await }).await;
-        // axum adds it after all layers, to each answer for a method that the path does not have.
+        // For an unsupported method, axum adds `Allow` after all middleware has run. Its 405
+        // response can therefore only be converted to a problem document here.
         let allow = response.headers_mut().remove(ALLOW);
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
             return self.refuse_method(allow.as_ref());
@@ -170,7 +174,8 @@ impl<R: Replicator> Api<R> {
     }
 }
 
-/// Lets a request through to its handler if its caller may make it.
+/// The middleware of every route. Runs the handler if the request is authorized, adds the
+/// `Oarlock-Leader` header, and records metrics and the trace.
 async fn admit<R: Replicator>(
     State(route): State<Route>,
     mut request: HttpRequest,
@@ -200,7 +205,8 @@ async fn admit<R: Replicator>(
     response
 }
 
-/// The `App` for the caller of a request.
+/// Applies the cross-site check, the listener's restriction and the route's permissions, in this
+/// order. Returns the `App` of the authenticated caller.
 fn authorize<R: Replicator>(
     app: App<R>,
     route: &Route,

@@ -1,4 +1,8 @@
-//! The ways in which a handler asks the service.
+//! The helpers through which handlers call the service.
+//!
+//! Besides converting errors to [`ApiError`], they handle two things that depend on the connection.
+//! An acquire that waits in a queue must stop waiting when its client disconnects. On a multiplexed
+//! connection, commands may be batched, and no request may wait for long.
 
 use std::time::Duration;
 
@@ -19,20 +23,22 @@ use super::wire::translate;
 use super::app::App;
 use oarlock_service::ask::{self, Ask, Proposal, Read};
 
-/// Time between two checks whether the request of a client that hung up is queued.
+/// Interval at which this node's state is polled to find out whether a request has been queued.
 const QUEUED_LOOK: Duration = Duration::from_millis(20);
 
-/// How long a request waits for its lock on a shared connection. After 250 ms the Rust client takes a node for silent.
+/// Maximum time that an acquire waits for its lock on a multiplexed connection. It is below the 250
+/// ms after which the Rust client treats a node as unresponsive.
 const SHARED_WAIT: Duration = Duration::from_millis(150);
 
-/// What finds a request in a queue.
+/// Identifies the queue entry of an acquire: by its own lease id or, if the acquire is a retry, by
+/// the deduplication key that it shares with the original request.
 struct QueuePlace {
     lease_id: LeaseId,
     repeat_key: Option<RepeatKey>,
 }
 
 impl QueuePlace {
-    /// The place of a call that may wait in a queue.
+    /// Returns `None` unless the request is an acquire that may wait in a queue.
     fn of(call: &Call) -> Option<Self> {
         let Call::Propose(command) = call else { return None };
         let lease_id = Descriptor::of(command).queueing?.lease_id;
@@ -40,22 +46,31 @@ impl QueuePlace {
     }
 }
 
-/// The key by which a command without a wait of its own may join the wait of an earlier request. A request for kept leases
-/// never does: it is refused, or waits in the background.
+/// Returns the request id by which a command that does not wait could be a duplicate of a queued
+/// request. The leader makes such a duplicate wait together with the original.
+///
+/// This does not apply to a named holder's request for persistent leases, which is either rejected
+/// or queued in the background.
 fn key_to_join(command: &Command) -> Option<RepeatKey> {
     RepeatKey::of(command).filter(|key| matches!(key, RepeatKey::Request(_)))
 }
 
 impl<R: Replicator> App<R> {
-    /// Asks the leader. A call that waits in a queue ends with its client.
+    /// Sends a request to the leader and returns its typed response. An acquire that waits in a
+    /// queue stops waiting when its client disconnects.
     pub(super) async fn ask<T>(&self, ask: impl Into<Ask<T>>) -> Result<Reply<T>, Refusal> {
         let Ask { call, answer } = ask.into();
         Ok(answer.of(self.call(call).await?)?)
     }
 
+    /// Sends a request to the leader, as part of the connection's batch if there is one.
+    ///
+    /// If the batch fails, the command is retried individually within what remains of its deadline.
+    /// The batch may have been applied despite the error. In that case a retry that fails as "not
+    /// applied" proves nothing, so the outcome is reported as unknown.
     async fn call(&self, call: Call) -> Result<Reply, Refusal> {
         if let Some(place) = QueuePlace::of(&call) {
-            // Boxed, because most calls do not wait and need not have room for this.
+            // Boxed to keep this future small: most requests do not wait.
             return Box::pin(self.ask_in_queue(call, place)).await;
         }
         let mut rest = None;
@@ -93,13 +108,15 @@ impl<R: Replicator> App<R> {
         })?)
     }
 
-    /// Whether a command would join the wait of an earlier request, as far as this node knows.
+    /// Whether the command is a duplicate of a queued request, according to this node's state.
     pub(super) fn repeats_waiter(&self, command: &Command) -> bool {
         key_to_join(command).is_some_and(|key| !self.service.waiting_of(&key).is_empty())
     }
 
-    /// Returns once a request with this key stands in a queue. The leader lets its repeat wait there, too, and on a shared
-    /// connection all answers behind would wait as well.
+    /// Completes once a request with this key is queued, and never if there is no key.
+    ///
+    /// The leader makes a duplicate wait together with the original. On a multiplexed connection,
+    /// that would block all responses behind the duplicate.
     async fn until_queued(&self, key: Option<RepeatKey>) {
         let Some(key) = key else { return std::future::pending().await };
         while self.service.waiting_of(&key).is_empty() {
@@ -115,9 +132,16 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    /// Ends the connection once its client has hung up and the request is known to be queued: until
-    /// then the lock may be granted at once, and the client reads the answer. On a shared connection only the
-    /// request ends, at the latest after a brief wait.
+    /// Decides when a waiting acquire is abandoned.
+    ///
+    /// On an ordinary connection, this future never completes. After the client has closed its side
+    /// and the request is known to be queued, it has the connection dropped, and the request with
+    /// it. EOF alone is not enough: a client such as `nc -N` half-closes the connection and still
+    /// reads the response, and the lock may be granted immediately.
+    ///
+    /// On a multiplexed connection, only this request is abandoned, as soon as it is queued and
+    /// [`MULTIPLEXED_WAIT_MAX`] has passed. The returned error tells the client to retry on a
+    /// dedicated connection.
     async fn stop_waiting(&self, place: QueuePlace) -> Refusal {
         if self.is_shared {
             let _ = tokio::time::timeout(SHARED_WAIT, self.client.wait_for_eof()).await;
@@ -128,14 +152,14 @@ impl<R: Replicator> App<R> {
             tokio::time::sleep(QUEUED_LOOK).await;
         }
         if self.is_shared {
-            // The lock may be granted at this moment.
+            // The outcome is unknown, because the lock may be granted at this very moment.
             return Refusal::stands_in_queue().unknown();
         }
         self.client.abort_on_eof();
         std::future::pending().await
     }
 
-    /// Whether the request stands in a queue, as far as this node has applied the log.
+    /// Whether the request is queued in this node's state, which may lag behind the leader.
     async fn is_queued(&self, place: &QueuePlace) -> bool {
         if place.repeat_key.as_ref().is_some_and(|key| !self.service.waiting_of(key).is_empty()) {
             return true;
@@ -144,7 +168,7 @@ impl<R: Replicator> App<R> {
         seen.is_ok_and(|(reply, _)| matches!(reply.body, LeaseView::Waiting { .. }))
     }
 
-    /// Proposes a command, and refuses the request if the lock rules reject it.
+    /// Proposes a command. A rejection by the state machine is returned as an error.
     pub(super) async fn propose<T>(&self, proposal: Proposal<T>) -> Result<Reply<T>, Refusal> {
         let Reply { now, body } = self.ask(proposal).await?;
         match body {
@@ -153,7 +177,8 @@ impl<R: Replicator> App<R> {
         }
     }
 
-    /// Reads from the leader, or from this node with the age of its state.
+    /// Runs a query: linearizably at the leader or, if `is_stale`, on this node's state. A stale
+    /// read also returns the age of that state.
     pub(super) async fn read<T>(
         &self,
         read: Read<T>,

@@ -1,5 +1,8 @@
-//! Tests of the native API on a node without log or disk. Those about time call the router under a
-//! paused clock; those about connections use real sockets.
+//! Tests of the native API against a single in-memory node, without Raft or a disk.
+//!
+//! Tests that involve time call the router directly under tokio's paused clock, where a `sleep`
+//! advances the clock instead of waiting. Tests of connections use in-memory pipes or loopback
+//! sockets.
 
 mod bad_input;
 mod mounts;
@@ -46,12 +49,14 @@ use crate::http::route::Route;
 use crate::http::routes::routes;
 use crate::http::{Api, App};
 
+/// A service on the in-memory replicator, with the HTTP API in front of it.
 struct Node {
     solo: Arc<Solo>,
     service: Arc<Service<Solo>>,
     api: Api<Solo>,
 }
 
+/// A response whose body has been read completely.
 struct Answer {
     status: StatusCode,
     headers: HeaderMap,
@@ -63,7 +68,8 @@ impl Answer {
         serde_json::from_str(&self.text).unwrap_or_else(|_| panic!("not JSON: {}", self.text))
     }
 
-    /// Checks that this is a problem of one kind that changed nothing.
+    /// Asserts that this is an error of the given status and type with the outcome `not_done`, and
+    /// returns the problem document.
     fn refused(&self, status: u16, kind: &str) -> Value {
         let problem = self.json();
         assert_eq!(problem["type"], kind, "{problem}");
@@ -80,7 +86,7 @@ impl Answer {
     }
 }
 
-/// Connections from there are of another user than the node's.
+/// The test node treats connections from this source port as belonging to another user.
 const PORT_OF_A_PROXY: u16 = 8080;
 
 impl Node {
@@ -132,7 +138,7 @@ impl Node {
         self.send("DELETE", path, Body::empty()).await
     }
 
-    /// Takes a lock for 30 s; its lease id and token.
+    /// Acquires a lock for 30 s, and returns the lease id and the fencing token.
     async fn take(&self, path: &str) -> (String, u64) {
         let lease = self.post(path, r#"{"owner":"me","ttl_ms":30000}"#).await.ok();
         let id = lease["lease_id"].as_str().expect("an id").to_owned();
@@ -140,7 +146,7 @@ impl Node {
     }
 }
 
-/// Every call that the API has: its path, and a method that `Allow` names.
+/// Lists every route and method of the API. The methods are taken from the `Allow` header of a 405.
 async fn every_call() -> Vec<(Route, Method)> {
     let node = Node::new();
     let mut calls = Vec::new();

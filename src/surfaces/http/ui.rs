@@ -1,6 +1,8 @@
-//! `/` and the files of the page that it shows in browsers. Other clients get the calls as text.
+//! Serves the embedded web UI: `/` and its assets under `/page/`. Clients that do not accept HTML
+//! get a plain-text list of the API's endpoints at `/`.
 //!
-//! The page needs no rights, because it has no data: its script asks for that with the credentials of the user.
+//! These routes require no permission, because the files contain no data. The UI's scripts fetch
+//! the data from the API with the user's credentials.
 
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::http::header::{HeaderValue, REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS};
@@ -17,7 +19,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 const INDEX: &str = include_str!("ui/index.html");
-/// Name, content type and text of each file.
+/// The name, content type and contents of each asset.
 const FILES: [(&str, &str, &str); 20] = [
     ("page.css", "text/css; charset=utf-8", include_str!("ui/page.css")),
     ("icon.svg", "image/svg+xml", include_str!("ui/icon.svg")),
@@ -41,8 +43,9 @@ const FILES: [(&str, &str, &str); 20] = [
     ("words.js", SCRIPT, include_str!("ui/words.js")),
 ];
 
-/// Only files of this node, no code within the HTML, no text that becomes markup, and no foreign frame around it,
-/// in which a user could be led to click.
+/// The Content Security Policy. It allows resources from this node only, forbids inline code, and
+/// prevents strings from being parsed as markup (Trusted Types). It also forbids embedding in a
+/// frame, which prevents clickjacking.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
@@ -62,7 +65,7 @@ pub(super) fn part<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, R
     found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(Refusal::not_found)
 }
 
-/// Whether the client names HTML. `*/*`, which `curl` sends, does not.
+/// Whether `Accept` lists `text/html` explicitly. `*/*`, which `curl` sends, does not qualify.
 fn wants_html(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|range| {
@@ -76,7 +79,8 @@ fn file(content_type: &'static str, text: &'static str) -> Response {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // After an upgrade the files have to fit each other.
+        // Always revalidate, so that a browser does not mix files from two releases after an
+        // upgrade.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, text).into_response()

@@ -1,8 +1,9 @@
-//! Reads frequent requests straight from their bytes, without the types of a general HTTP server
-//! (docs/design.md, Fast path).
+//! Parses fast path requests directly from the read buffer, without allocating (docs/design.md,
+//! Fast path).
 //!
-//! A request is read here if it is HTTP/1.1, has arrived whole, asks for a frequent call and has at most one
-//! `Content-Length`. hyper reads all others, and every error of HTTP is its to answer.
+//! The parser is deliberately narrow. It accepts a request only if it is HTTP/1.1, has arrived
+//! completely, specifies a fast path operation, and has at most one `Content-Length`. Everything
+//! else is left to hyper, including every malformed request.
 
 use std::mem::MaybeUninit;
 
@@ -12,39 +13,40 @@ use httparse::{Request, Status};
 use crate::http::handlers::fast_dispatch::FrequentKind;
 use crate::http::handlers::sse;
 
-/// Largest request that is plain. hyper and the handlers bound the larger ones.
+/// Maximum size of a fast path request. hyper and the handlers enforce the limits on larger ones.
 const BYTES_MAX: usize = crate::net::timeouts::READ_BYTES;
 
-/// More headers than clients and proxies send.
+/// Maximum number of headers. Clients and proxies normally send fewer.
 const HEADERS_MAX: usize = 32;
 
-/// What a plain request says, as it was sent.
+/// A fast path request whose fields borrow from the read buffer and have not been validated yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FastRequest<'a> {
     pub(crate) kind: FrequentKind,
     pub(crate) method: Method,
-    /// The name or id in the path.
+    /// The lock name or id in the path, still percent-encoded.
     pub(crate) argument: &'a str,
     pub(crate) authorization: Option<&'a str>,
     pub(crate) idempotency_key: Option<&'a str>,
-    /// The value of `Oarlock-Call`. On a shared connection such a request is answered out of turn.
+    /// The `Oarlock-Call` header. On a multiplexed connection, the response to a numbered request
+    /// may be sent out of order.
     pub(crate) number: Option<usize>,
     pub(crate) body: &'a [u8],
-    /// Of the whole request; another may follow.
+    /// The length of the whole request. The buffer may contain another request after it.
     pub(crate) bytes: usize,
 }
 
-/// Why there is no plain request at the front.
+/// The reason why a buffer does not start with a fast path request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NotPlain {
-    /// It has not arrived whole.
+    /// The request has not arrived completely.
     Incomplete,
-    /// It is another kind of request, or none.
+    /// The request is of another kind, or malformed.
     Other,
 }
 
 impl<'a> FastRequest<'a> {
-    /// The request at the front, if it is a plain one.
+    /// Parses the first request in the buffer, if it is a complete fast path request.
     pub(crate) fn read(buffer: &'a [u8]) -> Option<Self> {
         Self::parse(buffer).ok()
     }
@@ -61,7 +63,7 @@ impl<'a> FastRequest<'a> {
         if read.bytes > buffer.len() { Err(NotPlain::Incomplete) } else { Ok(read) }
     }
 
-    /// The request with this head. Its body may not have arrived.
+    /// Interprets a parsed request head of `head` bytes. The body may not have arrived yet.
     fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head: usize) -> Option<Self> {
         let path = request.path?;
         if request.version != Some(1) || !path.bytes().all(|byte| IN_PATHS[usize::from(byte)]) {
@@ -76,7 +78,7 @@ impl<'a> FastRequest<'a> {
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
             let value = || text(header.value);
-            // Their lengths tell nearly all other headers apart.
+            // Matching on the length first skips the comparison for nearly all other headers.
             match header.name.len() {
                 13 if is("authorization") => once(&mut authorization, value()?)?,
                 15 if is("idempotency-key") => once(&mut idempotency_key, value()?)?,
@@ -86,9 +88,11 @@ impl<'a> FastRequest<'a> {
                     return None;
                 }
                 6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => return None,
-                // With a GET it may be the only sign of a browser, whose requests `net::csrf` checks.
+                // On a GET, this header may be the only sign of a browser. Browser requests must go
+                // through the checks in `net::csrf`.
                 15 if is("accept-language") && kind == FrequentKind::Inspect => return None,
-                // The others say how the body comes, ask for something before it, or come from a browser.
+                // The remaining headers change the framing of the body, require an interim
+                // response, or come from a browser.
                 6 if is("origin") || is("expect") => return None,
                 7 if is("upgrade") || is("trailer") => return None,
                 14 if is("sec-fetch-site") => return None,
@@ -102,7 +106,8 @@ impl<'a> FastRequest<'a> {
     }
 }
 
-/// The bytes of a path that can be read in one way only, and begin no query.
+/// Lookup table of the bytes that are allowed in a fast path URL. It excludes `?` and every byte
+/// that HTTP parsers might treat differently.
 const IN_PATHS: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = b'!';
@@ -119,18 +124,19 @@ const IN_PATHS: [bool; 256] = {
     table
 };
 
-/// What may stand in the value of a header that is read as a text.
+/// Returns a header value as a string if it consists of printable ASCII and tabs.
 fn text(value: &[u8]) -> Option<&str> {
     let is_plain = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     if is_plain { std::str::from_utf8(value).ok() } else { None }
 }
 
-/// A header that comes twice is for hyper and the handlers to refuse.
+/// Stores a header value. Returns `None` for a duplicate header, which hyper and the handlers
+/// reject.
 fn once<T>(place: &mut Option<T>, value: T) -> Option<()> {
     place.replace(value).is_none().then_some(())
 }
 
-/// Digits and nothing else, fewer than could overflow.
+/// Parses up to eight decimal digits, which cannot overflow. Signs and spaces are not accepted.
 fn number_in(value: &[u8]) -> Option<usize> {
     let is_number = !value.is_empty() && value.len() < 9 && value.iter().all(u8::is_ascii_digit);
     let digit = |sum: usize, byte: &u8| sum * 10 + usize::from(byte - b'0');
@@ -148,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_send_all_the_time_is_read_with_what_follows_left() {
+    fn fast_parser_reads_common_requests_and_leaves_following_bytes() {
         let headers = "User-Agent: it\r\nAccept: */*\r\nContent-Length: 2\r\nconnection: Keep-Alive\r\n\
                        Idempotency-Key: k\r\nauthorization: Bearer word\r\n";
         let sent = request("POST", "/v1/locks/deploy/prod%20x", headers, "{}DELETE");
@@ -165,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn a_look_at_a_lease_is_left_to_hyper() {
+    fn fast_parser_leaves_lease_inspection_to_hyper() {
         assert_eq!(FastRequest::read(request("GET", LEASE, "", "").as_bytes()), None);
     }
 
     #[test]
-    fn a_look_through_a_browser_is_left_to_hyper() {
+    fn fast_parser_leaves_browser_get_to_hyper() {
         let look = |headers| request("GET", "/v1/locks/a", headers, "");
         assert!(FastRequest::read(look("").as_bytes()).is_some());
         assert_eq!(FastRequest::read(look("Accept-Language: de\r\n").as_bytes()), None);
@@ -179,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_unusual_or_not_there_as_a_whole_is_left_to_hyper() {
+    fn fast_parser_leaves_unusual_or_incomplete_requests_to_hyper() {
         for headers in [
             "content-length: 2\r\ncontent-length: 2\r\n",
             "content-length: 2\r\ntransfer-encoding: chunked\r\n",

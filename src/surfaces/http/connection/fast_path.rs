@@ -1,9 +1,12 @@
-//! Fast path for frequent requests (acquire, release, renew, inspect), answered without hyper. The first
-//! request that it does not recognise hands the connection to hyper for good (docs/design.md, Fast path).
+//! Serves acquire, release, renew and inspect without hyper and axum (docs/design.md, Fast path).
+//!
+//! The first request that the fast path does not recognize is put back into the stream, and hyper
+//! serves the connection permanently from there. No request is therefore interpreted by two
+//! parsers.
 //!
 //! ```text
-//!  bytes -> frequent? -- yes -> auth -> handler -> one write -> next request
-//!                     \- no --> back into the stream, which hyper reads from its beginning
+//!  bytes -> recognized? ─ yes ─> auth -> handler -> one write -> next request
+//!                       └ no ──> put the bytes back, and continue with hyper
 //! ```
 
 use std::future::{Future, poll_fn};
@@ -32,34 +35,36 @@ use crate::net::credentials;
 use crate::net::protocol::{Peer, close};
 use crate::net::timeouts::{READ_BYTES, TimeoutStream};
 
-/// What each of the two buffers of an idle connection keeps at most: most requests and answers fit.
+/// Capacity that the read and write buffers of an idle connection shrink to. Most requests and
+/// responses fit into it.
 const IDLE_BYTES: usize = 1024;
 
-/// How the fast path ends.
+/// Determines how a connection continues after it leaves the fast path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum After {
     /// The connection is closed.
     End,
-    /// Many tasks of the client share the rest of the connection.
+    /// The client has upgraded to a multiplexed connection.
     Shared {
-        /// Goes for all requests without one of their own.
+        /// The default for requests without an `Authorization` header.
         authorization: Option<String>,
     },
     /// hyper serves the rest of the connection.
     Other,
 }
 
-/// One connection.
+/// An HTTP/1.1 connection while it is served on the fast path.
 pub(crate) struct FastPath<'a, R: Replicator> {
     pub(crate) app: &'a App<R>,
     pub(crate) peer: &'a Peer,
     pub(crate) stream: &'a mut TimeoutStream,
-    /// Set when the connection has to end after the present answer. The setter polls afterwards.
+    /// Set when the connection must close after the current response. No waker is needed, because
+    /// the task that sets the flag polls the connection afterwards.
     pub(crate) closing: &'a AtomicBool,
 }
 
 impl<R: Replicator> FastPath<'_, R> {
-    /// Answers plain requests until another kind of request comes, or the input ends.
+    /// Serves requests one at a time, until the input ends or a request is not recognized.
     pub(crate) async fn serve(mut self) -> io::Result<After> {
         let mut read = Vec::new();
         let mut answer = Vec::new();
@@ -70,7 +75,7 @@ impl<R: Replicator> FastPath<'_, R> {
                     buffer.shrink_to(IDLE_BYTES);
                 }
                 if poll_fn(|context| self.poll_idle(context, &mut read)).await? == 0 {
-                    // Fails if the client had not read its last answer.
+                    // This fails if the client disconnected without reading its last response.
                     close(self.stream).await?;
                     return Ok(After::End);
                 }
@@ -109,7 +114,8 @@ impl<R: Replicator> FastPath<'_, R> {
         }
     }
 
-    /// Reads bytes of the next request; 0 if there will be none.
+    /// Reads the first bytes of the next request. Returns 0 at EOF, or if the connection is closing
+    /// and no bytes are available.
     fn poll_idle(
         &mut self,
         context: &mut Context<'_>,
@@ -126,7 +132,7 @@ impl<R: Replicator> FastPath<'_, R> {
         Poll::Ready(Ok(buffer.filled().len()))
     }
 
-    /// Writes an answer. Returns whether it is the last of the connection.
+    /// Encodes a response into `text`. Returns whether the connection must close after it.
     async fn write(&self, answered: Result<JsonAnswer, Refusal>, text: &mut Vec<u8>) -> bool {
         let closes = self.closing.load(Ordering::Acquire);
         match answered {
@@ -143,11 +149,12 @@ impl<R: Replicator> FastPath<'_, R> {
 
 pub(crate) async fn send(stream: &mut TimeoutStream, answers: &[u8]) -> io::Result<()> {
     stream.write_all(answers).await?;
-    // TLS may hold bytes back.
+    // TLS may buffer written bytes.
     stream.flush().await
 }
 
-/// Writes a refusal as a whole response. Returns whether it is the last of the connection.
+/// Encodes an error as a complete HTTP response. Returns whether the connection must close after
+/// it.
 pub(crate) async fn write_refusal<R: Replicator>(
     app: &App<R>,
     refusal: Refusal,
@@ -162,13 +169,13 @@ pub(crate) async fn write_refusal<R: Replicator>(
         }
     }
     let closes = closes || head.headers.contains_key(CONNECTION);
-    // The body of a refusal is complete.
+    // The body of an error is already in memory, so this does not wait.
     let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
     write_rest(app, closes, &body, text);
     closes
 }
 
-/// Writes the headers that every answer has, and the body.
+/// Appends the headers that all responses have, and the body.
 fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut Vec<u8>) {
     if let Some(id) = app.service.leadership().leader_id {
         text.extend_from_slice(b"oarlock-leader: ");
@@ -186,8 +193,8 @@ fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut
     text.extend_from_slice(body);
 }
 
-/// Answers a request if its caller may make it: with the JSON of a 200, or a refusal. `may_wait` allows an acquire to
-/// stand in a queue.
+/// Authorizes and handles a fast path request, and records its metrics. `may_wait` allows an
+/// acquire to wait in a queue.
 pub(crate) async fn answer_to<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
@@ -220,7 +227,8 @@ async fn dispatch<R: Replicator>(
     fast_dispatch::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
 }
 
-/// The result of a call, or of a connection of hyper; `None` if the present request has lost the client that it needs.
+/// Drives a request, or a whole hyper connection, to completion. Returns `None` instead if the
+/// current request is abandoned because its client has disconnected.
 pub(crate) async fn unless_missed<F: Future>(
     mut call: Pin<&mut F>,
     mut poll_abandoned: impl FnMut(&mut Context<'_>) -> Poll<()>,

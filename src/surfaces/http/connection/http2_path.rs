@@ -1,5 +1,5 @@
-//! Serves a connection by HTTP/2, without the negotiation of TLS if need be: gRPC clients of other protocols
-//! speak nothing else.
+//! Serves a connection over HTTP/2, which gRPC clients of mounted protocols require. The protocol
+//! is detected by its connection preface, so it also works without TLS negotiation (ALPN).
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -19,13 +19,13 @@ use crate::http::routes::Api;
 use crate::net::protocol::{CloseReason, Peer};
 use crate::net::timeouts::TimeoutStream;
 
-/// The first bytes of every HTTP/2 connection.
+/// The start of the HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
-/// Requests of one connection at once; further ones wait at the client.
+/// Maximum number of concurrent requests per connection. Further requests wait at the client.
 const STREAMS_MAX: u32 = 100;
 const HEAD_BYTES_MAX: u32 = 32 * 1024;
 
-/// Whether the client speaks HTTP/2. What was read for that stays in the stream.
+/// Checks whether the client has sent the HTTP/2 preface. The bytes read are put back.
 pub(crate) async fn is_spoken(stream: &mut TimeoutStream) -> bool {
     let mut read = Vec::new();
     while read.len() < PREFACE.len() && PREFACE.starts_with(&read) {
@@ -46,8 +46,8 @@ pub(crate) async fn serve<R: Replicator>(
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) {
     let address = peer.address;
-    // The connection is never idle for its stream: clients keep one for hours, as those of Redis do, and
-    // keep-alive finds dead ones.
+    // Mark the connection as permanently active, which disables the idle timeout. gRPC clients keep
+    // a connection open for hours, as Redis clients do, and keep-alive probes detect dead ones.
     api.app.client.start_request();
     let connection = Arc::new((api, peer));
     let service =
@@ -76,7 +76,8 @@ async fn answer<R: Replicator>(
 ) -> Result<Response, Infallible> {
     let (api, peer) = &*connection;
     request.extensions_mut().insert(peer.clone());
-    // hyper drops the answer of a request whose client is gone. Others of the connection go on.
+    // If the client cancels this request, hyper drops this future. The connection's other requests
+    // continue.
     api.app.client.wait_for_disconnect_check().await;
     Ok(api.answer(request.map(Body::new)).await)
 }

@@ -1,7 +1,9 @@
-//! Serves a connection through hyper: streams, administration, and all requests that the fast path does not know.
+//! Serves an HTTP/1.1 connection with hyper: streams, administration, and every other request that
+//! the fast path does not recognize.
 //!
-//! hyper answers a head that it cannot parse by itself, without a body, and offers no hook for it. `shared_stream`
-//! withholds that answer; the connection then ends with a problem, like every other refusal.
+//! If hyper cannot parse a request head, it writes its own error response without a body, and has
+//! no hook to change that. `hyper_stream` discards that response, so that this module can send a
+//! problem document instead, as for every other error.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -34,23 +36,25 @@ use crate::net::slow_reader::SlowReaderAllowed;
 use crate::net::protocol::{self, CloseReason, Peer};
 use crate::net::timeouts::TimeoutStream;
 
-/// Bytes that the head of one request may have. The longest name, encoded, takes 1.5 KiB.
+/// Maximum size of a request head. The longest lock name takes 1.5 KiB when percent-encoded.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
-/// How long a client may go on sending a request that was refused before its end.
+/// Time for which input is drained after a request was rejected before it had been read completely.
 const LINGER: Duration = Duration::from_secs(2);
-/// Paths that a node answers also while all of its connections are taken: an orchestrator kills a node
-/// whose probe fails.
+/// Paths that are served even when the node is at its connection limit. An orchestrator kills a
+/// node whose probe fails.
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
-/// What the requests of a connection share.
+/// The state that all requests of one hyper connection share.
 struct HyperConnection<R: Replicator> {
     api: Api<R>,
     peer: Peer,
-    /// Whether the last answer was given before its whole request was read.
+    /// Whether the client may still be sending, because the last response was written before its
+    /// request had been read completely.
     is_sending: AtomicBool,
 }
 
-/// Serves the rest of a connection.
+/// Serves a connection until it closes. If it fails, the client gets a final error response where
+/// possible.
 pub(crate) async fn serve<R: Replicator>(
     stream: TimeoutStream,
     api: Api<R>,
@@ -78,7 +82,7 @@ pub(crate) async fn serve<R: Replicator>(
     }
 }
 
-/// Gives the last answer of a connection.
+/// Sends an error as the final response of a connection, and closes the connection.
 pub(crate) async fn refuse<R: Replicator>(
     app: &App<R>,
     mut stream: TimeoutStream,
@@ -104,7 +108,7 @@ impl Refusal {
     }
 }
 
-/// The refusal of a request whose head hyper could not read.
+/// Converts a hyper error to a response, if it was caused by a malformed or truncated request.
 fn unreadable(error: &hyper::Error) -> Option<Refusal> {
     if error.is_parse_too_large() {
         let detail = format!(
@@ -121,8 +125,10 @@ fn unreadable(error: &hyper::Error) -> Option<Refusal> {
     error.is_incomplete_message().then(|| Refusal::bad_request(detail))
 }
 
-/// Closes the sending side, and gives a client that still sends time to read its answer: if unread
-/// bytes remain, the kernel sends a reset, which discards the answer. Returns whether the client was still there.
+/// Closes the sending side. Returns whether the client was still connected.
+///
+/// With `lingers`, the remaining input is drained for up to [`LINGER`]. Closing a socket with
+/// unread input makes the kernel send a reset, and the client would lose the response.
 async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
     let is_there = protocol::close(&mut stream).await.is_ok();
     if is_there && lingers {
@@ -132,7 +138,8 @@ async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
     is_there
 }
 
-/// Answers requests until the connection ends; `None` if it ends without another word.
+/// Runs hyper until the connection closes. Returns `None` if the connection must be dropped without
+/// a further response.
 async fn converse<R: Replicator>(
     stream: &SharedStream,
     connection: Arc<HyperConnection<R>>,
@@ -158,7 +165,7 @@ async fn converse<R: Replicator>(
     why.finish_response(address, rest).await.flatten()
 }
 
-/// Answers one request.
+/// Handles one request, and marks the connection as active until the response is complete.
 async fn answer<R: Replicator>(
     connection: Arc<HyperConnection<R>>,
     mut request: Request<Incoming>,
@@ -189,7 +196,7 @@ async fn answer<R: Replicator>(
     Ok(kept(answer, phase))
 }
 
-/// Ends a request when it is dropped.
+/// Marks the connection's current request as finished when dropped.
 struct PhaseGuard(Client);
 
 impl Drop for PhaseGuard {
@@ -198,8 +205,8 @@ impl Drop for PhaseGuard {
     }
 }
 
-/// A request whose answer is a stream is served until the stream ends: until then the connection is not
-/// idle.
+/// Moves the guard into a streaming body, so that the connection is not considered idle before the
+/// stream is complete.
 fn kept(answer: Response, phase: PhaseGuard) -> Response {
     answer.map(|body| {
         Body::from_stream(body.into_data_stream().inspect(move |_| {

@@ -1,7 +1,8 @@
-//! The stream of a connection, shared by hyper and the connection task.
+//! The socket wrapper through which hyper reads and writes.
 //!
-//! The task notices that a client is gone, gives the last answer, and closes the stream. So this type withholds
-//! the answers and the shutdown of hyper.
+//! The connection task needs the socket as well: to detect a disconnect while hyper runs, to send a
+//! final error response, and to close the connection. The wrapper therefore shares the socket, and
+//! suppresses hyper's own error responses and its shutdown.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::net::timeouts::TimeoutStream;
 
-/// One stream with two owners in one task. The mutex is the standard one: never held across an await.
+/// A socket that hyper and the connection task share. Both run in the same task and never hold the
+/// mutex across an await, so a standard mutex is enough.
 #[derive(Clone)]
 pub(crate) struct SharedStream(Arc<Mutex<TimeoutStream>>);
 
@@ -21,7 +23,7 @@ impl SharedStream {
         Self(Arc::new(Mutex::new(stream)))
     }
 
-    /// The stream, once hyper has dropped its own handle.
+    /// Returns the socket, or `None` if hyper still has its handle.
     pub(crate) fn into_inner(self) -> Option<TimeoutStream> {
         let stream = Arc::into_inner(self.0)?;
         Some(stream.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -37,8 +39,9 @@ impl SharedStream {
     }
 }
 
-/// Whether hyper writes an answer of its own: to a head that it cannot parse, without a body. Our refusals
-/// all have a content type, and hyper writes its own answer only between two requests.
+/// Whether these bytes are hyper's built-in response to a request head that it cannot parse: a 4xx
+/// without a body or content type. Every error of this API has a content type. hyper writes its own
+/// response only between two requests, which the callers check.
 fn is_own_answer(bytes: &[u8]) -> bool {
     let names_type = || bytes.windows(12).any(|name| name == b"content-type");
     bytes.starts_with(b"HTTP/1.1 4") && bytes.ends_with(b"\r\n\r\n") && !names_type()
@@ -90,7 +93,7 @@ impl AsyncWrite for SharedStream {
         Pin::new(&mut *self.stream()).poll_flush(context)
     }
 
-    /// Only flushes: the connection task closes the stream after its last answer.
+    /// Only flushes. The connection task closes the socket after its final response.
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_flush(context)
     }

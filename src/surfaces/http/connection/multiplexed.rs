@@ -1,18 +1,22 @@
-//! One connection for many tasks of a program. Its requests do not wait for each other, and are answered in
-//! their order.
+//! A multiplexed connection, which the concurrent tasks of one client process share.
+//!
+//! HTTP/1.1 processes pipelined requests one after the other, so a client has to opt in with an
+//! upgrade. From then on, its fast path requests run concurrently.
 //!
 //! ```text
 //!  GET /v1/calls, Upgrade: oarlock-calls -> 101
-//!  frequent requests -> served at once, commands that arrive together as one call (`together`)
-//!                    -> answers in order, as many in one write as are ready
+//!  requests  -> run concurrently; commands that arrive together share one RPC (`batch`)
+//!  responses -> all that are ready share one write
 //! ```
-//! A request in that order does not wait for a lock, because all answers behind would wait as well: `wait_ms` counts as 0. One
-//! with a number (`Oarlock-Call`) is answered out of turn, under that number, and may wait briefly. So a release and the grant
-//! that follows it share one write. For a longer wait the client repeats the request on a connection of its own, which has
-//! events and signs of life.
 //!
-//! A program asks for such a connection. Requests that arrive one behind the other on an ordinary connection are served one after
-//! the other, as HTTP has it.
+//! There are two kinds of requests:
+//!
+//! - Responses to unnumbered requests are sent in request order. Such a request never waits for a
+//!   lock, because it would block all responses behind it. Its `wait_ms` is treated as 0.
+//! - A request with a number (`Oarlock-Call`) gets its response out of order, with the same number.
+//!   It may wait briefly, so a release and the grant that follows it can share one write. For a
+//!   longer wait, the client retries on a dedicated connection, which supports events and
+//!   keep-alives.
 
 use std::future::poll_fn;
 use std::io;
@@ -45,18 +49,21 @@ use crate::net::timeouts::TimeoutStream;
 const SWITCHED: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\
     oarlock-call: numbered\r\n\r\n";
-/// Requests without a number that are served at once. Further ones stay in the socket.
+/// Maximum number of unnumbered requests in flight. Further requests stay in the socket buffer.
 const AT_ONCE_MAX: usize = 256;
-/// Requests with a number that are served at once. They wait for releases that arrive behind them, so the limit is higher.
+/// Maximum number of numbered requests in flight. The limit is higher, because these requests may
+/// be waiting for releases that arrive behind them.
 const NUMBERED_MAX: usize = 4_096;
-/// Space for one read, on the stack.
+/// Size of the read buffer, which is on the stack.
 const READ_BYTES: usize = 16 * 1024;
-/// How long a client may go on sending after the node has closed its side. A connection that closed at once would be
-/// reset, and its last answers lost.
+/// Time for which input is drained after the node has closed its side. Closing immediately would
+/// reset the connection, and the client would lose the last responses.
 const REST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers requests until the client hangs up or the connection has to end. `closing` is set when it has to end after
-/// the answers to what was read; the setter polls afterwards.
+/// Serves requests until the client disconnects or the connection must close.
+///
+/// Once `closing` is set, the requests that have already been read are completed, and no more are
+/// read. The task that sets the flag polls this future afterwards.
 pub(crate) async fn serve<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
@@ -97,20 +104,22 @@ pub(crate) async fn serve<R: Replicator>(
             if is_busy && calls.is_empty() {
                 app.client.end_request();
             }
-            // What the client has sent by now is read above, so that it is answered.
+            // Checked after the reads above, so that requests that have already arrived get a
+            // response.
             input.has_ended |= closing.load(Ordering::Acquire);
             let is_over = calls.is_empty() && input.has_ended;
             if is_over || !answers.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         if answers.is_empty() {
-            // All requests are answered, and no more come.
+            // All responses have been sent, and no more requests will be read.
             break;
         }
         if !input.client_is_gone
             && let Err(error) = send(stream, &answers).await
         {
-            // The calls that have begun go on, and give back what the client does not hear of.
+            // Keep driving the requests in flight, so that they release any grant that cannot be
+            // delivered.
             input.end(Some(error));
         }
         answers.clear();
@@ -122,7 +131,8 @@ pub(crate) async fn serve<R: Replicator>(
     }
 }
 
-/// The ways in which a request of the connection is served.
+/// The three contexts in which a request on a multiplexed connection can run: proposed
+/// individually, batched, or cancelled from the start.
 struct Apps<R: Replicator> {
     alone: App<R>,
     gathering: App<R>,
@@ -137,15 +147,17 @@ impl<R: Replicator> Apps<R> {
 
     fn for_request(&self, is_alone: bool) -> &App<R> {
         if self.alone.client.may_have_timed_out() {
-            // A task that gives up leaves the connection open, so nothing shows which tasks are still there.
+            // The node was paused, and the request may have timed out meanwhile. A client task that
+            // times out leaves the connection open, so the node cannot tell which tasks are still
+            // waiting.
             return &self.cancelled;
         }
-        // The audit log has a line for each call.
+        // The audit log records one line per RPC, so auditing disables batching.
         if is_alone || self.alone.service.is_audited() { &self.alone } else { &self.gathering }
     }
 }
 
-/// The requests that are served, and the calls with the commands that they left together.
+/// The requests in flight on a multiplexed connection, and the batched RPCs that they wait for.
 struct Calls<'a, R: Replicator> {
     service: &'a Service<R>,
     together: &'a Together,
@@ -177,7 +189,8 @@ impl<'a, R: Replicator> Calls<'a, R> {
         }
     }
 
-    /// Serves all requests as far as they get now, and writes the answers whose turn it is.
+    /// Polls all requests, sends their batched commands, and appends the responses that are ready
+    /// to `output`.
     fn poll(&mut self, context: &mut Context<'_>, answers: &mut Vec<u8>) {
         loop {
             while let Poll::Ready(Some(answer)) = self.requests.poll_next_unpin(context) {
@@ -193,7 +206,7 @@ impl<'a, R: Replicator> Calls<'a, R> {
                 }
                 self.proposals.push(Box::pin(propose_all(self.service, gathered)));
             }
-            // Outcomes wake their requests.
+            // A completed batch has woken its requests, so they must be polled again.
             if !matches!(self.proposals.poll_next_unpin(context), Poll::Ready(Some(()))) {
                 return;
             }
@@ -201,7 +214,7 @@ impl<'a, R: Replicator> Calls<'a, R> {
     }
 }
 
-/// Closes the connection, and gives the client time to read the last answers.
+/// Closes the connection, and gives the client time to read the last responses.
 async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
     stream.shutdown().await?;
     let rest = async { while stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {} };
@@ -209,19 +222,22 @@ async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
     Ok(())
 }
 
-/// What the client has sent.
+/// The read buffer of a multiplexed connection, and the state of its input.
 #[derive(Default)]
 struct Input {
     bytes: BytesMut,
-    /// No further request is read.
+    /// Whether to stop reading requests.
     has_ended: bool,
-    /// The client reads no more answers.
+    /// Whether the client has disconnected and will read no more responses.
     client_is_gone: bool,
     error: Option<io::Error>,
 }
 
 impl Input {
-    /// The next request that has arrived whole, behind its number. After one that is not for such a connection there is no other.
+    /// Removes the next complete request from the buffer, and returns it with its number.
+    ///
+    /// An unsupported request is returned with all remaining bytes, so that it gets an error
+    /// response. No further request is read after it.
     fn next(&mut self) -> Option<(Option<usize>, Bytes)> {
         if self.bytes.is_empty() {
             return None;
@@ -238,7 +254,7 @@ impl Input {
         }
     }
 
-    /// Reads what has arrived. Ready if there was anything, or the end.
+    /// Reads available bytes. Ready if there were any, or at EOF or an error.
     fn poll_more(&mut self, stream: &mut TimeoutStream, context: &mut Context<'_>) -> Poll<()> {
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut space);
@@ -250,7 +266,7 @@ impl Input {
         Poll::Ready(())
     }
 
-    /// The client is gone.
+    /// Records that the client has disconnected.
     fn end(&mut self, error: Option<io::Error>) {
         self.has_ended = true;
         self.client_is_gone = true;
@@ -259,7 +275,7 @@ impl Input {
     }
 }
 
-/// The answer of a handler, or the whole response of a refusal.
+/// A handler's successful response, or an error that is already encoded as an HTTP response.
 type Answer = Result<JsonAnswer, Vec<u8>>;
 
 async fn answer<R: Replicator>(
@@ -300,7 +316,7 @@ fn write(answer: &Answer, text: &mut Vec<u8>) {
     }
 }
 
-/// Writes an answer with its number behind the status line.
+/// Encodes a response with an `Oarlock-Call` header directly after the status line.
 fn write_numbered(number: usize, answer: &Answer, text: &mut Vec<u8>) {
     let mut plain = Vec::new();
     write(answer, &mut plain);
@@ -317,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_taken_whole_and_none_follows_one_of_another_kind() {
+    fn input_yields_complete_requests_and_stops_after_unsupported_one() {
         let release = "DELETE /v1/leases/0123456789abcdef0123456789abcdef HTTP/1.1\r\n\r\n";
         let mut input = Input::default();
         input.bytes.extend_from_slice(format!("{release}{release}DELETE /v1").as_bytes());

@@ -1,5 +1,5 @@
-//! Serves a connection: frequent requests on the fast path, and all from the first other one through hyper. Tasks that
-//! share a connection send nothing else.
+//! The entry point of a connection. It starts on the fast path, and passes the connection to
+//! another mode at the first request that the fast path does not recognize.
 
 use std::io;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use crate::net::disconnect::Client;
 use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol};
 use crate::net::timeouts::TimeoutStream;
 
-/// Serves frequent requests, one after the other or side by side.
+/// Serves fast path requests sequentially and, after an upgrade, concurrently.
 async fn serve_frequent<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
@@ -25,7 +25,7 @@ async fn serve_frequent<R: Replicator>(
 ) -> io::Result<After> {
     match (FastPath { app, peer, stream, closing }).serve().await? {
         After::Shared { authorization } => {
-            // Boxed, because most connections never come here.
+            // Boxed to keep this future small: most connections are never upgraded.
             let shared = multiplexed::serve(app, peer, stream, closing, authorization.as_deref());
             Box::pin(shared).await.map(|()| After::End)
         }
@@ -44,7 +44,7 @@ impl<R: Replicator> Protocol for Api<R> {
         self.app = self.app.of_connection();
         let mut stream = TimeoutStream::new(stream, self.app.client.clone()).with_write_timeout(&peer.write_timeout);
         let mut end = pin!(end);
-        // Traces begin with headers that the fast path does not read.
+        // Tracing needs request headers that the fast path does not parse.
         if !self.app.entrance.is_open() && !peer.is_over_limit {
             let closing = AtomicBool::new(false);
             let app = &self.app;
@@ -74,19 +74,19 @@ impl<R: Replicator> Protocol for Api<R> {
             let is_spoken = tokio::select! {
                 biased;
                 is_spoken = Box::pin(http2_path::is_spoken(&mut stream)) => is_spoken,
-                // The client has sent no request, or two letters of one.
+                // The client has sent no request, or only its first bytes, so no response is owed.
                 _why = end.as_mut() => return,
             };
             if is_spoken {
                 return Box::pin(http2_path::serve(stream, self, peer, end)).await;
             }
         }
-        // Most connections never come here, so their tasks have no room for it.
+        // Boxed to keep the connection task small: most connections never leave the fast path.
         Box::pin(hyper_path::serve(stream, self, peer, end)).await;
     }
 
     fn is_plaintext(first: u8) -> bool {
-        // The first letter of a method.
+        // A plaintext request starts with the first letter of its method.
         first.is_ascii_uppercase()
     }
 

@@ -1,19 +1,19 @@
-//! The request with which a program asks for one connection for many tasks (`shared_path`).
+//! Parses the request that upgrades a connection to a multiplexed one (see `multiplexed`).
 
 use httparse::{Request, Status};
 
 const PATH: &str = "/v1/calls";
-/// What the client asks to speak.
+/// The required value of the `Upgrade` header.
 const PROTOCOL: &[u8] = b"oarlock-calls";
-/// More headers than clients send with it.
+/// Maximum number of headers. Clients send fewer with this request.
 const HEADERS_MAX: usize = 16;
 
-/// The request, and what it says.
+/// A parsed `GET /v1/calls` upgrade request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Upgrade {
-    /// The length of the request.
+    /// The length of the request in bytes.
     pub(crate) bytes: usize,
-    /// Goes for all requests without one of their own.
+    /// The default for later requests that have no `Authorization` header.
     pub(crate) authorization: Option<String>,
 }
 
@@ -50,7 +50,7 @@ mod tests {
         "GET /v1/calls HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: oarlock-calls\r\n";
 
     #[test]
-    fn a_connection_is_shared_only_if_the_client_asks_for_it() {
+    fn upgrade_requires_exact_method_path_and_protocol() {
         let read = |text: &str| Upgrade::read(text.as_bytes());
         let plain = format!("{ASKED}\r\n");
         let asked = Upgrade { bytes: plain.len(), authorization: None };

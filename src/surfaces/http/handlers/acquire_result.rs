@@ -1,4 +1,4 @@
-//! The result of an acquire: grants, or an explanation why there are none.
+//! Converts the outcome of an acquire to its grants, or to an error that explains the rejection.
 
 use std::time::Duration;
 
@@ -18,12 +18,13 @@ use crate::http::app::App;
 use crate::http::wire::contention;
 use crate::http::wire::error::{Refusal, unexpected};
 
-/// How long a wait that timed out may take to find the holders of its lock.
+/// Time limit for looking up the holders of a lock after a wait has timed out.
 const CONTENTION_DEADLINE: Duration = Duration::from_secs(1);
 
-/// What the answer to an acquire has to know of its request.
+/// The parts of an acquire command that are needed to build its response. They are copied out
+/// because proposing the command consumes it.
 pub(crate) struct AskedFor {
-    /// The locks, if there are several.
+    /// The requested locks of a multi-lock acquire. Empty for a single lock.
     locks: Vec<LockName>,
     holder: Option<HolderId>,
 }
@@ -36,7 +37,7 @@ impl AskedFor {
         Self { locks, holder: holder.cloned() }
     }
 
-    /// The answer to a request that waits in the background, if this is the outcome of one.
+    /// Returns the body of the 202 response if the request was queued in the background.
     pub(crate) fn in_background(
         &self,
         outcome: &Outcome,
@@ -48,7 +49,7 @@ impl AskedFor {
     }
 }
 
-/// The grant in the answer to an acquire, or why there is none.
+/// Extracts the grant from the outcome of a single-lock acquire.
 pub(crate) async fn granted<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
@@ -60,7 +61,7 @@ pub(crate) async fn granted<R: Replicator>(
     }
 }
 
-/// The grants in the answer to an acquire of several locks, or why there are none.
+/// Extracts the grants from the outcome of a multi-lock acquire.
 pub(crate) async fn granted_many<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
@@ -73,7 +74,7 @@ pub(crate) async fn granted_many<R: Replicator>(
     }
 }
 
-/// The refusal of an acquire, with what is in its way.
+/// Builds the error for an acquire that was not granted, including what blocks the lock.
 async fn refused<R: Replicator>(
     app: &App<R>,
     body: Outcome,
@@ -104,7 +105,8 @@ async fn refused<R: Replicator>(
     refusal
 }
 
-/// Whether a lock is closed only because its last holder released it early, as far as this node knows.
+/// Whether a lock is unavailable only because its last holder released it before the minimum hold
+/// time was over, according to this node's state.
 async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contention) -> bool {
     if contention.closed_until.is_none() || contention.holder_count > 0 {
         return false;
@@ -114,8 +116,10 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
     view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
 }
 
-/// The first of several locks that is not free, as far as this node knows. The log names the first one of the request,
-/// which may have been free all the time.
+/// Finds the first unavailable lock of a multi-lock acquire in this node's state.
+///
+/// The timeout in the log refers to the first lock of the request, which may have been free all
+/// along and would mislead the client.
 async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<LockName> {
     for name in asked {
         let seen = app.service.read_stale(app.caller(), ask::lock(name.clone(), 0)).await;
@@ -128,7 +132,8 @@ async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<
     None
 }
 
-/// The refusal of a wait that timed out. It names the holders if the leader answers quickly.
+/// Builds the `wait-timeout` error. It lists the current holders if the leader responds within
+/// [`CONTENTION_DEADLINE`].
 async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> Refusal {
     let request = app.request.clone().within(CONTENTION_DEADLINE);
     match app.service.ask(&request, ask::lock(ended.name.clone(), 0)).await {

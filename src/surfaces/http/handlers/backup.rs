@@ -1,8 +1,9 @@
-//! `POST /v1/backup`: a consistent copy of the state, as a file. `GET` tells how far the node is with it.
+//! Backups. `POST /v1/backup` streams a consistent copy of the state, and `GET /v1/backup` reports
+//! the node's progress in preparing it.
 //!
-//! Any node writes it from its own state, at a position that the leader gave after the request
-//! arrived. It is checksummed from the first byte to the last, so a copy that is cut off or damaged
-//! on its way is refused by `oarlock restore`.
+//! Any node can write a backup from its own state, at a log position that it obtained from the
+//! leader after the request arrived. Checksums cover the whole file, so `oarlock restore` rejects a
+//! copy that was truncated or corrupted in transit.
 
 use std::io;
 use std::sync::Arc;
@@ -22,12 +23,14 @@ use crate::http::wire::error::Refusal;
 use crate::net::http::{json_response, typed_response};
 use crate::net::slow_reader::SlowReaderAllowed;
 
-/// What is read from the disk at a time.
+/// Size of one read from the backup file.
 const PIECE_BYTES: u64 = 256 * 1024;
 
+/// Streams a backup. The download is aborted if the caller's credential is revoked meanwhile.
 pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     request.nothing().await?;
-    // It ends by itself, so a stop of the node lets it end; but the number of streams is limited.
+    // A download is finite, so unlike other streams it may finish during a shutdown. It still
+    // counts against the node's and the caller's stream limits.
     let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
     let bytes = backup.bytes;

@@ -1,4 +1,7 @@
-//! Requests as commands of the core.
+//! Validates acquire requests and converts them to state machine commands.
+//!
+//! A cluster that is being upgraded can apply only the commands of its feature level. Each request
+//! is therefore expressed as the oldest command variant that can represent it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, WithTerms};
 use oarlock_core::command::{
@@ -19,10 +22,11 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::name;
 use crate::http::wire::translate::IDENTITY_KEY;
 
-/// The key of metadata under which nodes, and no clients, keep the reason for an override.
+/// The metadata key for the reason of a freeze override. Only nodes set it.
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
-/// A request for one lock as a command. Only one with terms needs nodes that know them.
+/// Builds the command for an acquire of one lock. Only a request with acquire options (`Terms`)
+/// needs a newer command than `Acquire`.
 pub(crate) async fn one<R: Replicator>(
     app: &App<R>,
     lock: LockName,
@@ -32,11 +36,11 @@ pub(crate) async fn one<R: Replicator>(
     if wanted.terms == wire::Terms::default() {
         return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
     }
-    // Boxed, because most requests have no terms and need not have room for this.
+    // Boxed to keep this future small: most requests have no options.
     Ok(oldest_form(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
 }
 
-/// A request for one lock in the form that can say everything.
+/// Builds an acquire of one lock in the most general form, which can express every option.
 pub(crate) async fn one_with_terms<R: Replicator>(
     app: &App<R>,
     lock: LockName,
@@ -54,7 +58,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
     with_terms(alone(acquire(app, lock, request, key).await?), &terms, holder)
 }
 
-/// A request for several locks as a command.
+/// Builds the command for a multi-lock acquire.
 pub(crate) async fn many<R: Replicator>(
     app: &App<R>,
     wanted: WithTerms<wire::AcquireManyRequest>,
@@ -75,7 +79,7 @@ pub(crate) async fn many<R: Replicator>(
     Ok(oldest_form(with_terms(many, &terms, holder)?))
 }
 
-/// The command for a request that the oldest nodes know.
+/// Returns the oldest command variant that can express an acquire with options.
 pub(crate) fn oldest_form(with: AcquireWith) -> Command {
     match with {
         AcquireWith { asked, holder: None, take_over: None, any_count: None } => {
@@ -85,8 +89,10 @@ pub(crate) fn oldest_form(with: AcquireWith) -> Command {
     }
 }
 
-/// Gives a request for kept leases a request id if it has none. The service repeats it after a lost answer, and by its name
-/// alone a late copy would undo a newer request of the holder.
+/// Assigns a request id to a named holder's request for persistent leases, if it has none.
+///
+/// The service retries such a request after a lost response. If only the holder name identified it,
+/// a delayed duplicate would undo a newer request of the same holder.
 fn with_request_id(mut with: AcquireWith) -> AcquireWith {
     let is_kept = with.holder.as_ref().is_some_and(|holder| holder.kind != LeaseKind::Inside);
     let request = &mut with.asked.request;
@@ -152,7 +158,7 @@ async fn acquire_many<R: Replicator>(
     })
 }
 
-/// A request for one lock as one for several.
+/// Converts a single-lock acquire to the multi-lock form.
 fn alone(acquire: Acquire) -> AcquireMany {
     let Acquire { lease_id, name, mode, lock_delay, .. } = acquire;
     AcquireMany {
@@ -166,7 +172,8 @@ fn alone(acquire: Acquire) -> AcquireMany {
     }
 }
 
-/// Adds the terms and the holder to an acquire, also if there are none.
+/// Validates the acquire options, which may be empty, and attaches them and the named holder to the
+/// request.
 fn with_terms(
     mut request: AcquireMany,
     wanted: &wire::Terms,
@@ -191,7 +198,8 @@ fn with_terms(
     Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over, any_count })
 }
 
-/// How many locks a request for any of several needs, if more than one.
+/// Validates `count` of an `any` request. Returns the number of locks to acquire, or `None` for the
+/// default of one.
 fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, Refusal> {
     let Some(count) = terms.count else { return Ok(None) };
     if terms.any != Some(true) {
@@ -205,8 +213,8 @@ fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, Refus
     }
 }
 
-/// The metadata with the reason for an override, which others then see with the holder. Leaves the reason out if there is
-/// no room: an urgent request is not refused for that.
+/// Adds the reason for a freeze override to the metadata, where other clients see it. If the
+/// metadata is full, the reason is omitted: an urgent request must not fail because of it.
 fn overriding(metadata: Metadata, reason: &Reason) -> Metadata {
     let mut map = wire::Metadata::from(metadata.clone());
     map.insert(OVERRIDE.to_owned(), reason.as_str().to_owned());
@@ -238,7 +246,8 @@ fn terms_of(terms: &wire::Terms) -> Result<Terms, Refusal> {
     })
 }
 
-/// The owner as given, or that of the session.
+/// Returns the owner from the request. If there is none, a lease in a session inherits the
+/// session's owner.
 pub(crate) async fn owner<R: Replicator>(
     app: &App<R>,
     given: Option<&str>,
@@ -259,11 +268,13 @@ pub(crate) async fn owner<R: Replicator>(
     }
 }
 
-/// An owner as a client sent it. `@HOST:PID` is the default of a client with a credential, and gets the name of that before it.
+/// Parses an owner. Authenticated clients send `@HOST:PID` by default, and the node prepends the
+/// name of their credential: `@vm:123` becomes `anna@vm:123`.
 pub(crate) fn given_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, Refusal> {
     let place = text.strip_prefix('@').and_then(|place| place.rsplit_once(':'));
     let is_default = place.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
-    // An older node would take the same text for another owner, and so refuse a repeat of the request.
+    // An older node does not expand the owner. It would compute a different owner for a retry of
+    // this request and reject the retry, so expansion depends on the feature level.
     if is_default
         && let Some(name) = app.caller().credential_name()
         && app.service.is_at_level(LEVEL_OF_NAMED_HOLDERS)
@@ -274,7 +285,7 @@ pub(crate) fn given_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Own
     Ok(Owner::new(text)?)
 }
 
-/// The mode as a request says it: permits and their limit belong to one mode alone.
+/// Validates the lock mode. `permits` and `limit` are accepted only in the `permits` mode.
 pub(crate) fn mode_of(
     mode: Option<wire::Mode>,
     permits: Option<u64>,
@@ -295,7 +306,8 @@ pub(crate) fn mode_of(
     }
 }
 
-/// How the asked-for lease stays alive: by a session, or by a TTL that must be given.
+/// Determines the lifetime of the requested lease. Exactly one of `ttl_ms` and `session_id` is
+/// required.
 pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm, Refusal> {
     match (session, ttl) {
         (Some(id), wire::TtlMs::Absent) => Ok(LeaseTerm::Session(name::session_id(id)?)),
@@ -310,7 +322,8 @@ pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm,
     }
 }
 
-/// The request id of body or header; two different ones are refused.
+/// Returns the request id from the body or the `Idempotency-Key` header. If both are present, they
+/// must be equal.
 pub(crate) fn request_id(
     body: Option<&str>,
     header: Option<&str>,
@@ -325,7 +338,8 @@ pub(crate) fn request_id(
     }
 }
 
-/// The metadata as given, without the keys that only nodes set.
+/// Validates a client's metadata. Keys that are reserved for nodes are dropped, so that a client
+/// cannot forge them.
 pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, Refusal> {
     let mut map = map.unwrap_or_default();
     map.retain(|key, _| {

@@ -1,5 +1,5 @@
-//! `POST /v1/locks/{name}?dry_run=true`: whether a request would get its lock now, and all that keeps it out. It takes
-//! nothing and waits for nothing.
+//! `POST /v1/locks/{name}?dry_run=true` reports whether an acquire would succeed now, and lists
+//! every obstacle. It neither acquires the lock nor waits for it.
 
 use std::time::Duration;
 
@@ -24,11 +24,15 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::{body, contention};
 use crate::net::http::encode;
 
-/// How often the leader is asked until this node knows the same, and the pause in between.
+/// Number of attempts to get the same view of the lock from the leader and from this node.
 const TRIES: u32 = 20;
+/// Delay between two attempts.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Answers with the JSON of what an acquire would meet.
+/// Evaluates an acquire against this node's state, and returns the JSON of a [`wire::DryRun`].
+///
+/// A real acquire stops at its first rejection. To find all obstacles, the request is evaluated a
+/// second time with an override, and freezes, builds and quotas are checked separately.
 pub(crate) async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
@@ -40,14 +44,15 @@ pub(crate) async fn acquire<R: Replicator>(
     let mut obstacles = rights(app, &lock, &command);
     let view = match seen(app, &lock).await {
         Ok(view) => view,
-        // Who may neither take nor see the lock learns nothing more.
+        // A caller that may neither acquire nor inspect the lock gets only the permission errors.
         Err(_) if !obstacles.is_empty() => {
             return Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)));
         }
         Err(refusal) => return Err(refusal),
     };
     if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
-        // A cluster that knows no holders yet refuses this read, as it would the request.
+        // If the feature level does not support named holders yet, this read fails with the same
+        // error as the real request.
         app.ask(ask::holder(holder.id.clone())).await?;
     }
     if app.service.would_grant(app.caller(), &with) != Ok(true) {
@@ -57,7 +62,7 @@ pub(crate) async fn acquire<R: Replicator>(
                 let why = app.why_past_freezes(&contention::of_view(&view), view.now);
                 obstacles.push(Obstacle::new(kind(why.cause), why.text));
             }
-            // The request is refused, also while the lock is free.
+            // This rejection would occur even if the lock were free.
             Err(rejection) => {
                 let refusal = Box::pin(app.refusal(&rejection, view.now)).await;
                 obstacles.push(refusal.as_obstacle());
@@ -79,7 +84,8 @@ pub(crate) async fn acquire<R: Replicator>(
     Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)))
 }
 
-/// The lock as the leader knows it, once this node knows the same.
+/// Returns the leader's view of a lock, once this node's state agrees with it. The dry run is
+/// evaluated locally and would otherwise be stale.
 async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, Refusal> {
     let at = |view: &LockView| {
         let holders: Vec<Token> = view.holders.iter().map(|holder| holder.token).collect();
@@ -98,6 +104,7 @@ async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, 
     )))
 }
 
+/// Returns an obstacle for each permission that the command requires and the caller lacks.
 fn rights<R: Replicator>(app: &App<R>, lock: &LockName, command: &Command) -> Vec<Obstacle> {
     let Descriptor { overrides, takes_over, .. } = Descriptor::of(command);
     let verbs = [Verb::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Verb::Force));
@@ -106,7 +113,7 @@ fn rights<R: Replicator>(app: &App<R>, lock: &LockName, command: &Command) -> Ve
     lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 
-/// The request with terms that pass all freezes and newer builds.
+/// Adds an override to the request, so that neither freezes nor newer builds block it.
 fn passing(mut with: AcquireWith) -> AcquireWith {
     with.asked.terms.passes =
         Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));

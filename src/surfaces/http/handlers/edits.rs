@@ -1,4 +1,5 @@
-//! Changes the end or the reason of a lock or a freeze in place. Its token stays, and it is never open in between.
+//! Changes the expiry or the reason of a lease or freeze in place. The fencing token stays the
+//! same, and the lock is never released in between.
 
 use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
@@ -15,10 +16,10 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::json_response;
 
-/// Tokens that a refusal names if a name has many freezes.
+/// Maximum number of tokens listed in the error for a name with multiple freezes.
 const TOKENS_SHOWN_MAX: usize = 10;
 
-/// Edits a lease. Its id is the right to do so.
+/// `PATCH /v1/leases/{id}`. Possession of the lease id authorizes the change.
 pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let lease_id = name::lease_id(request.argument())?;
     let wanted: wire::EditLeaseRequest = request.json().await?;
@@ -28,7 +29,8 @@ pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     Ok(json_response(&translate::named_lease(&grant, now)))
 }
 
-/// Edits the freeze of any client. The answer does not have its lease id.
+/// `POST /v1/freezes/edit` edits a freeze of any client. The response omits the freeze's lease id,
+/// which would authorize further changes.
 pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let wanted: wire::EditFreezeRequest = request.json().await?;
     let app = &request.app;
@@ -59,7 +61,7 @@ fn changes(for_ms: TtlMs, reason: Option<&str>) -> Result<(NewEnd, Option<Reason
     Ok((end, reason.map(Reason::new).transpose()?))
 }
 
-/// The one freeze that a request means.
+/// Selects the freeze to edit. The request must match exactly one, if necessary by its token.
 fn chosen(mut freezes: Vec<Freeze>, wanted: &wire::EditFreezeRequest) -> Result<Freeze, Refusal> {
     freezes.retain(|freeze| wanted.token.is_none_or(|token| freeze.holder.token.0 == token));
     if freezes.len() > 1 {

@@ -1,5 +1,7 @@
-//! Frequent calls: acquire, inspect, release and renew. Both readers of HTTP, the fast path and axum, make a
-//! `Frequent` of such a request, and `answer` calls its handler.
+//! Dispatches the most frequent requests: acquire, inspect, release and renew.
+//!
+//! These requests can arrive on the fast path or through axum. Both build a [`FastPathRequest`] and
+//! call [`dispatch`], so the behaviour does not depend on which parser read the request.
 
 use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
@@ -15,7 +17,7 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{body, name};
 
-/// What a frequent request asks for.
+/// The operations that the fast path supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrequentKind {
     Acquire,
@@ -26,7 +28,8 @@ pub(crate) enum FrequentKind {
 }
 
 impl FrequentKind {
-    /// What a request asks for, and the name or id in its path. The router decides likewise.
+    /// Matches a method and path, and returns the operation with the lock name or id from the path.
+    /// This must agree with the axum router; a test compares the two.
     pub(crate) fn of<'a>(method: &Method, path: &'a str) -> Option<(Self, &'a str)> {
         let named = |kind: Self| Some((kind, LOCK.argument(path)?));
         let with_id = |kind: Self| {
@@ -53,7 +56,7 @@ impl FrequentKind {
     }
 }
 
-/// What a frequent request asks for, with the name or id from its path.
+/// A fast path operation with the validated lock name or id that it applies to.
 pub(crate) enum FrequentCall {
     Acquire(LockName),
     Inspect(LockName),
@@ -74,18 +77,19 @@ impl FrequentCall {
     }
 }
 
-/// A frequent request, whichever reader of HTTP it came through.
+/// A parsed acquire, inspect, release or renew request, independent of the HTTP parser that read
+/// it.
 pub(crate) struct Frequent<'a> {
     pub(crate) call: FrequentCall,
-    /// Whether the client accepts what this node knows, without asking the leader.
+    /// Whether the client accepts a stale read from this node's state.
     pub(crate) is_stale: bool,
-    /// Whether an acquire may stand in a queue.
+    /// Whether an acquire may wait in a queue. If not, its `wait_ms` is ignored.
     pub(crate) may_wait: bool,
     pub(crate) idempotency_key: Option<&'a str>,
     pub(crate) body: &'a [u8],
 }
 
-/// Calls the handler of a frequent request.
+/// Calls the handler of the request's operation.
 pub(crate) async fn answer<R: Replicator>(
     app: &App<R>,
     request: Frequent<'_>,
@@ -99,7 +103,7 @@ pub(crate) async fn answer<R: Replicator>(
         FrequentCall::Acquire(lock) => {
             return locks::acquire(app, lock, may_wait, idempotency_key, body).await;
         }
-        // Boxed, because the others are more frequent and need not have room for it.
+        // Boxed to keep this future small for the other operations, which are more frequent.
         FrequentCall::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
         FrequentCall::Release(lease_id) => leases::release(app, lease_id).await,
         FrequentCall::Renew(lease_id) => leases::renew(app, lease_id).await,
@@ -108,8 +112,8 @@ pub(crate) async fn answer<R: Replicator>(
     json.map(JsonAnswer::ok)
 }
 
-/// Answers a frequent request that came through axum. What is wrong with its path is said before its body is
-/// read.
+/// The axum handler of the fast path operations. It also supports what the fast path does not:
+/// query parameters, dry runs and event streams. The path is validated before the body is read.
 pub(crate) async fn answer_routed<R: Replicator>(
     kind: FrequentKind,
     mut request: ApiRequest<R>,

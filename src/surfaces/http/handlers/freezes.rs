@@ -1,7 +1,8 @@
-//! Freezes a lock or all below a prefix, lists freezes and plans, and lifts the freezes of others.
+//! Creates, lists and lifts freezes. A freeze blocks new grants of one lock or of all locks under a
+//! prefix.
 //!
-//! The name stands in the body, because a proxy may cut a slash at the end of a path, and one lock would be frozen
-//! instead of a hundred.
+//! The name is sent in the body, not in the path. A proxy may strip a trailing slash from a path,
+//! and the request would then freeze the single lock `prod` instead of everything under `prod/`.
 
 use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
@@ -25,27 +26,28 @@ use crate::http::wire::name;
 use crate::http::wire::translate::{self, WithHolder};
 use crate::net::http::json_response;
 
-/// Locks that the answer to a freeze names as still held.
+/// Maximum number of held locks that the response to a new freeze lists.
 const RUNNING_SHOWN_MAX: usize = 100;
-/// Locks in one look for them, and looks. Most locks below a name may be free and remembered for their build.
+/// Page size of the scan for held locks. Multiple pages may be needed, because most locks under a
+/// prefix can be free and retained only for their build number.
 const LISTED: u32 = 1_000;
 const PAGES_MAX: usize = 10;
 
-/// The name of a lock, or a beginning of names with a slash at its end.
+/// Parses the scope of a freeze: a lock name, a prefix with a trailing slash, or `/` for all locks.
 pub(crate) fn covered(text: &str) -> Result<LockName, Refusal> {
     if text != "/" {
-        // A prefix is a name and a slash, so the name before it has to be one that locks can have.
+        // Without its trailing slash, a prefix must be a valid lock name.
         name::checked(text.strip_suffix('/').unwrap_or(text))?;
     }
     Ok(LockName::new(text)?)
 }
 
-/// How long a freeze or an edited lease lasts.
+/// Validates `for_ms`, the duration of a freeze or of an edited lease.
 pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, Refusal> {
     MaxHold::new(for_ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))
 }
 
-/// The holder of a freeze, and the owner that people see.
+/// Returns the named holder of a new freeze, if any, and the owner that is displayed for it.
 fn maker<R: Replicator>(
     app: &App<R>,
     wanted: &wire::FreezeRequest,
@@ -59,7 +61,7 @@ fn maker<R: Replicator>(
         return Ok((None, command::given_owner(app, &wanted.owner)?));
     };
     let id = holder_fields::holder_id(app.caller(), name)?;
-    // Without a TTL of its own the freeze leaves that of the holder alone, on which its locks rely.
+    // A freeze without `ttl_ms` must not change the holder's TTL, on which its locks depend.
     let ttl = holder_fields::holder_ttl(wanted.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
     let kind = LeaseKind::Kept { ttl, is_background: false };
     let owner = if wanted.owner.is_empty() { name } else { &wanted.owner };
@@ -76,6 +78,8 @@ fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refu
     Ok(except)
 }
 
+/// `POST /v1/freezes` creates a freeze, or schedules one if the request has `from` or `every`. A
+/// freeze is stored as a shared lease on a special lock name that is derived from its scope.
 pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     let mut wanted: wire::FreezeRequest = request.json().await?;
     let when = scheduled_freezes::when(&mut wanted, request.app.service.wall_ms())?;
@@ -136,7 +140,7 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     Ok(json_response(&WithHolder::new(frozen, &grant)))
 }
 
-/// What a request freezes, and what it leaves open.
+/// Validates and returns the scope of a freeze and its exceptions.
 fn names_of(wanted: &wire::FreezeRequest) -> Result<(LockName, Vec<LockName>), Refusal> {
     if wanted.except.len() > EXCEPTIONS_MAX {
         let detail = format!("`except` has at most {EXCEPTIONS_MAX} names");
@@ -150,7 +154,8 @@ fn names_of(wanted: &wire::FreezeRequest) -> Result<(LockName, Vec<LockName>), R
     Ok((covers, except))
 }
 
-/// The locks that are held below a new freeze.
+/// Lists the locks in the scope of a new freeze that are still held. The list is best effort: it is
+/// truncated at the limits above, and on an error.
 async fn running<R: Replicator>(
     app: &App<R>,
     covers: &LockName,
@@ -189,7 +194,8 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let plans = scheduled_freezes::list(&request.app, lock.as_ref(), &prefix);
     let service = &request.app.service;
     let caller = request.app.caller();
-    // An empty list would say that nothing is frozen.
+    // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
+    // nothing is frozen.
     let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
     service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
     let only = if lock.is_none() { service.part_of_freezes(caller, &prefix) } else { None };

@@ -1,17 +1,23 @@
-//! `GET /v1/hold/{name}`: a lock that lives as long as its connection.
+//! `GET /v1/hold/{name}` holds a lock for as long as the connection stays open.
+//!
+//! The node acquires the lock with a TTL of `grace_ms` and renews it on the client's behalf, every
+//! third of the TTL but at least every 10 s. Renewals go through the log like any others.
 //!
 //! ```text
-//!  acquire (TTL = grace) -> queued* -> granted -> renew every grace/3 (at most 10 s) while the client listens; `wanted` if others wait
-//!                                                   | connection gone: renewals stop, free in grace
-//!                                                   | lease over: `lost`
+//!  acquire -> queued* -> granted -> renew periodically; `wanted` if other clients wait
+//!                                     ├─ disconnect: renewals stop, the lease expires
+//!                                     └─ lease expired or force-released: `lost`
 //! ```
 //!
-//! The client reads events, or plain lines if it asks for `text/plain`.
+//! The response is a stream of server-sent events, or of text lines if the client requests
+//! `text/plain`.
 //!
-//! Renewals go through the log. A reconnect with the same request id, at any node, finds the lease and
-//! continues it. After `lost` and after a final `refused` the node refuses a reconnect: browsers reconnect by
-//! themselves, and would take the lock again without being asked. A client may learn of a loss after another
-//! client was granted the lock, so the resource has to check the token (P10).
+//! A client that reconnects to any node with the same request id resumes its lease. After `lost` or
+//! a final `refused`, the node responds to a reconnect with 204. Browsers reconnect automatically
+//! and would otherwise acquire the lock again without the user's intent.
+//!
+//! `lost` can arrive after another client was granted the lock, so the protected resource must
+//! check fencing tokens (P10).
 
 use std::time::Duration;
 
@@ -49,51 +55,54 @@ use crate::net::http::TEXT;
 const KNOWN: &[&str] =
     &["owner", "grace_ms", "wait_ms", "mode", "permits", "limit", "request_id", "as", "held"];
 const GRACE_MS: u64 = 10_000;
-/// Shortest grace. The node renews three times in it, so a shorter one would cause too much load.
+/// Minimum `grace_ms`. The node renews three times per grace period, so a shorter one would cause
+/// too much load.
 const GRACE_MS_MIN: u64 = 1_000;
 const NOTE: &str = "the node keeps the lock while this connection lives, and frees it within grace_ms \
                     after the connection is lost. You may learn of a loss after another client was \
                     granted the lock: let the resource refuse smaller tokens";
 
+/// The state of a hold stream. `Waiting` also carries the renewal interval.
 enum HoldState<R: Replicator> {
     Waiting(Wait<R, Box<Grant>>, Duration),
     Held(Hold<R>),
     Over,
 }
 
-/// What the client of a hold learns next.
+/// An event of a hold stream, before it is encoded as a server-sent event or as text lines.
 enum HoldEvent {
     Queued(Box<QueuedEvent>),
-    /// A sign of life while the request waits.
+    /// A keep-alive while the request is queued.
     Ping,
     Granted(Box<Grant>, LeaseTime),
     Refused(Refusal),
-    /// A renewal is over, with or without an answer. `news` is set if other requests wait than before.
+    /// A renewal attempt has finished, successfully or not. `news` is set if the waiters have
+    /// changed since they were last reported.
     Tick {
         is_renewed: bool,
         news: Option<Box<wire::Wanted>>,
     },
     Lost(Lost),
-    /// The node ends the stream for this reason.
+    /// The node closes the stream for the given reason.
     End(&'static str),
 }
 
-/// A lease that this node keeps alive for its client.
+/// A lease that this node renews on behalf of a connected client.
 struct Hold<R: Replicator> {
     app: App<R>,
     lease_id: LeaseId,
     lock: LockName,
-    /// Time to the next renewal.
+    /// Delay before the next renewal.
     pause: Duration,
     every: Duration,
     ended: StreamEnd,
-    /// Who waited when the client was told last.
+    /// The waiters as of the last successful renewal.
     wanted: Option<wire::Wanted>,
 }
 
 pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     if sse::is_return(request.headers()) {
-        // Stops a browser from reconnecting (HTML standard, "Server-sent events").
+        // A 204 stops a browser from reconnecting (HTML standard, "Server-sent events").
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     if !csrf::allows_side_effects(request.headers()) {
@@ -118,7 +127,7 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     }
     let acquire =
         command::one(&request.app, lock.clone(), wanted(&parameters, grace_ms)?, key).await?;
-    // Before the answer begins, so that a refusal has its status.
+    // Check the permission before the stream starts, while the status code can still report it.
     request.app.service.permit(request.app.caller(), Verb::Acquire, Scope::Name(lock.as_str()))?;
     let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
@@ -134,7 +143,7 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     Ok(response)
 }
 
-/// The body of an acquire that says the same as these parameters.
+/// Translates the query parameters to the equivalent body of an acquire.
 fn wanted(
     parameters: &Parameters,
     grace_ms: u64,
@@ -199,7 +208,8 @@ impl HoldEvent {
                 let held = Held { lease: translate::lease(&grant, now), note: NOTE.to_owned() };
                 sse::event("granted", None, &WithHolder::new(held, &grant))
             }
-            // A client may come back after a refusal that another try can mend: it then keeps its place in the queue.
+            // A server error is retryable, so it is not marked as final: a client that reconnects
+            // keeps its queue position.
             Self::Refused(refusal) if refusal.status() >= 500 => wait::refused(&refusal),
             Self::Refused(refusal) => sse::event("refused", Some(sse::LAST), refusal.problem()),
             Self::Tick { news: Some(wanted), .. } => sse::event("wanted", None, &wanted),
@@ -219,7 +229,8 @@ impl HoldEvent {
                 let (kind, detail) = refusal.words();
                 line(&["refused", kind, detail])
             }
-            // The silence lets the read timeout of the client warn it before another client can hold the lock.
+            // Write nothing after a failed renewal. The client's read timeout then fires before
+            // another client can acquire the lock.
             Self::Tick { is_renewed: false, .. } => Bytes::new(),
             Self::Tick { news: None, .. } => line(&["renewed"]),
             Self::Tick { news: Some(wanted), .. } => {
@@ -233,7 +244,7 @@ impl HoldEvent {
     }
 }
 
-/// The last event of a hold whose lease has ended.
+/// The data of the `lost` event, which closes a hold stream whose lease no longer exists.
 #[derive(Serialize)]
 struct Lost {
     lock: String,
@@ -245,7 +256,7 @@ struct Lost {
 
 impl<R: Replicator> Hold<R> {
     fn new(app: App<R>, grant: &Grant, now: LeaseTime, every: Duration) -> Self {
-        // A lease that a reconnect continues may expire soon.
+        // A lease that is resumed after a reconnect may be about to expire. Renew it immediately.
         let left = Duration::from_millis(translate::remaining(grant.deadline, now).unwrap_or(0));
         let pause = if left > every * 2 { every } else { Duration::ZERO };
         let ended = sse::end_of(&app);
@@ -253,7 +264,8 @@ impl<R: Replicator> Hold<R> {
         Self { app, lease_id: grant.lease_id, lock, pause, every, ended, wanted: None }
     }
 
-    /// Who waits, if another request waits first than before, or a newer build.
+    /// Returns the lock's waiters if the first waiter or the latest waiting build has changed since
+    /// the previous renewal.
     fn news(&mut self) -> Option<Box<wire::Wanted>> {
         let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
         let wanted = self.wanted.as_ref()?;
@@ -261,9 +273,12 @@ impl<R: Replicator> Hold<R> {
         (!is_sent).then(|| Box::new(wanted.clone()))
     }
 
-    /// Renews the lease once, after the pause, and returns whether the leader acknowledged that. If the lease or the stream
-    /// has ended, returns the last event. A renewal without an answer is no loss: the next one follows, and the lease clock
-    /// stands still without a leader.
+    /// Waits for the renewal delay, renews the lease, and returns whether the leader acknowledged
+    /// the renewal. Returns the final event as an error if the lease is gone or the stream must
+    /// close.
+    ///
+    /// A renewal without a response does not mean that the lock is lost. The next renewal follows,
+    /// and the lease clock does not advance while there is no leader.
     async fn renew(&mut self) -> Result<bool, HoldEvent> {
         let pause = std::mem::replace(&mut self.pause, self.every);
         let Self { app, lease_id, lock, every, ended, .. } = self;

@@ -1,7 +1,8 @@
-//! The fields of a request that name its holder or take a lock over, as parts of a command.
+//! Validates the request fields for named holders (`as`, `inside`, `held`, `background`) and for
+//! take-overs (`take_over`, `now`).
 //!
-//! The identity of a holder comes from the credential, never from the request. Its name is also written into the metadata of
-//! each lease, where people read it.
+//! The identity of a named holder comes from the caller's credential, never from the request. The
+//! holder name is also copied into the metadata of each lease, so that users can see it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs};
 use oarlock_core::history::PastGrant;
@@ -13,7 +14,8 @@ use oarlock_service::caller::Caller;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::translate::{self, IDENTITY_KEY};
 
-/// The fields of a request that say how long its lease lives, and whose it is.
+/// The request fields for a lease's owner and lifetime, whose meaning depends on whether the
+/// request specifies a named holder.
 pub(crate) struct LeaseFields<'a> {
     pub(crate) owner: &'a mut Option<String>,
     pub(crate) ttl_ms: &'a mut TtlMs,
@@ -21,14 +23,17 @@ pub(crate) struct LeaseFields<'a> {
     pub(crate) wait_ms: Option<u64>,
 }
 
-/// The holder that the caller is under this name.
+/// Returns the id of the caller's named holder with this name.
 pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, Refusal> {
     let name = HolderName::new(name).map_err(|why| Refusal::bad_request(format!("`as`: {why}")))?;
     Ok(caller.holder(name))
 }
 
-/// The holder that a request names. Leaves the fields as those of an ordinary request for the new lease: with an owner, and
-/// without the TTL if that belongs to the holder.
+/// Parses the named holder of a request, if it has one.
+///
+/// `fields` is rewritten so that the rest of the request can be parsed like an ordinary acquire.
+/// The owner defaults to the holder name. For a persistent lease, `ttl_ms` applies to the holder,
+/// so the lease itself gets no TTL.
 pub(crate) fn holder(
     caller: &Caller,
     terms: &wire::Terms,
@@ -85,7 +90,7 @@ pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, Refusal> {
     })
 }
 
-/// The take-over that a request for this many locks asks for.
+/// Parses the take-over of a request for `lock_count` locks, if it has one.
 pub(crate) fn take_over(
     terms: &wire::Terms,
     lock_count: usize,
@@ -108,7 +113,7 @@ pub(crate) fn take_over(
     Ok(Some(TakeOver { reason, is_now }))
 }
 
-/// The metadata of a client with those that nodes add for a holder.
+/// Adds the holder name, the identity mark and the background flag to a client's metadata.
 pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata, Refusal> {
     let mut map = wire::Metadata::from(metadata);
     map.insert(HOLDER_KEY.to_owned(), holder.id.name.to_string());
@@ -121,7 +126,8 @@ pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata
     })
 }
 
-/// Whether a grant in the history was that of this holder, and not of another identity that used the same name.
+/// Whether a past grant belonged to this holder, and not to another identity with the same holder
+/// name.
 pub(crate) fn was_of(grant: &PastGrant, holder: &HolderId) -> bool {
     let text = |key| translate::text_of(&grant.metadata, key);
     text(HOLDER_KEY).as_deref() == Some(holder.name.as_str())

@@ -1,6 +1,7 @@
-//! Renews, inspects and releases holders with a name. The name and the identity of the caller are the right to do so.
+//! Renews, inspects and releases named holders. A holder is identified by its name together with
+//! the caller's identity, so these requests need no lease id.
 //!
-//! The name stands in the body or the query, because it is any text of a user.
+//! The name is sent in the body or query string, not in the path, because it is arbitrary text.
 
 use axum::response::Response;
 use oarlock_client::wire;

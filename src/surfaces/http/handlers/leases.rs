@@ -1,4 +1,4 @@
-//! Renews, releases and inspects leases. The lease id is the right to do so.
+//! Renews, releases and inspects leases. Possession of the lease id authorizes these requests.
 
 use axum::response::Response;
 use oarlock_client::wire;
@@ -15,7 +15,7 @@ use crate::http::wire::translate::{self, WithHolder};
 use crate::http::wire::{json, name};
 use crate::net::http::json_response;
 
-/// Answers with the JSON of the lease.
+/// Renews a lease and returns its JSON. If other clients wait for the lock, the JSON reports them.
 pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
@@ -28,13 +28,13 @@ pub(crate) async fn renew<R: Replicator>(
     Ok(renewed)
 }
 
-/// Who waits for a lock, for its holder.
+/// Summarizes the waiters of a lock for its holder. Returns `None` if there are none.
 pub(crate) fn wanted<R: Replicator>(app: &App<R>, name: &LockName) -> Option<wire::Wanted> {
     let (first, waiting, newest) = app.service.wanted(name)?;
     Some(wire::Wanted::new(waiting, translate::waiter(&first), newest))
 }
 
-/// Answers with the JSON of what was released.
+/// Releases a lease and returns the JSON of a [`wire::Released`].
 pub(crate) async fn release<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,

@@ -26,25 +26,26 @@ use crate::http::wire::json::JsonAnswer;
 use crate::http::wire::{contention, json, name, problems, translate};
 use crate::net::http::{json_response, encode};
 
-/// Waiters that one inspection names; the queue's length says how many there are.
+/// Maximum number of waiters that an inspection lists. `queue_length` has the total.
 const WAITERS_SHOWN_MAX: u32 = 100;
 const FENCE_NOTE: &str = "this is true only at the moment of the check and does not protect against a \
                           pause after it: let the resource refuse smaller tokens";
 
-/// Answer of `DELETE /v1/locks/{name}`.
+/// The response of `DELETE /v1/locks/{name}`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "ForceReleased"))]
 pub(crate) struct AfterForce {
     #[serde(flatten)]
     forced: wire::ForceReleased,
-    /// What stands between a new request and the lock now: whether it is free, closed, or held by the
-    /// next in line. Absent if the caller may not look at the lock.
+    /// The state of the lock after the force release: free, in lock-delay, or held by the next
+    /// waiter. Absent if the caller has no permission to inspect the lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<Why>,
 }
 
-/// Answers with the JSON of the lease, or of a place in the background.
+/// Acquires one lock. Responds with the lease, or with 202 and the queue position if the request
+/// was queued in the background.
 pub(crate) async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
@@ -67,7 +68,8 @@ pub(crate) async fn acquire<R: Replicator>(
     if let Some(place) = asked.in_background(&reply.body, &lock) {
         return Ok(JsonAnswer { status: StatusCode::ACCEPTED, json: encode(&place) });
     }
-    // This node may not have known yet.
+    // The request is a duplicate of a queued one that this node had not applied yet when it checked
+    // above.
     if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
         return Err(Refusal::stands_in_queue());
     }
@@ -75,8 +77,12 @@ pub(crate) async fn acquire<R: Replicator>(
     Ok(JsonAnswer::ok(json::lease(&grant, now)))
 }
 
-/// Whether a request keeps its place in the queue while its client moves it to another connection. Under a quota, another
-/// request could take its turn meanwhile, and the lock would be idle for the grace.
+/// Whether an acquire may wait on a multiplexed connection.
+///
+/// After a short wait, the client has to move the request to a dedicated connection. It keeps its
+/// queue position only if it has a request id and a long enough grace period. With a quota on
+/// waiting requests, another request could use up the quota during the move, and the lock would
+/// then stay idle for the grace period.
 fn may_move<R: Replicator>(
     app: &App<R>,
     request: &wire::AcquireRequest,
@@ -87,8 +93,8 @@ fn may_move<R: Replicator>(
         && !app.caller().has_waiting_quota()
 }
 
-/// Answers with the places in the queue, then the lease, as events. A request for a place in the background does not wait,
-/// and gets its JSON.
+/// Acquires one lock and streams the queue positions, then the lease, as server-sent events. A
+/// background request does not wait, so it gets an ordinary JSON response.
 pub(crate) async fn acquire_with_events<R: Replicator>(
     app: &App<R>,
     lock: LockName,
@@ -103,7 +109,7 @@ pub(crate) async fn acquire_with_events<R: Replicator>(
     wait::respond(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))
 }
 
-/// Answers with the JSON of the lock.
+/// Returns the JSON of a lock with its holders, waiters and freezes.
 pub(crate) async fn inspect<R: Replicator>(
     app: &App<R>,
     name: LockName,
@@ -137,7 +143,10 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     Ok(json_response(&wire::ListedLocks::new(page, only)))
 }
 
-/// The next page of the locks whose names begin with one of these, in order. It has locks of one part alone.
+/// Returns the next page of locks under any of the prefixes in `parts`, in name order.
+///
+/// A caller that may inspect only some prefixes needs one query for each. A page never spans two
+/// prefixes, so it can be shorter than `limit` even though more pages follow.
 async fn page_of<R: Replicator>(
     app: &App<R>,
     parts: Vec<String>,
@@ -166,11 +175,11 @@ async fn page_of<R: Replicator>(
     }
 }
 
-/// Reads the last name of an earlier page. Its hexadecimal digits are safe in any URL.
+/// Decodes a cursor. It is the last lock name of the previous page, hex-encoded to be URL-safe.
 fn name_of_cursor(cursor: &str) -> Result<String, Refusal> {
     let is_digits = cursor.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    // An empty one would mean the first page, which a client that lost its cursor must not take
-    // for the next.
+    // Reject an empty cursor. It would select the first page, which a client that lost its cursor
+    // would mistake for the next one.
     let fits = (1..=2 * limits::NAME_BYTES_MAX).contains(&cursor.len());
     let bytes = if is_digits && fits { bytes_of(cursor) } else { None };
     bytes
@@ -197,7 +206,8 @@ pub(crate) async fn force_release<R: Replicator>(
     let delay_ms = parameters.number("lock_delay_ms", limits::LOCK_DELAY_MS_MAX)?;
     let lock_delay = delay_ms.map(LockDelay::new).transpose()?;
     let reason = Reason::new(parameters.text("reason").unwrap_or(contention::UNSPECIFIED))?;
-    // Texts of users are strings here, which the log quotes: they could look like further fields.
+    // User-supplied text is logged as strings, which the log quotes. Unquoted, it could forge
+    // further fields.
     tracing::info!(
         audit = true,
         lock = lock.as_str(),
@@ -250,7 +260,8 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     Ok(json_response(&fence))
 }
 
-/// The newest token of a lock, if it is remembered and the caller may look at the lock.
+/// Returns the latest fencing token of a lock, if it is retained and the caller may inspect the
+/// lock.
 async fn newest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
     let view = app.ask(ask::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)

@@ -1,5 +1,5 @@
-//! Lists, invites and changes the members of the cluster. Replication decides what the majority allows;
-//! this file explains its refusals.
+//! Lists, invites, promotes, replaces and removes cluster members. The replication layer decides
+//! whether a change is safe for the quorum; this module turns its rejections into errors.
 
 use axum::response::Response;
 use oarlock_client::wire::{

@@ -1,5 +1,11 @@
-//! The handlers, one file for each subject, and what they share: `command` and `named` make the command of a request,
-//! `grant` its answer, `wait`, `sse` and `lines` its stream.
+//! The request handlers, one file per resource.
+//!
+//! Some modules have no route and are shared by the handlers:
+//!
+//! - `command` and `holder_fields` convert an acquire request to a command.
+//! - `acquire_result` converts its outcome to a response.
+//! - `wait`, `sse` and `plain_text` produce streaming responses.
+//! - `fast_dispatch` is the common entry point of the requests that the fast path supports.
 
 pub(super) mod backup;
 pub(super) mod command;

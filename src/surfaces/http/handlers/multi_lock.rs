@@ -1,4 +1,4 @@
-//! Acquires several locks at once, and hands a lock over.
+//! Acquires multiple locks atomically, and hands a lock over to another client.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -44,7 +44,7 @@ pub(crate) async fn acquire<R: Replicator>(
     Ok(json_response(&leases_of(&grants, now)))
 }
 
-/// A [`wire::Leases`] with the name of their holder.
+/// The JSON of [`wire::Leases`], with the holder name added to each lease.
 #[derive(Serialize)]
 struct NamedLeases {
     leases: Vec<WithHolder<wire::Lease>>,

@@ -1,4 +1,5 @@
-//! The state of a node: alive, ready, metrics, its cluster, and an index of paths as text.
+//! Endpoints about the node and its cluster: health probes, metrics, cluster status, leadership
+//! transfer and the API's own description.
 
 use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
@@ -16,7 +17,7 @@ use crate::net::http::{JSON, TEXT, json_response, typed_response};
 
 const METRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The paths, on one screen.
+/// A one-screen list of the endpoints, served at `/` to clients other than browsers.
 pub(crate) const INDEX: &str = "\
 oarlock: a lock cluster with fencing tokens
 
@@ -54,22 +55,24 @@ POST   /v1/backup                 the whole state, as a file; GET tells how far 
 GET    /livez /readyz /metrics /openapi.json
 ";
 
-/// A test compares it with the code, and writes it again on request.
+/// The generated `OpenAPI` document. A test checks it against the code, and regenerates it if
+/// `OARLOCK_WRITE_OPENAPI` is set.
 const DESCRIPTION: &str = include_str!("../openapi.json");
 
-/// Answer of `GET /v1/cluster`.
+/// The response of `GET /v1/cluster`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "Cluster"))]
 pub(crate) struct SeenCluster {
     #[serde(flatten)]
     cluster: Cluster,
-    /// The members that have not answered the leader lately. Only the leader tells it.
+    /// The members that have not responded to the leader recently. Only the leader reports this
+    /// field.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<Vec<u64>>,
 }
 
-/// The API in the form of `OpenAPI` 3.1.
+/// Serves the `OpenAPI` 3.1 document.
 pub(crate) fn openapi() -> impl IntoResponse + Clone {
     ([(CONTENT_TYPE, JSON)], DESCRIPTION)
 }
@@ -82,7 +85,8 @@ pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
     let accepted = request.headers().get(ACCEPT).and_then(|it| it.to_str().ok());
     let is_scraped = accepted.is_some_and(|it| it.contains("application/openmetrics-text"));
     match request.app.service.readiness() {
-        // A page without metrics: Prometheus then knows that the node is ready, even if its token is refused.
+        // Respond to a scrape with an empty metrics document. Prometheus can then track readiness
+        // even if its access token is rejected at `/metrics`.
         Ok(()) if is_scraped => Ok(typed_response(StatusCode::OK, METRICS_TEXT, "# EOF\n")),
         Ok(()) => Ok(typed_response(StatusCode::OK, TEXT, "ready\n")),
         Err(why) => Err(problems::NOT_READY.refuse(why)),
@@ -138,7 +142,8 @@ pub(crate) async fn transfer_leader<R: Replicator>(
         Transfer::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {
             Ok(json_response(&Leader { leader_id }))
         }
-        // The leader asked another node to take over. By now the cluster may have a new leader, or none.
+        // The leader has started the transfer, so the outcome is unknown: the cluster may have a
+        // new leader by now, or none.
         Transfer::To(leader_id) => Err(problem.refuse(format!(
             "the node did not take over in time, and node {leader_id} was elected; check that the node \
              runs and has caught up"

@@ -1,4 +1,5 @@
-//! Counts locks and waiters, and lists the locks that need attention first. The called node answers from its own state.
+//! `GET /v1/overview` counts locks and waiters, and lists the most urgent locks first. It is a
+//! stale read, served from this node's state.
 
 use axum::response::Response;
 use oarlock_client::wire;
@@ -12,9 +13,9 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::translate;
 use crate::net::http::json_response;
 
-/// Locks before a page. The node keeps their names while it searches.
+/// Maximum `skip`. The node keeps the names of all skipped locks in memory during the scan.
 pub(crate) const SKIP_MAX: u64 = 100_000;
-/// Words of a search. The node looks for each in the texts of every client.
+/// Maximum number of search words. Each is matched against the strings of every holder and waiter.
 const WORDS_MAX: usize = 8;
 
 pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {

@@ -1,4 +1,5 @@
-//! Plain lines for clients without a parser of JSON or events: a word, then perhaps a space and a text.
+//! A line-based stream format for clients without a JSON or event parser, such as shell scripts.
+//! Each line is a keyword, optionally followed by a space and text.
 
 use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
@@ -6,8 +7,8 @@ use bytes::Bytes;
 
 use super::sse;
 
-/// Whether the client asks for lines. Only its first choice counts, because some HTTP libraries list `text/plain` in every
-/// request.
+/// Whether the client requests plain text. Only the first entry of `Accept` is considered, because
+/// some HTTP libraries list `text/plain` in every request.
 pub(crate) fn wanted(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let first = accept.and_then(|accept| accept.split([',', ';']).next());
@@ -15,7 +16,8 @@ pub(crate) fn wanted(headers: &HeaderMap) -> bool {
         && !sse::wanted(headers)
 }
 
-/// One line of these parts. What a reader could take for the end of a line becomes a space, so no user can forge a line.
+/// Joins the parts into one line. Control characters and Unicode line separators are replaced by
+/// spaces, so that user-supplied text cannot inject a line.
 pub(crate) fn line(parts: &[&str]) -> Bytes {
     let ends_line = |it: char| it.is_control() || matches!(it, '\u{2028}' | '\u{2029}');
     let text = parts.join(" ").replace(ends_line, " ");

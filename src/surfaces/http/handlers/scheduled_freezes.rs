@@ -1,4 +1,4 @@
-//! Plans freezes, and removes plans.
+//! Creates, lists and removes scheduled freezes. The API calls them plans.
 
 use axum::response::Response;
 use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
@@ -16,10 +16,13 @@ use crate::http::wire::error::Refusal;
 use crate::http::wire::{problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
-/// How far ahead windows are shown.
+/// How far into the future a response lists the windows of a schedule.
 const SHOWN_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// The plan that the request asks for. A request with only `until` wants a freeze that begins now, and gets its `for_ms`.
+/// Parses the schedule of a freeze request. Returns `None` if the freeze starts immediately.
+///
+/// A request with `until` but no `from` also starts immediately. Its `until` is converted to
+/// `for_ms` in place.
 pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Option<When>, Refusal> {
     let refused = |why: &str| Err(Refusal::bad_request(why));
     let parsed = wanted.until.as_deref().map(|text| moment_ms("until", text));
@@ -68,7 +71,7 @@ pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Opti
     Ok(None)
 }
 
-/// Plans a freeze.
+/// Stores a scheduled freeze and returns it with its current state.
 pub(crate) async fn make<R: Replicator>(app: &App<R>, wanted: Plan) -> Result<wire::Plan, Refusal> {
     let plan = app.service.plan_freeze(&app.request, wanted).await??;
     let now_ms = app.service.wall_ms();
@@ -88,7 +91,8 @@ pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     Ok(json_response(&wire::PlanRemoved { plan, removed: true }))
 }
 
-/// The plans that concern a lock, or names with a prefix.
+/// Lists the scheduled freezes that cover `lock` or, without a lock, whose scope starts with
+/// `prefix`.
 pub(crate) fn list<R: Replicator>(
     app: &App<R>,
     lock: Option<&LockName>,

@@ -1,7 +1,7 @@
-//! Server-sent events: frames, and the response that carries them.
+//! Encodes server-sent events and builds the streaming response that carries them.
 //!
-//! The connection pulls the frames: the code that makes them runs only while the client takes them, and is
-//! dropped with the connection. Nothing here buffers.
+//! Streams are pull-based and have no buffer. The code that produces events runs only when the
+//! connection can send more, and is dropped when the connection closes.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -23,64 +23,69 @@ use crate::http::app::App;
 use crate::net::http::{encode, typed_response};
 
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
-/// Time between two comments in a stream without events. They find dead peers, and keep proxies from
-/// closing the stream.
+/// Interval of keep-alive comments in an idle stream. They detect dead clients and prevent proxies
+/// from closing the connection.
 pub(crate) const PING_EVERY: Duration = Duration::from_secs(10);
 
-/// The id of an event after which a client must not come back; see [`is_return`]. Other events of such a stream have
-/// none.
+/// The event id that marks an event as final: the client must not reconnect after it. No other
+/// event of such a stream has an id. See [`is_reconnect_after_final`].
 pub(crate) const LAST: &str = "last";
 
-/// Returns when a stream has to end, with the reason. A stream keeps one such future, which counts failed
-/// checks.
+/// Resolves to a reason when the node must close a stream. A stream must keep the same future for
+/// its whole life, because the future counts failed checks.
 pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
-/// The end of a stream of that caller.
+/// Creates the [`StreamEnd`] for a stream of this caller.
 pub(crate) fn end_of<R: Replicator>(app: &App<R>) -> StreamEnd {
     let service = Arc::clone(&app.service);
     let caller = app.caller().clone();
     Box::pin(async move { service.streams_end(&caller).await })
 }
 
-/// A comment that keeps the stream open.
+/// Encodes a keep-alive comment.
 pub(crate) fn ping() -> Bytes {
     Bytes::from_static(b": ping\n\n")
 }
 
-/// A comment whose id says that the stream is complete up to `next`: a client that reconnects resumes there.
+/// Encodes a keep-alive comment whose id marks the stream as complete before revision `next`. A
+/// client that reconnects resumes at `next`.
 pub(crate) fn complete_to(next: u64) -> Bytes {
     format!("id: {}\n: ping\n\n", next.saturating_sub(1)).into()
 }
 
-/// One event; JSON has no line breaks, so that one `data:` line holds it.
+/// Encodes one event. Compact JSON has no line breaks, so one `data:` line is enough.
 pub(crate) fn event<T: Serialize>(kind: &str, id: Option<&str>, data: &T) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let head = format!("{id}event: {kind}\ndata: ");
     [head.as_bytes(), &encode(data), b"\n\n"].concat().into()
 }
 
-/// Whether a client comes back after the last event of its stream. The `EventSource` of browsers reconnects
-/// by itself whenever a stream ends, and then sends the id of the last event that had one.
+/// Whether a client is reconnecting after an event with the id [`FINAL_EVENT_ID`].
+///
+/// A browser's `EventSource` reconnects whenever a stream closes, and sends the last event id that
+/// it received in `Last-Event-ID`.
 pub(crate) fn is_return(headers: &HeaderMap) -> bool {
     headers.get("last-event-id").is_some_and(|id| id == LAST)
 }
 
-/// Whether the client asks for events instead of one answer.
+/// Whether the client accepts an event stream.
 pub(crate) fn wanted(headers: &HeaderMap) -> bool {
     let mut accepts = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepts.any(|accept| accept.contains(EVENT_STREAM))
 }
 
-/// Marks the response of a stream, whatever its content type.
+/// A response extension that marks an event stream, regardless of its content type.
 #[derive(Clone)]
 struct Endless;
 
-/// Whether an answer goes on for as long as its client listens.
+/// Whether the response is an event stream built by [`respond`].
 pub(crate) fn is_stream<B>(response: &HttpResponse<B>) -> bool {
     response.extensions().get::<Endless>().is_some()
 }
 
-/// A response of events. `next` makes one frame after the other from the state, until `None`.
+/// Builds a streaming response. `next` produces one frame at a time from the state, until it
+/// returns `None`. `permits` holds a slot in the node's and the caller's stream limits until the
+/// stream is dropped.
 pub(crate) fn respond<S, F, N>(
     place: (OwnedSemaphorePermit, Counted),
     state: S,
@@ -100,7 +105,7 @@ where
     response.extensions_mut().insert(Endless);
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // Otherwise nginx buffers the events.
+    // Without this header, nginx buffers the events.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }

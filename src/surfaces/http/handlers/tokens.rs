@@ -1,4 +1,5 @@
-//! Creates, lists and revokes access tokens, and the rights of client certificates.
+//! Creates, lists and revokes credentials: access tokens, and the permissions of client
+//! certificates.
 
 use axum::response::Response;
 use oarlock_client::wire::{
@@ -69,7 +70,8 @@ pub(crate) async fn create<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     make(&request.app, wanted, false).await
 }
 
-/// Creates the first token, with all rights, for a user of this node's machine.
+/// `POST /v1/tokens/init` creates the first access token, which has all permissions. No credential
+/// exists yet, so the caller must prove that it is root or the node's user on the node's host.
 pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
     request.query(&[])?;
     if !is_local(request.peer(), request.headers()) {
@@ -95,8 +97,9 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
     .await
 }
 
-/// Whether the process that sent the request belongs to a user that may read the files of this node anyway.
-/// A request that a proxy passes on comes from the user of the proxy.
+/// Whether the client process runs as a user that can read the node's files anyway. This also
+/// rejects a request relayed by a local proxy that adds no headers, if the proxy runs as another
+/// user.
 async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool {
     let Some(Peer { address, local_address: Some(local_address), .. }) = peer else { return false };
     let is_own = app.is_own;

@@ -1,4 +1,4 @@
-//! Values and histories of locks.
+//! Reads and writes the value of a lock, and queries the history of grants.
 
 use axum::response::Response;
 use oarlock_client::wire;
@@ -76,7 +76,8 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     Ok(json_response(&wire::Aged { body, staleness_ms }))
 }
 
-/// The grant that had this token, or the newest ones of many locks.
+/// `GET /v1/history` looks up a grant by its fencing token. With `prefix` or `lock`, it lists
+/// recent grants instead.
 pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
     let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
@@ -98,7 +99,7 @@ pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     Ok(json_response(&wire::Aged { body, staleness_ms }))
 }
 
-/// The newest grants, from the state of this node alone.
+/// Lists the recent grants and freezes of a lock or prefix. This is always a stale read.
 async fn recent<R: Replicator>(app: &App<R>, parameters: &Parameters) -> Result<Response, Refusal> {
     let asked = match (parameters.text("lock"), parameters.text("token")) {
         (None, None) => Asked::Prefix(parameters.prefix()?.to_owned()),

@@ -1,8 +1,12 @@
-//! Waiting over server-sent events: `queued` with each change of place or freeze, then `granted` or `refused`.
+//! Streams the progress of a waiting acquire as server-sent events: `queued` whenever its queue
+//! position or the lock's freezes change, then `granted` or `refused`.
 //!
-//! The wait itself is the same call as without events. If the client closes the stream, the node drops the
-//! call, and the log learns that the connection is gone. Positions come from `service::queue_positions`, which
-//! reads each queue at most once a second: so a grant wakes only its own waiter at once.
+//! The acquire is the same service call as without events. If the client closes the stream, the
+//! call is dropped and the disconnect is recorded in the log.
+//!
+//! Positions come from the service's `queue_positions`, which reads each queue at most once per
+//! second. A grant therefore immediately wakes only the stream that received it, not all waiters of
+//! the lock.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,43 +35,44 @@ use crate::http::app::App;
 use crate::http::wire::contention;
 use crate::http::wire::error::Refusal;
 
-/// An acquire that is answered within this time gets no event with its place.
+/// An acquire that completes within this time produces no `queued` event.
 const QUIET: Duration = Duration::from_millis(50);
 
-/// The result of an acquire, with the lease clock of the answer.
+/// The result of an acquire, with the lease clock at the time of the response.
 type Answer<T> = Result<(T, LeaseTime), Refusal>;
 
-/// An acquire in progress, with its places in the queues.
+/// An acquire in progress, which also tracks its position in the queue of each requested lock.
 pub(crate) struct Wait<R: Replicator, T> {
     pub(crate) app: App<R>,
     repeat_key: Option<RepeatKey>,
     answer: Pin<Box<dyn Future<Output = Answer<T>> + Send>>,
-    /// One for each lock that it asks for.
+    /// One entry per requested lock.
     places: Vec<Queued>,
     began: bool,
 }
 
-/// A place in the queue of one lock.
+/// Tracks the position of a waiting acquire in the queue of one lock.
 struct Queued {
     name: LockName,
     lease_id: LeaseId,
     rounds: Option<watch::Receiver<Arc<QueueSnapshot>>>,
-    /// The position and the freezes in the last event.
+    /// The position and the freeze tokens that the last event reported.
     last_sent: Option<(u64, Vec<Token>)>,
 }
 
-/// The data of a `queued` event. The lease id is the right to leave the queue and to release the lock, so
-/// only the connection of the waiter itself gets it.
+/// The data of a `queued` event. The lease id authorizes leaving the queue and releasing the lock,
+/// so it is sent only on the waiter's own connection.
 #[derive(Serialize)]
 pub(crate) struct QueuedEvent {
     #[serde(flatten)]
     pub(crate) place: Place,
     lease_id: String,
-    /// Sent also when it is empty, so that a client can distinguish a node that does not send it.
+    /// Sent even if empty, so that a client can distinguish "no freezes" from an older node that
+    /// omits the field.
     freezes: Vec<Freeze>,
 }
 
-/// What a wait brings next.
+/// The next thing to send for a waiting acquire: a new position, a keep-alive or the result.
 pub(crate) enum WaitStep<T> {
     Queued(Box<QueuedEvent>),
     Ping,
@@ -98,7 +103,7 @@ impl<R: Replicator> Wait<R, Vec<Grant>> {
     }
 }
 
-/// The places where a request may wait.
+/// Creates a tracker for each lock that the command may wait for.
 fn places_of(command: &Command) -> Vec<Queued> {
     let Descriptor { lock, queueing, claims, .. } = Descriptor::of(command);
     let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
@@ -118,7 +123,7 @@ impl<R: Replicator, T> Wait<R, T> {
         Self { app: app.clone(), repeat_key, answer, places, began: false }
     }
 
-    /// Waits for the answer, a new place, or the time for a sign of life.
+    /// Waits until the acquire completes, its position changes or a keep-alive is due.
     pub(crate) async fn step(&mut self, ping_every: Duration) -> WaitStep<T> {
         if !self.began {
             self.began = true;
@@ -150,8 +155,11 @@ impl<R: Replicator, T> Wait<R, T> {
         }
     }
 
-    /// Finds the places of a repeat, which goes on under the lease ids of the first request. A follower may
-    /// learn of that request later than of the repeat.
+    /// If this acquire is a retry, switches to the lease ids of the original request, under which
+    /// it is queued.
+    ///
+    /// This runs again whenever a lease id is missing from a queue, because a follower may receive
+    /// the retry before it has applied the original request.
     fn resume(&mut self) {
         let first = self.repeat_key.as_ref().map(|key| self.app.service.waiting_of(key));
         for (name, lease_id) in first.into_iter().flatten() {
@@ -172,7 +180,7 @@ impl<R: Replicator, T> Wait<R, T> {
 }
 
 impl Queued {
-    /// The place as an event, if it or a freeze has changed since the last one.
+    /// Returns a `queued` event if the position or the freezes have changed since the last event.
     fn event<R: Replicator>(
         &mut self,
         app: &App<R>,
@@ -194,7 +202,7 @@ impl Queued {
     }
 }
 
-/// The next round of any of the locks, and which.
+/// Waits for the next snapshot of any of the queues, and returns it with the index of its tracker.
 async fn round(places: &mut [Queued]) -> (usize, Arc<QueueSnapshot>) {
     let changes = places
         .iter_mut()
@@ -215,7 +223,7 @@ async fn round(places: &mut [Queued]) -> (usize, Arc<QueueSnapshot>) {
     futures_util::future::select_all(changes).await.0
 }
 
-/// The stream of an acquire; `granted` makes the data of its last event.
+/// Builds the event stream of an acquire. `granted` produces the data of the `granted` event.
 pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     wait: Wait<R, T>,
     granted: fn(&T, LeaseTime) -> B,
@@ -235,7 +243,7 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     }))
 }
 
-/// A refusal as the last event.
+/// Encodes an error as a `refused` event.
 pub(crate) fn refused(refusal: &Refusal) -> Bytes {
     sse::event("refused", None, refusal.problem())
 }

@@ -1,8 +1,12 @@
-//! `GET /v1/watch`: the recent events of this node, as server-sent events.
+//! `GET /v1/watch` streams lock events from this node's buffer of recent events.
 //!
-//! A watcher that reads too slowly gets `gap` and continues; the node never waits for it. No event has a
-//! lease or session id, because that is the right to use the lease. The comments of a stream carry the revision up to
-//! which it is complete, so that a watcher of quiet locks can resume on a busy node.
+//! The node never waits for a watcher. One that falls behind the buffer gets a `gap` event and
+//! continues at the oldest retained revision.
+//!
+//! Events never contain a lease id or session id, because possession of the id authorizes its use.
+//!
+//! Keep-alive comments carry the revision up to which the stream is complete. Without it, a watcher
+//! of idle locks on a busy node would resume from a revision that has long been evicted.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -34,10 +38,12 @@ use crate::http::wire::{problems, translate};
 use crate::net::http::rfc3339;
 use crate::net::slow_reader::SlowReaderAllowed;
 
-/// How far behind a follower in touch with its leader may be.
+/// Time that a follower with a working connection to the leader gets to catch up with the revision
+/// that a watcher requests.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// An event with the wall clock of the leader. Programs construct a [`WatchEvent`] field by field, so it gets no new field.
+/// A [`WatchEvent`] with the leader's wall-clock time. The field cannot be added to `WatchEvent`,
+/// because that would break users of the client library who construct it with a struct literal.
 #[derive(Serialize)]
 struct TimedEvent<'a> {
     #[serde(flatten)]
@@ -45,16 +51,18 @@ struct TimedEvent<'a> {
     at: String,
 }
 
+/// The state of one watch stream.
 struct Watch<R: Replicator> {
     app: App<R>,
-    /// What the names of the watched locks begin with, one or the other.
+    /// The watched prefixes. An event is sent if it matches any of them.
     beginnings: Vec<String>,
-    /// The revision that is wanted next.
+    /// The next revision to send.
     from: u64,
     ready: VecDeque<Bytes>,
-    /// When the next comment is due.
+    /// Fires when the next keep-alive comment is due.
     ping: Pin<Box<Sleep>>,
-    /// Until when this node may still have to learn of the revision before the wanted one.
+    /// Fires after [`CATCH_UP_TIMEOUT`]. Until then, a requested revision in the future may only
+    /// mean that this node lags.
     catches_up: Pin<Box<Sleep>>,
     news: watch::Receiver<u64>,
     ended: StreamEnd,
@@ -65,7 +73,7 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, R
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
     let part = request.app.service.part(request.app.caller(), &prefix)?;
-    // Subscribed before the range is read, so that no event falls in between.
+    // Subscribe before reading the range, so that no event is missed in between.
     let news = request.app.service.recent().news();
     let (oldest, next) = request.app.service.recent().range();
     let from = match last_event_id(request.headers())? {
@@ -93,7 +101,8 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, R
     Ok(response)
 }
 
-/// The header that browsers send when they come back; it wins over the query, which they repeat.
+/// Parses `Last-Event-ID`. It takes precedence over `from_revision`, because a reconnecting browser
+/// sends the header together with its original query string.
 fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
     let Some(value) = headers.get("last-event-id") else { return Ok(None) };
     let number = value.to_str().ok().and_then(|text| text.trim().parse().ok());
@@ -111,12 +120,14 @@ impl<R: Replicator> Watch<R> {
             if self.over {
                 return None;
             }
-            // Checked here too, because a watcher that is behind always finds events and never waits.
+            // Also checked here, because a watcher that lags always finds events and never reaches
+            // `wait`.
             if let Some(why) = self.ended.as_mut().now_or_never() {
                 self.end(why);
                 continue;
             }
-            // So is the comment: events of other locks may come all the time.
+            // The same applies to the keep-alive: events of unwatched locks may arrive
+            // continuously.
             if self.ping.as_mut().now_or_never().is_some() {
                 self.ping = Box::pin(sleep(sse::PING_EVERY));
                 self.ready.push_back(sse::complete_to(self.from));
@@ -149,8 +160,8 @@ impl<R: Replicator> Watch<R> {
         }
     }
 
-    /// Whether the wanted revision is not the next one, although this node had time to catch up: the client knows it from a
-    /// cluster that is gone.
+    /// Whether the requested revision is still in the future after this node had time to catch up.
+    /// The client must then have the revision from another cluster that no longer exists.
     fn is_of_another_cluster(&self) -> bool {
         self.catches_up.is_elapsed() && self.from > self.app.service.recent().range().1
     }
@@ -176,7 +187,7 @@ impl<R: Replicator> Watch<R> {
     }
 }
 
-/// The lock that an event is about.
+/// Returns the lock that an event refers to, if any.
 fn lock_of(kind: &EventKind) -> Option<&LockName> {
     match kind {
         EventKind::Granted { grant, .. } => Some(&grant.name),
@@ -191,8 +202,8 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
     }
 }
 
-/// An event as watchers see it; `None` if it is about no lock, or about another. A freeze has the name of what it
-/// covers.
+/// Converts an event to its wire form. Returns `None` if it does not refer to a watched lock. For a
+/// freeze, `lock` is the frozen name or prefix.
 fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
     let name = lock_of(&event.kind).filter(|name| concerns_one(name, beginnings))?;
     let frozen = name.frozen();

@@ -1,4 +1,4 @@
-//! Bad input gets a clear refusal, and nothing changes.
+//! Invalid input is rejected with a clear error and changes nothing.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -6,7 +6,7 @@ use oarlock_core::query::Totals;
 
 use super::Node;
 
-/// Sends each body to one path and expects the same refusal, with nothing changed.
+/// Posts each body to `path`, and asserts that all get the same error and change nothing.
 async fn all_refused(path: &str, bodies: &[&str], status: u16, kind: &str) {
     let node = Node::new();
     for body in bodies {
@@ -19,7 +19,7 @@ async fn all_refused(path: &str, bodies: &[&str], status: u16, kind: &str) {
 }
 
 #[tokio::test]
-async fn bodies_that_are_not_as_expected() {
+async fn malformed_acquire_bodies_are_rejected() {
     let deep = format!(
         r#"{{"owner":"me","ttl_ms":1000,"metadata":{}{}}}"#,
         "[".repeat(5_000),
@@ -61,7 +61,7 @@ async fn bodies_that_are_not_as_expected() {
 }
 
 #[tokio::test]
-async fn ttls_out_of_bounds_say_why() {
+async fn invalid_ttl_error_states_the_valid_range() {
     let node = Node::new();
     for (ttl, why) in [
         ("0", "100 to 86400000"),
@@ -84,14 +84,14 @@ async fn ttls_out_of_bounds_say_why() {
 }
 
 #[tokio::test]
-async fn invalid_utf_8_in_a_body() {
+async fn invalid_utf_8_body_is_rejected() {
     let node = Node::new();
     let body = b"{\"owner\":\"\xff\",\"ttl_ms\":1000}".to_vec();
     node.send("POST", "/v1/locks/a", body).await.refused(400, "bad-request");
 }
 
 #[tokio::test]
-async fn names_that_proxies_would_rewrite_or_people_cannot_read() {
+async fn ambiguous_or_unprintable_lock_names_are_rejected() {
     let node = Node::new();
     let long = "n".repeat(513);
     let names = [
@@ -131,7 +131,7 @@ async fn names_that_proxies_would_rewrite_or_people_cannot_read() {
 }
 
 #[tokio::test]
-async fn one_name_is_one_lock_however_it_is_encoded() {
+async fn percent_encodings_of_one_name_address_the_same_lock() {
     let node = Node::new();
     node.take("/v1/locks/a%2Fb+c%20%C3%A9").await;
     let seen = node.get("/v1/locks/a/b+c%20é").await.ok();
@@ -142,7 +142,7 @@ async fn one_name_is_one_lock_however_it_is_encoded() {
 }
 
 #[tokio::test]
-async fn ids_that_are_unknown_or_malformed() {
+async fn unknown_ids_get_404_and_malformed_ids_400() {
     let node = Node::new();
     let id = "f".repeat(32);
     node.get(&format!("/v1/leases/{id}")).await.refused(404, "lease-unknown");
@@ -158,7 +158,7 @@ async fn ids_that_are_unknown_or_malformed() {
 }
 
 #[tokio::test]
-async fn queries_bodies_and_keys_that_do_not_belong() {
+async fn invalid_queries_bodies_and_idempotency_keys_are_rejected() {
     let node = Node::new();
     let (id, _) = node.take("/v1/locks/a").await;
     for path in [
@@ -200,7 +200,7 @@ async fn queries_bodies_and_keys_that_do_not_belong() {
 }
 
 #[tokio::test]
-async fn session_and_fence_bodies_that_are_not_as_expected() {
+async fn malformed_session_and_fence_bodies_are_rejected() {
     let sessions = [
         r#"{"owner":"me"}"#,
         r#"{"owner":"me","ttl_ms":null}"#,
@@ -214,7 +214,7 @@ async fn session_and_fence_bodies_that_are_not_as_expected() {
 }
 
 #[tokio::test]
-async fn unknown_paths_and_methods() {
+async fn unknown_path_gets_404_and_unknown_method_405() {
     let node = Node::new();
     for path in ["/v1/nothing", "/v1/leases", "/v1/leases/a/b", "/v2/locks/a"] {
         node.get(path).await.refused(404, "not-found");
@@ -229,7 +229,7 @@ async fn unknown_paths_and_methods() {
 }
 
 #[tokio::test]
-async fn a_body_over_the_limit_gets_a_readable_refusal() {
+async fn oversized_body_gets_413() {
     let node = Node::new();
     let padding = " ".repeat(65 * 1024);
     let body = format!(r#"{{"owner":"me","ttl_ms":1000}}{padding}"#);

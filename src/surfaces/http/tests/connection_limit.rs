@@ -1,4 +1,5 @@
-//! A node whose connections are all taken: probes are answered, everything else is refused readably.
+//! A node at its connection limit serves health probes, and rejects other requests with a readable
+//! error.
 
 use std::time::Duration;
 
@@ -24,13 +25,13 @@ async fn ask_over(running: &Running, tls: Option<&tls::Pair>, path: &str) -> (St
 }
 
 #[tokio::test]
-async fn a_full_node_answers_probes_and_refuses_everything_else() {
+async fn node_at_connection_limit_serves_only_probes() {
     let pair = tls::Pair::new();
     for tls in [None, Some(&pair)] {
         let limits = Limits { connections_max: 1, ..Limits::default() };
         let running = running_over(limits, tls.map(tls::Pair::material)).await;
         let first = running.connect().await;
-        // More than are served at once above the limit, and none of them asks for anything.
+        // Open more idle connections than the node serves concurrently above its limit.
         let mut silent = Vec::new();
         for _ in 0..100 {
             silent.push(running.connect().await);
@@ -52,7 +53,7 @@ async fn a_full_node_answers_probes_and_refuses_everything_else() {
 }
 
 #[tokio::test]
-async fn connections_above_the_cap_are_refused_readably() {
+async fn idle_connection_above_limit_gets_503() {
     let running = running_over(Limits { connections_max: 1, ..Limits::default() }, None).await;
     let _first = running.connect().await;
     let second = running.connect().await;

@@ -1,4 +1,4 @@
-//! Connections over real sockets: lengths, keep-alive, limits, clients that go away, the stop.
+//! Connection handling over real sockets: framing, keep-alive, limits, disconnects and shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,10 @@ use tokio::time::timeout;
 use super::{Node, tls};
 use crate::net::listener::{Limits, serve};
 
-/// Nothing here should take longer, also on a busy machine.
+/// An upper bound for every wait in these tests, generous enough for a loaded machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// A node that listens on a loopback port.
 pub(super) struct Running {
     pub(super) node: Node,
     pub(super) address: std::net::SocketAddr,
@@ -49,12 +50,12 @@ impl Running {
         TcpStream::connect(self.address).await.expect("a connection")
     }
 
-    /// Has the listener stop.
+    /// Starts a graceful shutdown of the listener.
     pub(super) fn stop(&mut self) {
         drop(self.stop.take());
     }
 
-    /// Waits until the listener has ended.
+    /// Waits until the listener has shut down.
     pub(super) async fn ended(self) {
         timeout(PATIENCE, self.serving).await.expect("an end in time").expect("no panic");
     }
@@ -73,7 +74,7 @@ pub(super) fn post(path: &str, body: &str) -> String {
     format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
-/// Reads one response with a body of known length.
+/// Reads one response that has a `Content-Length`. Returns the head in lower case, and the body.
 pub(super) async fn response<S: AsyncRead + Unpin>(stream: &mut S) -> (String, String) {
     let read = async {
         let mut head = Vec::new();
@@ -95,13 +96,13 @@ pub(super) async fn response<S: AsyncRead + Unpin>(stream: &mut S) -> (String, S
 pub(super) async fn closed(stream: &mut TcpStream) -> String {
     let mut rest = Vec::new();
     let end = timeout(PATIENCE, stream.read_to_end(&mut rest)).await.expect("an end in time");
-    // A reset is an end as well.
+    // A reset also counts as a close.
     drop(end);
     String::from_utf8_lossy(&rest).into_owned()
 }
 
 #[tokio::test]
-async fn one_connection_carries_many_requests() {
+async fn keep_alive_connection_serves_multiple_requests() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     for name in ["a", "b", "c"] {
@@ -113,8 +114,8 @@ async fn one_connection_carries_many_requests() {
     }
 }
 
-/// A response without its date, its length and other numbers, which depend on the time; the headers in any
-/// order.
+/// Reads a response and normalizes it for comparison: sorts the headers, and removes the date, the
+/// length and all digits of the body, which depend on timing.
 async fn told(stream: &mut TcpStream) -> (Vec<String>, String) {
     let (head, body) = response(stream).await;
     let mut lines: Vec<String> = head.lines().map(str::to_owned).collect();
@@ -125,7 +126,7 @@ async fn told(stream: &mut TcpStream) -> (Vec<String>, String) {
 }
 
 #[tokio::test]
-async fn the_lane_answers_as_hyper_does() {
+async fn fast_path_and_hyper_send_identical_responses() {
     let id = "0123456789abcdef0123456789abcdef";
     let lease = r#"{"owner":"say \"me\"","ttl_ms":30000,"metadata":{"job":"1"}}"#;
     for (method, path, body) in [
@@ -144,7 +145,7 @@ async fn the_lane_answers_as_hyper_does() {
         ("GET", "/v1/locks/a//b", ""),
     ] {
         let mut answers = Vec::new();
-        // hyper understands the second as well; the lane leaves it alone.
+        // The second value is valid too, but makes the fast path leave the request to hyper.
         for connection in ["keep-alive", "keep-alive, x-none"] {
             let running = running(Limits::default()).await;
             running.node.take("/v1/locks/held").await;
@@ -162,15 +163,15 @@ async fn the_lane_answers_as_hyper_does() {
 }
 
 #[tokio::test]
-async fn requests_sent_at_once_are_answered_in_turn_whoever_reads_them() {
+async fn pipelined_responses_stay_in_order_across_switch_to_hyper() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     let take = |name: &str| post(&format!("/v1/locks/{name}"), r#"{"owner":"me","ttl_ms":30000}"#);
     let look = |query: &str| format!("GET /v1/locks/b{query} HTTP/1.1\r\nhost: x\r\n\r\n");
-    // Nothing with a query is plain.
+    // A query string moves the connection to hyper.
     let all =
         [take("a"), take("b"), look(""), look("?consistency=linearizable"), take("c")].concat();
-    // The last one comes in two pieces.
+    // The last request arrives in two pieces.
     let (now, later) = all.split_at(all.len() - 9);
     stream.write_all(now.as_bytes()).await.expect("a write");
     for lock in ["a", "b", "b", "b"] {
@@ -183,7 +184,7 @@ async fn requests_sent_at_once_are_answered_in_turn_whoever_reads_them() {
 }
 
 #[tokio::test]
-async fn a_client_that_closes_its_connection_is_detached() {
+async fn disconnected_waiter_is_removed_from_queue() {
     let running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let mut stream = running.connect().await;
@@ -195,7 +196,7 @@ async fn a_client_that_closes_its_connection_is_detached() {
 }
 
 #[tokio::test]
-async fn a_large_body_is_drained_and_a_huge_one_closes_the_connection() {
+async fn large_body_is_drained_and_huge_body_closes_connection() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     let large = "x".repeat(500 * 1024);
@@ -216,7 +217,7 @@ async fn a_large_body_is_drained_and_a_huge_one_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn a_head_that_does_not_end_closes_the_connection() {
+async fn incomplete_request_head_times_out() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.expect("a write");
@@ -227,7 +228,7 @@ async fn a_head_that_does_not_end_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn a_stop_answers_what_waits_and_closes_the_rest() {
+async fn shutdown_responds_to_waiters_and_closes_idle_connections() {
     let mut running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let mut idle = running.connect().await;
@@ -245,7 +246,7 @@ async fn a_stop_answers_what_waits_and_closes_the_rest() {
 }
 
 #[tokio::test]
-async fn a_stream_outlives_the_idle_timeout_and_its_client_going_away_ends_it() {
+async fn stream_outlives_idle_timeout_and_stops_on_disconnect() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     stream.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("a write");
@@ -272,7 +273,7 @@ async fn a_stream_outlives_the_idle_timeout_and_its_client_going_away_ends_it() 
     timeout(PATIENCE, free).await.expect("the hold ends");
 }
 
-/// Reads until the text has come.
+/// Reads until `text` has arrived.
 async fn until(stream: &mut TcpStream, text: &str) {
     let read = async {
         let mut seen = Vec::new();
@@ -283,7 +284,7 @@ async fn until(stream: &mut TcpStream, text: &str) {
     timeout(PATIENCE, read).await.expect("the text in time");
 }
 
-/// All that comes before the connection ends.
+/// Reads until the connection closes.
 pub(super) async fn everything<S: AsyncRead + Unpin>(mut stream: S) -> String {
     let mut bytes = Vec::new();
     let reading = timeout(PATIENCE, stream.read_to_end(&mut bytes));
@@ -292,7 +293,7 @@ pub(super) async fn everything<S: AsyncRead + Unpin>(mut stream: S) -> String {
 }
 
 #[tokio::test]
-async fn a_request_with_two_lengths_is_refused_and_nothing_after_it_is_read() {
+async fn ambiguous_body_length_is_rejected_and_closes_connection() {
     let running = running(Limits::default()).await;
     let hidden = "DELETE /v1/locks/a?all=true HTTP/1.1\r\nhost: x\r\n\r\n";
     for lengths in [
@@ -314,7 +315,7 @@ async fn a_request_with_two_lengths_is_refused_and_nothing_after_it_is_read() {
 }
 
 #[tokio::test]
-async fn a_head_that_cannot_be_read_gets_a_problem() {
+async fn unparsable_request_head_gets_problem_document() {
     let running = running(Limits::default()).await;
     let good = "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
     let long = format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-long: {}\r\n\r\n", "x".repeat(99_999));
@@ -348,7 +349,7 @@ async fn a_head_that_cannot_be_read_gets_a_problem() {
 }
 
 #[tokio::test]
-async fn a_request_in_clear_text_to_a_listener_with_tls_is_refused_readably() {
+async fn plaintext_request_to_tls_listener_gets_readable_error() {
     let pair = tls::Pair::new();
     let running = running_over(Limits::default(), Some(pair.material())).await;
     let mut stream = running.connect().await;

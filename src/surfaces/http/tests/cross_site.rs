@@ -1,4 +1,4 @@
-//! Requests that pages of other sites have a browser send.
+//! Cross-site requests, which a web page of another site makes a browser send.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{Node, every_call};
 
 #[tokio::test(start_paused = true)]
-async fn no_path_answers_a_page_of_another_site() {
+async fn cross_site_requests_are_rejected_on_every_route() {
     let node = Node::new().with_mirror();
     let calls = every_call().await.into_iter().map(|(route, method)| (route.pattern, method));
     let others = [("/mirror/a", "GET"), ("/none", "POST"), ("/v1/locks/a", "OPTIONS")];
@@ -23,7 +23,7 @@ async fn no_path_answers_a_page_of_another_site() {
 }
 
 #[tokio::test]
-async fn a_page_finds_no_way_around_on_the_fast_path() {
+async fn cross_site_check_cannot_be_bypassed_via_fast_path() {
     let node = Node::new();
     for (call, headers) in [
         ("POST /v1/locks/a", "host: 127.0.0.1:7400\r\norigin: http://page.example\r\n"),

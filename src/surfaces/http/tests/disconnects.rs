@@ -1,4 +1,4 @@
-//! Clients that hang up while their requests wait for a leader.
+//! Clients that disconnect while their requests are delayed by an election or a process pause.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::connections::post;
 use super::half_closed::{TAKE, WAIT, both_ways};
 
 impl Node {
-    /// Sends a request while there is no leader.
+    /// Makes the node leaderless, then sends a request on a new connection.
     async fn without_leader(&self, request: &str) -> DuplexStream {
         self.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
         let mut client = self.connect();
@@ -27,7 +27,7 @@ impl Node {
     async fn elect(&self) {
         sleep(Duration::from_secs(1)).await;
         self.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
-        // Every task then has its turn, in paused time.
+        // Under the paused clock, this sleep lets all other tasks run until they are idle.
         sleep(Duration::from_secs(1)).await;
     }
 }
@@ -42,7 +42,7 @@ fn takes() -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_hung_up_gets_no_lock() {
+async fn client_disconnected_during_election_gets_no_lock() {
     for request in takes() {
         let node = Node::new();
         let client = node.without_leader(&request).await;
@@ -56,7 +56,7 @@ async fn a_client_that_hung_up_gets_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_closes_its_sending_side_with_its_request_gets_its_lock() {
+async fn client_half_closed_with_its_request_gets_lock_after_election() {
     for request in takes() {
         let node = Node::new();
         let mut client = node.without_leader(&request).await;
@@ -70,7 +70,7 @@ async fn a_client_that_closes_its_sending_side_with_its_request_gets_its_lock() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_released_for_a_client_that_hung_up() {
+async fn release_is_applied_despite_disconnect() {
     for way in [0, 1] {
         let node = Node::new();
         let (lease_id, _) = node.take("/v1/locks/a").await;
@@ -84,7 +84,7 @@ async fn a_lease_is_released_for_a_client_that_hung_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_pause_of_the_node_a_closed_side_costs_the_lock_and_no_other_answer() {
+async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
     let look = "GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n";
     let takes = takes().into_iter().map(|request| (request, "HTTP/1.1 503 "));
     for (request, status) in takes.chain(both_ways(look).map(|look| (look, "HTTP/1.1 200 "))) {
@@ -103,7 +103,7 @@ async fn after_a_pause_of_the_node_a_closed_side_costs_the_lock_and_no_other_ans
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_pause_of_the_node_a_cancelled_http2_request_gets_no_lock() {
+async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
     for (patience_ms, leases) in [(1, 0), (1_000, 1)] {
         let node = Node::new().with_mirror();
         let io = TokioIo::new(node.connect());
@@ -113,7 +113,7 @@ async fn after_a_pause_of_the_node_a_cancelled_http2_request_gets_no_lock() {
         assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
         sleep(Duration::from_secs(1)).await;
         let take = Request::post("http://x/v1/locks/a").body(Body::from(TAKE)).expect("a request");
-        // A client that gives up resets its stream, and keeps the connection.
+        // A client that times out resets its stream but keeps the connection open.
         let _ = timeout(Duration::from_millis(patience_ms), client.send_request(take)).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(node.service.node_state().totals.leases_held, leases, "{patience_ms} ms");

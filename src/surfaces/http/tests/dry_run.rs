@@ -1,4 +1,4 @@
-//! Dry runs, and what a holder learns of those who wait.
+//! Dry runs, and the waiter summary in renewal responses.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn kinds(found: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dry_run_names_all_that_keeps_a_request_out_and_takes_nothing() {
+async fn dry_run_lists_all_obstacles_without_acquiring() {
     let node = Node::new();
     let ask = async |body: &str| node.post("/v1/locks/prod/web?dry_run=true", body).await.ok();
     let free = json!({ "lock": "prod/web", "would_get": true, "obstacles": [] });
@@ -41,7 +41,7 @@ async fn a_dry_run_names_all_that_keeps_a_request_out_and_takes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_learns_with_its_renewals_who_waits() {
+async fn renewal_response_reports_waiters() {
     let node = Node::new();
     let lease = node.post("/v1/locks/web", CI).await.ok();
     let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a lease id"));

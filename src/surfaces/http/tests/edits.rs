@@ -1,4 +1,5 @@
-//! Locks, freezes and plans that are changed in place. The wall clock of the node begins with 2026, at midnight.
+//! In-place edits of leases, freezes and scheduled freezes. The node's wall clock starts at
+//! midnight on 1 January 2026.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ async fn frozen(node: &Node, body: Value) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_gets_another_end_and_reason_and_keeps_its_token() {
+async fn lease_edit_changes_expiry_and_reason_but_not_token() {
     let node = Node::new();
     let lease = node.post("/v1/locks/a", r#"{"owner":"anna","ttl_ms":null}"#).await.ok();
     let path = format!("/v1/leases/{}", text(&lease["lease_id"]));
@@ -30,7 +31,7 @@ async fn a_lease_gets_another_end_and_reason_and_keeps_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_freeze_of_a_holder_is_edited_and_released_by_its_name() {
+async fn named_holder_updates_and_releases_its_freeze_by_name() {
     let node = Node::new();
     let first = frozen(&node, json!({ "name": "prod/", "as": "file", "for_ms": 5000 })).await;
     let longer =
@@ -48,7 +49,7 @@ async fn a_repeated_freeze_of_a_holder_is_edited_and_released_by_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operator_edits_the_freeze_that_it_names() {
+async fn freeze_edit_requires_exactly_one_match() {
     let node = Node::new();
     let edit = r#"{"name":"/","reason":"longer"}"#;
     frozen(&node, json!({ "name": "prod/", "owner": "anna", "for_ms": 5000 })).await;
@@ -67,7 +68,7 @@ async fn an_operator_edits_the_freeze_that_it_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_named_plan_is_replaced_without_a_gap_and_a_lifted_window_stays_lifted() {
+async fn named_schedule_is_replaced_without_gap_and_stays_lifted() {
     let node = Node::new();
     let plan = |every: &str, reason: &str| json!({ "name": "prod/", "as": "file", "reason": reason, "every": every, "zone": "UTC" });
     let listed = async || node.get("/v1/freezes").await.ok();

@@ -1,4 +1,4 @@
-//! Every call of the API, as it should go.
+//! The normal behaviour of the basic endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::http::handlers::fast_dispatch::{Frequent, FrequentCall, FrequentKind,
 use crate::net::http::encode;
 
 #[tokio::test(start_paused = true)]
-async fn acquire_answers_the_lease_and_names_the_leader() {
+async fn acquire_returns_lease_and_leader_header() {
     let node = Node::new();
     let body = r#"{"owner":"ci-42","ttl_ms":30000,"metadata":{"job":"17"}}"#;
     let answer = node.post("/v1/locks/deploy/prod", body).await;
@@ -32,7 +32,7 @@ async fn acquire_answers_the_lease_and_names_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_fast_path_and_the_router_understand_each_path_alike() {
+async fn fast_path_and_router_agree_on_every_path() {
     let id = "0123456789abcdef0123456789abcdef";
     let ids = ["leases", "sessions"].map(|kind| format!("/v1/{kind}/{id}"));
     let mut paths = vec!["/v1/locks/".to_owned(), "/v1/locks/a%2F/b".into(), "/v1/locks".into()];
@@ -71,7 +71,7 @@ async fn the_fast_path_and_the_router_understand_each_path_alike() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_lock_is_refused_naming_the_holder_and_the_queue() {
+async fn acquire_of_held_lock_reports_holder_and_queue_length() {
     let node = Node::new();
     let (lease_id, token) = node.take("/v1/locks/a").await;
     let answer = node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await;
@@ -84,7 +84,7 @@ async fn a_held_lock_is_refused_naming_the_holder_and_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_is_answered_at_the_hand_over() {
+async fn waiter_is_granted_on_release() {
     let node = Arc::new(Node::new());
     let (lease_id, _) = node.take("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
@@ -103,7 +103,7 @@ async fn a_wait_is_answered_at_the_hand_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_runs_out_names_who_is_in_the_way() {
+async fn wait_timeout_reports_current_holder() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let body = r#"{"owner":"you","ttl_ms":1000,"wait_ms":2000}"#;
@@ -114,7 +114,7 @@ async fn a_wait_that_runs_out_names_who_is_in_the_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shared_holders_share_and_a_lock_without_expiry_is_asked_for_with_null() {
+async fn shared_lock_with_null_ttl_has_multiple_holders_without_expiry() {
     let node = Node::new();
     let body = r#"{"owner":"r","ttl_ms":null,"mode":"shared"}"#;
     let first = node.post("/v1/locks/a", body).await.ok();
@@ -127,7 +127,7 @@ async fn shared_holders_share_and_a_lock_without_expiry_is_asked_for_with_null()
 }
 
 #[tokio::test(start_paused = true)]
-async fn renew_release_and_look_follow_the_life_of_a_lease() {
+async fn lease_can_be_inspected_renewed_and_released() {
     let node = Node::new();
     let (id, token) = node.take("/v1/locks/a").await;
     sleep(Duration::from_secs(10)).await;
@@ -148,7 +148,7 @@ async fn renew_release_and_look_follow_the_life_of_a_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_expired_is_gone_and_says_how() {
+async fn expired_lease_gets_410_with_cause() {
     let node = Node::new();
     let (id, _) = node.take("/v1/locks/a").await;
     sleep(Duration::from_secs(31)).await;
@@ -158,7 +158,7 @@ async fn a_lease_that_expired_is_gone_and_says_how() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_under_the_same_request_id_is_the_same_lease() {
+async fn retry_with_same_request_id_returns_same_lease() {
     let node = Node::new();
     let id = "6fa459ea-ee8a-3ca4-894e-db77e160355e";
     let body = format!(r#"{{"owner":"me","ttl_ms":30000,"request_id":"{id}"}}"#);
@@ -173,7 +173,7 @@ async fn a_repeat_under_the_same_request_id_is_the_same_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listing_goes_page_by_page_through_a_prefix() {
+async fn lock_list_paginates_within_prefix() {
     let node = Node::new();
     for name in ["a/1", "a/2", "a/3", "b/1"] {
         node.take(&format!("/v1/locks/{name}")).await;
@@ -189,7 +189,7 @@ async fn listing_goes_page_by_page_through_a_prefix() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn force_release_ends_one_grant_once_and_tells_the_holder() {
+async fn force_release_is_idempotent_and_reported_to_holder() {
     let node = Node::new();
     let (id, token) = node.take("/v1/locks/a").await;
     let path = format!("/v1/locks/a?token={token}&reason=stuck&lock_delay_ms=0");
@@ -204,7 +204,7 @@ async fn force_release_ends_one_grant_once_and_tells_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_keeps_its_leases_and_ends_with_them() {
+async fn session_keeps_leases_alive_until_closed() {
     let node = Node::new();
     let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
     let id = session["session_id"].as_str().expect("an id").to_owned();
@@ -227,7 +227,7 @@ async fn a_session_keeps_its_leases_and_ends_with_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_fence_holds_exactly_while_the_token_does() {
+async fn fence_check_succeeds_only_while_token_holds_lock() {
     let node = Node::new();
     let (id, token) = node.take("/v1/locks/a").await;
     let body = format!(r#"{{"name":"a","token":{token}}}"#);
@@ -240,7 +240,7 @@ async fn the_fence_holds_exactly_while_the_token_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stale_reads_say_their_age_and_fresh_ones_do_not() {
+async fn only_stale_reads_report_staleness() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let fresh = node.get("/v1/locks/a").await.ok();
@@ -253,7 +253,7 @@ async fn stale_reads_say_their_age_and_fresh_ones_do_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_calls_are_refused_and_the_node_is_not_ready() {
+async fn node_without_leader_rejects_requests_and_is_not_ready() {
     let node = Node::new();
     node.get("/readyz").await.headers.get("oarlock-leader").expect("a leader");
     node.solo.set_leadership(Leadership::default());
@@ -266,7 +266,7 @@ async fn without_a_leader_calls_are_refused_and_the_node_is_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_answers_a_waiter_with_what_to_do() {
+async fn shutdown_instructs_waiter_to_retry() {
     let node = Arc::new(Node::new());
     node.take("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
@@ -286,7 +286,7 @@ async fn a_shutdown_answers_a_waiter_with_what_to_do() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_cluster_the_index_and_the_metrics_tell_of_the_node() {
+async fn cluster_index_and_metrics_endpoints_describe_the_node() {
     let node = Node::new();
     node.take("/v1/locks/secret-name").await;
     node.post("/v1/locks/secret-name", r#"{"owner":"you","ttl_ms":1000}"#).await;

@@ -1,5 +1,5 @@
-//! What the API says after a lock was taken away: to the operator, to the former holder, and to those
-//! who look at the closed lock or ask for it.
+//! Responses after a force release: to the operator, to the former holder, and to clients that
+//! inspect or acquire the lock during its lock-delay.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::Node;
 const DAY: &str = r#"{"owner":"runner","ttl_ms":86400000}"#;
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_lock_says_why_and_an_operator_can_open_it() {
+async fn lock_delay_is_explained_and_can_be_shortened_by_operator() {
     let node = Node::new();
     node.post("/v1/locks/a", DAY).await.ok();
     let forced = node.delete("/v1/locks/a?all=true&reason=runner+died").await.ok();
@@ -28,7 +28,7 @@ async fn a_closed_lock_says_why_and_an_operator_can_open_it() {
     assert_eq!(refused["why"]["text"], text);
     assert!(refused["detail"].as_str().expect("a text").contains(text), "{refused}");
 
-    // Without a lock-delay, and for a token that the lock did not have, it stays as it is.
+    // Nothing changes without `lock_delay_ms`, or with a token that the lock never had.
     for target in ["all=true", "token=1", "token=2&lock_delay_ms=0"] {
         let same = node.delete(&format!("/v1/locks/a?{target}")).await.ok();
         assert_eq!((&same["released"], &same["why"]["text"]), (&json!([]), &json!(text)));
@@ -46,7 +46,7 @@ async fn a_closed_lock_says_why_and_an_operator_can_open_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operator_who_names_the_lost_grant_takes_the_lock_from_no_later_holder() {
+async fn force_release_of_old_token_does_not_affect_later_holder() {
     let node = Node::new();
     let open = |token: &serde_json::Value| format!("/v1/locks/a?token={token}&lock_delay_ms=0");
     let lost = r#"{"owner":"lost","ttl_ms":500,"lock_delay_ms":8000}"#;
@@ -60,7 +60,7 @@ async fn an_operator_who_names_the_lost_grant_takes_the_lock_from_no_later_holde
     node.post("/v1/locks/a", lost).await.ok();
     sleep(Duration::from_secs(1)).await;
     let closed = node.get("/v1/locks/a").await.ok();
-    // The operator types a reason while the lock reopens.
+    // The lock-delay expires and another client acquires the lock before the operator acts.
     let next = r#"{"owner":"next","ttl_ms":60000,"wait_ms":9000}"#;
     let next = node.post("/v1/locks/a", next).await.ok();
     let late = node.delete(&open(&closed["last_token"])).await.ok();
@@ -69,7 +69,7 @@ async fn an_operator_who_names_the_lost_grant_takes_the_lock_from_no_later_holde
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_closed_for_a_shorter_time_reopens_by_then() {
+async fn shortened_lock_delay_grants_waiter_at_new_deadline() {
     let node = Node::new();
     node.post("/v1/locks/a", DAY).await.ok();
     node.delete("/v1/locks/a?all=true").await.ok();
@@ -79,7 +79,7 @@ async fn a_lock_closed_for_a_shorter_time_reopens_by_then() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_former_holder_is_told_the_reason_of_a_force_release() {
+async fn former_holder_receives_force_release_reason() {
     let node = Node::new();
     let (id, _) = node.take("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0&reason=runner+died").await.ok();
@@ -96,7 +96,7 @@ async fn the_former_holder_is_told_the_reason_of_a_force_release() {
         assert_eq!((&gone["detail"], &gone["how"]), (&json!(detail), &json!("forced")));
     }
 
-    // An operator need not give a reason.
+    // The reason is optional.
     let (id, _) = node.take("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true").await.ok();
     let gone = node.delete(&format!("/v1/leases/{id}")).await.refused(410, "lease-gone");
@@ -105,7 +105,7 @@ async fn the_former_holder_is_told_the_reason_of_a_force_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_whose_holder_expired_names_that_holder() {
+async fn lock_delay_after_expiry_reports_last_holder() {
     let node = Node::new();
     let body = r#"{"owner":"alice","ttl_ms":1000,"lock_delay_ms":90000}"#;
     node.post("/v1/locks/a", body).await.ok();

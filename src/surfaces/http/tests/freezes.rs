@@ -1,4 +1,4 @@
-//! Freezes, builds and the other terms of a request, as clients of the API see them.
+//! Freezes, build numbers and the other acquire options.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use super::Node;
 const CI: &str = r#"{"owner":"ci","ttl_ms":60000}"#;
 
 #[tokio::test(start_paused = true)]
-async fn who_meets_a_freeze_reads_who_and_why_and_until_when() {
+async fn frozen_error_reports_owner_reason_and_expiry() {
     let node = Node::new();
     node.post("/v1/locks/prod/api", r#"{"owner":"build 41","ttl_ms":60000}"#).await.ok();
     let freeze = r#"{"name":"prod/","owner":"anna","reason":"migration","for_ms":7200000}"#;
@@ -42,7 +42,7 @@ async fn who_meets_a_freeze_reads_who_and_why_and_until_when() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_gets_the_lock_when_the_freeze_ends() {
+async fn waiter_is_granted_when_freeze_expires() {
     let node = Node::new();
     let freeze = r#"{"name":"/","owner":"anna","for_ms":5000,"except":["status"]}"#;
     node.post("/v1/freezes", freeze).await.ok();
@@ -55,7 +55,7 @@ async fn a_waiter_gets_the_lock_when_the_freeze_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_build_learns_that_it_is_superseded() {
+async fn older_build_is_rejected_as_superseded() {
     let node = Node::new();
     let build = |number: u64, wait_ms: u64| {
         format!(r#"{{"owner":"ci","ttl_ms":60000,"build":{number},"wait_ms":{wait_ms}}}"#)
@@ -87,7 +87,7 @@ async fn an_older_build_learns_that_it_is_superseded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_expired_says_which_of_its_times_ran_out() {
+async fn expired_lease_error_distinguishes_ttl_from_max_hold() {
     let node = Node::new();
     for (lock, terms, reason) in [
         ("a", r#""ttl_ms":60000,"max_hold_ms":2000"#, "its max hold was over"),
@@ -105,7 +105,7 @@ async fn a_lease_that_expired_says_which_of_its_times_ran_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_in_its_minimum_hold_is_not_called_lost() {
+async fn minimum_hold_is_not_reported_as_loss() {
     let node = Node::new();
     let lease =
         node.post("/v1/locks/a", r#"{"owner":"ci","ttl_ms":60000,"min_hold_ms":30000}"#).await.ok();
@@ -118,7 +118,7 @@ async fn a_lock_in_its_minimum_hold_is_not_called_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_of_several_locks_is_enough() {
+async fn any_acquire_grants_one_free_lock() {
     let node = Node::new();
     node.post("/v1/locks/pixel", CI).await.ok();
     let any =
@@ -130,7 +130,7 @@ async fn one_of_several_locks_is_enough() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_number_of_several_locks_is_granted_in_one_step() {
+async fn any_acquire_with_count_grants_atomically() {
     let node = Node::new();
     let short = r#"{"owner":"ci","ttl_ms":1000}"#;
     node.post("/v1/locks/a", CI).await.ok();
@@ -150,7 +150,7 @@ async fn a_number_of_several_locks_is_granted_in_one_step() {
 }
 
 #[tokio::test]
-async fn terms_that_make_no_sense_are_refused_with_their_field() {
+async fn invalid_acquire_option_error_specifies_field() {
     let node = Node::new();
     let one = |field: &str| format!(r#"{{"owner":"ci","ttl_ms":60000,{field}}}"#);
     for (field, named) in [

@@ -1,4 +1,5 @@
-//! Clients that close their sending side after the request and read on, as `nc -N` and `busybox nc` do.
+//! Clients that half-close the connection after their request and keep reading, as `nc -N` and
+//! `busybox nc` do.
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -10,19 +11,19 @@ use crate::net::listener::Limits;
 pub(super) const TAKE: &str = r#"{"owner":"me","ttl_ms":30000}"#;
 pub(super) const WAIT: &str = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":0}"#;
 
-/// Sends everything, closes the sending side, and reads to the end.
+/// Sends the bytes, half-closes the connection, and reads until EOF.
 async fn ask<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, sent: &str) -> String {
     stream.write_all(sent.as_bytes()).await.expect("a write");
     stream.shutdown().await.expect("the sending side is closed");
     everything(stream).await
 }
 
-/// A request that the fast path answers, and the same one for hyper.
+/// Returns two equivalent requests: one for the fast path, and one that only hyper accepts.
 pub(super) fn both_ways(request: &str) -> [String; 2] {
     [request.to_owned(), request.replacen("host: x", "host: x\r\nconnection: x-none", 1)]
 }
 
-/// Connects and asks, in clear text or over TLS.
+/// Connects, in plaintext or over TLS, and sends a request with a half-close.
 async fn ask_over(running: &Running, tls: Option<&tls::Pair>, sent: &str) -> String {
     let stream = TcpStream::connect(running.address).await.expect("a connection");
     match tls {
@@ -32,7 +33,7 @@ async fn ask_over(running: &Running, tls: Option<&tls::Pair>, sent: &str) -> Str
 }
 
 #[tokio::test]
-async fn a_client_that_closes_its_sending_side_is_answered() {
+async fn half_closed_client_gets_response() {
     let pair = tls::Pair::new();
     for tls in [None, Some(&pair)] {
         let running = running_over(Limits::default(), tls.map(tls::Pair::material)).await;
@@ -61,7 +62,7 @@ async fn a_client_that_closes_its_sending_side_is_answered() {
 }
 
 #[tokio::test]
-async fn several_requests_before_the_end_are_all_answered() {
+async fn half_closed_client_gets_all_pipelined_responses() {
     let running = running(Limits::default()).await;
     for way in [0, 1] {
         let take =
@@ -72,7 +73,7 @@ async fn several_requests_before_the_end_are_all_answered() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_queued_ends_with_its_client() {
+async fn queued_request_is_dropped_on_half_close() {
     let pair = tls::Pair::new();
     for tls in [None, Some(&pair)] {
         let running = running_over(Limits::default(), tls.map(tls::Pair::material)).await;
@@ -93,7 +94,7 @@ async fn a_request_that_is_queued_ends_with_its_client() {
             );
             running.waiters(0).await;
         }
-        // Another request behind it does not hide the end.
+        // The EOF is detected even behind a pipelined request.
         let two = [post("/v1/locks/a", WAIT), post("/v1/locks/c", TAKE)].concat();
         for request in [two.clone(), both_ways(&two)[1].clone()] {
             assert_eq!(ask_over(&running, tls, &request).await, "");
@@ -103,7 +104,7 @@ async fn a_request_that_is_queued_ends_with_its_client() {
 }
 
 #[tokio::test]
-async fn a_request_that_ends_too_early_is_refused() {
+async fn truncated_request_is_rejected() {
     let running = running(Limits::default()).await;
     let whole = post("/v1/locks/a", TAKE);
     for sent in [&whole[..20], &whole[..whole.len() - 5]] {
@@ -116,11 +117,11 @@ async fn a_request_that_ends_too_early_is_refused() {
 }
 
 #[tokio::test]
-async fn watches_and_holds_end_with_their_client() {
+async fn watch_and_hold_stop_on_half_close() {
     let running = running(Limits::default()).await;
     let hold = "/v1/hold/b?owner=me&grace_ms=1000&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111";
     for path in ["/v1/watch", hold] {
-        // The answer ends, and so does this call.
+        // This returns only if the node closes the stream.
         ask_over(&running, None, &format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n")).await;
     }
     let free = async {

@@ -1,11 +1,12 @@
-//! A holder belongs to the name of a credential: others never reach it, and each call keeps to the rights of its caller.
+//! Access control for named holders. A holder belongs to a credential name, so other identities
+//! cannot reach it, and each request is limited by its caller's permissions.
 
 use serde_json::{Value, json};
 
 use super::Node;
 use super::holders::text;
 
-/// A node that requires tokens, with its administrator.
+/// A node that requires access tokens, and its administrator's token.
 struct Guarded {
     node: Node,
     admin: String,
@@ -36,7 +37,7 @@ fn named() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_identity_with_the_same_name_is_another_holder() {
+async fn same_holder_name_under_other_identity_is_another_holder() {
     let it = Guarded::new().await;
     let ci = it.token("ci", &["acquire"]).await;
     let other = it.token("other", &["acquire"]).await;
@@ -61,7 +62,7 @@ async fn another_identity_with_the_same_name_is_another_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_narrower_token_of_the_same_name_neither_sees_nor_ends_other_locks() {
+async fn narrower_token_cannot_see_or_release_other_locks_of_holder() {
     let it = Guarded::new().await;
     let wide = it.token("ci", &["acquire"]).await;
     let narrow = it.token("ci", &["acquire:stage/"]).await;
@@ -90,7 +91,7 @@ async fn a_narrower_token_of_the_same_name_neither_sees_nor_ends_other_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_take_over_and_the_edit_of_a_freeze_need_the_right_to_force() {
+async fn take_over_and_freeze_edit_require_force_permission() {
     let it = Guarded::new().await;
     let ci = it.token("ci", &["acquire", "force:stage/"]).await;
     let operator = it.token("operator", &["force:prod/"]).await;
@@ -109,7 +110,7 @@ async fn a_take_over_and_the_edit_of_a_freeze_need_the_right_to_force() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_is_replaced_only_by_the_identity_that_made_it() {
+async fn scheduled_freeze_is_replaced_only_by_its_creator() {
     let it = Guarded::new().await;
     let plan =
         json!({ "name": "prod/", "as": "file", "every": "daily 12:00 to 13:00", "zone": "UTC" });
@@ -126,7 +127,7 @@ async fn a_plan_is_replaced_only_by_the_identity_that_made_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_counts_as_a_session_of_its_identity() {
+async fn named_holder_counts_against_session_quota() {
     let it = Guarded::new().await;
     let (ci, _) = it.node.token(&it.admin, &["acquire"], json!({ "sessions": 1 })).await;
     assert_eq!(it.post(&ci, "/v1/locks/a", kept()).await.0, 200);
@@ -136,7 +137,7 @@ async fn a_holder_counts_as_a_session_of_its_identity() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_default_owner_gets_the_name_of_the_credential() {
+async fn default_owner_is_prefixed_with_credential_name() {
     assert_eq!(Node::new().get("/v1/whoami").await.ok(), json!({ "name": null }));
     let it = Guarded::new().await;
     let anna = it.token("anna", &["acquire"]).await;

@@ -1,4 +1,4 @@
-//! Holders with a name, as clients of the API see them.
+//! Named holders over HTTP.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ async fn seconds(seconds: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_jobs_of_a_pipeline_share_one_grant_by_its_name() {
+async fn requests_with_same_holder_name_share_one_grant() {
     let node = Node::new();
     let first = node.post("/v1/locks/deploy", KEPT).await.ok();
     assert_eq!([&first["as"], &first["owner"], &first["metadata"]["oarlock.as"]], ["run 17"; 3]);
@@ -56,7 +56,7 @@ async fn the_jobs_of_a_pipeline_share_one_grant_by_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_may_only_go_on_reads_how_the_lock_was_lost_and_to_whom() {
+async fn held_request_after_loss_reports_cause_and_new_holder() {
     let node = Node::new();
     let held = r#"{"as":"run 17","held":true}"#;
     assert_eq!(node.post("/v1/locks/a", held).await.refused(409, "not-held")["how"], Value::Null);
@@ -78,7 +78,7 @@ async fn a_job_that_may_only_go_on_reads_how_the_lock_was_lost_and_to_whom() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_calls_wait_for_one_place_and_one_may_hang_up() {
+async fn holder_requests_share_queue_position_despite_one_disconnect() {
     let node = Node::new();
     let lease = node.post("/v1/locks/a", r#"{"owner":"ben","ttl_ms":null}"#).await.ok();
     let first = timeout(Duration::from_secs(2), node.post("/v1/locks/a", WAITS));
@@ -102,7 +102,7 @@ async fn two_calls_wait_for_one_place_and_one_may_hang_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_reads_the_place_of_the_first_request_and_a_release_ends_its_wait() {
+async fn duplicate_holder_request_sees_position_and_release_cancels_wait() {
     let node = Node::new();
     node.post("/v1/locks/a", OTHER).await.ok();
     let (first, ()) = tokio::join!(node.post("/v1/locks/a", WAITS), async {
@@ -118,7 +118,7 @@ async fn a_repeat_reads_the_place_of_the_first_request_and_a_release_ends_its_wa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_in_the_background_needs_no_connection() {
+async fn background_wait_needs_no_connection() {
     let node = Node::new();
     node.post("/v1/locks/a", OTHER).await.ok();
     let mut watch =
@@ -149,7 +149,7 @@ async fn a_place_in_the_background_needs_no_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_take_over_waits_until_the_former_holder_can_no_longer_work() {
+async fn take_over_waits_for_former_lease_to_expire() {
     let node = Node::new();
     let former = node.post("/v1/locks/a", OTHER).await.ok();
     let renew = format!("/v1/leases/{}/renew", text(&former["lease_id"]));
@@ -171,7 +171,7 @@ async fn a_take_over_waits_until_the_former_holder_can_no_longer_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_to_a_name_makes_a_kept_lease() {
+async fn hand_over_to_named_holder_creates_persistent_lease() {
     let node = Node::new();
     let (lease, token) = node.take("/v1/locks/a").await;
     let path = format!("/v1/leases/{lease}/hand-over");
@@ -184,21 +184,21 @@ async fn a_hand_over_to_a_name_makes_a_kept_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_never_waits_for_its_own_shared_lock() {
+async fn named_holder_cannot_wait_for_its_own_shared_lock() {
     let node = Node::new();
     node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":5000,"mode":"shared"}"#).await.ok();
     node.post("/v1/locks/a", WAITS).await.refused(409, "held-in-other-mode");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_name_in_the_metadata_comes_from_the_node_alone() {
+async fn client_cannot_forge_holder_metadata() {
     let node = Node::new();
     let forged = r#"{"owner":"ben","ttl_ms":5000,"metadata":{"oarlock.as":"anna","oarlock.background":"true"}}"#;
     assert_eq!(node.post("/v1/locks/a", forged).await.ok()["metadata"], json!({}));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_cannot_be_meant_names_its_fields() {
+async fn invalid_holder_request_error_specifies_fields() {
     let node = Node::new();
     let session = "0123456789abcdef0123456789abcdef";
     for (body, words) in [

@@ -1,4 +1,5 @@
-//! Text as people, Windows and other languages write it is read, or refused with its name.
+//! Variants of input that users, Windows tools and other languages produce. Each is either
+//! accepted, or rejected with an error that identifies the problem.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -13,7 +14,7 @@ use super::Node;
 const LEASE: &str = r#"{"owner":"me","ttl_ms":30000}"#;
 
 #[tokio::test]
-async fn a_byte_order_mark_is_skipped_and_utf_16_is_named() {
+async fn byte_order_mark_is_skipped_and_utf_16_is_rejected() {
     let node = Node::new();
     node.post("/v1/locks/a", &format!("\u{feff}{LEASE}\r\n")).await.ok();
     let (id, _) = node.take("/v1/locks/b").await;
@@ -28,7 +29,7 @@ async fn a_byte_order_mark_is_skipped_and_utf_16_is_named() {
 }
 
 #[tokio::test]
-async fn a_whole_number_is_an_integer_however_it_is_written() {
+async fn integer_fields_accept_float_notation() {
     let node = Node::new();
     for (method, path, body) in [
         (
@@ -59,7 +60,7 @@ async fn a_whole_number_is_an_integer_however_it_is_written() {
 }
 
 #[tokio::test]
-async fn a_value_of_another_type_is_refused_with_its_field() {
+async fn type_error_specifies_field() {
     let node = Node::new();
     for (path, body, field) in [
         ("/v1/locks/a", r#"{"owner":"me","ttl_ms":60000.5}"#, "`ttl_ms`"),
@@ -86,7 +87,7 @@ async fn a_value_of_another_type_is_refused_with_its_field() {
 }
 
 #[tokio::test]
-async fn one_uuid_is_one_request_id_in_all_its_forms() {
+async fn all_uuid_spellings_are_one_request_id() {
     let node = Node::new();
     let id = "6fa459ea-ee8a-4ca4-894e-db77e160355e";
     let forms = [
@@ -109,7 +110,7 @@ async fn one_uuid_is_one_request_id_in_all_its_forms() {
 }
 
 #[tokio::test]
-async fn a_name_that_looks_like_another_is_refused_where_a_lock_is_taken() {
+async fn confusable_lock_name_is_rejected_on_acquire() {
     let node = Node::new();
     let hold = "owner=me&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111";
     for name in ["prod%20", "%20prod", "%EF%BB%BFprod", "prod%C2%A0", "pr%E2%80%8Bod", "cafe%CC%81"]
@@ -124,7 +125,7 @@ async fn a_name_that_looks_like_another_is_refused_where_a_lock_is_taken() {
 }
 
 #[tokio::test]
-async fn a_lock_that_exists_under_such_a_name_can_be_used_up() {
+async fn existing_lock_with_confusable_name_remains_usable() {
     let node = Node::new();
     for ends_by_force in [false, true] {
         let lease_id = node.service.mint_lease_id();

@@ -1,4 +1,4 @@
-//! What the page of metrics says after a story whose numbers are known.
+//! The values that `/metrics` reports after a fixed sequence of requests.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use oarlock_service::observer::Observer as _;
 
 use super::Node;
 
-/// The value of one series.
+/// Extracts the value of one series from a metrics document.
 fn value(page: &str, series: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {series} in\n{page}")).parse().expect("a number")
@@ -19,7 +19,7 @@ fn near(page: &str, series: &str, expected: f64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metrics_count_grants_refusals_waits_holds_and_how_leases_ended() {
+async fn metrics_count_grants_rejections_waits_holds_and_expiries() {
     let node = Node::new();
     let (first, _) = node.take("/v1/locks/a").await;
     node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await.refused(409, "lock-held");
@@ -55,9 +55,9 @@ async fn metrics_count_grants_refusals_waits_holds_and_how_leases_ended() {
     }
 }
 
-/// Only a node with certificates has this family; an alert asks for it by this name.
+/// Only a node with certificates exports this metric. An alert rule depends on its name.
 #[tokio::test(start_paused = true)]
-async fn the_end_of_a_certificate_is_shown_by_its_listener() {
+async fn certificate_expiry_metric_is_labelled_by_listener() {
     let (node, metrics) = (Node::new(), Metrics::new());
     metrics.certificate("clients", 86_400, 999_999);
     let page = metrics.render(&node.service.node_state());
@@ -65,7 +65,7 @@ async fn the_end_of_a_certificate_is_shown_by_its_listener() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replies_to_redis_clients_are_counted_by_their_code() {
+async fn redis_replies_are_counted_by_error_code() {
     let (node, metrics) = (Node::new(), Metrics::new());
     metrics.replied("LOADING", Duration::from_millis(1));
     let page = metrics.render(&node.service.node_state());

@@ -1,4 +1,4 @@
-//! Other protocols that share the listener.
+//! Other protocols that are mounted on the API's listener.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::Node;
 use crate::net::http::{HttpRequest, HttpProtocol, AuthResult, typed_response};
 use crate::net::protocol::{CloseReason, Peer, Protocol as _};
 
-/// Tells who calls.
+/// A mounted protocol that responds with the caller's name, or with the authentication error.
 struct Mirror;
 
 impl HttpProtocol for Mirror {
@@ -59,7 +59,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn another_protocol_learns_who_calls() {
+async fn mounted_protocol_receives_authenticated_caller() {
     let node = Node::new().with_mirror();
     assert_eq!(node.get("/mirror").await.text, "-");
     let admin = node.close().await;
@@ -79,7 +79,7 @@ async fn another_protocol_learns_who_calls() {
 }
 
 #[tokio::test]
-async fn one_listener_speaks_both_versions_of_http() {
+async fn listener_serves_both_http1_and_http2() {
     let node = Node::new().with_mirror();
     let io = TokioIo::new(node.connect());
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;

@@ -1,4 +1,4 @@
-//! Several locks in one decision, re-acquire, hand-over and deadlocks over HTTP.
+//! Multi-lock acquires, re-acquires, hand-overs and deadlock detection over HTTP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ async fn session(node: &Node, owner: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_locks_are_granted_in_the_order_of_the_request() {
+async fn multi_lock_grants_follow_request_order() {
     let node = Node::new();
     let body = r#"{"owner":"me","ttl_ms":5000,"locks":[{"name":"b"},{"name":"a/x","mode":"shared"},
                   {"name":"c","mode":"permits","permits":2,"limit":3}]}"#;
@@ -33,7 +33,7 @@ async fn several_locks_are_granted_in_the_order_of_the_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_locks_are_refused_together_naming_who_is_in_the_way() {
+async fn multi_lock_rejection_is_atomic_and_reports_holder() {
     let node = Node::new();
     node.take("/v1/locks/b").await;
     let body = r#"{"owner":"you","ttl_ms":5000,"locks":[{"name":"a"},{"name":"b"}]}"#;
@@ -45,7 +45,7 @@ async fn several_locks_are_refused_together_naming_who_is_in_the_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_several_locks_is_answered_with_all_of_them() {
+async fn multi_lock_wait_is_granted_when_all_locks_are_free() {
     let node = Arc::new(Node::new());
     let (first, _) = node.take("/v1/locks/a").await;
     let (second, _) = node.take("/v1/locks/b").await;
@@ -66,7 +66,7 @@ async fn a_wait_for_several_locks_is_answered_with_all_of_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_several_locks_that_runs_out_names_one_that_is_held() {
+async fn multi_lock_timeout_reports_a_held_lock() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let body =
@@ -78,7 +78,7 @@ async fn a_wait_for_several_locks_that_runs_out_names_one_that_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_goes_away_leaves_all_queues_after_its_grace() {
+async fn disconnected_multi_lock_waiter_leaves_all_queues_after_grace() {
     let node = Arc::new(Node::new());
     node.take("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
@@ -95,7 +95,7 @@ async fn a_client_that_goes_away_leaves_all_queues_after_its_grace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_for_several_locks_that_make_no_sense_are_refused() {
+async fn invalid_multi_lock_requests_are_rejected() {
     let node = Node::new();
     let many: Vec<Value> = (0..65).map(|n| json!({"name": format!("l{n}")})).collect();
     for body in [
@@ -114,7 +114,7 @@ async fn requests_for_several_locks_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_may_take_its_lock_again() {
+async fn session_can_reacquire_its_lock() {
     let node = Node::new();
     let session_id = session(&node, "worker").await;
     let body = json!({"session_id": session_id}).to_string();
@@ -129,7 +129,7 @@ async fn a_session_may_take_its_lock_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_handed_over_with_a_new_token() {
+async fn hand_over_issues_new_token() {
     let node = Node::new();
     let (lease_id, token) = node.take("/v1/locks/a").await;
     let path = format!("/v1/leases/{lease_id}/hand-over");
@@ -146,7 +146,7 @@ async fn a_lock_is_handed_over_with_a_new_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadlock_is_refused_and_spelled_out() {
+async fn deadlock_error_lists_the_cycle() {
     let node = Arc::new(Node::new());
     let (ann, ben) = (session(&node, "ann").await, session(&node, "ben").await);
     let ask = |session: &str, wait_ms: u64| {

@@ -1,4 +1,4 @@
-//! A connection that many tasks of a program share.
+//! Multiplexed connections: ordering, batching, authentication and shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,13 +34,13 @@ async fn begin_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), ask: &st
     assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&head));
 }
 
-/// A request that may be repeated, and so travels to the leader with others.
+/// An acquire with a request id. It is idempotent and can therefore be batched.
 pub(super) fn take(lock: &str, number: usize) -> String {
     let id = format!("{{\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\",");
     post(&format!("/v1/locks/{lock}"), &TAKE.replacen('{', &id, 1))
 }
 
-/// Status and body of the next answers.
+/// Reads `count` responses, and returns the status and body of each.
 pub(super) async fn answers(
     stream: &mut (impl AsyncRead + Unpin),
     count: usize,
@@ -54,7 +54,7 @@ pub(super) async fn answers(
 }
 
 #[tokio::test]
-async fn requests_are_answered_in_their_order_however_many_are_sent_at_once() {
+async fn multiplexed_responses_keep_request_order() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     begin(&mut stream).await;
@@ -73,7 +73,7 @@ async fn requests_are_answered_in_their_order_however_many_are_sent_at_once() {
 }
 
 #[tokio::test]
-async fn no_request_in_the_order_waits_for_a_lock_and_the_others_are_answered() {
+async fn unnumbered_request_never_waits_for_lock() {
     let running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let mut stream = running.connect().await;
@@ -87,7 +87,7 @@ async fn no_request_in_the_order_waits_for_a_lock_and_the_others_are_answered() 
 }
 
 #[tokio::test]
-async fn a_request_that_stands_in_the_queue_is_not_waited_for_there() {
+async fn unnumbered_duplicate_of_queued_request_does_not_wait() {
     let running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let id = r#"{"request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111","#;
@@ -103,7 +103,7 @@ async fn a_request_that_stands_in_the_queue_is_not_waited_for_there() {
 }
 
 #[tokio::test]
-async fn another_kind_of_request_is_refused_and_ends_the_connection() {
+async fn unsupported_request_is_rejected_and_closes_connection() {
     let running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     begin(&mut stream).await;
@@ -117,7 +117,7 @@ async fn another_kind_of_request_is_refused_and_ends_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_hung_up_gets_none_of_the_locks() {
+async fn disconnected_multiplexed_client_gets_no_locks() {
     let node = Node::new();
     let mut client = node.connect();
     begin(&mut client).await;
@@ -133,7 +133,7 @@ async fn a_client_that_hung_up_gets_none_of_the_locks() {
 }
 
 #[tokio::test]
-async fn requests_that_arrive_together_have_their_own_outcomes() {
+async fn batched_requests_get_individual_outcomes() {
     let running = running(Limits::default()).await;
     let (lease, _) = running.node.take("/v1/locks/held").await;
     let mut stream = running.connect().await;
@@ -159,7 +159,7 @@ async fn requests_that_arrive_together_have_their_own_outcomes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_arrive_together_wait_for_a_leader() {
+async fn batched_requests_wait_for_leader() {
     let node = Node::new();
     let mut client = node.connect();
     begin(&mut client).await;
@@ -169,7 +169,7 @@ async fn requests_that_arrive_together_wait_for_a_leader() {
     node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
     let told = answers(&mut client, 2).await;
     assert_eq!((told[0].0, told[1].0), (200, 200), "{told:?}");
-    // Without one, all end with the deadline of a request.
+    // If no leader is elected, all requests fail at the request deadline.
     node.solo.set_leadership(Leadership { leader_id: None, term: 4, serving_here: false });
     client.write_all([take("c", 3), take("d", 4)].concat().as_bytes()).await.expect("a write");
     sleep(REQUEST_DEADLINE).await;
@@ -178,7 +178,7 @@ async fn requests_that_arrive_together_wait_for_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_whose_answer_was_lost_stays_in_doubt_if_its_repeat_is_not_done() {
+async fn lost_batch_response_keeps_outcome_unknown_after_failed_retry() {
     let node = Node::new();
     let together = Arc::<Together>::default();
     let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
@@ -197,7 +197,7 @@ async fn a_command_whose_answer_was_lost_stays_in_doubt_if_its_repeat_is_not_don
 }
 
 #[tokio::test]
-async fn a_node_that_stops_answers_what_it_has_read() {
+async fn shutdown_closes_multiplexed_connection_after_responding() {
     let mut running = running(Limits::default()).await;
     let mut stream = running.connect().await;
     begin(&mut stream).await;
@@ -209,7 +209,7 @@ async fn a_node_that_stops_answers_what_it_has_read() {
 }
 
 #[tokio::test]
-async fn each_request_is_made_with_the_token_of_the_first_until_that_is_revoked() {
+async fn upgrade_token_is_default_credential_until_revoked() {
     let running = running(Limits::default()).await;
     let admin = running.node.close().await;
     let (token, id) = running.node.token(&admin, &["acquire:team/"], json!({})).await;
@@ -234,7 +234,7 @@ async fn each_request_is_made_with_the_token_of_the_first_until_that_is_revoked(
 }
 
 #[tokio::test]
-async fn a_holder_waits_in_the_background_there_and_never_on_the_connection() {
+async fn named_holder_waits_only_in_background_on_unnumbered_request() {
     let running = running(Limits::default()).await;
     running.node.take("/v1/locks/a").await;
     let id = r#""request_id":"8a4f31b4-5a5c-4a3a-9d50-000000000001""#;

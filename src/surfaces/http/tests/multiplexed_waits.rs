@@ -1,4 +1,5 @@
-//! Requests that wait briefly on a shared connection, and are answered out of turn.
+//! Numbered acquires, which wait briefly on a multiplexed connection and get their responses out of
+//! order.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::connections::{post, response};
 use super::half_closed::WAIT;
 use super::multiplexed::{answers, begin, take};
 
-/// A request with a number that is ready to wait for the lock `a`.
+/// A numbered acquire of the lock `a`, with a request id and a wait of 60 s.
 fn numbered(number: usize, fields: &str) -> String {
     let id = format!("\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\"");
     with_number(
@@ -26,7 +27,7 @@ fn with_number(number: usize, body: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_with_a_number_waits_and_holds_up_no_other() {
+async fn numbered_request_waits_without_blocking_others() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let mut client = node.connect();
@@ -42,7 +43,7 @@ async fn a_request_with_a_number_waits_and_holds_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
+async fn long_wait_keeps_queue_position_on_dedicated_connection() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let mut client = node.connect();
@@ -56,7 +57,7 @@ async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
     sleep(Duration::from_secs(1)).await;
     let mut own = node.connect();
     own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    // The paused clock passes the grace.
+    // Advance the paused clock past the grace period.
     sleep(Duration::from_secs(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     assert_eq!(answers(&mut own, 1).await[0].0, 200);
@@ -64,7 +65,7 @@ async fn a_long_wait_keeps_its_place_and_goes_on_over_another_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_whose_id_is_in_the_header_waits_there_as_well() {
+async fn numbered_request_with_idempotency_key_waits() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let mut client = node.connect();
@@ -77,7 +78,7 @@ async fn a_request_whose_id_is_in_the_header_waits_there_as_well() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
+async fn numbered_request_does_not_wait_if_it_cannot_keep_its_position() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let mut client = node.connect();
@@ -99,30 +100,30 @@ async fn a_request_that_would_lose_its_place_in_a_move_does_not_wait_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_hung_up_there_gets_the_lock_only_for_its_grace() {
+async fn disconnected_numbered_waiter_holds_lock_only_for_grace_period() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     drop(queued(&node, &numbered(1, "")).await);
     sleep(Duration::from_millis(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     assert_eq!(node.service.node_state().totals.leases_held, 1);
-    // The paused clock passes the grace, but not the TTL.
+    // Advance the paused clock past the grace period, but not past the TTL.
     sleep(Duration::from_secs(6)).await;
     assert_eq!(node.service.node_state().totals.leases_held, 0);
 }
 
-/// A shared connection on which this request stands in the queue, as the only one.
+/// Opens a multiplexed connection, sends the request, and asserts that it is the only waiter.
 async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
     let mut client = node.connect();
     begin(&mut client).await;
     client.write_all(request.as_bytes()).await.expect("a write");
-    // The paused clock moves once the node is idle.
+    // The paused clock advances only once the node is idle, so the request has been applied.
     sleep(Duration::from_millis(10)).await;
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
     client
 }
 
-/// The body of the next answer, which has this status.
+/// Reads the next response, asserts its status, and returns its body.
 async fn answer(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
     let told = answers(client, 1).await;
     assert_eq!(told[0].0, status, "{told:?}");
@@ -130,7 +131,7 @@ async fn answer(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_freeze_that_begins_during_a_brief_wait_holds_the_waiter_back_until_it_is_lifted() {
+async fn freeze_during_brief_wait_blocks_waiter_until_lifted() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
@@ -145,7 +146,7 @@ async fn a_freeze_that_begins_during_a_brief_wait_holds_the_waiter_back_until_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_brief_wait_ends_with_its_session() {
+async fn brief_wait_fails_when_its_session_closes() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
@@ -159,7 +160,7 @@ async fn a_brief_wait_ends_with_its_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newer_build_ends_the_brief_wait_of_an_older_one() {
+async fn brief_wait_is_superseded_by_newer_build() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, r#""build":11,"#)).await;
@@ -171,7 +172,7 @@ async fn a_newer_build_ends_the_brief_wait_of_an_older_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_brief_wait_goes_on_under_the_next_leader() {
+async fn brief_wait_survives_leader_change() {
     let node = Node::new();
     let (lease, token) = node.take("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
@@ -185,7 +186,7 @@ async fn a_brief_wait_goes_on_under_the_next_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_brief_wait_that_ends_without_a_leader_does_not_claim_that_nothing_was_done() {
+async fn brief_wait_without_leader_reports_unknown_outcome() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
@@ -195,7 +196,7 @@ async fn a_brief_wait_that_ends_without_a_leader_does_not_claim_that_nothing_was
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_named_holder_keeps_its_one_place_when_its_brief_wait_moves() {
+async fn named_holder_keeps_queue_position_after_brief_wait() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";

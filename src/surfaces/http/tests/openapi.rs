@@ -1,7 +1,9 @@
-//! The description of the API in the form of `OpenAPI` 3.1, built from the wire types, the routes,
-//! the kinds of problems and the bounds of the core, and compared with the committed one, which is
-//! what `/openapi.json` serves. So a node carries no schema machinery, and nothing goes out of date
-//! unseen.
+//! Generates the `OpenAPI` 3.1 document and compares it with the committed file that
+//! `/openapi.json` serves.
+//!
+//! The document is built from the wire types, the table of operations, the error types and the
+//! state machine's limits. Generating it in a test keeps the schema machinery out of the binary,
+//! and the comparison fails when the file is out of date.
 
 mod operations;
 mod schemas;
@@ -109,7 +111,7 @@ fn parameters(call: &Call) -> Vec<Value> {
 fn query(call: &str, name: &str) -> Value {
     let hexadecimal = format!("^([0-9a-f]{{2}}){{1,{}}}$", limits::NAME_BYTES_MAX);
     match name {
-        // Elsewhere it is the size of a page.
+        // For all other operations, `limit` is the page size.
         "limit" if call == "hold" => query(call, "permits"),
         "consistency" => json!({ "enum": ["linearizable", "stale"], "default": "linearizable" }),
         "token" | "before" => {
@@ -139,7 +141,7 @@ fn query(call: &str, name: &str) -> Value {
     }
 }
 
-/// What a call may be refused with, over all its layers.
+/// Returns all error types of an operation: its own, and those of the layers around it.
 fn problems(call: &Call) -> BTreeSet<&'static str> {
     let mut kinds: BTreeSet<&str> = call.problems.iter().copied().collect();
     if call.sort != Sort::Here {
@@ -165,11 +167,11 @@ fn problems(call: &Call) -> BTreeSet<&'static str> {
 fn responses(call: &Call) -> Value {
     let mut responses = Map::new();
     let content = match call.answer {
-        // Browsers get the page.
+        // Browsers get the web UI.
         it if call.id == "index" => json!({ it: { "schema": {} }, "text/html": { "schema": {} } }),
         it if call.id == "hold" => json!({ it: { "schema": {} }, "text/plain": { "schema": {} } }),
         it if it.contains('/') => json!({ it: { "schema": {} } }),
-        // A request that waits may ask for events with its place in the queue.
+        // A waiting acquire can also stream its queue position as events.
         it if matches!(call.id, "acquire" | "acquire-many") => json!({
             "application/json": { "schema": answer(it) },
             "text/event-stream": { "schema": {} },
@@ -224,7 +226,7 @@ fn answer(name: &str) -> Value {
 }
 
 #[test]
-fn the_committed_description_is_the_one_of_the_code() {
+fn committed_openapi_document_is_up_to_date() {
     let mut made = serde_json::to_string_pretty(&document()).expect("it is JSON");
     made.push('\n');
     if std::env::var_os("OARLOCK_WRITE_OPENAPI").is_some() {
@@ -239,7 +241,7 @@ fn the_committed_description_is_the_one_of_the_code() {
 }
 
 #[tokio::test]
-async fn every_route_and_method_is_described_and_no_other() {
+async fn openapi_operations_match_served_routes() {
     let described: BTreeSet<(&str, String)> =
         CALLS.iter().map(|call| (call.path, call.method.to_uppercase())).collect();
     let served = every_call().await.into_iter();
@@ -248,7 +250,7 @@ async fn every_route_and_method_is_described_and_no_other() {
 }
 
 #[test]
-fn every_kind_of_problem_belongs_to_some_call() {
+fn every_error_type_belongs_to_an_operation() {
     let told: BTreeSet<&str> = CALLS.iter().flat_map(problems).collect();
     let everywhere =
         ["head-timeout", "head-too-large", "method-not-allowed", "not-found", "tls-required"];
@@ -259,7 +261,7 @@ fn every_kind_of_problem_belongs_to_some_call() {
 }
 
 #[test]
-fn request_bodies_refuse_unknown_fields() {
+fn request_schemas_forbid_unknown_fields() {
     let schemas = schemas::schemas();
     for call in CALLS {
         let (Body::Schema(name) | Body::Once(name)) = call.body else { continue };
@@ -268,7 +270,7 @@ fn request_bodies_refuse_unknown_fields() {
 }
 
 #[tokio::test]
-async fn a_node_serves_its_description() {
+async fn node_serves_openapi_document() {
     let served = Node::new().send("GET", "/openapi.json", "").await;
     assert_eq!(served.headers["content-type"], "application/json");
     assert_eq!(served.ok(), document());

@@ -1,4 +1,4 @@
-//! The overview of many locks: its numbers, its order, its search and its pages.
+//! `/v1/overview`: its counts, order, search and pagination.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn numbers(overview: &Value) -> [u64; 4] {
     ["held", "queues", "waiting", "found"].map(|it| overview[it].as_u64().expect("a number"))
 }
 
-/// Takes a lock, or a place in its queue, a second after the request before.
+/// Advances the clock by a second, then acquires a lock or queues for it in the background.
 async fn ask(node: &Node, lock: &str, name: &str, more: Value) {
     sleep(Duration::from_secs(1)).await;
     let mut body = json!({ "as": name, "ttl_ms": null, "background": true });
@@ -25,7 +25,8 @@ async fn ask(node: &Node, lock: &str, name: &str, more: Value) {
     assert!(answer.status.is_success(), "{}", answer.text);
 }
 
-/// A free lock that remembers a build, a held one, a closed one, two with a queue, and a freeze.
+/// Creates a node with a free lock that retains a build number, a held lock, a lock in lock-delay,
+/// two locks with waiters, and a freeze.
 async fn node() -> Node {
     let node = Node::new();
     let built = node.post("/v1/locks/a/free", r#"{"owner":"ci","ttl_ms":5000,"build":7}"#).await;
@@ -43,7 +44,7 @@ async fn node() -> Node {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_come_in_the_order_of_their_urgency_and_all_are_counted() {
+async fn overview_orders_locks_by_urgency_and_counts_all() {
     let node = node().await;
     let all = node.get("/v1/overview").await.ok();
     assert_eq!(names(&all), ["e/old", "d/new", "c/closed", "b/held", "a/free"]);
@@ -60,7 +61,7 @@ async fn locks_come_in_the_order_of_their_urgency_and_all_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_goes_on_counting_while_the_log_stands_still() {
+async fn waiting_time_advances_without_log_entries() {
     let node = Node::new();
     for name in ["ann", "bob"] {
         ask(&node, "stage", name, json!({})).await;
@@ -74,7 +75,7 @@ async fn a_wait_goes_on_counting_while_the_log_stands_still() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_search_looks_at_names_clients_and_reasons_in_any_case() {
+async fn overview_search_matches_names_owners_and_reasons_ignoring_case() {
     let node = node().await;
     for (find, found) in [
         ("CLOSED", &["c/closed"][..]),
@@ -94,13 +95,13 @@ async fn a_search_looks_at_names_clients_and_reasons_in_any_case() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_comes_first_among_more_locks_than_one_part_has() {
+async fn overview_orders_by_urgency_across_scan_chunks() {
     let node = Node::new();
     for number in 0..1_100 {
         node.take(&format!("/v1/locks/many/{number:04}")).await;
     }
     ask(&node, "many/1099", "ann", json!({})).await;
-    // A search has the smallest parts.
+    // A search scans in the smallest chunks.
     let overview = node.get("/v1/overview?find=many&limit=1000").await.ok();
     assert_eq!(numbers(&overview), [1_100, 1, 1, 1_100]);
     let by_name = (0..999).map(|number| format!("many/{number:04}"));
@@ -109,7 +110,7 @@ async fn a_queue_comes_first_among_more_locks_than_one_part_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_of_some_names_learns_nothing_of_the_others() {
+async fn overview_hides_locks_without_permission() {
     let node = node().await;
     let admin = node.close().await;
     let (few, _) = node.token(&admin, &["inspect:b/", "inspect:d/"], json!({})).await;

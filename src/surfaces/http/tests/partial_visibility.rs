@@ -1,4 +1,4 @@
-//! What callers learn who may see a part of the locks alone.
+//! Responses to callers whose permissions cover only some prefixes.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ async fn get(node: &Node, path: &str, token: &str) -> Value {
     answer
 }
 
-/// A node with locks and freezes of several environments, its administrator, and a caller who may see two of them.
+/// Creates a node with locks under four prefixes. Also returns the administrator's token, and a
+/// token that may inspect two of the prefixes.
 async fn node() -> (Node, String, String) {
     let node = Node::new();
     let admin = node.close().await;
@@ -32,7 +33,7 @@ async fn node() -> (Node, String, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_has_the_part_that_its_reader_may_see_and_says_so() {
+async fn lists_are_filtered_by_permission_and_report_their_scope() {
     let (node, admin, few) = node().await;
     let all = get(&node, "/v1/locks", &admin).await;
     assert_eq!((names(&all).len(), &all["only"]), (5, &Value::Null));
@@ -62,7 +63,7 @@ async fn a_list_has_the_part_that_its_reader_may_see_and_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_hears_of_its_part_and_first_of_what_that_is() {
+async fn watch_announces_its_scope_and_omits_hidden_locks() {
     let (node, admin, few) = node().await;
     let watch = node.open(&Method::GET, "/v1/watch?from_revision=1", "", Some(&few)).await;
     assert_eq!(watch.status(), 200);
@@ -81,7 +82,7 @@ async fn a_watcher_hears_of_its_part_and_first_of_what_that_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn freezes_say_which_names_they_are_about_and_name_no_hidden_lock() {
+async fn freeze_responses_report_their_scope_and_omit_hidden_names() {
     let (node, admin, few) = node().await;
     let (team, _) = node.token(&admin, &["acquire:team/"], json!({})).await;
     let quiet = get(&node, "/v1/freezes?consistency=stale", &few).await;
@@ -92,7 +93,7 @@ async fn freezes_say_which_names_they_are_about_and_name_no_hidden_lock() {
     assert_eq!(node.ask("POST", "/v1/freezes", freeze, &admin).await.0, 200);
     let weekly = json!({ "name": "/", "owner": "op", "except": ["secret/"], "every": "sat 00:00 to 24:00", "zone": "UTC" });
     assert_eq!(node.ask("POST", "/v1/freezes", weekly, &admin).await.0, 200);
-    // `team` may see what begins with `team/`, and not the lock of that beginning.
+    // The permission covers names that start with `team/`, but not the lock `team`.
     for hidden in ["lock=dev/a", "prefix=dev/", "lock=team"] {
         let path = format!("/v1/freezes?{hidden}");
         assert_eq!(node.ask("GET", &path, Value::Null, &team).await.0, 403, "{path}");
@@ -108,7 +109,7 @@ async fn freezes_say_which_names_they_are_about_and_name_no_hidden_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ended_freeze_names_the_exceptions_that_the_caller_may_see() {
+async fn freeze_history_lists_only_visible_exceptions() {
     let (node, admin, few) = node().await;
     let except = json!(["dev/a", "secret/", "stage/"]);
     let freeze = json!({ "name": "/", "owner": "op", "for_ms": null, "except": except });
@@ -126,7 +127,7 @@ async fn an_ended_freeze_names_the_exceptions_that_the_caller_may_see() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_in_its_shortest_hold_unless_its_holder_was_lost() {
+async fn inspection_flags_minimum_hold_unless_lease_expired() {
     let node = Node::new();
     let admin = node.close().await;
     for (lock, is_lost) in [("kept", false), ("lost", true)] {
@@ -145,7 +146,7 @@ async fn a_lock_is_in_its_shortest_hold_unless_its_holder_was_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_planned_freeze_ends_by_its_maker_or_by_force() {
+async fn scheduled_freeze_removal_requires_creator_or_force_permission() {
     let (node, admin, _) = node().await;
     let named = |name: &str| json!({ "name": name });
     let (maker, old) = node.token(&admin, &["acquire:prod/"], named("ci")).await;

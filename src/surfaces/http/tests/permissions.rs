@@ -1,4 +1,5 @@
-//! Who may do what, over every call of this surface; and what becomes of those who may no longer.
+//! Authentication, permissions and quotas on every route, and the effect of a revoked or expired
+//! token on requests in progress.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use crate::net::protocol::Peer;
 
 const NAME: &str = "team/jobs/x";
 
-/// The path and body of an example of a call. No lease, session or member has its ids, so a call that may be
-/// made is answered with 404 or the like.
+/// Returns the path and body of an example request. Its ids do not exist, so an authorized request
+/// gets a 404 or a similar error.
 fn example(route: Route, method: &Method) -> (String, &'static str) {
     let id = "0123456789abcdef0123456789abcdef";
     let body = match (route.pattern, method.as_str()) {
@@ -59,7 +60,7 @@ fn example(route: Route, method: &Method) -> (String, &'static str) {
     (path, body)
 }
 
-/// Whether a call is about names, which its rights must cover.
+/// Whether a route operates on lock names, which the caller's permissions must cover.
 fn is_about_names(route: Route) -> bool {
     matches!(
         route.pattern,
@@ -75,7 +76,7 @@ fn is_about_names(route: Route) -> bool {
 }
 
 impl Node {
-    /// Only the head of the answer: some answers never end.
+    /// Sends a request and returns without reading the body, which may be an endless stream.
     pub(super) async fn open(
         &self,
         method: &Method,
@@ -106,7 +107,7 @@ impl Node {
         (status, serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
-    /// As from the machine of the node, or from that address.
+    /// Requests the first token from the source address `from`, optionally with a proxy header.
     async fn init(&self, from: &str, passed_on: bool) -> (u16, Value) {
         let mut request = Request::builder().method("POST").uri("/v1/tokens/init");
         if passed_on {
@@ -127,14 +128,14 @@ impl Node {
         (status, serde_json::from_slice(&bytes).expect("JSON"))
     }
 
-    /// The token of the administrator.
+    /// Creates a node that requires authentication, and returns it with the administrator's token.
     async fn closed() -> (Self, String) {
         let node = Self::new();
         let admin = node.close().await;
         (node, admin)
     }
 
-    /// Creates the first token of this node and returns its secret.
+    /// Creates the first token, which enables authentication, and returns its secret.
     pub(super) async fn close(&self) -> String {
         let (status, first) = self.init("127.0.0.1:40000", false).await;
         assert_eq!(status, 200, "{first}");
@@ -166,7 +167,7 @@ fn scoped(verb: Verb, prefix: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_call_asks_who_calls_and_whether_it_may() {
+async fn every_route_enforces_authentication_and_permissions() {
     let (node, admin) = Node::closed().await;
     let unknown = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef";
     let (revoked, id) =
@@ -181,7 +182,7 @@ async fn every_call_asks_who_calls_and_whether_it_may() {
         };
         let what = format!("{method} {path}");
         if verbs.is_empty() {
-            // These routes show nothing about locks, or accept only callers on the node's machine.
+            // These routes reveal nothing about locks, or accept only callers on the node's host.
             let expected = if route.pattern == "/v1/tokens/init" { 403 } else { 200 };
             assert_eq!(status(None).await, expected, "{what}");
             assert_eq!(status(Some(unknown)).await, expected, "{what}");
@@ -215,18 +216,18 @@ async fn every_call_asks_who_calls_and_whether_it_may() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_token_is_made_at_the_machine_of_a_node_and_only_once() {
+async fn first_token_is_created_only_locally_and_only_once() {
     let node = Node::new();
     for (from, passed_on) in
         [("192.0.2.7:9", false), ("127.0.0.1:9", true), ("[2001:db8::1]:9", false)]
     {
         assert_eq!(node.init(from, passed_on).await.0, 403, "{from}");
     }
-    // A proxy on this machine that leaves no trace in what it passes on is known by its user.
+    // A local proxy that adds no headers is detected by the user that it runs as.
     let (status, refused) = node.init(&format!("127.0.0.1:{PORT_OF_A_PROXY}"), false).await;
     assert_eq!(status, 403);
     assert!(refused["detail"].as_str().is_some_and(|it| it.contains("a proxy")), "{refused}");
-    // An unknown caller cannot create a token with all rights either.
+    // An unauthenticated caller cannot create an admin token on the regular route either.
     let body = json!({ "name": "me", "rights": ["admin"] });
     assert_eq!(node.ask("POST", "/v1/tokens", body, "x").await.0, 403);
     assert_eq!(node.get("/v1/locks").await.status, 200, "nothing is configured yet");
@@ -244,7 +245,7 @@ async fn the_first_token_is_made_at_the_machine_of_a_node_and_only_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_for_clients_answers_no_administration_whoever_asks() {
+async fn client_listener_rejects_administration_for_every_caller() {
     let (node, admin) = Node::closed().await;
     let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
     let clients = Node { api: Api::new(app.for_clients()), ..node };
@@ -268,7 +269,7 @@ async fn a_listener_for_clients_answers_no_administration_whoever_asks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_cluster_lets_nobody_in_before_the_first_token() {
+async fn auth_required_rejects_requests_before_first_token() {
     let node = Node::with(Options { auth_required: true, ..Options::default() });
     assert_eq!(node.get("/v1/locks/a").await.refused(401, "unauthenticated")["status"], 401);
     assert_eq!(node.get("/readyz").await.status, 200, "health has no secrets");
@@ -276,7 +277,7 @@ async fn a_closed_cluster_lets_nobody_in_before_the_first_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rights_hold_for_each_inner_operation() {
+async fn permissions_are_checked_for_each_lock_name() {
     let (node, admin) = Node::closed().await;
     let rights = ["acquire:a/", "inspect:a/"];
     let (one, _) = node.token(&admin, &rights, json!({})).await;
@@ -303,7 +304,7 @@ async fn rights_hold_for_each_inner_operation() {
         let answered = node.open(&Method::GET, path, "", Some(&one)).await.status();
         assert_eq!(answered, status, "{path}");
     }
-    // Only callers that may inspect a lock learn which lock a token belongs to.
+    // A fencing token can be looked up only by callers that may inspect its lock.
     let taken = json!({ "owner": "them", "ttl_ms": 60000 });
     let (_, lease) = node.ask("POST", "/v1/locks/b/x", taken, &other).await;
     let grant = format!("/v1/history?token={}", lease["token"]);
@@ -312,7 +313,7 @@ async fn rights_hold_for_each_inner_operation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quota_of_locks_and_sessions_is_told_readably() {
+async fn lock_and_session_quota_errors_state_the_limit() {
     let (node, admin) = Node::closed().await;
     let (one, _) = node.token(&admin, &["acquire"], json!({ "locks": 1, "sessions": 1 })).await;
     let body = json!({ "owner": "me", "ttl_ms": 60000 });
@@ -332,7 +333,7 @@ async fn a_quota_of_locks_and_sessions_is_told_readably() {
     assert!(listed.iter().any(|it| it["locks"] == 1 && it["sessions"] == 1), "{all}");
 }
 
-/// Everything that comes until the stream ends.
+/// Reads a stream until it is complete.
 async fn rest(response: Response) -> String {
     assert_eq!(response.status(), 200);
     let body = tokio::time::timeout(Duration::from_mins(5), response.into_body().collect());
@@ -341,7 +342,7 @@ async fn rest(response: Response) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_and_waits_end_with_their_token() {
+async fn streams_and_waits_stop_when_token_is_revoked() {
     let (node, admin) = Node::closed().await;
     let (one, id) = node.token(&admin, &["acquire", "inspect"], json!({})).await;
     let (_, taken) =
@@ -367,7 +368,7 @@ async fn streams_and_waits_end_with_their_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_ends_with_its_token() {
+async fn backup_download_aborts_when_token_is_revoked() {
     let (node, admin) = Node::closed().await;
     let (nightly, id) = node.token(&admin, &["backup"], json!({})).await;
     let take = || node.open(&Method::POST, "/v1/backup", "", Some(&nightly));
@@ -378,7 +379,7 @@ async fn a_backup_ends_with_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_expires_by_the_lease_clock_and_its_streams_end() {
+async fn token_expires_by_lease_clock_and_closes_its_streams() {
     let (node, admin) = Node::closed().await;
     let (one, _) = node.token(&admin, &["inspect"], json!({ "ttl_ms": 60_000 })).await;
     let watch = node.open(&Method::GET, "/v1/watch", "", Some(&one)).await;
@@ -391,7 +392,7 @@ async fn a_token_expires_by_the_lease_clock_and_its_streams_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quotas_are_counted_for_each_identity_and_named() {
+async fn rate_wait_and_stream_quotas_apply_per_identity() {
     let (node, admin) = Node::closed().await;
     let limits = json!({ "requests_per_second": 5, "waiting": 1, "streams": 1 });
     let (one, _) = node.token(&admin, &["acquire", "inspect"], limits).await;

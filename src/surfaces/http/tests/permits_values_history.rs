@@ -5,7 +5,7 @@ use serde_json::json;
 use super::Node;
 
 #[tokio::test(start_paused = true)]
-async fn permits_are_shared_up_to_the_limit_that_the_cluster_keeps() {
+async fn permits_are_granted_up_to_the_stored_limit() {
     let node = Node::new();
     let ask = |permits: u64, limit: u64| {
         format!(
@@ -26,7 +26,7 @@ async fn permits_are_shared_up_to_the_limit_that_the_cluster_keeps() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_that_make_no_sense_are_refused() {
+async fn invalid_permits_are_rejected() {
     let node = Node::new();
     for body in [
         r#"{"owner":"me","ttl_ms":5000,"mode":"permits"}"#,
@@ -43,7 +43,7 @@ async fn permits_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forced_lock_says_how_long_it_stays_closed() {
+async fn force_released_lock_reports_remaining_lock_delay() {
     let node = Node::new();
     let (_, token) = node.take("/v1/locks/a").await;
     node.delete(&format!("/v1/locks/a?token={token}&reason=stuck")).await.ok();
@@ -58,7 +58,7 @@ async fn a_forced_lock_says_how_long_it_stays_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chosen_lock_delay_of_zero_opens_at_once() {
+async fn zero_lock_delay_frees_lock_immediately() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0").await.ok();
@@ -67,7 +67,7 @@ async fn a_chosen_lock_delay_of_zero_opens_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn why_tells_of_a_free_lock_and_of_a_queue() {
+async fn inspection_explains_free_and_held_lock() {
     let node = Node::new();
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["cause"], "free");
     node.take("/v1/locks/a").await;
@@ -77,7 +77,7 @@ async fn why_tells_of_a_free_lock_and_of_a_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_is_written_by_the_holder_and_read_by_all() {
+async fn value_is_written_by_holder_and_readable_by_all() {
     let node = Node::new();
     node.get("/v1/values/svc/leader").await.refused(404, "no-value");
     let (lease_id, token) = node.take("/v1/locks/svc/leader").await;
@@ -96,7 +96,7 @@ async fn a_value_is_written_by_the_holder_and_read_by_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_by_anybody_else_changes_nothing() {
+async fn invalid_value_write_changes_nothing() {
     let node = Node::new();
     let (lease_id, _) = node.take("/v1/locks/a").await;
     let (other, _) = node.take("/v1/locks/b").await;
@@ -106,7 +106,7 @@ async fn a_value_by_anybody_else_changes_nothing() {
     put(of(&stranger)).await.refused(404, "lease-unknown");
     put(of(&other)).await.refused(409, "lease-of-another-lock");
     put(of("me")).await.refused(400, "bad-request");
-    // Not saying the value is not deleting it.
+    // Omitting `value` is an error, not a deletion.
     put(json!({"lease_id": lease_id}).to_string()).await.refused(400, "bad-request");
     let long = json!({"lease_id": lease_id, "value": "x".repeat(4097)}).to_string();
     put(long).await.refused(400, "bad-request");
@@ -117,7 +117,7 @@ async fn a_value_by_anybody_else_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_history_tells_who_and_how_without_lease_ids() {
+async fn history_reports_grants_without_lease_ids() {
     let node = Node::new();
     let (lease_id, first) = node.take("/v1/locks/a/b").await;
     node.delete(&format!("/v1/leases/{lease_id}")).await.ok();
@@ -148,7 +148,7 @@ async fn the_history_tells_who_and_how_without_lease_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_newest_grants_of_many_locks_come_at_once_and_then_what_ended_since() {
+async fn recent_grants_are_listed_by_prefix_and_incrementally() {
     let node = Node::new();
     let (lease_id, first) = node.take("/v1/locks/a/b").await;
     node.delete(&format!("/v1/leases/{lease_id}")).await.ok();

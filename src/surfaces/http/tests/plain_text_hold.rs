@@ -1,4 +1,4 @@
-//! A hold in plain lines, and the refusal that says that the work of a tick is done.
+//! The plain-text format of `/v1/hold`, and the `in_shortest_hold` flag of errors.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ async fn hold(node: &Node, query: &str, accept: &str) -> Response {
     node.api.answer(request.body(Body::empty()).expect("a request")).await
 }
 
-/// The text of the next write; `None` at the end.
+/// Returns the next non-empty frame, or `None` when the stream is complete.
 async fn next(response: &mut Response) -> Option<String> {
     loop {
         let data = response.frame().await?.expect("a frame").into_data().expect("data");
@@ -29,7 +29,7 @@ async fn next(response: &mut Response) -> Option<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_reports_its_life_in_lines() {
+async fn plain_text_hold_reports_each_state_change() {
     let node = Node::new();
     let (lease, token) = node.take("/v1/locks/a").await;
     let mut refused = hold(&node, "owner=me", "text/plain").await;
@@ -54,7 +54,7 @@ async fn a_hold_reports_its_life_in_lines() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_without_an_answer_writes_no_line() {
+async fn plain_text_hold_writes_nothing_after_failed_renewal() {
     let node = Node::new();
     let mut lines = hold(&node, "owner=me", "text/plain").await;
     next(&mut lines).await.expect("a grant");
@@ -64,12 +64,12 @@ async fn a_renewal_without_an_answer_writes_no_line() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_joins_the_grant_of_its_holder() {
+async fn hold_joins_grant_of_its_named_holder() {
     let node = Node::new();
     let mut lost = hold(&node, "as=run+17&held=true", "text/plain").await;
     assert!(next(&mut lost).await.is_some_and(|it| it.starts_with("refused not-held ")));
     let kept = node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":60000}"#).await.ok();
-    // Some HTTP libraries send this in every request, and their users read events.
+    // Some HTTP libraries send this header with every request. Their users expect events.
     let accept = "application/json, text/plain, */*";
     let query = "as=run+17&held=true&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111";
     let event = next(&mut hold(&node, query, accept).await).await.expect("an event");
@@ -80,7 +80,7 @@ async fn a_hold_joins_the_grant_of_its_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_says_if_a_shortest_hold_closes_the_lock_and_not_a_loss() {
+async fn error_flags_minimum_hold_after_release_but_not_after_loss() {
     let node = Node::new();
     let once = r#"{"owner":"me","ttl_ms":5000,"min_hold_ms":60000}"#;
     let in_shortest_hold = async |lock: &str| {

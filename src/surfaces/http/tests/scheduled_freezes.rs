@@ -1,4 +1,4 @@
-//! Planned freezes, as clients of the API see them. The wall clock of the node begins with 2026, a Thursday.
+//! Scheduled freezes over HTTP. The node's wall clock starts on Thursday, 1 January 2026.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn hours(hours: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recurring_freeze_begins_and_ends_by_itself() {
+async fn recurring_freeze_follows_its_schedule() {
     let node = Node::new();
     let noon = r#"{"name":"prod/","owner":"anna","reason":"peak","every":"daily 12:00 to 18:00","zone":"Europe/Berlin"}"#;
     let plan = node.post("/v1/freezes", noon).await.ok();
@@ -31,7 +31,7 @@ async fn a_recurring_freeze_begins_and_ends_by_itself() {
     assert_eq!(listed["freezes"][0]["ends_in_ms"], 6 * 3_600_000 - 2_000);
     assert_eq!(listed["plans"][0]["windows"][0], window);
 
-    // Who lifts the freeze opens this window, not the next one.
+    // Lifting the freeze affects only the current window.
     node.post("/v1/freezes/lift", r#"{"name":"prod/","reason":"INC-42"}"#).await.ok();
     hours(1).await;
     node.post("/v1/locks/prod/api", CI).await.ok();
@@ -46,7 +46,7 @@ async fn a_recurring_freeze_begins_and_ends_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_freeze_for_later_is_over_after_its_window() {
+async fn one_time_freeze_is_removed_after_its_window() {
     let node = Node::new();
     let release = r#"{"name":"web","owner":"anna","from":"2026-01-01T10:00:00Z","until":"2026-01-01T12:00:00+01:00"}"#;
     assert_eq!(node.post("/v1/freezes", release).await.ok()["name"], "web");
@@ -61,7 +61,7 @@ async fn a_freeze_for_later_is_over_after_its_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_whose_window_has_begun_freezes_at_once() {
+async fn schedule_with_current_window_freezes_immediately() {
     let node = Node::new();
     let begun = r#"{"name":"web","owner":"anna","from":"2025-12-31T00:00:00Z","until":"2026-01-01T01:00:00Z"}"#;
     node.post("/v1/freezes", begun).await.ok()["plan"].as_str().expect("a plan");
@@ -70,14 +70,14 @@ async fn a_plan_whose_window_has_begun_freezes_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_freeze_with_only_an_end_begins_now() {
+async fn freeze_with_only_until_starts_immediately() {
     let node = Node::new();
     let until = r#"{"name":"web","owner":"anna","until":"2026-01-01T01:00:00Z"}"#;
     assert_eq!(node.post("/v1/freezes", until).await.ok()["ends_in_ms"], 3_600_000);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_that_cannot_be_read_names_the_field() {
+async fn invalid_schedule_error_specifies_field() {
     let node = Node::new();
     for (fields, field) in [
         (r#""every":"weekends","zone":"UTC""#, "`every`"),
@@ -96,14 +96,14 @@ async fn a_plan_that_cannot_be_read_names_the_field() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_freeze_has_no_gap_after_an_outage_into_the_next_window() {
+async fn freeze_has_no_gap_when_clock_jumps_into_next_window() {
     let node = Node::new();
     let daily = r#"{"name":"prod/","owner":"anna","every":"daily 01:00 to 23:00","zone":"UTC"}"#;
     node.post("/v1/freezes", daily).await.ok();
     hours(2).await;
     let before = node.get("/v1/freezes").await.ok();
     node.solo.advance_wall_clock(24 * 3_600_000);
-    // The leader reads its clock once a minute.
+    // The leader reads the wall clock once per minute.
     for _ in 0..180 {
         node.post("/v1/locks/prod/web", CI).await.refused(409, "frozen");
         sleep(Duration::from_secs(1)).await;

@@ -1,5 +1,6 @@
-//! Streams: what each tells, how it resumes, and how it ends. Time is paused; each wait for a frame
-//! ends by itself because every stream has keep-alives.
+//! Event streams (watch, wait and hold): their events, resumption and termination.
+//!
+//! The clock is paused. Waiting for a frame cannot hang, because every stream sends keep-alives.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl Events {
         Some(String::from_utf8(frame.to_vec()).expect("UTF-8"))
     }
 
-    /// The next event; comments are passed over.
+    /// Returns the next event, skipping keep-alive comments.
     async fn next(&mut self) -> Option<Told> {
         loop {
             let frame = self.frame().await?;
@@ -87,7 +88,7 @@ impl Node {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_tells_what_happens_to_its_prefix_and_no_lease_id() {
+async fn watch_reports_events_under_prefix_without_lease_ids() {
     let node = Node::new();
     let mut events = node.watch("?prefix=a").await;
     let (lease, token) = node.take("/v1/locks/a/1").await;
@@ -105,7 +106,7 @@ async fn a_watch_tells_what_happens_to_its_prefix_and_no_lease_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_event_has_its_time_and_the_name_of_its_holder() {
+async fn watch_events_include_time_and_holder_name() {
     let node = Node::new();
     let mut events = node.watch("").await;
     let (lease, _) = node.take("/v1/locks/a").await;
@@ -122,7 +123,7 @@ async fn every_event_has_its_time_and_the_name_of_its_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reservation_has_its_end_as_the_estimate_or_none() {
+async fn wait_estimate_for_reservation_is_its_deadline_or_absent() {
     let node = Node::new();
     for (lock, terms, estimate_ms) in [
         ("a", r#""ttl_ms":null,"max_hold_ms":28800000"#, Some(28_800_000)),
@@ -143,7 +144,7 @@ async fn a_reservation_has_its_end_as_the_estimate_or_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_resumes_behind_its_last_event() {
+async fn watch_resumes_after_last_event_id() {
     let node = Node::new();
     let mut events = node.watch("").await;
     node.take("/v1/locks/a").await;
@@ -157,7 +158,7 @@ async fn a_watch_resumes_behind_its_last_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_of_quiet_locks_lives_on_a_busy_node_and_says_where_it_can_resume() {
+async fn idle_watch_on_busy_node_gets_keep_alives_with_resume_revision() {
     let node = small();
     let mut events = node.watch("?prefix=quiet/").await;
     assert!(events.frame().await.expect("a comment").starts_with("id: "));
@@ -181,7 +182,7 @@ async fn a_watch_of_quiet_locks_lives_on_a_busy_node_and_says_where_it_can_resum
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_tells_of_overrides_and_of_freezes_above_its_prefix() {
+async fn watch_reports_overrides_and_enclosing_freezes() {
     let node = Node::new();
     let mut events = node.watch("?prefix=prod/api").await;
     for name in ["stage/", "prod/web", "/", "prod/"] {
@@ -208,7 +209,7 @@ fn small() -> Node {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revision_that_is_dropped_is_gone_and_the_oldest_is_named() {
+async fn watch_from_evicted_revision_gets_410_with_oldest_revision() {
     let node = small();
     for lock in 0..9 {
         node.take(&format!("/v1/locks/{lock}")).await;
@@ -221,7 +222,7 @@ async fn a_revision_that_is_dropped_is_gone_and_the_oldest_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_watcher_is_told_of_its_gap_and_goes_on() {
+async fn slow_watcher_gets_gap_event_and_continues() {
     let node = small();
     let mut events = node.watch("").await;
     for lock in 0..9 {
@@ -232,7 +233,7 @@ async fn a_slow_watcher_is_told_of_its_gap_and_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_above_the_cap_are_refused_until_one_ends() {
+async fn streams_above_limit_are_rejected_until_one_closes() {
     let node = small();
     let events = node.watch("").await;
     node.get("/v1/watch").await.refused(503, "overloaded");
@@ -241,7 +242,7 @@ async fn streams_above_the_cap_are_refused_until_one_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_says_why_it_ends() {
+async fn watch_reports_reason_for_closing() {
     let node = Node::new();
     let mut events = node.watch("").await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
@@ -254,7 +255,7 @@ async fn a_watch_says_why_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_ends_and_says_so_when_its_node_lost_the_majority() {
+async fn hold_closes_with_reason_when_node_loses_quorum() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     events.expect("granted").await;
@@ -262,18 +263,18 @@ async fn a_hold_ends_and_says_so_when_its_node_lost_the_majority() {
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     assert_eq!(events.expect("end").await.data["why"], "no leader is known");
     assert!(events.next().await.is_none(), "it is the last event");
-    // Not at the first election, and not much later than its silence would mislead.
+    // The stream survives a normal election, but must not stay open much longer than that.
     let after = began.elapsed();
     assert!(Duration::from_secs(5) < after && after < Duration::from_secs(20), "{after:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_outlives_an_election() {
+async fn hold_survives_election() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     events.expect("granted").await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    // The clock of the lease runs on here, as it would not without a leader.
+    // The test replicator keeps the lease clock running. A real cluster stops it without a leader.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
     for _ in 0..20 {
@@ -283,13 +284,13 @@ async fn a_hold_outlives_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_that_is_always_behind_is_told_of_every_gap_and_ends_with_its_token() {
+async fn lagging_watcher_gets_every_gap_and_stops_on_revocation() {
     let node = Node::with(Options { events_kept_max: 4, ..Options::default() });
     let admin = node.close().await;
     let (one, id) = node.token(&admin, &["inspect"], serde_json::json!({})).await;
     let watch = node.open(&axum::http::Method::GET, "/v1/watch", "", Some(&one)).await;
     let mut events = Events { status: watch.status(), body: watch.into_body() };
-    // More than the ring keeps happens between any two of its frames.
+    // Between any two frames, produce more events than the buffer retains.
     let mut happens = 0..;
     let mut overtake = async || {
         for lock in happens.by_ref().take(9) {
@@ -313,7 +314,7 @@ async fn a_watcher_that_is_always_behind_is_told_of_every_gap_and_ends_with_its_
     }
     let revoked = node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
     assert_eq!(revoked.0, 200, "{}", revoked.1);
-    // At most what was ready for it already.
+    // Only events that were already encoded may precede the final event.
     let mut last = None;
     for _ in 0..8 {
         overtake().await;
@@ -328,7 +329,7 @@ async fn a_watcher_that_is_always_behind_is_told_of_every_gap_and_ends_with_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_over_events_is_queued_with_its_reason_then_granted() {
+async fn wait_stream_sends_queued_then_granted() {
     let node = Node::new();
     let (lease, _) = node.take("/v1/locks/a").await;
     let mut events = node.wait("a").await;
@@ -342,7 +343,7 @@ async fn a_wait_over_events_is_queued_with_its_reason_then_granted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_leaves_the_queue_with_the_lease_id_that_its_events_name() {
+async fn waiter_leaves_queue_with_lease_id_from_queued_event() {
     let node = Node::new();
     let (held, _) = node.take("/v1/locks/a").await;
     let body =
@@ -360,7 +361,7 @@ async fn a_waiter_leaves_the_queue_with_the_lease_id_that_its_events_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_wait_ends_with_its_problem() {
+async fn rejected_wait_stream_sends_problem_document() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let body = r#"{"owner":"you","ttl_ms":30000}"#;
@@ -370,7 +371,7 @@ async fn a_refused_wait_ends_with_its_problem() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_lock_is_renewed_while_its_connection_lives_and_free_within_grace_after() {
+async fn hold_is_renewed_while_connected_and_expires_after_disconnect() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     let granted = events.expect("granted").await.data;
@@ -385,7 +386,7 @@ async fn a_held_lock_is_renewed_while_its_connection_lives_and_free_within_grace
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reconnect_with_the_same_request_id_resumes_the_hold() {
+async fn reconnect_with_same_request_id_resumes_hold() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     let first = events.expect("granted").await.data;
@@ -403,7 +404,7 @@ async fn a_reconnect_with_the_same_request_id_resumes_the_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_holds_by_a_connection_learns_once_who_waits() {
+async fn hold_reports_new_waiter_once() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     events.expect("granted").await;
@@ -415,7 +416,7 @@ async fn who_holds_by_a_connection_learns_once_who_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_estimate_is_within_a_factor_of_two_on_steady_holds() {
+async fn wait_estimate_is_within_factor_two_for_steady_hold_times() {
     let node = Node::new();
     for _ in 0..5 {
         let (lease, _) = node.take("/v1/locks/a").await;
@@ -434,7 +435,7 @@ async fn an_estimate_is_within_a_factor_of_two_on_steady_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_for_several_locks_tells_the_place_in_each_queue() {
+async fn multi_lock_stream_reports_position_in_each_queue() {
     let node = Node::new();
     let (first, _) = node.take("/v1/locks/a").await;
     let (second, _) = node.take("/v1/locks/b").await;
@@ -451,7 +452,7 @@ async fn a_stream_for_several_locks_tells_the_place_in_each_queue() {
     places.sort();
     let expected = [("\"a\"", "1"), ("\"b\"", "2")].map(|(l, p)| (l.to_owned(), p.to_owned()));
     assert_eq!(places, expected);
-    // A repeat gets the same places, under the leases of the first request.
+    // A retry gets the same positions, under the lease ids of the original request.
     let mut repeat = node.stream("POST", "/v1/locks", body, None).await;
     repeat.expect("queued").await;
     repeat.expect("queued").await;
@@ -472,7 +473,7 @@ async fn a_stream_for_several_locks_tells_the_place_in_each_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_and_inspections_say_why() {
+async fn errors_and_inspections_explain_contention() {
     let node = Node::new();
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["cause"], "free");
     let (lease, _) = node.take("/v1/locks/a").await;
@@ -486,9 +487,10 @@ async fn refusals_and_inspections_say_why() {
     assert_eq!(why["holders"][0]["renewed_ms_ago"], 100);
 }
 
-/// 5,000 waiters of one lock, and one of them wakes for each hand-over.
+/// With 5,000 waiters on one lock, a release must wake only the stream that gets the grant. The
+/// others wake once per second, when the queue positions are refreshed.
 #[tokio::test(start_paused = true)]
-async fn of_5000_waiting_streams_a_hand_over_wakes_one_and_a_round_a_second_the_rest() {
+async fn release_wakes_one_of_5000_waiting_streams() {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     const WAITERS: usize = 5_000;
@@ -530,7 +532,7 @@ async fn of_5000_waiting_streams_a_hand_over_wakes_one_and_a_round_a_second_the_
     assert!((WAITERS - 4..=WAITERS * 2).contains(&wakes), "{wakes} wakes for one round");
 }
 
-/// The answer to a browser that comes back by itself after the end of its stream.
+/// Reconnects to a hold as a browser does after its stream has closed, and returns the status.
 async fn come_back(node: &Node, last: Option<&str>) -> StatusCode {
     let path = format!("/v1/hold/a?owner=me&grace_ms=3000&request_id={REQUEST}");
     let mut request = Request::get(path).header("accept", "text/event-stream");
@@ -541,7 +543,7 @@ async fn come_back(node: &Node, last: Option<&str>) -> StatusCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_browser_that_comes_back_after_the_end_of_its_hold_is_stopped() {
+async fn browser_reconnect_after_final_hold_event_gets_204() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     events.expect("granted").await;
@@ -559,20 +561,20 @@ async fn a_browser_that_comes_back_after_the_end_of_its_hold_is_stopped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_browser_whose_node_stops_may_come_back_to_its_hold() {
+async fn browser_may_resume_hold_after_node_shutdown() {
     let node = Node::new();
     let mut events = node.hold("a").await;
     events.expect("granted").await;
     node.service.drain();
     let end = last_frame(&mut events).await;
     assert!(end.starts_with("event: end\n"), "{end}");
-    // Another node would go on with it.
+    // Another node accepts the reconnect.
     let other = Node::new();
     assert_eq!(come_back(&other, None).await, StatusCode::OK);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_browser_whose_node_stops_may_come_back_to_its_place_in_the_queue() {
+async fn browser_may_resume_wait_after_node_shutdown() {
     let node = Node::new();
     node.take("/v1/locks/a").await;
     let path = format!("/v1/hold/a?owner=me&wait_ms=60000&request_id={REQUEST}");
@@ -592,7 +594,7 @@ async fn last_frame(events: &mut Events) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_that_knows_later_revisions_than_the_cluster_begins_anew() {
+async fn watch_from_future_revision_restarts_with_gap() {
     let node = Node::new();
     let mut events = node.stream("GET", "/v1/watch", "", Some(5_000_000)).await;
     let gap = events.expect("gap").await;

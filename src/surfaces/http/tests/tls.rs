@@ -1,4 +1,4 @@
-//! A listener with TLS and a client that trusts it.
+//! Certificates for a TLS listener and for a client that trusts it.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// The certificates of both ends.
+/// A temporary CA and a certificate for `localhost`, used by both the server and the client.
 pub(super) struct Pair {
     material: Arc<CertStore>,
     _files: TempDir,

@@ -1,4 +1,4 @@
-//! The page for browsers: who gets it, and what its policy and its files let in.
+//! Serving the web UI: content negotiation, the Content Security Policy and the assets.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -11,9 +11,9 @@ async fn index(node: &Node, accept: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn browsers_get_a_page_and_other_clients_the_calls_as_text() {
+async fn index_serves_html_to_browsers_and_plain_text_to_others() {
     let node = Node::new();
-    // As Chromium and Firefox send it, and a list with spaces.
+    // The header of Chromium and Firefox, and a list with spaces.
     for browser in ["text/html,application/xhtml+xml,*/*;q=0.8", "image/png, TEXT/HTML; q=0.9"] {
         let page = index(&node, browser).await;
         assert_eq!(page.headers["content-type"], "text/html; charset=utf-8");
@@ -28,7 +28,7 @@ async fn browsers_get_a_page_and_other_clients_the_calls_as_text() {
 }
 
 #[tokio::test]
-async fn the_page_has_no_code_of_its_own_and_names_only_files_that_the_node_has() {
+async fn web_ui_has_no_inline_code_and_references_only_served_assets() {
     let node = Node::new();
     let page = index(&node, "text/html").await;
     let policy = page.headers["content-security-policy"].to_str().expect("a text");

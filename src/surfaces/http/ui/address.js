@@ -1,16 +1,16 @@
-// What is shown stands after the `#` of the address, which browsers send to no server.
+// The UI's navigation state. It is kept in the URL fragment, which browsers do not send to servers.
 
 import { link } from './show.js';
 
 const parameters = () => new URLSearchParams(location.hash.slice(1));
 
-/** The prefix, the words to find and the open lock; each is empty if the address lacks it. */
+/** Returns the prefix, the search words and the selected lock. Missing values are empty strings. */
 export function shown() {
   const [prefix, find, lock] = ['prefix', 'find', 'lock'].map((name) => parameters().get(name) ?? '');
   return { prefix, find, lock };
 }
 
-/** The present address with some changes. */
+/** Returns the current fragment with `changes` applied. An empty value removes a parameter. */
 export function address(changes) {
   const changed = parameters();
   for (const [name, value] of Object.entries(changes)) {

@@ -1,4 +1,4 @@
-// Draws a time line as bars, and tells what a bar stands for to the mouse, a finger, the keyboard and a screen reader.
+// Draws timelines as bars, with tooltips for mouse, touch, keyboard and screen readers.
 
 import { clusterNow } from './node.js';
 import { because, howOf, isLost, linked, purposeOf, textsOf, who, whoText } from './people.js';
@@ -6,14 +6,14 @@ import { between, make, named } from './show.js';
 import { WAIT_MS, joined, ticks } from './spans.js';
 import { dayOf, moment, period, span } from './words.js';
 
-// Names that one bar tells.
+// Maximum number of owners or other items in one tooltip.
 const OWNERS = 5;
-// Bars that are closer to each other than this are one.
+// Bars that together fit into this width are merged.
 const BAR_PX = 3;
-// Room for one time of the axis.
+// Width reserved for one axis label.
 const TICK_PX = 52;
 
-/** A range with its ticks and the time of the narrowest bar, for tracks of this width. */
+/** Adds the axis ticks and the milliseconds per pixel to a time range, for tracks of this width. */
 export function scaled(range, widthPx) {
   const width = Math.max(widthPx, TICK_PX);
   const pixelMs = (range.until - range.from) / width;
@@ -21,23 +21,25 @@ export function scaled(range, widthPx) {
   return { ...range, pixelMs, ticks: ticks(range.from, range.until, Math.floor(width / TICK_PX), offsetMs) };
 }
 
-/** Puts an element where its span is on the track. */
+/** Positions an element on the track according to its interval. */
 function placed(element, { from, until }, range) {
   const share = (ms) => `${((100 * ms) / (range.until - range.from)).toFixed(3)}%`;
-  // A bar has a least width, which must not push the newest one out of the track.
+  // Anchor on the right, so that the minimum bar width cannot push the latest bar off the track.
   element.style.right = share(range.until - until);
   if (until > from) element.style.width = share(until - from);
   return element;
 }
 
-/** The times above or below tracks. */
+/** Returns the labels of the time axis. */
 export function axis(range) {
   const text = (at) => (range.until - range.from > 86_400_000 && moment(at, at) === '00:00' ? dayOf(at) : moment(at, at));
   const hasRoom = (at) => Math.min(at - range.from, range.until - at) > (range.pixelMs * TICK_PX) / 3;
   return range.ticks.filter(hasRoom).map((at) => placed(make('span', '', text(at)), { from: at, until: at }, range));
 }
 
-/** Draws the track of a lock into its box, unless the user looks at one of its bars. */
+/**
+ * Draws the track of a lock into `box`. Skipped while one of its bars has the focus or a tooltip.
+ */
 export function drawTrack(box, lane, frozen, range) {
   if (box.querySelector('.about, .bar:focus')) return;
   const track = make('div', 'track');
@@ -47,7 +49,7 @@ export function drawTrack(box, lane, frozen, range) {
   const bars = [['frozen', frozen], ['wait', lane.waits], ['hold', lane.holds]].flatMap(([kind, spans]) => (
     joined(spans.map((it) => ({ from: it.from, until: it.until, all: [it] })), BAR_PX * range.pixelMs).map((group) => bar(kind, group, range))
   ));
-  // The order of the arrow keys is that of time.
+  // The arrow keys follow DOM order, which must be chronological.
   bars.sort((a, b) => a.group.from - b.group.from);
   if (bars.length) bars.at(-1).tabIndex = 0;
   track.append(...bars);
@@ -61,13 +63,13 @@ function bar(kind, group, range) {
   const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant));
   const element = placed(make('span', `bar ${kind}${isBad ? ' lost' : ''}`), group, range);
   element.setAttribute('role', 'img');
-  // The whole text comes with the focus: it takes long to write for thousands of bars.
+  // The full label is built on focus, because building it for thousands of bars is slow.
   const { owner } = first.client ?? first.grant;
   element.setAttribute('aria-label', `${VERBS[kind]} ${owner}${others.length ? ` and ${others.length} more` : ''}`);
   return Object.assign(element, { tabIndex: -1, kind, group });
 }
 
-/** What a bar stands for, in words. */
+/** Returns the tooltip content of a bar. */
 function explained(kind, { until, all }) {
   const now = clusterNow();
   const begun = all.reduce((least, it) => Math.min(least, it.begun), Infinity);
@@ -107,7 +109,7 @@ let shown = null;
 
 const barAt = (element) => element?.closest('.track .bar') ?? null;
 
-/** Shows the text of a bar below it, or no text for `null`. */
+/** Shows the tooltip of a bar, or hides the tooltip if `target` is `null`. */
 export function explain(target) {
   if (target === shown?.target) return;
   shown?.about.remove();
@@ -117,7 +119,7 @@ export function explain(target) {
   target.parentElement.after(shown.about);
 }
 
-/** The bar that a finger meant: many are narrow. */
+/** Returns the bar closest to a click or tap. Many bars are too narrow to hit exactly. */
 function nearest(event) {
   const far = (it) => {
     const box = it.getBoundingClientRect();
@@ -131,7 +133,7 @@ function move(event) {
   const from = barAt(event.target);
   if (!from) return;
   if (event.key === 'Escape' && shown) {
-    // The first one only closes the text.
+    // The first Escape closes only the tooltip, not the lock panel.
     event.stopPropagation();
     explain(null);
     return;
@@ -146,7 +148,7 @@ function move(event) {
   bars[at].focus();
 }
 
-// The text stays while the mouse or the focus is in it, because it may have links.
+// The tooltip stays open under the mouse or the focus, because it may contain links.
 const isInText = (element) => Boolean(element?.closest('.about'));
 const { body } = document;
 body.addEventListener('focusin', ({ target }) => isInText(target) || explain(barAt(target)));

@@ -1,13 +1,13 @@
-// What all dialogs share, and those for an access token and for a forced release.
+// Common dialog handling, and the dialogs for the access token, force release and lock-delay.
 
 import { call, pathOf, useToken } from './node.js';
 import { who, whyClosed } from './people.js';
 import { byId, fill, named, sentence, tell } from './show.js';
 
-/** Tells the page that a dialog has changed something in the cluster. */
+/** Emits `change` after a dialog has submitted a request, so that the UI can reload its data. */
 export const changes = new EventTarget();
 
-/** Leaves nothing of its last use in a dialog. */
+/** Resets a dialog, so that nothing remains of its previous use. */
 function empty(dialog) {
   const form = dialog.querySelector('form');
   form.reset();
@@ -21,7 +21,7 @@ for (const dialog of document.querySelectorAll('dialog')) {
   dialog.addEventListener('close', () => dialog.open || empty(dialog));
 }
 
-/** Opens a dialog with a title and a note. It closes once `submit` has succeeded, and shows why that failed. */
+/** Opens a modal dialog. It closes when `submit` succeeds, and shows the error if it fails. */
 export function ask(id, title, note, submit) {
   const dialog = byId(id);
   const form = dialog.querySelector('form');
@@ -35,7 +35,7 @@ export function ask(id, title, note, submit) {
     send.disabled = true;
     const problem = await submit().then(() => null, (error) => error);
     changes.dispatchEvent(new Event('change'));
-    // The user may have closed the dialog meanwhile.
+    // The user may have closed the dialog while the request was in flight.
     if (form.onsubmit !== onSubmit) return;
     send.disabled = false;
     if (problem) tell(dialog.querySelector('.problem'), sentence(problem.message));
@@ -43,11 +43,11 @@ export function ask(id, title, note, submit) {
   };
   form.onsubmit = onSubmit;
   dialog.showModal();
-  // A link in the title would get the focus.
+  // Set the focus explicitly, because a link in the title would get it by default.
   form.querySelector('input, .cancel').focus();
 }
 
-/** `onUse` is called after the token changed. */
+/** Prompts for an access token, and calls `onUse` after storing it. */
 export function askToken(isNeeded, onUse) {
   const note = 'The token stays in this tab, and is forgotten when you close it. Leave it empty to sign out.';
   ask('token', isNeeded ? 'This cluster needs an access token' : 'Access token', note, async () => {
@@ -56,7 +56,10 @@ export function askToken(isNeeded, onUse) {
   });
 }
 
-/** Asks before a lock is taken from a holder. If another client has the lock by then, nothing changes. */
+/**
+ * Confirms a force release. The request carries the holder's fencing token, so it has no effect if
+ * another client has acquired the lock in the meantime.
+ */
 export function askForce(lock, holder) {
   const note = `This does not stop the holder of token ${holder.token}: it may go on working until it notices.`;
   ask('force', ['Take ', named(lock), ' from ', who(holder), '?'], note, async () => {
@@ -67,7 +70,10 @@ export function askForce(lock, holder) {
   });
 }
 
-/** Asks before a closed lock is opened. If another client has got the lock by then, nothing changes. */
+/**
+ * Confirms cancelling a lock-delay. The request has no effect if another client has acquired the
+ * lock in the meantime.
+ */
 export function askOpen({ lock, last_token: token, grants }) {
   ask('open', ['Open ', named(lock), ' at once?'], [whyClosed(grants[0]), '.'], async () => {
     const query = new URLSearchParams({ token, lock_delay_ms: 0, reason: byId('open-reason').value });

@@ -1,4 +1,4 @@
-// The dialogs that freeze, plan, change and lift a freeze, and remove a plan.
+// The dialogs that create, schedule, edit and lift a freeze, and that remove a scheduled freeze.
 
 import { ask } from './dialogs.js';
 import { call, clusterNow } from './node.js';
@@ -10,10 +10,13 @@ const HOUR_MS = 3_600_000;
 
 const covered = (name) => (name === '/' ? 'all locks' : named(name));
 const valueOf = (id) => byId(id).value;
-/** A field of date and time, which is in the reader's zone. */
+/** Reads a date and time field, which is in the user's time zone. */
 const timeOf = (id) => new Date(valueOf(id));
 
-/** Shows the fields whose `data-if` names a choice, such as `freeze-when=now`. A browser does not check disabled ones. */
+/**
+ * Shows only the fields whose `data-if` matches a selection, e.g. `freeze-when=now`. Hidden fields
+ * are also disabled, so that the browser does not validate them.
+ */
 function showChosenFields(form) {
   for (const label of form.querySelectorAll('[data-if]')) {
     const isChosen = (choice) => {
@@ -27,7 +30,7 @@ function showChosenFields(form) {
 
 for (const id of ['freeze', 'change']) byId(id).addEventListener('change', () => showChosenFields(byId(id)));
 
-/** `for_ms` of a choice of hours, a date or no end. */
+/** Converts the selected duration (hours, a date, or unlimited) to `for_ms`. */
 function lengthOf(choice, dateId) {
   if (choice !== 'date') return choice ? Number(choice) * HOUR_MS : null;
   const ms = timeOf(dateId) - clusterNow();
@@ -57,7 +60,10 @@ export function askFreeze(prefix, me) {
   showChosenFields(byId('freeze'));
 }
 
-/** A warning for a freeze or plan with a name, such as one from a file. */
+/**
+ * Returns a warning if a freeze belongs to a named holder, e.g. because it is declared in a file.
+ * The holder's next request may undo the user's change.
+ */
 function comesBack(freeze) {
   return nameOf(freeze) !== undefined && ['It is declared by ', named(nameOf(freeze)), ', whose next request may undo this.'];
 }
@@ -72,7 +78,7 @@ export function askChange(freeze) {
   showChosenFields(byId('change'));
 }
 
-/** Asks for a reason before these freezes, all of one name, are lifted. */
+/** Prompts for a reason and lifts the freezes, which must all have the same name. */
 export function askLift(freezes) {
   const [{ name }] = freezes;
   const all = freezes.length > 1 && `This ends all ${freezes.length} freezes of this name.`;

@@ -1,4 +1,4 @@
-// What is frozen, as a band above everything, and what is planned, in one quiet line.
+// Shows active freezes as banners at the top, and scheduled freezes in one collapsed line.
 
 import { askChange, askLift, askUnplan } from './freeze-dialogs.js';
 import { call, inMs } from './node.js';
@@ -7,10 +7,10 @@ import { may } from './rights.js';
 import { between, button, byId, fill, keyed, make, named, sentence, tell } from './show.js';
 import { counted, moment, period, until } from './words.js';
 
-// More bands would push the locks out of sight, so the others fold.
+// Further banners are collapsed, so that they do not push the lock list off the screen.
 const BANDS_MAX = 3;
 
-/** Adds the end to a freeze as it was just read. */
+/** Adds the absolute expiry time to a freeze that was just fetched. */
 export const stampedFreeze = (freeze) => ({ ...freeze, except: freeze.except ?? [], end: inMs(freeze.ends_in_ms) });
 
 export const endOf = ({ end }, now) => (end === Infinity ? 'until it is lifted' : until(end, now));
@@ -24,7 +24,7 @@ const covered = (name) => (name === '/' ? 'All locks' : named(name));
 
 const staysOpen = ({ except = [] }) => except.length > 0 && [between(', ', except.map(named)), except.length === 1 ? ' stays open' : ' stay open'];
 
-/** Shows freezes and plans, with the buttons that the reader has the right to. */
+/** Shows active and scheduled freezes, with the buttons that the user has permission for. */
 export function showFreezes(freezes, plans, me, now) {
   const bands = freezes.map((freeze) => band(freeze, freezes, plans, me, now));
   tell(byId('freezes'), bands.slice(0, BANDS_MAX));

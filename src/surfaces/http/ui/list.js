@@ -1,6 +1,7 @@
-// The list: a row for each lock with its state, who holds it and why, who waits, and its time line.
+// The lock list: one row per lock, with its state, holder, reason, waiters and timeline.
 //
-// The node counts, searches and orders the locks. Locks that it has forgotten follow from the history.
+// The node counts, searches and sorts the locks. Free locks that it no longer stores are
+// reconstructed from the history.
 
 import { lockLink, shown } from './address.js';
 import { axis, drawTrack, scaled } from './bars.js';
@@ -12,25 +13,29 @@ import { pictureOf } from './timeline.js';
 import { counted, moment, number, span } from './words.js';
 
 const PAGE = 50;
-// The most locks that a node passes over.
+// The largest `skip` that the node accepts.
 const SKIP_MAX = 100_000;
-// Rows of locks that are free again.
+// Initial number of rows for free locks from the history.
 const FORGOTTEN = 10;
-// Programs renew much sooner than this, so a holder with so much time means to keep the lock until then.
+// A lease with a TTL of at least this is shown as a reservation. Applications renew far more often,
+// so such a holder intends to keep the lock until it expires.
 const RESERVED_MS = 30 * 60_000;
-// Fewer earlier holds make no holder late.
+// A holder is highlighted as late only if the lock has more holds than this to compare with.
 const USUAL_HOLDS = 3;
 
 let skip = 0;
 let forgottenCount = FORGOTTEN;
-/** The rows by the names of their locks. */
+/** The table rows by lock name. */
 let rows = new Map();
 
 export function toFirstPage() {
   [skip, forgottenCount] = [0, FORGOTTEN];
 }
 
-/** `step` is 1 for the next page and -1 for the one before. `page` is the present one, which may be short for its long texts. */
+/**
+ * Moves to the next (`step` 1) or previous (-1) page. The current `page` may have fewer than `PAGE`
+ * locks if they carry long strings.
+ */
 export function turn(step, page) {
   skip = Math.min(Math.max(page.skip + (step > 0 ? page.locks.length : -PAGE), 0), SKIP_MAX);
 }
@@ -43,7 +48,7 @@ export async function readOverview(signal) {
   const { prefix, find } = shown();
   const page = await call('GET', `/v1/overview?${new URLSearchParams({ prefix, find, skip, limit: PAGE })}`, signal);
   if (!page.locks.length && skip > 0) {
-    // The locks of this page are gone.
+    // The list has shrunk and this page is empty. Go back to one that has locks.
     skip = Math.max(Math.min(page.found, skip) - PAGE, 0);
     return readOverview(signal);
   }
@@ -52,14 +57,17 @@ export async function readOverview(signal) {
   return { ...page, skip, prefix, find };
 }
 
-/** Puts the focus on the row of a lock, or else into the search. */
+/** Focuses the row of a lock, or the search field if the lock has no row. */
 export function focusRow(name) {
   (rows.get(name)?.querySelector('a') ?? byId('find')).focus();
 }
 
 const isLast = (page) => page.skip + page.locks.length >= page.found;
 
-/** The locks with a past that the node no longer lists, the last used first. They end the last page. */
+/**
+ * Returns the locks that are in the history but no longer listed by the node, most recently used
+ * first. They are appended to the last page.
+ */
 function forgottenOf(page, past, lanes) {
   const isWhole = page.skip === 0 && !page.find;
   if (!past || !isLast(page) || !(isWhole || past.hasAllHeld)) return [];
@@ -76,7 +84,7 @@ function forgottenOf(page, past, lanes) {
   return found.map(({ name }) => ({ lock: name, holders: [], holder_count: 0, waiters: [], queue_length: 0, reopens: null }));
 }
 
-/** Shows a page of locks, or none for `null`. Returns the number of rows. */
+/** Renders a page of locks, or clears the list for `null`. Returns the number of rows. */
 export function showList(page, past, freezes) {
   const picture = pictureOf(past, page?.locks ?? [], freezes);
   const forgotten = page ? forgottenOf(page, past, picture.lanes) : [];
@@ -102,7 +110,7 @@ function newRow() {
   return make('tr', '', make('td', 'state'), name, ...['what', 'queue', 'age', 'line'].map((column) => make('td', column)));
 }
 
-/** Keeps the focus of a row that moves. */
+/** Reorders the rows without losing the keyboard focus. */
 function arrange(wanted) {
   const body = byId('rows');
   if (wanted.length === body.children.length && wanted.every((row, at) => row === body.children[at])) return;
@@ -123,7 +131,7 @@ function showFoot(page, forgottenTotal, range) {
   tell(byId('past-note'), range.completeFrom > range.from && `The history begins ${moment(range.completeFrom, range.until)}.`);
 }
 
-/** Writes the texts of all rows, whose spans go on counting between two reads. */
+/** Updates the text of all rows. Also called between fetches, so that durations keep advancing. */
 export function writeRows() {
   const now = clusterNow();
   const { lock: chosen } = shown();
@@ -136,13 +144,14 @@ export function writeRows() {
   }
 }
 
-/** The first line of a cell says the main thing, the second one is quiet. */
+/** Builds the primary line and the muted secondary line of a cell. */
 const lines = ([first, second]) => [make('div', 'first', first), make('div', 'second', second)];
 
 function pills(lock, freezes) {
   const state = lock.reopens !== null ? 'closed' : keeperOf(lock) ? 'kept' : lock.holder_count ? 'held' : 'free';
   const waiting = lock.queue_length > 0 && make('span', 'pill waits', `${number(lock.queue_length)} waiting`);
-  // A frozen lock is not free, and the row of one that is held names its holder.
+  // Omit the state where it would mislead or not fit: a frozen lock is not free, and the row of a
+  // held lock shows its holder anyway.
   const hidesState = freezes.length > 0 && (waiting || state === 'free');
   return between(' ', [freezes.length > 0 && make('span', 'pill frozen', 'frozen'), !hidesState && make('span', `pill ${state}`, state), waiting]);
 }

@@ -1,4 +1,5 @@
-// One lock: what keeps others from it, what the reader may do, who holds it, who waits, what it carries, and its history.
+// The detail panel of the selected lock: its state, available actions, holders, waiters, value and
+// history.
 
 import { shown } from './address.js';
 import { axis, drawTrack, scaled } from './bars.js';
@@ -17,12 +18,15 @@ const GRANTS = 20;
 
 let wantsOlder = false;
 
-/** Lets the next read add older grants. */
+/** Makes the next fetch load one more page of history. */
 export function wantOlder() {
   wantsOlder = true;
 }
 
-/** Reads the open lock. The older grants of an earlier answer stay until the lock changes hands. */
+/**
+ * Fetches the selected lock. History pages that were loaded earlier are kept unless the latest
+ * grants have changed.
+ */
 export async function readLock(signal, earlier) {
   const { lock: name } = shown();
   if (!name) return null;
@@ -42,7 +46,7 @@ export async function readLock(signal, earlier) {
 
 const fate = ({ token, how, metadata }) => [token, how, metadata];
 
-/** Writes the texts about the open lock. Without its answer, they are empty. */
+/** Updates the text of the panel, or clears it if the lock has not been fetched. */
 export function writeLock({ value: lock, problem }, me, isServing) {
   const { lock: name } = shown();
   const now = clusterNow();
@@ -66,13 +70,13 @@ export function writeLock({ value: lock, problem }, me, isServing) {
   byId('older').hidden = !lock?.older;
 }
 
-/** Fills a part, and hides it with its heading if it is empty. */
+/** Fills a section of the panel, and hides it together with its heading if it is empty. */
 function part(id, children) {
   fill(byId(id), children);
   byId(id).parentElement.hidden = !byId(id).firstChild;
 }
 
-/** Draws the time line of the open lock. */
+/** Draws the timeline of the selected lock. */
 export function drawLock(lock, past) {
   const picture = lock && pictureOf(past, [lock], lock.freezes);
   const lane = picture?.lanes.get(lock.lock);
@@ -90,7 +94,7 @@ export function drawLock(lock, past) {
   fill(facts, between(' · ', [usualMs !== null && `usual hold ${span(usualMs)}`, waited]));
 }
 
-/** The sentences that say what keeps a new client from the lock. */
+/** Returns sentences that describe what blocks a new acquire of the lock. */
 function state(lock, now) {
   const [holder] = lock.holders;
   const frozen = lock.freezes.slice(0, 3).map((it) => [make('b', 'bad', `Frozen ${endOf(it, now)}`), ' by ', who(it), because(it.reason), '.']);
@@ -107,7 +111,7 @@ function state(lock, now) {
   return [...frozen, closed, held, waiting, isFree && make('b', '', 'Free.'), build];
 }
 
-/** What the reader can do to get the lock, with the command for it. */
+/** Describes how the user can acquire the lock, with the CLI command to run. */
 function advice(lock, me, isServing) {
   if (!isServing) return make('p', '', 'Nothing, until the majority is back.');
   if (!may(me, 'acquire', lock.lock)) return make('p', '', 'Your access token lacks the right to take this lock.');
@@ -120,7 +124,7 @@ function advice(lock, me, isServing) {
   return [make('p', '', text), command('lock', lock, isFree ? '--for 1h' : '--for 1h --wait')];
 }
 
-/** A wait for a kept lock would not end. */
+/** Explains how to free a lock that a failed job has kept. Waiting for it would never succeed. */
 function howToFree(lock, keeper) {
   const text = 'A failed job keeps it until a person releases it';
   if (nameOf(keeper) === undefined) return make('p', '', `${text}: by force, or with the command in the log of that job.`);
@@ -128,7 +132,7 @@ function howToFree(lock, keeper) {
 }
 
 function command(verb, { lock: name }, options) {
-  // A name that begins with a dash would be an option.
+  // A name with a leading dash would be parsed as an option.
   const words = name.startsWith('-') ? `${options} -- ${quoted(name)}` : `${quoted(name)} ${options}`;
   return make('code', 'command name', `oarlock ${verb} ${words}`);
 }
@@ -137,7 +141,7 @@ const unnamed = (count) => count > 0 && make('li', 'soft', `and ${number(count)}
 
 const modeOf = ({ mode, permits }) => (mode === 'permits' ? counted(permits, 'permit') : mode);
 
-/** A holder or waiter with its reason, some facts and its metadata. */
+/** Renders a holder or waiter with its reason, the given facts and its metadata. */
 function person(client, facts, action) {
   const pairs = textsOf(client).map(([key, text]) => [make('dt', '', named(key)), make('dd', '', linked(text))]);
   return make('li', '',
@@ -158,7 +162,7 @@ function waiterItem(waiter, now) {
   return person(waiter, [`for ${span(now - waiter.from)}`, waiter.mode !== 'exclusive' && modeOf(waiter), how]);
 }
 
-/** A grant of the history, which has the newest first. */
+/** Renders one entry of the lock's history. */
 function grantItem(grant, now) {
   const kind = grant.how === null ? 'held' : isLost(grant) ? 'lost' : 'released';
   const ended = grant.how === null ? 'holds it' : [`${howOf(grant)} after ${span(grant.held_ms)}`, because(grant.reason)];

@@ -1,8 +1,13 @@
-// Puts the page together: the address says what is shown, the watch stream says when to read again, and all that the page
-// shows follows from the last answers. So a page that has forgotten these shows nothing.
+// The entry point of the web UI.
 //
-// All reads are stale ones, which the node answers from its own state: they cost the leader nothing, see what the
-// stream told, and go on without a majority, when people need the page most.
+// The URL fragment selects what is shown (`address.js`). Each API resource is a `PolledResource`
+// (`reading.js`), which is fetched again when the watch stream reports an event, and every 5 s. The
+// UI is rendered only from the latest responses, so clearing them, e.g. after a change of the
+// access token, clears the screen.
+//
+// All reads are stale reads, served from the state of the node that served the UI. They put no load
+// on the leader, and they are consistent with the watch stream of the same node. They also keep
+// working without a quorum, when operators need the UI most.
 
 import { address, shown } from './address.js';
 import { explain } from './bars.js';
@@ -21,11 +26,11 @@ import { showEmpty, showNumbers } from './summary.js';
 import { readPast } from './timeline.js';
 import { searchOf } from './words.js';
 
-// Renewals are no events, so the time left is read again.
+// Renewals produce no events, so the remaining TTLs have to be polled.
 const READ_AGAIN_MS = 5_000;
 const RECONNECT_MS = 1_000;
 const BURST_MS = 200;
-// A picture of hours need not follow each event.
+// Timelines cover hours, so they need not be refreshed for every event.
 const PICTURE_MS = 2_000;
 
 const reading = (read, gapMs = BURST_MS) => new Reading(read, gapMs, drawSoon);
@@ -50,7 +55,7 @@ let isDrawDue = false;
 let hasAskedForToken = false;
 let rowCount = 0;
 
-/** Draws once for all answers that come within a frame. */
+/** Schedules one redraw for all responses that arrive within an animation frame. */
 function drawSoon() {
   if (isDrawDue) return;
   isDrawDue = true;
@@ -61,7 +66,7 @@ function drawSoon() {
 }
 
 function draw() {
-  // The open lock takes room from the list, whose bars need their width.
+  // Update the lock panel first. It narrows the list, whose bars depend on the final width.
   writeLock(lock, me.value, isServing());
   rowCount = showList(overview.value, past.value, frozen.value?.freezes ?? []);
   drawLock(lock.value, lockPast.value);
@@ -74,7 +79,7 @@ function draw() {
 
 const isServing = () => cluster.value?.ready !== false;
 
-/** Writes all texts but those of the rows and of the open lock. */
+/** Updates all text outside the list rows and the lock panel. */
 function write() {
   const now = clusterNow();
   const { prefix } = shown();
@@ -95,12 +100,12 @@ function write() {
   byId('status').classList.toggle('live', isLive && isServing());
 }
 
-/** Tells the first problem that has no place of its own. */
+/** Shows the first error that is not already displayed elsewhere. */
 function showProblem() {
   const toldElsewhere = ['unreachable', 'forbidden', !hasToken() && 'unauthenticated'];
   const isUntold = ({ problem }) => problem && !toldElsewhere.includes(problem.kind);
   const failed = [overview, frozen, me, cluster, past].find(isUntold);
-  // Without this, a page that lacks its bands would say that nothing is frozen.
+  // Report this explicitly, because missing banners would suggest that nothing is frozen.
   const lacksFreezes = frozen.problem && !frozen.problem.isDenied && frozen.problem.kind !== 'unreachable';
   tell(byId('problem'), lacksFreezes && 'What is frozen is not known. ', failed && sentence(failed.problem.message));
 }
@@ -121,13 +126,16 @@ function onEvent(kind, event) {
   lockPast.again();
 }
 
-/** Follows the stream until another one takes its place. Hidden tabs have none: a browser has few connections. */
+/**
+ * Follows the watch stream, reconnecting as needed, until the next call replaces it. Hidden tabs
+ * close their stream, because browsers limit the connections per host.
+ */
 async function follow() {
   stream?.abort();
   if (document.hidden) return;
   stream = new AbortController();
   const { signal } = stream;
-  // What changed while there was no stream is not known.
+  // Events may have been missed while disconnected, so fetch everything again.
   const onOpen = () => {
     isLive = true;
     readAll();
@@ -137,13 +145,13 @@ async function follow() {
     if (signal.aborted) return;
     isLive = false;
     readAll();
-    // Another prefix or token begins anew.
+    // Do not retry a permission error. A change of the prefix or token restarts the stream.
     if (problem?.isDenied) return;
     await sleep(RECONNECT_MS);
   }
 }
 
-/** Shows what the address says. */
+/** Updates the UI to match the URL fragment. */
 function route() {
   const [before, now] = [routed, shown()];
   routed = now;
@@ -167,7 +175,7 @@ function route() {
 function signIn() {
   const hadToken = hasToken() && Boolean(me.value);
   askToken(me.problem?.kind === 'unauthenticated', () => {
-    // The address may name what only the former token showed.
+    // Clear the fragment, which may contain names that only the previous token could see.
     if (hadToken) history.replaceState(null, '', location.pathname);
     explain(null);
     isLive = false;
@@ -222,7 +230,7 @@ document.addEventListener('keydown', (event) => {
 document.addEventListener('visibilitychange', follow);
 addEventListener('hashchange', route);
 addEventListener('resize', drawSoon);
-// The browser may bring back a page from before a change of the token.
+// The back-forward cache may restore a page that was rendered with a previous token.
 addEventListener('pageshow', (event) => event.persisted && location.reload());
 setInterval(() => document.hidden || readAll(), READ_AGAIN_MS);
 setInterval(() => {

@@ -1,11 +1,11 @@
-// The cluster as the node that served this page knows it: a few words while all is well, and a band when nothing is granted.
+// The cluster status as this node sees it: a short summary, and a banner during an outage.
 
 import { between, byId, fill, link, make, tell } from './show.js';
 import { counted, number, span } from './words.js';
 
 const addressOf = (member, text) => link(`${location.protocol}//${member.api_address}/`, '', text);
 
-/** Shows the members, or none for `null`. Only the leader knows which of them answer. */
+/** Shows the members, or hides them for `null`. Only the leader reports which are responsive. */
 export function showMembers(cluster) {
   const { members = [], silent, leader_id: leader, ready } = cluster ?? {};
   byId('cluster').hidden = !cluster;
@@ -24,7 +24,7 @@ export function showMembers(cluster) {
   tell(byId('lag'), leader && !silent && `Only the leader, node ${leader}, knows which members answer and how far each is behind.`);
 }
 
-/** Shows a band while this node does not answer, or reaches no majority. */
+/** Shows a banner while this node is unreachable or has no quorum. */
 export function showOutage(cluster, isUnreachable) {
   const others = cluster?.members.filter((member) => member.id !== cluster.node_id) ?? [];
   const links = others.length > 0 && between(', ', others.map((member) => addressOf(member, `node ${member.id}`)));
@@ -33,7 +33,7 @@ export function showOutage(cluster, isUnreachable) {
     tell(byId('outage'), band('This node does not answer', 'The page shows what it knew last, and tries again.', links && [' Try ', links, '.']));
     return;
   }
-  // Whole minutes, because a screen reader tells each change of this band.
+  // Show whole minutes only, because a screen reader announces every change of the banner.
   const since = cluster?.quorum_age_ms >= 60_000 && ` for ${span(cluster.quorum_age_ms)}`;
   tell(byId('outage'), cluster && !cluster.ready && band(
     'No majority: nothing is granted',

@@ -1,9 +1,10 @@
-// Calls to the node that served this page. The access token stays in this tab and goes into no address.
+// The API client for the node that served the UI. The access token is kept in this tab's session
+// storage and never appears in a URL.
 
 const KEY = 'oarlock-access-token';
 let token = sessionStorage.getItem(KEY);
 
-/** A refusal of the node, or no answer at all. */
+/** An error response from the node, or a network failure (kind `unreachable`). */
 class Refused extends Error {
   constructor(problem) {
     super(problem.detail || problem.title || 'the node gave no reason');
@@ -16,7 +17,7 @@ export function hasToken() {
   return token !== null;
 }
 
-/** An empty one forgets the token. */
+/** Stores the access token. An empty string removes it. */
 export function useToken(text) {
   token = text.trim() || null;
   if (token) sessionStorage.setItem(KEY, token);
@@ -25,7 +26,10 @@ export function useToken(text) {
 
 let aheadMs = 0;
 
-/** The time as the node has it. Its `Date` has whole seconds, so a small difference is none. */
+/**
+ * The current time on the node's clock, estimated from the `Date` header. The header has a
+ * resolution of one second, so offsets of up to 2 s are ignored.
+ */
 export const clusterNow = () => Date.now() + (Math.abs(aheadMs) > 2_000 ? aheadMs : 0);
 
 async function send(method, path, signal, body) {
@@ -43,15 +47,17 @@ async function send(method, path, signal, body) {
   throw new Refused(await response.json().catch(() => ({ title: `status ${response.status}` })));
 }
 
-/** `body` becomes the JSON of the request. */
+/** Sends a request with an optional JSON `body`, and returns the parsed response. */
 export async function call(method, path, signal, body) {
   return (await send(method, path, signal, body && JSON.stringify(body))).json();
 }
 
-/** The time at which so many milliseconds are over; `Infinity` for `null`. */
+/** Converts a relative time to an absolute one. `null` becomes `Infinity`. */
 export const inMs = (ms) => (ms === null ? Infinity : clusterNow() + ms);
 
-/** Adds times to a lock as it was just read, so that its spans can go on counting. */
+/**
+ * Adds absolute times to a lock that was just fetched, so that its durations can keep advancing.
+ */
 export function stamped(lock) {
   for (const holder of lock.holders) Object.assign(holder, { from: inMs(-holder.held_ms), end: inMs(holder.remaining_ms) });
   for (const waiter of lock.waiters) waiter.from = inMs(-waiter.waiting_ms);
@@ -60,17 +66,20 @@ export function stamped(lock) {
   return lock;
 }
 
-/** The path of a lock in one of the calls that name it last. */
+/** Builds the path of an endpoint whose last segments are a lock name. */
 export function pathOf(group, lock) {
   return `/v1/${group}/${lock.split('/').map(encodeURIComponent).join('/')}`;
 }
 
-// The node writes at least a comment every 10 s.
+// The node sends a keep-alive every 10 s. A stream that is idle for this long is considered dead.
 const SILENCE_MS = 25_000;
 
-/** Reads the events of `/v1/watch` until the stream ends. Calls `onOpen` once no later event can be missed. */
+/**
+ * Reads events from `/v1/watch` until the stream closes. Calls `onOpen` once the watch is
+ * established, after which no event is missed.
+ */
 export async function watch(prefix, signal, onOpen, onEvent) {
-  // Some browsers in use lack `AbortSignal.any`.
+  // Chain the signals manually, because some browsers in use do not have `AbortSignal.any`.
   const silent = new AbortController();
   if (signal.aborted) silent.abort();
   signal.addEventListener('abort', () => silent.abort(), { once: true, signal: silent.signal });

@@ -1,25 +1,26 @@
-// Who holds or waits, and why: people and jobs by their names, and the links in their texts.
+// Formats holders and waiters: their names, jobs and reasons, and the links in them.
 
 import { between, link, make, named } from './show.js';
 import { counted, linkText } from './words.js';
 
-// Punctuation at the end belongs to the sentence.
+// Matches a URL without trailing punctuation, which belongs to the surrounding sentence.
 const LINK = /(https?:\/\/[^\s<>"]*[^\s<>".,;:!?)'])/i;
-// The default owner of a command: user, machine and process.
+// Matches the CLI's default owner, `user@host:pid`.
 const PROCESS = /^([^@\s]+)@([^@\s:/]+):\d+$/;
 
-/** The address in a text, unless it is none or a click on it could do harm. */
+/** Parses a URL. Returns `null` if it is invalid or unsafe to offer as a link. */
 function target(text) {
   try {
     const url = new URL(text);
-    // `user@` hides the host, and a call of this node would carry the reader's certificate.
+    // `user@` can disguise the host. A link to this node's API would send a request with the user's
+    // client certificate.
     return url.username || url.password || (url.origin === location.origin && url.pathname !== '/') ? null : url;
   } catch {
     return null;
   }
 }
 
-/** A text of a client, in which addresses of http and https are links. */
+/** Renders a client-supplied string, with its http and https URLs as links. */
 export function linked(text, build) {
   return named(text.split(LINK).map((part, at) => {
     const url = at % 2 ? target(part) : null;
@@ -33,10 +34,13 @@ function ownerOf({ owner, metadata }) {
   return user ? Object.assign(named(`${user} on ${machine}`), { title: owner }) : linked(owner, metadata?.build);
 }
 
-/** The name of the holder, if the client has one. A plan has it in a field of its own. */
+/** Returns the holder name of a client, if any. Scheduled freezes have it in `as`. */
 export const nameOf = (client) => client.as ?? client.metadata?.['oarlock.as'];
 
-/** Who holds or waits: the owner, the name of the holder, or `name (owner)` if they tell different things. */
+/**
+ * Renders a holder or waiter as its owner, or as `name (owner)` if its holder name adds
+ * information.
+ */
 export function who(client) {
   const name = nameOf(client);
   if (name === undefined || name === client.owner) return ownerOf(client);
@@ -45,16 +49,16 @@ export function who(client) {
   return isSame ? ownerOf(client) : make('span', '', linked(name), ' (', ownerOf(client), ')');
 }
 
-/** `who` as plain text. */
+/** Like `who`, but returns a string. */
 export const whoText = (client) => who(client).textContent;
 
-/** Who holds or waits, with the job if that is not the owner. */
+/** Like `who`, followed by the job link unless that is the owner. */
 export function whoAndJob(client) {
   const job = client.metadata?.job ?? client.metadata?.url;
   return between(' · ', [who(client), job && job !== client.owner && linked(job, client.metadata.build)]);
 }
 
-/** What a client does: its reason, or else its build. */
+/** Returns the reason that a client gave or, failing that, its build number. */
 export function purposeOf({ metadata = {} }) {
   const build = metadata.build ?? metadata['oarlock.build'];
   return metadata.reason || (build && `build ${build}`);
@@ -62,13 +66,13 @@ export function purposeOf({ metadata = {} }) {
 
 export const reasonOf = (client) => purposeOf(client) && linked(purposeOf(client));
 
-/** `: reason`, or nothing. */
+/** Returns `: reason`, or a falsy value if there is no reason. */
 export const because = (reason) => reason && [': ', linked(reason)];
 
-/** The holder that keeps a lock after a failure, if one does. */
+/** Returns the holder that keeps the lock after a failed job, if any. */
 export const keeperOf = ({ holders }) => holders.find(({ metadata = {} }) => metadata['oarlock.kept']);
 
-/** What nodes and commands note about a client, in words. */
+/** Describes the flags that nodes and the CLI set in a client's metadata. */
 export function marksOf({ metadata = {} }) {
   return [
     metadata['oarlock.kept'] && 'kept after a failure',
@@ -78,13 +82,13 @@ export function marksOf({ metadata = {} }) {
 
 const TOLD = ['reason', 'oarlock.as', 'oarlock.background', 'oarlock.kept', 'oarlock.max_hold', 'oarlock.override'];
 
-/** The metadata that `who`, `reasonOf` and `marksOf` do not tell. */
+/** Returns the metadata entries that `who`, `reasonOf` and `marksOf` do not display. */
 export function textsOf({ owner, metadata = {} }) {
   const isTold = ([key, text]) => TOLD.includes(key) || (key === 'job' && text === owner);
   return Object.entries(metadata).filter((entry) => !isTold(entry));
 }
 
-/** How a lock is held, unless one client has it alone. */
+/** Describes how a lock is shared. Returns an empty string for an exclusive lock. */
 export function sharing({ holders, holder_count: count }) {
   const [{ mode, limit }] = holders;
   if (mode === 'exclusive') return '';
@@ -95,13 +99,13 @@ export function sharing({ holders, holder_count: count }) {
 
 const isOver = ({ metadata }) => metadata?.['oarlock.max_hold'] === 'over';
 
-/** Whether a grant ended against the will of its holder. */
+/** Whether the holder lost the grant involuntarily, e.g. by expiry or force release. */
 export const isLost = (grant) => Boolean(grant.how) && !['released', 'handed-over', 'session-closed'].includes(grant.how) && !isOver(grant);
 
-/** How a grant ended. */
+/** Describes how a grant ended. */
 export const howOf = (grant) => (isOver(grant) ? 'ended as agreed' : grant.how.replaceAll('-', ' '));
 
-/** Why a lock is closed, by its last grant if the history has that. */
+/** Explains a lock-delay from the lock's last grant, if the history still has it. */
 export function whyClosed(grant) {
   if (!grant?.how) return ['Its last holder may still be at work, or asked for a pause'];
   if (grant.how === 'forced') return ['Taken from ', who(grant), because(grant.reason !== 'unspecified' && grant.reason)];

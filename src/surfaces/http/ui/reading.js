@@ -1,9 +1,9 @@
-// One thing that the page reads from the node again and again.
+// An API resource that the UI fetches repeatedly, with throttling and cancellation.
 
-// The browser may keep the end of a press to itself, as after a context menu.
+// Upper bound for a press, because the browser may never report its end, e.g. after a context menu.
 const PRESS_MS_MAX = 5_000;
 
-/** Ends when nothing on the page is pressed. */
+/** Resolves when no pointer is pressed. */
 let press = Promise.resolve();
 let release = () => {};
 addEventListener('pointerdown', () => {
@@ -12,24 +12,29 @@ addEventListener('pointerdown', () => {
     setTimeout(done, PRESS_MS_MAX);
   });
 }, true);
-// The click comes after these, in the same task.
+// The `click` event follows these in the same task, so resolve only after that task.
 for (const kind of ['pointerup', 'pointercancel']) addEventListener(kind, () => setTimeout(release), true);
 
 export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
 export class Reading {
-  /** The last answer. It outlasts a node that does not answer, and ends with the right to it. */
+  /**
+   * The latest response. It is kept if the node is unreachable, and cleared if access is denied.
+   */
   value = null;
-  /** Why the last read failed. */
+  /** The error of the latest fetch, or `null`. */
   problem = null;
   #run = null;
 
-  /** `read` gets an abort signal and the last answer. Reads begin at least `gapMs` apart, and `onRead` follows each. */
+  /**
+   * `read` receives an abort signal and the previous value. Fetches start at least `gapMs` apart,
+   * and `onRead` is called after each.
+   */
   constructor(read, gapMs, onRead) {
     Object.assign(this, { read, gapMs, onRead });
   }
 
-  /** Reads soon, and never twice at once. */
+  /** Schedules a fetch. Calls are coalesced, so that at most one fetch is in flight. */
   async again() {
     this.#run ??= { stop: new AbortController(), isWanted: false, isRunning: false };
     const run = this.#run;
@@ -39,31 +44,32 @@ export class Reading {
     while (run.isWanted && !run.stop.signal.aborted) {
       run.isWanted = false;
       const tookMs = await this.#once(run.stop.signal);
-      // A node with a million locks needs a while for each overview, and has other work too.
+      // Back off in proportion to the response time. With a million locks an overview is slow, and
+      // the node has other work to do.
       await sleep(Math.max(this.gapMs - tookMs, 2 * tookMs));
     }
     run.isRunning = false;
   }
 
-  /** Reads at once, because the question has changed. An answer that is on its way does not count. */
+  /** Fetches immediately because the query has changed, and discards any response in flight. */
   anew() {
     this.#run?.stop.abort();
     this.#run = null;
     this.again();
   }
 
-  /** Drops the last answer, and reads at once. */
+  /** Clears the latest response and fetches immediately. */
   afresh() {
     [this.value, this.problem] = [null, null];
     this.anew();
   }
 
-  /** Returns how long the node took. */
+  /** Fetches once, and returns the response time, or 0 on failure. */
   async #once(signal) {
     const begin = performance.now();
     const { value, problem = null } = await this.read(signal, this.value).then((it) => ({ value: it }), (it) => ({ problem: it }));
     const tookMs = performance.now() - begin;
-    // The answer could move a button that is pressed, and the click would be lost.
+    // Wait for the press to finish. A redraw could move the pressed button and lose the click.
     await press;
     if (signal.aborted) return 0;
     this.problem = problem;

@@ -1,31 +1,32 @@
-// What the reader may do, by the rights of the access token. The node decides; the page only offers no button in vain.
+// Derives the user's available actions from the permissions of the access token. The node enforces
+// them; the UI only hides buttons that would fail.
 
 import { prefixLink } from './address.js';
 import { between, named } from './show.js';
 import { touches } from './spans.js';
 
-/** The beginnings of the names over which the reader has a right; the empty one stands for all names. */
+/** Returns the prefixes for which the user has an action. The empty prefix matches all names. */
 export function prefixesOf(me, verb) {
-  // A cluster without access control tells no rights.
+  // A cluster without access control reports no permissions, and allows everything.
   if (!me?.rights) return [''];
   const own = me.rights.filter((right) => right === verb || right.startsWith(`${verb}:`));
   const prefixes = own.map((right) => right.slice(verb.length + 1));
   return prefixes.includes('') ? [''] : prefixes;
 }
 
-/** Whether the reader has a right over a lock, or over all that a freeze covers. */
+/** Whether the user has an action on a lock, or on the whole scope of a freeze. */
 export const may = (me, verb, name) => prefixesOf(me, verb).some((prefix) => (name === '/' ? '' : name).startsWith(prefix));
 
 const below = (prefixes) => ['below ', between(', ', prefixes.map(prefixLink))];
 
-/** Links to the part of the locks that the reader sees, unless that is all of them. */
+/** Describes which prefixes the user may inspect. Returns a falsy value if there is no limit. */
 export function ownPart(me) {
   const sees = prefixesOf(me, 'inspect');
   if (!sees.length) return 'Your access token lacks the right inspect, so it shows freezes and no locks.';
   return sees[0] && ['Your access token shows locks only ', below(sees), '.'];
 }
 
-/** Answers "What may I do now?" */
+/** Builds the "What you may do now" summary. */
 export function whatYouMay(me, freezes, isServing) {
   if (!isServing) return 'Only look, until the majority is back.';
   const [takes, forces] = ['acquire', 'force'].map((verb) => prefixesOf(me, verb));

@@ -1,11 +1,11 @@
-// Makes and updates elements. What clients wrote reaches the page as text nodes alone, and stays text.
+// DOM helpers. Client-supplied strings are inserted only as text nodes, never parsed as HTML.
 
 export const byId = (id) => document.getElementById(id);
 
-/** Leaves out the empty parts of a text, and flattens its lists. */
+/** Flattens nested arrays of children and drops falsy entries. */
 const present = (parts) => parts.flat(Infinity).filter(Boolean);
 
-/** An element of a class with children; texts among them become text nodes. */
+/** Creates an element with a class and children. Strings become text nodes. */
 export function make(tag, className, ...children) {
   const element = document.createElement(tag);
   if (className) element.className = className;
@@ -13,10 +13,10 @@ export function make(tag, className, ...children) {
   return element;
 }
 
-/** A name or text that a client chose. */
+/** Wraps a client-supplied string in an element that isolates its text direction. */
 export const named = (text) => make('span', 'name', text);
 
-/** The parts that are not empty, with a separator between them. */
+/** Joins the non-empty parts with a separator. */
 export const between = (separator, parts) => parts.filter((part) => present([part]).length).map((part, at) => [at > 0 && separator, part]);
 
 export function link(href, className, ...children) {
@@ -25,7 +25,7 @@ export function link(href, className, ...children) {
   return element;
 }
 
-/** `label` tells a screen reader which of several equal buttons this is. */
+/** Creates a button. `label` lets a screen reader distinguish buttons with the same text. */
 export function button(text, label, onClick) {
   const element = make('button', '', text);
   element.type = 'button';
@@ -34,13 +34,16 @@ export function button(text, label, onClick) {
   return element;
 }
 
-/** Marks what an element stands for. `fill` never turns it into the element of something else. */
+/** Sets the identity of an element. `fill` never reuses an element for a different key. */
 export function keyed(key, element) {
   element.dataset.key = key;
   return element;
 }
 
-/** Gives an element these children by changing the ones that it has, so that focus, selection and a begun click stay. */
+/**
+ * Updates an element's children in place to match `children`. Reusing the existing nodes preserves
+ * the focus, the selection and a click in progress.
+ */
 export function fill(element, ...children) {
   const wanted = present(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
   wanted.forEach((fresh, at) => {
@@ -60,13 +63,13 @@ function adjust(old, fresh) {
   fill(old, [...fresh.childNodes]);
 }
 
-/** Fills an element, and hides it if that leaves it empty. */
+/** Like `fill`, but hides the element if it ends up empty. */
 export function tell(element, ...children) {
   fill(element, children);
   element.hidden = !element.firstChild;
 }
 
-/** A message of the node as a sentence, with code in place of its backquotes. */
+/** Formats a message from the node as a sentence, with backquoted parts as `<code>`. */
 export function sentence(text) {
   const parts = text.replace(/^[a-z]/, (first) => first.toUpperCase()).replace(/(?<![.?])$/, '.').split('`');
   return parts.map((part, at) => (at % 2 ? make('code', 'name', part) : part));

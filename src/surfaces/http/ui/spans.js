@@ -1,6 +1,6 @@
-// The arithmetic of the time line: what stands where, and what is usual. It knows no elements and no node.
+// Interval arithmetic and statistics for timelines. Pure functions, without DOM or API access.
 
-// Shorter waits explain no slow deployment.
+// Shorter waits are not shown, because they do not explain a slow deployment.
 export const WAIT_MS = 1_000;
 
 const MINUTE_MS = 60_000;
@@ -9,18 +9,21 @@ const DAY_MS = 24 * HOUR_MS;
 const RANGES_MS = [5 * MINUTE_MS, 15 * MINUTE_MS, HOUR_MS, 3 * HOUR_MS, 6 * HOUR_MS, 12 * HOUR_MS, DAY_MS, 3 * DAY_MS, 7 * DAY_MS];
 const STEPS_MS = [MINUTE_MS, 5 * MINUTE_MS, 15 * MINUTE_MS, 30 * MINUTE_MS, HOUR_MS, 2 * HOUR_MS, 4 * HOUR_MS, 12 * HOUR_MS, DAY_MS, 2 * DAY_MS];
 
-/** The middle one of some numbers, or null without any. */
+/** Returns the lower median, or `null` for an empty list. */
 export function median(numbers) {
   const sorted = Float64Array.from(numbers).sort();
   return sorted.length ? sorted[Math.floor((sorted.length - 1) / 2)] : null;
 }
 
-/** The shortest usual range that reaches back to the earliest time, or the longest one that is allowed. */
+/** Returns the shortest standard range that includes `earliest`, but at most `rangeMaxMs`. */
 export function rangeFor(earliest, now, rangeMaxMs) {
   return RANGES_MS.find((ms) => now - ms <= earliest && ms <= rangeMaxMs) ?? rangeMaxMs;
 }
 
-/** Round times between two others, at most so many. `offsetMs` is what the local clock is ahead of UTC. */
+/**
+ * Returns about `countMax` or fewer round times in a range. `offsetMs` is the local time zone's
+ * offset from UTC.
+ */
 export function ticks(from, until, countMax, offsetMs) {
   const step = STEPS_MS.find((ms) => (until - from) / ms <= countMax) ?? 7 * DAY_MS;
   const times = [];
@@ -29,15 +32,16 @@ export function ticks(from, until, countMax, offsetMs) {
 }
 
 /**
- * Joins spans that no viewer could tell apart: those that overlap, and neighbours that fit into `slotMs`
- * together. So a picture has at most two for each slot, however many there were. Each span has `from`, `until` and
- * `all`, the items that it stands for.
+ * Merges intervals that would be indistinguishable on screen: overlapping ones, and neighbours that
+ * together fit into `slotMs`. The result has at most two intervals per slot, however large the
+ * input. Each interval has `from`, `until` and `all`, the items that it represents.
  */
 export function joined(spans, slotMs) {
   const groups = [];
   for (const span of [...spans].sort((a, b) => a.from - b.from)) {
     const last = groups.at(-1);
-    // One holder follows another at once, and the clocks of two leaders differ a little.
+    // Tolerate a small overlap: a grant often follows the previous one immediately, and their times
+    // may come from the clocks of two leaders.
     const overlaps = last && span.from < last.until - slotMs / 4;
     if (last && (overlaps || span.until - last.from <= slotMs)) {
       last.until = Math.max(last.until, span.until);
@@ -49,28 +53,35 @@ export function joined(spans, slotMs) {
   return groups;
 }
 
-/** The part of each span within a range. `begun` keeps its own beginning. */
+/** Clips intervals to a range. `begun` keeps the original start. */
 export function within(spans, from, until) {
   const inside = spans.filter((span) => span.until > from && span.from < until);
   return inside.map((span) => ({ ...span, begun: span.from, from: Math.max(span.from, from), until: Math.min(span.until, until) }));
 }
 
-/** A grant or freeze, which lasts until `now` if it has not ended. The clocks at both ends may be of two leaders. */
+/**
+ * Returns the interval of a grant or freeze, which extends to `now` if it is still active. A
+ * finished one is measured back from its end, because its two timestamps may come from different
+ * leaders.
+ */
 export function spanOf(grant, now) {
   const until = grant.until ? Date.parse(grant.until) : now;
   return { name: grant.lock, until, from: grant.until ? until - grant.held_ms : Date.parse(grant.since), isNow: !grant.until, grant };
 }
 
-/** Whether a freeze of this name covers a lock. */
+/** Whether the scope `frozen` includes a lock. */
 const covers = (frozen, lock) => frozen === '/' || frozen === lock || (frozen.endsWith('/') && lock.startsWith(frozen));
 
-/** Whether a freeze keeps new clients from a lock. */
+/** Whether a freeze blocks a lock, taking its exceptions into account. */
 export const stops = ({ name, except = [] }, lock) => covers(name, lock) && !except.some((open) => covers(open, lock));
 
-/** Whether a freeze of this name covers any lock with a prefix. */
+/** Whether the scope `frozen` includes any lock under `prefix`. */
 export const touches = (frozen, prefix) => covers(frozen, prefix) || frozen.startsWith(prefix);
 
-/** Holds and waits by lock. `holds` are spans of grants, and `present` are locks as they are now. */
+/**
+ * Groups holds and waits by lock. `holds` are intervals from the history, and `present` are the
+ * locks' current states.
+ */
 export function gathered(holds, present, now) {
   const locks = new Map();
   const of = (name) => {
@@ -84,7 +95,8 @@ export function gathered(holds, present, now) {
     if (ms >= WAIT_MS) waits.push({ from: hold.from - ms, until: hold.from, client: hold.grant, ms });
   }
   for (const lock of present) {
-    // The history names a limited number of held grants, and may be older than the lock.
+    // Prefer the lock's current holders. The history lists a limited number of active grants, and
+    // may be older.
     const { holds: those } = of(lock.lock);
     const ended = those.filter((hold) => !hold.isNow);
     const held = lock.holders.filter(({ token }) => !ended.some((hold) => hold.grant.token === token));
@@ -97,7 +109,9 @@ export function gathered(holds, present, now) {
   return [...locks.values()];
 }
 
-/** A lock within a range, with its usual hold, its longest wait and its last hold. */
+/**
+ * Clips a lock's intervals to a range, and adds its median hold time, longest wait and latest hold.
+ */
 export function summed(lock, range) {
   const [holds, waits] = [lock.holds, lock.waits].map((spans) => within(spans, range.from, range.until));
   const longest = waits.reduce((worst, wait) => (wait.ms > (worst?.ms ?? 0) ? wait : worst), null);

@@ -1,4 +1,4 @@
-// The words around the list: the numbers above it, and what stands in its place when it has no row.
+// The summary counts above the lock list, and the placeholder for an empty list.
 
 import { address, lockLink } from './address.js';
 import { hasToken } from './node.js';
@@ -9,7 +9,7 @@ import { number, span } from './words.js';
 
 const figure = (className, value, ...label) => make('li', className, make('b', '', value), ' ', label);
 
-/** Shows the numbers of an overview, or none for `null`. */
+/** Shows the counts of an overview, or hides them for `null`. */
 export function showNumbers(overview, freezes, now) {
   const { held, waiting, longest } = overview ?? {};
   const frozen = new Set(freezes.map((it) => it.name)).size;
@@ -21,7 +21,7 @@ export function showNumbers(overview, freezes, now) {
   ]);
 }
 
-/** Says why the list has no row, and what to do about it. */
+/** Explains why the list is empty, and what the user can do. */
 export function showEmpty({ value: overview, problem }, me, rowCount) {
   tell(byId('empty'), rowCount === 0 && whyEmpty(overview, problem, me));
 }

@@ -1,17 +1,21 @@
-// The data of the time lines: who held which lock, who waited and what was frozen.
+// The data behind the timelines: past holds, waits and freezes.
 //
-// Grants that ended are read once, and then those that ended since. The caller knows who waits and what is frozen.
+// Finished grants are fetched once and then incrementally. Current waiters and active freezes are
+// passed in by the caller.
 
 import { call, clusterNow } from './node.js';
 import { byId } from './show.js';
 import { gathered, rangeFor, spanOf, stops, summed, within } from './spans.js';
 
-// Beyond so many the page begins anew.
+// Above this many finished grants, the cache is discarded and fetched again.
 const GRANTS_MAX = 20_000;
-// A node names so many held grants, by the names of their locks.
+// The maximum number of active grants in one response. The node selects them in lock name order.
 const HELD_MAX = 1_000;
 
-/** Adds what ended since to an earlier answer. `query` says of which locks; another one begins anew. */
+/**
+ * Extends an earlier result with the grants that have finished since. `query` selects the locks; if
+ * it has changed, the earlier result is discarded.
+ */
 export async function readPast(query, signal, earlier) {
   const goesOn = earlier?.query === query && earlier.ended.size <= GRANTS_MAX;
   const past = goesOn ? { ...earlier } : { query, ended: new Map(), thawed: new Map(), next: 0, completeFrom: null };
@@ -19,16 +23,17 @@ export async function readPast(query, signal, earlier) {
   for (const grant of found.grants) if (grant.how) past.ended.set(grant.token, spanOf(grant));
   for (const freeze of found.freezes) past.thawed.set(freeze.token, spanOf({ ...freeze, except: found.except?.[freeze.token] }));
   const held = found.grants.filter((grant) => !grant.how);
-  // It may have ended while the node looked.
+  // A grant may have finished during the node's scan, and then appears in both lists.
   past.held = held.filter((grant) => !past.ended.has(grant.token));
   past.hasAllHeld = held.length < HELD_MAX;
-  // More than one answer can hold ended since the last one: nothing is whole before this one.
+  // If more grants have finished than one response can hold, there is a gap, and the history is
+  // complete only from this response on.
   if (found.complete_from && (past.completeFrom === null || found.more)) past.completeFrom = Date.parse(found.complete_from);
   past.next = found.next;
   return past;
 }
 
-/** The range of time to draw, and a lane for each lock that is among `locks` or has a past. */
+/** Returns the time range to draw, and a lane for each lock in `locks` or in the history. */
 export function pictureOf(past, locks, freezes) {
   const now = clusterNow();
   const holds = past ? [...past.ended.values(), ...past.held.map((grant) => spanOf(grant, now))] : [];

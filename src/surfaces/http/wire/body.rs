@@ -1,4 +1,4 @@
-//! Reads request bodies: strict JSON.
+//! Reads request bodies and parses them as strict JSON.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::error::Refusal;
 use super::{numbers, problems};
 use crate::net::http::{self, BodyLimits, BodyError};
 
-/// Reads a whole body.
+/// Reads a complete body, subject to the size and time limits.
 pub(crate) async fn read(body: Body) -> Result<Bytes, Refusal> {
     http::read(body, BodyLimits::SMALL).await.map_err(|unread| {
         let kind = match unread {
@@ -23,7 +23,7 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, Refusal> {
     })
 }
 
-/// Checks the bytes of a body that has to be empty, or `{}`.
+/// Checks that a body is blank or `{}`.
 pub(crate) fn expect_nothing(bytes: &[u8]) -> Result<(), Refusal> {
     if bytes.is_empty() || decode(bytes)?.trim_ascii().is_empty() {
         return Ok(());
@@ -36,10 +36,10 @@ fn decode(bytes: &[u8]) -> Result<&str, Refusal> {
         .map_err(|why| Refusal::bad_request(format!("the body cannot be read: {why}")))
 }
 
-/// Reads a JSON object from the bytes of a body.
+/// Parses a body that must be a JSON object.
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     let json = decode(bytes)?;
-    // serde would read a struct from an array of its fields' values, too.
+    // serde would also deserialize a struct from an array of its field values.
     match json.trim_ascii_start().bytes().next() {
         Some(b'{') => {}
         Some(_) => return Err(Refusal::bad_request("the body is not a JSON object")),
@@ -48,14 +48,15 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     serde_json::from_str(json).or_else(|error| parse_again(json, &error))
 }
 
-/// Reads a refused text again with its whole numbers in digits alone, as serde wants them.
+/// Retries a failed parse after rewriting integers such as `6e4` in the plain form that serde
+/// requires.
 #[cold]
 fn parse_again<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> Result<T, Refusal> {
     let Some(json) = numbers::in_digits(json) else { return Err(not_expected(json, error)) };
     serde_json::from_str(&json).map_err(|error| not_expected(&json, &error))
 }
 
-/// Says what is wrong with a body, and in which field.
+/// Converts a serde error to a `bad-request` that specifies the offending field.
 fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
     let text = error.to_string();
     if !error.is_data() {
@@ -66,7 +67,7 @@ fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
         .map_or(text.as_str(), |(why, _)| why)
         .replace("expected u64", "expected a whole number")
         .replace("expected u32", "expected a whole number below 2^32");
-    // Other errors name their field.
+    // serde's "invalid type" and "invalid value" errors omit the field name. The others include it.
     let field = match numbers::field_at(json, error.line(), error.column()) {
         Some(field) if why.starts_with("invalid ") => format!("`{field}`: "),
         _ => String::new(),

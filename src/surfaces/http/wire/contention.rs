@@ -1,4 +1,5 @@
-//! Explains why a lock is not available, for refusals, inspections and the events of a wait.
+//! Builds the human-readable explanation of why a lock is unavailable, for errors, inspections and
+//! `queued` events.
 
 use oarlock_client::stream::{Cause, Why};
 use oarlock_client::wire::{self, Freeze};
@@ -11,24 +12,25 @@ use oarlock_text::duration::span_ms;
 
 use super::translate::{self, remaining};
 
-/// Characters of a reason that refusals quote.
+/// Maximum number of characters of a client's reason that an error message quotes.
 const REASON_CHARS_MAX: usize = 200;
 
-/// The reason of a force release for which the operator gave none.
+/// The reason that is recorded for a force release if the operator gave none.
 pub(crate) const UNSPECIFIED: &str = "unspecified";
 
-/// What the called node knows of a lock besides its [`Contention`]. By default, nothing.
+/// Facts about an unavailable lock that are not part of its [`Contention`] and that the gateway
+/// node looks up separately. The default has none.
 #[derive(Debug, Default)]
 pub(crate) struct Circumstances {
-    /// The grant whose loss closed the lock.
+    /// The grant whose loss started the lock-delay.
     pub(crate) loss: Option<PastGrant>,
-    /// Whether a shortest hold keeps the lock closed.
+    /// Whether the lock is unavailable because of a minimum hold time.
     pub(crate) has_minimum: bool,
-    /// Whether the first holder needs no renewals.
+    /// Whether the first holder's lease is a reservation, which needs no renewals.
     pub(crate) is_reserved: bool,
 }
 
-/// The part of a lock that refusals show.
+/// Extracts the part of a lock's state that errors report.
 pub(crate) fn of_view(view: &LockView) -> Contention {
     Contention {
         name: view.name.clone(),
@@ -39,12 +41,12 @@ pub(crate) fn of_view(view: &LockView) -> Contention {
     }
 }
 
-/// The reason from the replicated state alone, without an estimate.
+/// Explains a contention without additional context and without a wait estimate.
 pub(crate) fn why(contention: &Contention, now: LeaseTime) -> Why {
     why_with(contention, now, &Circumstances::default())
 }
 
-/// The reason with all that the called node knows, without an estimate.
+/// Explains a contention with the gateway node's context, without a wait estimate.
 pub(crate) fn why_with(contention: &Contention, now: LeaseTime, known: &Circumstances) -> Why {
     let cause = match (contention.closed_until, contention.holder_count, contention.queue_length) {
         (Some(_), _, _) => Cause::LockDelay,
@@ -66,7 +68,7 @@ pub(crate) fn why_with(contention: &Contention, now: LeaseTime, known: &Circumst
     }
 }
 
-/// Who froze a lock and why, as part of a sentence.
+/// Describes who froze a lock, since when and why, as a sentence fragment.
 pub(crate) fn frozen(freezes: &[Freeze]) -> String {
     let one = |freeze: &Freeze| {
         let end = freeze.ends_in_ms.map_or_else(
@@ -82,17 +84,17 @@ pub(crate) fn frozen(freezes: &[Freeze]) -> String {
     freezes.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
-/// Whether the operator gave the reason: a force release without one is recorded under this text.
+/// Whether the operator gave a reason, i.e. it is not the placeholder [`UNSPECIFIED`].
 pub(crate) fn is_given(reason: &Reason) -> bool {
     reason.as_str() != UNSPECIFIED
 }
 
-/// What is in the way of an acquire, as part of a sentence.
+/// Describes the lock-delay, holders and waiters that block an acquire, as a sentence fragment.
 fn in_the_way(contention: &Contention, now: LeaseTime, known: &Circumstances) -> String {
     let closed_ms = remaining(contention.closed_until, now);
     let closed =
         closed_ms.map(|ms| format!("closed for {} more ({})", span_ms(ms), closed_by(known)));
-    // A closed lock is seldom held, so the text names no holder unless there is one.
+    // A lock in lock-delay is rarely held, so holders are mentioned only if there are any.
     let is_held = contention.holder_count > 0;
     let held = (is_held || closed.is_none()).then(|| held_by(contention, now, known.is_reserved));
     let waiting = match contention.queue_length {
@@ -105,7 +107,7 @@ fn in_the_way(contention: &Contention, now: LeaseTime, known: &Circumstances) ->
     parts.join(", ")
 }
 
-/// Why a lock is closed.
+/// Describes the cause of a lock-delay.
 fn closed_by(known: &Circumstances) -> String {
     let Some((grant, end)) = known.loss.as_ref().and_then(|it| Some((it, it.end.as_ref()?))) else {
         let text = if known.has_minimum {
@@ -141,14 +143,15 @@ fn held_by(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String
     let text = |key| translate::text_of(&first.metadata, key).map(|text| short(&text));
     let reason = text("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
     let who = translate::who(&first.owner, &first.metadata);
-    // An owner may be the link already.
+    // Omit the job link if the owner already contains it.
     let link = text("job").or_else(|| text("url")).filter(|job| !who.contains(job.as_str()));
     let job = link.map(|job| format!(" {job}")).unwrap_or_default();
     let token = first.token.0;
     format!("held by {who} (token {token}, {renewed}{left}){others}{reason}{job}")
 }
 
-/// A text of a client as part of a sentence: not too long, and without characters that hide something.
+/// Prepares client-supplied text for a message: truncates it, and escapes control characters that
+/// could hide other text.
 fn short(text: &str) -> String {
     let is_cut = text.chars().nth(REASON_CHARS_MAX).is_some();
     let kept = text.chars().take(REASON_CHARS_MAX).flat_map(|it| {
@@ -159,7 +162,7 @@ fn short(text: &str) -> String {
     kept.chain(is_cut.then_some('…')).collect()
 }
 
-/// Why a grant expired.
+/// Describes which time limit made a grant expire.
 pub(crate) fn expiry(grant: &PastGrant) -> &'static str {
     if grant.reached_max_hold() {
         "its max hold was over"

@@ -1,5 +1,7 @@
-//! Every answer with an error status: `application/problem+json` with a stable `type`, a sentence that a
-//! person can act on, and whether the request took effect.
+//! Error responses.
+//!
+//! Each is an `application/problem+json` document with a stable `type` for programs, an actionable
+//! `detail` for users, and an `outcome` that reports whether the request may have taken effect.
 
 mod rejection;
 
@@ -15,7 +17,10 @@ use serde::Serialize;
 use super::problems::{self, ProblemKind};
 use crate::net::http::{encode, typed_response};
 
-/// An answer that refuses a request.
+/// An error response of the native API: a problem document and the headers to send with it.
+///
+/// The outcome is `not_done` unless [`ApiError::outcome_unknown`] is called. The contents are boxed
+/// to keep the `Result`s of handlers small.
 #[derive(Debug)]
 pub(crate) struct Refusal(Box<Parts>);
 
@@ -26,7 +31,7 @@ struct Parts {
     closes: bool,
 }
 
-/// The body of an answer that refuses a request.
+/// The body of an error response.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "Problem"))]
@@ -38,7 +43,7 @@ pub(crate) struct Body {
 }
 
 impl ProblemKind {
-    /// Refuses a request. `detail` is a sentence that a person can act on.
+    /// Creates an error of this kind. `detail` should tell the user what to do.
     pub(crate) fn refuse(self, detail: impl Into<String>) -> Refusal {
         let problem = Problem::new(self.name, self.title, self.status, detail.into());
         let body = Body { problem, extensions: ProblemExtensions::default() };
@@ -55,6 +60,7 @@ impl Refusal {
         problems::NOT_FOUND.refuse("the API does not have this path; `GET /` lists all paths")
     }
 
+    /// Creates the error for an exhausted limit. `what` is the limited resource, in the plural.
     pub(crate) fn full(kind: ProblemKind, what: &str, limit: u64) -> Self {
         let detail = format!("the limit of {limit} {what} is reached; try again later");
         kind.refuse(detail).with(|problem| problem.limit = Some(limit))
@@ -64,24 +70,24 @@ impl Refusal {
         self.0.problem.problem.status
     }
 
-    /// The body of the answer.
+    /// Returns the problem document.
     pub(crate) fn problem(&self) -> &Body {
         &self.0.problem
     }
 
-    /// What a request would meet that is refused like this.
+    /// Converts the error to an obstacle in the response of a dry run.
     pub(crate) fn as_obstacle(&self) -> Obstacle {
         let (kind, detail) = self.words();
         Obstacle::new(kind, detail.to_owned())
     }
 
-    /// Sets further fields of the body.
+    /// Sets further fields of the problem document.
     pub(crate) fn with(mut self, set: impl FnOnce(&mut Problem)) -> Self {
         set(&mut self.0.problem.problem);
         self
     }
 
-    /// Replaces the reason with a fuller one, in the detail as well.
+    /// Replaces the `why` explanation with a more detailed one, also where `detail` quotes it.
     pub(crate) fn because(self, why: Why) -> Self {
         self.with(|problem| {
             if let Some(before) = &problem.why {
@@ -97,36 +103,37 @@ impl Refusal {
         self
     }
 
-    /// Adds the newer build that keeps the request out.
+    /// Adds the newer build that supersedes the request.
     pub(crate) fn behind(mut self, build: u64) -> Self {
         self.0.problem.extensions.newer_build = Some(build);
         self
     }
 
-    /// Adds a reason to the detail.
+    /// Appends a reason to `detail`.
     pub(crate) fn and(self, reason: &str) -> Self {
         self.with(|problem| problem.detail = format!("{}: {reason}", problem.detail))
     }
 
-    /// Says that the lock is closed by a shortest hold: its last holder has done the work.
+    /// Reports that the lock is unavailable because of a minimum hold time. The client can conclude
+    /// that the last holder has completed its work.
     pub(crate) fn in_shortest_hold(mut self) -> Self {
         self.0.problem.extensions.in_shortest_hold = true;
         self
     }
 
-    /// The type and the detail.
+    /// Returns the `type` and the `detail`.
     pub(crate) fn words(&self) -> (&str, &str) {
         let Problem { kind, detail, .. } = &self.0.problem.problem;
         (kind, detail)
     }
 
-    /// Closes the connection after this answer, without reading the rest of its input.
+    /// Closes the connection after this response, without reading the remaining input.
     pub(crate) fn closing(mut self) -> Self {
         self.0.closes = true;
         self
     }
 
-    /// Says that the request may have taken effect, or may still do so.
+    /// Reports that the request may have taken effect, or may still do so.
     pub(crate) fn unknown(self) -> Self {
         self.with(|problem| problem.outcome = Fate::Unknown)
     }
@@ -183,7 +190,8 @@ impl From<Invalid> for Refusal {
     }
 }
 
-/// The reply is of another kind than the call asks for: the leader has another version, or a bug.
+/// The error for a response whose variant does not match the request. The leader either runs
+/// another version or has a bug, so the outcome is unknown.
 pub(crate) fn unexpected() -> Refusal {
     ServiceError::unknown("the answer of the leader does not fit the request").into()
 }

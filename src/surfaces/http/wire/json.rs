@@ -1,5 +1,7 @@
-//! Writes the most frequent answers as JSON without the wire types, which copy their texts and take three
-//! times as long. A test compares the bytes with those of the types in `oarlock_client::wire`.
+//! Hand-written JSON encoders for the most frequent responses.
+//!
+//! Going through the types in `oarlock_client::wire` copies every string and takes three times as
+//! long. A test checks that both ways produce the same bytes.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -12,12 +14,12 @@ use serde::Serialize;
 use super::translate;
 use crate::net::http::{JSON, typed_response};
 
-/// Room for a usual answer, so that its text is not moved while it is written.
+/// Initial capacity of a response buffer. A typical response fits without reallocation.
 const BYTES: usize = 512;
 
-/// The answer to a frequent request that is not refused.
+/// The successful response to a fast path request: a status and an encoded JSON body.
 pub(crate) struct JsonAnswer {
-    /// 200, or 202 for a request that waits in the background.
+    /// 200, or 202 for a request that was queued in the background.
     pub(crate) status: StatusCode,
     pub(crate) json: Vec<u8>,
 }
@@ -27,7 +29,7 @@ impl JsonAnswer {
         Self { status: StatusCode::OK, json }
     }
 
-    /// The first line of the response in HTTP/1.1.
+    /// Returns the HTTP/1.1 status line.
     pub(crate) fn status_line(&self) -> &'static [u8] {
         if self.status == StatusCode::OK {
             b"HTTP/1.1 200 OK\r\n"
@@ -43,7 +45,7 @@ impl IntoResponse for JsonAnswer {
     }
 }
 
-/// A [`wire::Lease`] with the name of its holder.
+/// Encodes a [`wire::Lease`], with the holder name in `as` if there is one.
 pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
     let mut json = Vec::with_capacity(BYTES);
     let (mode, permits, limit) = translate::mode(grant.mode);
@@ -89,7 +91,7 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
     json
 }
 
-/// A [`wire::Released`].
+/// Encodes a [`wire::Released`].
 pub(crate) fn released(ended: &Ended) -> Vec<u8> {
     let mut json = Vec::with_capacity(BYTES);
     begin(ended.lease_id, ended.name.shown(), b"{\"released\":true,\"lease_id\":\"", &mut json);
@@ -99,9 +101,9 @@ pub(crate) fn released(ended: &Ended) -> Vec<u8> {
     json
 }
 
-/// Adds the fields of another object.
+/// Merges the fields of `more`, which must serialize to a non-empty object, into an encoded object.
 pub(crate) fn extend<T: Serialize>(json: &mut Vec<u8>, more: &T) {
-    // Removes the closing brace.
+    // Remove the closing brace. The opening brace of `more` then becomes a comma.
     json.pop();
     let at = json.len();
     value(more, json);
@@ -126,7 +128,7 @@ fn text(text: &str, json: &mut Vec<u8>) {
     json.push(b'"');
 }
 
-/// A number in decimal digits.
+/// Appends a number in decimal.
 pub(crate) fn number(it: u64, json: &mut Vec<u8>) {
     value(&it, json);
 }
@@ -145,7 +147,7 @@ mod tests {
     use crate::net::http::encode;
 
     #[test]
-    fn each_answer_is_what_its_wire_type_would_be() {
+    fn hand_written_json_matches_serde_output() {
         let permits = Permits::new(2, 5).expect("permits");
         let texts = [("job \"7\"", "\n\u{e9}"), (wire::HOLDER_KEY, "run \"7\"")];
         let job = texts.map(|(key, text)| (key.to_owned(), text.to_owned()));

@@ -1,4 +1,5 @@
-//! The forms on the wire: reads names, queries and bodies, and writes answers and problems. No file here calls the service.
+//! The wire format: parses lock names, query strings and bodies, and encodes responses and errors.
+//! Nothing in this module calls the service.
 
 pub(super) mod body;
 pub(super) mod contention;

@@ -1,4 +1,4 @@
-//! Lock names and ids as they come in paths and bodies.
+//! Parses and validates the lock names and ids in paths and bodies.
 
 use oarlock_core::ids::{Invalid, LeaseId, LockName, RequestId, SessionId};
 use oarlock_text::text;
@@ -7,17 +7,18 @@ use super::error::Refusal;
 use super::problems;
 use crate::net::{names, name_validation};
 
-/// The name at the end of a path.
+/// Percent-decodes and validates the lock name at the end of a path.
 pub(crate) fn from_path(raw: &str) -> Result<LockName, Refusal> {
     names::from_path(raw).map_err(|invalid| refused(&invalid))
 }
 
-/// A name from a body.
+/// Validates a lock name from a body or query string.
 pub(crate) fn checked(name: &str) -> Result<LockName, Refusal> {
     names::checked(name).map_err(|invalid| refused(&invalid))
 }
 
-/// Refuses the name of a lock to acquire if people could take it for another one.
+/// Rejects a name that users could confuse with another one, e.g. because of an invisible
+/// character. This applies to new acquires and freezes only, so existing locks stay usable.
 pub(crate) fn check_new(name: &str) -> Result<(), Refusal> {
     name_validation::check(name).map_err(|invalid| refused(&invalid))
 }
@@ -38,8 +39,11 @@ fn not_an_id(of: &str) -> Refusal {
     Refusal::bad_request(format!("a {of} id has to be 32 lower-case hexadecimal digits"))
 }
 
-/// A request id: a UUID in any of its usual forms, also in quotes, as the draft of `Idempotency-Key` has it.
-/// All forms of one UUID are one id. Constants such as `1` are refused, because other clients use them, too.
+/// Parses a request id, which must be a UUID. All common spellings yield the same id, including the
+/// quoted form of the `Idempotency-Key` draft.
+///
+/// Constants such as `1` or the nil UUID are rejected, because they would collide with the ids of
+/// other clients.
 pub(crate) fn request_id(text: &str) -> Result<RequestId, Refusal> {
     match uuid::Uuid::parse_str(text::value(text)) {
         Ok(uuid) if !uuid.is_nil() && !uuid.is_max() => Ok(RequestId(uuid.as_u128())),

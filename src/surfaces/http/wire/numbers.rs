@@ -1,13 +1,14 @@
-//! Whole numbers as other languages write them: `60000.0` and `6e4` are the integer 60000 in JSON Schema.
+//! Accepts integers that are written with a fraction or an exponent.
 //!
-//! serde refuses them where it wants an integer. The digits are moved and not computed with, so that numbers
-//! above 2^53 stay exact.
+//! JSON Schema treats `60000.0` and `6e4` as the integer 60000, and some languages produce them,
+//! but serde rejects them for integer fields. This module rewrites such literals. It shifts digits
+//! instead of converting to a float, so that values above 2^53 stay exact.
 
-/// No integer of the API has more digits.
+/// The number of digits of `u64::MAX`. No integer in the API has more.
 const DIGITS_MAX: usize = 20;
 
-/// A number literal of JSON with a fraction or an exponent as an integer in digits alone; `None` if it is no
-/// whole number.
+/// Rewrites a JSON number literal as a plain integer, e.g. `6e4` as `60000`. Returns `None` if the
+/// literal is invalid, has a fractional part or is too large.
 pub(crate) fn whole(literal: &str) -> Option<String> {
     let unsigned = literal.strip_prefix('-').unwrap_or(literal);
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
@@ -34,7 +35,7 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// JSON whose whole numbers are in digits alone; `None` if they are already.
+/// Rewrites all integers in a JSON document in plain form. Returns `None` if nothing had to change.
 pub(crate) fn in_digits(json: &str) -> Option<String> {
     let mut rewritten = String::new();
     let mut copied = 0;
@@ -51,7 +52,7 @@ pub(crate) fn in_digits(json: &str) -> Option<String> {
     (copied > 0).then(|| rewritten + json.get(copied..).unwrap_or_default())
 }
 
-/// The name of the field whose value stands at that line and column, both counted from 1.
+/// Returns the name of the field whose value is at this line and column, both counted from 1.
 pub(crate) fn field_at(json: &str, line: usize, column: usize) -> Option<&str> {
     let before = json.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len);
     let end = before.sum::<usize>().saturating_add(column);
@@ -62,15 +63,15 @@ pub(crate) fn field_at(json: &str, line: usize, column: usize) -> Option<&str> {
     keys.take_while(|(at, name)| at + name.len() < end).last().map(|(_, name)| name)
 }
 
-/// A part of a JSON text that matters here, with its offset.
+/// An object key or a number literal in a JSON document, with its byte offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token<'a> {
-    /// The name of a field, as it is written between the quotes.
+    /// A key without its quotes. Escape sequences are not decoded.
     Key(usize, &'a str),
     Number(usize, &'a str),
 }
 
-/// Finds tokens without checking the text: serde does that.
+/// Scans a JSON document for keys and numbers. It does not validate the syntax; serde does that.
 struct Tokens<'a> {
     json: &'a str,
     at: usize,
@@ -81,7 +82,7 @@ impl<'a> Tokens<'a> {
         Self { json, at: 0 }
     }
 
-    /// The text from `begin` up to the first byte that ends it, and moves there.
+    /// Consumes and returns the input from `begin` up to the first byte for which `ends` is true.
     fn take(&mut self, begin: usize, mut ends: impl FnMut(u8) -> bool) -> &'a str {
         let rest = self.json.get(begin..).unwrap_or_default();
         let length = rest.bytes().position(&mut ends).unwrap_or(rest.len());
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_whole_number_is_exact_however_it_is_written() {
+    fn integer_literals_are_converted_exactly() {
         for (literal, digits) in [
             ("60000.0", "60000"),
             ("6e4", "60000"),
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_rewritten_and_texts_are_not() {
+    fn numbers_are_rewritten_but_strings_are_not() {
         let json = r#"{"a": 1.0, "b\"2.0": ["3.0", 4e0, {"c": -5.50}], "d": "\\", "e": 6.0}"#;
         let digits = r#"{"a": 1, "b\"2.0": ["3.0", 4, {"c": -5.50}], "d": "\\", "e": 6}"#;
         assert_eq!(in_digits(json).as_deref(), Some(digits));
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_in_the_text_belongs_to_the_field_before_it() {
+    fn error_position_maps_to_preceding_field() {
         let json = "{\"a\": 1,\n \"b\": [{\"c\" : 2.5}], \"d\": \"e\"}";
         assert_eq!(field_at(json, 1, 7), Some("a"));
         assert_eq!(field_at(json, 2, 17), Some("c"));

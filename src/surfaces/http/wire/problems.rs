@@ -1,23 +1,24 @@
-//! Every kind of problem that the API answers.
+//! The catalogue of the API's error types.
 
-/// A kind of problem, as `application/problem+json` shows it.
+/// An error type of the API: the constant fields of an `application/problem+json` document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ProblemKind {
-    /// The stable code in `type`.
+    /// The stable code in the `type` field.
     pub(crate) name: &'static str,
     pub(crate) status: u16,
     pub(crate) title: &'static str,
 }
 
 impl ProblemKind {
-    /// Whether the same request may succeed soon. The answer then has `Retry-After`.
+    /// Whether a retry of the same request may succeed soon. The response then has `Retry-After`.
     pub(crate) fn is_temporary(self) -> bool {
         let is_busy = matches!(self.status, 429 | 503) && self != TOKENS_EXHAUSTED;
         is_busy || self == MEMBER_BEHIND || self == MEMBERS_BUSY
     }
 }
 
-/// Declares a constant for each kind, and the list of all for the published description.
+/// Declares a constant for each error type, and the list from which the `OpenAPI` document is
+/// built.
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $status:literal, $title:literal;)*) => {
         $(pub(crate) const $kind: ProblemKind = ProblemKind { name: $name, status: $status, title: $title };)*

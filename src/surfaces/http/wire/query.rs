@@ -1,4 +1,4 @@
-//! Query strings: known parameters only, each at most once.
+//! Parses query strings strictly: unknown and duplicate parameters are rejected.
 
 use std::borrow::Cow;
 
@@ -8,15 +8,15 @@ use percent_encoding::percent_decode_str;
 use super::error::Refusal;
 use super::numbers;
 
-/// Entries of a page for which the request names no limit.
+/// The default page size.
 const LIMIT: u32 = 100;
 const LIMIT_MAX: u64 = 1_000;
 
-/// The parameters of one request.
+/// The decoded query parameters of a request.
 pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    /// Reads a query string; anything but the allowed parameters is refused.
+    /// Parses a query string that may contain only the `allowed` parameters.
     pub(crate) fn read(query: Option<&str>, allowed: &[&str]) -> Result<Self, Refusal> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -44,7 +44,7 @@ impl Parameters {
         self.0.iter().find(|(known, _)| known == key).map(|(_, value)| value.as_str())
     }
 
-    /// A whole number of at most `max`.
+    /// Parses an integer parameter of at most `max`.
     pub(crate) fn number(&self, key: &str, max: u64) -> Result<Option<u64>, Refusal> {
         let Some(text) = self.text(key) else { return Ok(None) };
         let number = text.parse().ok().or_else(|| numbers::whole(text)?.parse::<u64>().ok());
@@ -53,7 +53,7 @@ impl Parameters {
         })
     }
 
-    /// How many entries a page has.
+    /// Returns the page size from `limit`, or the default.
     pub(crate) fn limit(&self) -> Result<u32, Refusal> {
         match self.number("limit", LIMIT_MAX)? {
             Some(0) => Err(Refusal::bad_request("`limit` has to be at least 1")),
@@ -61,7 +61,7 @@ impl Parameters {
         }
     }
 
-    /// The beginning of the names of locks.
+    /// Returns the `prefix` parameter. The default is empty and matches all locks.
     pub(crate) fn prefix(&self) -> Result<&str, Refusal> {
         let prefix = self.text("prefix").unwrap_or_default();
         if prefix.len() > limits::NAME_BYTES_MAX {
@@ -70,7 +70,7 @@ impl Parameters {
         Ok(prefix)
     }
 
-    /// Whether a parameter is `true`.
+    /// Parses a boolean parameter that defaults to false.
     pub(crate) fn is_set(&self, key: &str) -> Result<bool, Refusal> {
         match self.text(key) {
             None | Some("false") => Ok(false),
@@ -79,7 +79,7 @@ impl Parameters {
         }
     }
 
-    /// Whether the caller accepts an answer from this node's own state.
+    /// Whether `consistency` requests a stale read from this node's state.
     pub(crate) fn stale(&self) -> Result<bool, Refusal> {
         match self.text("consistency") {
             None | Some("linearizable") => Ok(false),
@@ -89,7 +89,7 @@ impl Parameters {
     }
 }
 
-/// Form decoding, as every client library writes queries: `+` is a space here, unlike in paths.
+/// Decodes a form-encoded string, as client libraries produce it: `+` is a space, unlike in paths.
 fn decode(text: &str) -> Result<String, Refusal> {
     let text: Cow<'_, str> =
         if text.contains('+') { text.replace('+', " ").into() } else { text.into() };

@@ -1,4 +1,4 @@
-//! Values of the core as JSON.
+//! Converts the state machine's types to the wire types of the API.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use serde::Serialize;
 
 use crate::net::http::rfc3339;
 
-/// The key of metadata under which nodes note the identity of a named holder, for the history. No answer has it.
+/// The metadata key in which nodes record the identity of a named holder, so that it is available
+/// in the history. It is removed from all responses.
 pub(crate) const IDENTITY_KEY: &str = "oarlock.identity";
 
-/// An answer with the name of its holder, if it has one.
+/// A response body with an additional `as` field, which is present if the lease has a named holder.
 #[derive(Serialize)]
 pub(crate) struct WithHolder<T> {
     #[serde(flatten)]
@@ -33,7 +34,7 @@ impl<T> WithHolder<T> {
     }
 }
 
-/// A lease as its own client gets it.
+/// Converts a grant for the client that owns it. The result includes the lease id.
 pub(crate) fn named_lease(grant: &Grant, now: LeaseTime) -> WithHolder<wire::Lease> {
     WithHolder::new(lease(grant, now), grant)
 }
@@ -44,12 +45,12 @@ pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
     shown
 }
 
-/// Who holds or waits, for people.
+/// Formats a holder or waiter for display: its owner, and its holder name if it has one.
 pub(crate) fn who(owner: &Owner, texts: &Metadata) -> String {
     wire::who(owner.as_str(), &metadata(texts)).into_owned()
 }
 
-/// A mode, and the permits and their limit if it has any.
+/// Returns the wire mode and, in the `permits` mode, the number of permits and their limit.
 pub(crate) fn mode(mode: Mode) -> (wire::Mode, Option<u32>, Option<u32>) {
     match mode {
         Mode::Exclusive => (wire::Mode::Exclusive, None, None),
@@ -95,7 +96,7 @@ pub(crate) fn holder(holder: &Holder, now: LeaseTime) -> wire::Holder {
     }
 }
 
-/// The text that metadata has under a key.
+/// Looks up a metadata value.
 pub(crate) fn text_of(metadata: &Metadata, key: &str) -> Option<String> {
     metadata.entries().find(|(name, _)| *name == key).map(|(_, text)| text.to_owned())
 }
@@ -119,7 +120,8 @@ pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
 }
 
 pub(crate) fn lock(view: &LockView, now: LeaseTime) -> wire::Lock {
-    // A view counts up to the last log entry, and a cluster without deadlines writes none.
+    // `waiting_ms` was measured at the last log entry. A cluster without deadlines appends no
+    // entries, so add the time since then.
     let until_now = |it: &WaiterView| wire::Waiter {
         waiting_ms: it.waiting_ms.saturating_add(now.ms_since(view.now)),
         ..waiter(it)

@@ -1,8 +1,9 @@
-//! Every call of the API as the description tells it: where, with what, and how it may be refused.
-//! What each body looks like comes from the wire types; what is here is checked against the routes
-//! and the kinds of problems.
+//! The table of operations for the `OpenAPI` document: path, parameters, body and error types.
+//!
+//! The body schemas are derived from the wire types. Tests check this table against the routes and
+//! the catalogue of error types.
 
-/// One method on one path.
+/// An `OpenAPI` operation: one method on one path.
 pub(super) struct Call {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
@@ -11,32 +12,32 @@ pub(super) struct Call {
     pub(super) summary: &'static str,
     pub(super) query: &'static [&'static str],
     pub(super) body: Body,
-    /// The schema of a 200, or a content type.
+    /// The schema name of the 200 response, or its content type.
     pub(super) answer: &'static str,
-    /// Its own problems; those that any call of its sort may have are added.
+    /// The error types specific to this operation. The generator adds the general ones.
     pub(super) problems: &'static [&'static str],
     pub(super) sort: Sort,
 }
 
-/// What a call carries.
+/// The request body of an operation.
 #[derive(PartialEq, Eq)]
 pub(super) enum Body {
     None,
-    /// Nothing, or `{}`.
+    /// An empty body or `{}`.
     Empty,
     Schema(&'static str),
-    /// A body of this schema. The request id may also come as a header.
+    /// A body of this schema, whose request id may also be sent as `Idempotency-Key`.
     Once(&'static str),
 }
 
-/// Where a call is answered.
+/// The node that executes an operation, which determines its general error types.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sort {
-    /// By this node alone.
+    /// The node that received the request.
     Here,
-    /// By the leader, unless a stale answer will do.
+    /// The leader, unless the client requests a stale read.
     Read,
-    /// By the leader, through the log.
+    /// The leader, through the log.
     Write,
 }
 
@@ -66,7 +67,7 @@ const FULL: &[&str] = &[
     "not-upgraded",
 ];
 
-/// Problems of an acquire that names its locks in the body.
+/// The error types of an acquire that has its lock names in the body.
 const FULL_NAMES: &[&str] = &[
     "bad-name",
     "lock-held",

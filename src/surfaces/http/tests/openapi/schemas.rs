@@ -1,5 +1,5 @@
-//! The schemas of bodies: derived from the wire types, then given the bounds of `limits`, which
-//! those types leave to the core to check.
+//! The JSON schemas of request and response bodies. They are derived from the wire types and then
+//! given the bounds from `limits`, which the wire types do not enforce themselves.
 
 use oarlock_client::wire;
 use oarlock_core::limits;
@@ -15,7 +15,7 @@ use crate::http::handlers::node::SeenCluster;
 use crate::http::wire::error;
 use crate::http::wire::problems::PROBLEMS;
 
-/// All schemas by name.
+/// Returns all schemas by name.
 pub(super) fn schemas() -> Map<String, Value> {
     let settings = || {
         let mut settings = SchemaSettings::draft2020_12();
@@ -52,14 +52,15 @@ pub(super) fn schemas() -> Map<String, Value> {
     }
     let types: Vec<&str> = PROBLEMS.iter().map(|kind| kind.name).collect();
     bound(&mut all, "Problem", "type", json!({ "enum": types }));
-    // `null` deletes, so it must be said; serde takes an `Option` for optional.
+    // `value` is required, because `null` deletes the value. The derived schema treats every
+    // `Option` as optional.
     all["ValueRequest"]["required"] = json!(["lease_id", "value"]);
     all["FreezeRequest"]["required"] = json!(["name"]);
     all["FreezeRequest"]["anyOf"] = json!([{ "required": ["owner"] }, { "required": ["as"] }]);
     let schema = |name: &str| json!({ "$ref": format!("#/components/schemas/{name}") });
     let either = json!({ "anyOf": [schema("Frozen"), schema("Plan")] });
     all.insert("FrozenOrPlanned".to_owned(), either);
-    // Terms are further fields of these requests.
+    // The acquire options (`Terms`) are flattened into these requests.
     let terms = all.remove("Terms").expect("it was added");
     for request in ["AcquireRequest", "AcquireManyRequest"] {
         let terms = terms["properties"].as_object().expect("fields").clone();
@@ -69,7 +70,8 @@ pub(super) fn schemas() -> Map<String, Value> {
     all
 }
 
-/// Adds `as` to the bodies whose wire types cannot have it, and says what a request needs with and without it.
+/// Adds `as` to the schemas whose wire types do not have the field, and declares which fields a
+/// request requires with and without it.
 fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
     all["HandOverRequest"]["properties"]["as"] = holder.clone();
     for answer in ["Lease", "Frozen"] {
@@ -127,7 +129,7 @@ fn answered(answers: &mut SchemaGenerator) {
     answers.subschema_for::<wire::Staleness>();
 }
 
-/// Adds keywords to one property; it is an error if the type has no such property.
+/// Adds schema keywords to one property. Panics if the property does not exist.
 fn bound(all: &mut Map<String, Value>, schema: &str, property: &str, keywords: Value) {
     let found = all.get_mut(schema).and_then(|schema| schema["properties"].get_mut(property));
     let found = found.unwrap_or_else(|| panic!("{schema} has no {property}"));
@@ -145,8 +147,8 @@ pub(super) fn token() -> Value {
     json!({ "minimum": 0, "maximum": limits::TOKEN_MAX })
 }
 
-/// A name as it may stand in a path or body. The bound is in bytes of UTF-8, which is the same for
-/// ASCII and stricter for the rest.
+/// The constraints of a lock name in a path or body. The actual limit is in bytes of UTF-8, so it
+/// is stricter than `maxLength` for non-ASCII names.
 pub(super) fn name() -> Value {
     json!({
         "minLength": 1,
@@ -244,7 +246,7 @@ fn bounds() -> Vec<(&'static str, &'static str, Value)> {
     bounds
 }
 
-/// Bounds of what only deployments use: terms of a request, and freezes.
+/// The bounds of acquire options, freezes and named holders.
 fn bounds_of_terms() -> Vec<(&'static str, &'static str, Value)> {
     let covered = || {
         let name = name();

@@ -1,4 +1,5 @@
-//! Rejections of the core as refusals: answers of the log, which changed nothing.
+//! Converts rejections by the state machine to error responses. A rejected command has changed
+//! nothing, so the outcome is always `not_done`.
 
 use oarlock_client::wire;
 use oarlock_core::command::Mode;
@@ -75,8 +76,8 @@ impl Refusal {
             Rejection::Frozen(frozen) => Self::frozen(frozen, now),
             Rejection::Superseded { build } => Self::superseded(*build),
             Rejection::FreezesFull { limit } => full(FREEZES_FULL, "freezes", limit),
-            // No call of this surface writes records or payloads, and the service reports a quota as
-            // an error.
+            // These cannot occur here: no endpoint of this API writes system records or payloads,
+            // and the service reports an exceeded quota as a `ServiceError`.
             Rejection::RecordChanged { .. }
             | Rejection::RecordsFull { .. }
             | Rejection::Unexpected { .. }
@@ -129,7 +130,8 @@ impl Refusal {
         )
     }
 
-    /// A holder does not have a lock. `last` is its last grant of that lock, if the history has it.
+    /// The error for a named holder that does not hold a lock. `last` is the holder's last grant of
+    /// the lock, if the history still has it.
     pub(in crate::http) fn not_held(
         contention: &Contention,
         last: Option<&PastGrant>,
@@ -180,14 +182,15 @@ impl Refusal {
         ))
     }
 
-    /// A repeat that does not wait, of a request that does.
+    /// The error for a request that is queued, but may not wait on its multiplexed connection.
     pub(in crate::http) fn stands_in_queue() -> Self {
         let detail =
             "the request stands in the queue; repeat it on a connection of its own to wait";
         LOCK_HELD.refuse(detail)
     }
 
-    /// The wait timed out; `contention` names the holders, if the leader answered in time.
+    /// The error for a wait that timed out. `contention` is absent if the leader did not report the
+    /// current holders in time.
     pub(in crate::http) fn wait_timeout(
         ended: &Ended,
         contention: Option<&Contention>,
@@ -241,6 +244,7 @@ impl Refusal {
         LOCK_HELD.refuse(detail).about(contention, now)
     }
 
+    /// Adds the lock's name, holders, queue length and explanation to the problem document.
     fn about(self, contention: &Contention, now: LeaseTime) -> Self {
         let why = contention::why(contention, now);
         self.with(|problem| {
