@@ -32,7 +32,7 @@ use oarlock_service::{Options, Service};
 use oarlock_storage::disk::DirectoryLock;
 use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::{LogStore, Synced};
+use oarlock_storage::log::{LogStore, SyncWaitFn};
 use oarlock_storage::progress::OnProgress;
 use oarlock_storage::restore;
 use oarlock_storage::restore::{Given, Prepared};
@@ -350,7 +350,7 @@ fn wire(
     machine: &MachineHandle,
     service: &Arc<Service<RaftReplicator>>,
     replicator: &Arc<RaftReplicator>,
-    raft: (RaftHandle, Arc<Snapshots>, Synced),
+    raft: (RaftHandle, Arc<Snapshots>, SyncWaitFn),
 ) {
     // Weak, because the service holds the state machine: they would keep each other alive.
     let upcalls = Arc::downgrade(service);
@@ -418,7 +418,7 @@ mod tests {
         raft: RaftHandle,
         machine: MachineHandle,
         replicator: Arc<RaftReplicator>,
-        synced: Synced,
+        synced: SyncWaitFn,
     }
 
     async fn alone() -> Alone {

@@ -17,7 +17,7 @@ use oarlock_service::call::{Join, JoinToken, MembersRefusal, MembersReply, NodeI
 use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::identity::{Identity, save_number};
-use oarlock_storage::log::Synced;
+use oarlock_storage::log::SyncWaitFn;
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::Member;
 
@@ -203,7 +203,7 @@ pub fn save_joined(identity: &Identity, dir: &Path, local: &Local) -> io::Result
 pub async fn remember_joining(
     local: Arc<Local>,
     raft: RaftHandle,
-    synced: Synced,
+    synced: SyncWaitFn,
     save: impl FnOnce() -> io::Result<()>,
 ) {
     if local.identity().is_some_and(|identity| identity.joined) {

@@ -10,7 +10,7 @@ use oarlock_core::time::LeaseTime;
 use oarlock_service::call::NodeId;
 use oarlock_service::members::{REMOVED, STARTED, removed_address, removed_id, started};
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::{Durable, LogStore};
+use oarlock_storage::log::{DurableState, LogStore};
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::starts::{Start, Starts};
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
@@ -37,9 +37,9 @@ const YOUNG: LeaseTime = LeaseTime(15 * 60 * 1_000_000);
 pub fn show(log: &LogStore, snapshots: Option<Arc<Snapshots>>, local: &Local, starts: Starts) {
     let durable = log.durable();
     let disk = move || {
-        let Durable { vote, last, committed } = durable();
+        let DurableState { vote, last, committed } = durable();
         let snapshot = snapshots.as_ref().and_then(|all| all.current()?.meta().last_log_id);
-        Durable { vote, last: last.max(snapshot), committed: committed.max(snapshot) }
+        DurableState { vote, last: last.max(snapshot), committed: committed.max(snapshot) }
     };
     local.marks.set_own(starts, Box::new(disk));
 }

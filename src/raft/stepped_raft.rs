@@ -6,12 +6,12 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use oarlock_service::call::NodeId;
-use oarlock_storage::log::manual_writer::{self, SteppedLog};
+use oarlock_storage::log::manual_writer::{self, ManualLogWriter};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::testing::MemoryFiles;
-use oarlock_storage::testing::manual_flusher::{self, SteppedView};
+use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
 use tokio::task::JoinHandle;
 
 use crate::settings::{self, Timing};
@@ -41,8 +41,8 @@ pub(crate) struct SteppedRaft {
     pub(crate) raft: RaftHandle,
     pub(crate) machine: MachineHandle,
     pub(crate) log: LogStore,
-    pub(crate) writer: SteppedLog,
-    pub(crate) keeper: SteppedView,
+    pub(crate) writer: ManualLogWriter,
+    pub(crate) keeper: ManualFlusher,
 }
 
 impl SteppedRaft {

@@ -13,7 +13,7 @@ const BATCH_INTERVAL_DEFAULT: Duration = Duration::from_millis(200);
 /// Maximum number of changed rows taken at once, under the lock that apply waits for: some milliseconds
 /// of work. On a busy machine seconds pass between two log positions of the view, and taking all rows
 /// of that time at once would last as long as an election.
-const TAKEN_ROWS_MAX: usize = 2_048;
+const BATCH_ROWS_MAX: usize = 2_048;
 
 /// Location and settings of the state.
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub struct Options {
     pub cache_bytes: u64,
     /// Shortest time between two log positions of the view. If it is zero, the writer never pauses.
     pub batch_interval: Duration,
-    pub taken_rows_max: usize,
+    pub batch_rows_max: usize,
 }
 
 impl Options {
@@ -37,7 +37,7 @@ impl Options {
             cluster_id,
             cache_bytes: CACHE_BYTES_DEFAULT,
             batch_interval: BATCH_INTERVAL_DEFAULT,
-            taken_rows_max: TAKEN_ROWS_MAX,
+            batch_rows_max: BATCH_ROWS_MAX,
         }
     }
 }

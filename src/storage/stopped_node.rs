@@ -17,11 +17,11 @@ use openraft::EntryPayload;
 use crate::codec::invalid;
 use crate::disk::{DirectoryLock, ReadOnly, if_exists};
 use crate::identity::Identity;
-use crate::log::StoppedLog;
+use crate::log::OfflineLog;
 use crate::progress::{OnProgress, RestoreStep};
 use crate::snapshot::{self, SnapshotFile};
 use crate::state_machine::apply_to;
-use crate::state_machine::flush_queue::{MachineState, ViewState};
+use crate::state_machine::flush_queue::{MachineState, StoreStatus};
 use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta};
 
 pub(crate) struct StoppedNode {
@@ -52,7 +52,7 @@ pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Stoppe
 }
 
 fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
-    let _directory_lock = DirectoryLock::keep_down(dir)?;
+    let _directory_lock = DirectoryLock::take_shared(dir)?;
     let identity = Identity::load(dir).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => invalid("the file `identity` is damaged"),
         _ => error,
@@ -61,7 +61,7 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
         let why = "this is not the data directory of a node: it has no file `identity`";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     };
-    let log = if_exists(StoppedLog::read(&ReadOnly(dir.join("log"))))?;
+    let log = if_exists(OfflineLog::read(&ReadOnly(dir.join("log"))))?;
     let Some((log, last)) = log.and_then(|log| log.last().map(|last| (log, last))) else {
         return Err(invalid("the log is gone, or was never in use"));
     };
@@ -109,7 +109,7 @@ fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Re
             "the log begins with entry {from}, and no good snapshot has those before"
         )));
     }
-    Ok(MachineState::new(machine, position, ViewState::Missing(None), usize::MAX))
+    Ok(MachineState::new(machine, position, StoreStatus::Missing(None), usize::MAX))
 }
 
 fn wall_ms(entry: &LogEntry) -> Option<u64> {

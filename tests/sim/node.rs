@@ -23,12 +23,12 @@ use oarlock_service::{Options, Service};
 use oarlock_storage::blocking::work_in_place;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::manual_writer;
-use oarlock_storage::log::manual_writer::SteppedLog;
-use oarlock_storage::log::{Fatal, LogOptions, LogStore, Synced};
+use oarlock_storage::log::manual_writer::ManualLogWriter;
+use oarlock_storage::log::{Fatal, LogOptions, LogStore, SyncWaitFn};
 use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
-use oarlock_storage::testing::manual_flusher::{self, SteppedView};
+use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
 use oarlock_storage::types::{Member, Vote};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogReader;
@@ -132,10 +132,10 @@ pub(crate) struct Process {
     pub(crate) local: Arc<Local>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) machine: MachineHandle,
-    pub(crate) writer: SteppedLog,
+    pub(crate) writer: ManualLogWriter,
     /// Waits for the writer.
-    pub(crate) synced: Synced,
-    pub(crate) keeper: SteppedView,
+    pub(crate) synced: SyncWaitFn,
+    pub(crate) keeper: ManualFlusher,
     /// The vote on its disk at the start.
     pub(crate) vote_at_start: Option<Vote>,
     /// Why the process ended itself.

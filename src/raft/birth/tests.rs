@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use oarlock_storage::log::Durable;
+use oarlock_storage::log::DurableState;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::starts::Starts;
 use oarlock_storage::types::LogId;
@@ -346,7 +346,7 @@ fn survivor(network: &Arc<Network>, id: NodeId, knows: NodeId) -> Arc<Peers> {
     let local = Local::new(id, vec![(knows, address(knows))], Some(identity));
     let leader = openraft::impls::leader_id_adv::LeaderId::new_committed(1, 1);
     let last = Some(LogId::new(leader, 7));
-    let disk = move || Durable { vote: None, last, committed: last };
+    let disk = move || DurableState { vote: None, last, committed: last };
     local.marks.set_own(Starts::default(), Box::new(disk));
     Peers::new(local, Arc::new(Wire(Arc::clone(network))))
 }

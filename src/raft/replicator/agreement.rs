@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use oarlock_service::call::{Call, NodeId, Reply, ReplyBody};
 use oarlock_service::stoppage::Stoppage;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::state_machine::StateSum;
+use oarlock_storage::state_machine::StateHash;
 
 use super::RaftReplicator;
 
@@ -41,11 +41,11 @@ pub(super) struct Verdict {
     better: Option<NodeId>,
 }
 
-type Sums = BTreeMap<NodeId, Vec<StateSum>>;
+type Sums = BTreeMap<NodeId, Vec<StateHash>>;
 
 /// Whether two members have the same state at the newest entry of which both know the sum; `None` if
 /// there is none.
-fn agree(one: &[StateSum], other: &[StateSum]) -> Option<bool> {
+fn agree(one: &[StateHash], other: &[StateHash]) -> Option<bool> {
     let sum_at = |index| other.iter().rev().find(|(at, _)| *at == index).map(|(_, sum)| *sum);
     one.iter().rev().find_map(|(index, sum)| Some(sum_at(*index)? == *sum))
 }
@@ -125,7 +125,7 @@ impl RaftReplicator {
         !waits
     }
 
-    async fn sums_of(&self, id: NodeId) -> (NodeId, Option<Vec<StateSum>>) {
+    async fn sums_of(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
         let request = self.peers.forward(id, None, Call::StateSums);
         let answer = tokio::time::timeout(ANSWER_DEADLINE, request).await;
         let found = match answer {
@@ -165,16 +165,16 @@ impl RaftReplicator {
 mod tests {
     use super::*;
 
-    fn verdict(sums: [&[StateSum]; 3]) -> Verdict {
-        let sums = (1..).zip(sums.map(<[StateSum]>::to_vec)).collect();
+    fn verdict(sums: [&[StateHash]; 3]) -> Verdict {
+        let sums = (1..).zip(sums.map(<[StateHash]>::to_vec)).collect();
         judge(1, &sums, &BTreeSet::from([1, 2, 3]))
     }
 
     #[test]
     fn a_leader_serves_unless_no_majority_agrees_with_it() {
-        let same: &[StateSum] = &[(1_024, 5), (1_100, 6)];
-        let other: &[StateSum] = &[(1_024, 7)];
-        let third: &[StateSum] = &[(1_024, 8), (1_030, 6)];
+        let same: &[StateHash] = &[(1_024, 5), (1_100, 6)];
+        let other: &[StateHash] = &[(1_024, 7)];
+        let third: &[StateHash] = &[(1_024, 8), (1_030, 6)];
         assert_eq!(verdict([same, same, same]), Verdict::default());
         assert_eq!(verdict([same, same, &[]]), Verdict::default());
         assert_eq!(verdict([same, &[], &[]]), Verdict::default(), "they may run an older build");

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 
 use oarlock_service::call::NodeId;
-use oarlock_storage::log::Durable;
+use oarlock_storage::log::DurableState;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::starts::{Start, Starts};
 use oarlock_storage::types::{LogId, Vote};
@@ -97,7 +97,7 @@ struct PeerMemory {
 }
 
 /// Reads what this node has durably, in its log or in a snapshot.
-pub type OwnDisk = Box<dyn Fn() -> Durable + Send + Sync>;
+pub type OwnDisk = Box<dyn Fn() -> DurableState + Send + Sync>;
 
 /// What this node and its peers have durably, as far as this node knows.
 #[derive(Default)]
@@ -119,7 +119,7 @@ impl Marks {
     /// Returns what a hello says of this node; `None` before it is known.
     pub(super) fn own(&self) -> Option<Mark> {
         let (starts, disk) = self.own.get()?;
-        let Durable { vote, last, .. } = disk();
+        let DurableState { vote, last, .. } = disk();
         Some(Mark { process: starts.newest().process, vote, last })
     }
 

@@ -15,7 +15,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use oarlock_service::call::NodeId;
 use oarlock_storage::blocking::blocking;
-use oarlock_storage::log::Newest;
+use oarlock_storage::log::SubmittedState;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::types::{LogId, Member, TypeConfig, Vote};
 use openraft::OptionalSend;
@@ -57,7 +57,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 /// Creates the clients that openraft asks for.
 pub struct NetworkFactory {
     peers: Arc<Peers>,
-    log: watch::Receiver<Newest>,
+    log: watch::Receiver<SubmittedState>,
 }
 
 /// A client of one peer.
@@ -67,12 +67,12 @@ pub struct Network {
     links: Arc<PeerLinks>,
     /// Whether its appends are heartbeats.
     heartbeat: bool,
-    log: watch::Receiver<Newest>,
+    log: watch::Receiver<SubmittedState>,
 }
 
 impl NetworkFactory {
     /// `log` watches the newest vote and entry in this node's log.
-    pub fn new(peers: Arc<Peers>, log: watch::Receiver<Newest>) -> Self {
+    pub fn new(peers: Arc<Peers>, log: watch::Receiver<SubmittedState>) -> Self {
         Self { peers, log }
     }
 

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use oarlock_storage::log::Newest;
+use oarlock_storage::log::SubmittedState;
 use oarlock_storage::types::LogId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -34,7 +34,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(3);
 
 /// The pace of one stream of appends. Before its first request it waits for nothing.
 pub(super) struct Pace {
-    log: watch::Receiver<Newest>,
+    log: watch::Receiver<SubmittedState>,
     sent: Option<LastSent>,
     is_spare: bool,
 }
@@ -48,7 +48,7 @@ struct LastSent {
 }
 
 impl Pace {
-    pub(super) fn new(log: watch::Receiver<Newest>) -> Self {
+    pub(super) fn new(log: watch::Receiver<SubmittedState>) -> Self {
         Self { log, sent: None, is_spare: false }
     }
 
@@ -107,7 +107,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_wait_only_for_a_follower_whose_last_answer_committed_nothing() {
-        let (log, newest) = watch::channel(Newest::default());
+        let (log, newest) = watch::channel(SubmittedState::default());
         let mut pace = Pace::new(newest);
         pace.sent(Some(entry(1)));
         let answers = [(2, 1, Duration::ZERO), (3, 4, SPARE_APART), (4, 3, Duration::ZERO)];
@@ -115,7 +115,7 @@ mod tests {
             let began = clock::timer_now();
             pace.sent(Some(entry(index)));
             let (last, committed) = (Some(entry(index + 1)), Some(entry(committed)));
-            log.send_replace(Newest { vote: None, last, committed });
+            log.send_replace(SubmittedState { vote: None, last, committed });
             pace.stored(Some(entry(index - 1)), Some(entry(index)));
             // The answer to a request without entries says nothing about the race.
             pace.stored(committed, committed);
@@ -126,7 +126,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_spare_follower_gets_its_entries_early_once_commits_stop() {
-        let newest = |last, committed| Newest {
+        let newest = |last, committed| SubmittedState {
             vote: None,
             last: Some(entry(last)),
             committed: Some(entry(committed)),

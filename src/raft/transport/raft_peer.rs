@@ -7,8 +7,8 @@ use futures_util::FutureExt;
 use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::blocking::blocking;
-use oarlock_storage::log::Synced;
-use oarlock_storage::snapshot::{Incoming, SnapshotFile, Snapshots};
+use oarlock_storage::log::SyncWaitFn;
+use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::{LogId, Member, SnapshotMeta, TypeConfig, Vote};
 use openraft::async_runtime::WatchReceiver;
@@ -24,7 +24,7 @@ pub trait RaftPeer: Send + Sync + 'static {
     /// order in which the returned futures are first polled.
     fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>>;
     /// Creates the file for a snapshot from a peer. Blocks for the disk.
-    fn receive(&self) -> io::Result<Incoming>;
+    fn receive(&self) -> io::Result<SnapshotReceiver>;
     /// Installs a snapshot whose file was received and verified, if its rows are a state.
     fn install(
         &self,
@@ -37,7 +37,7 @@ pub trait RaftPeer: Send + Sync + 'static {
 }
 
 /// openraft's handle, the directory for received snapshots, and a function that waits for the log.
-impl RaftPeer for (RaftHandle, Arc<Snapshots>, Synced) {
+impl RaftPeer for (RaftHandle, Arc<Snapshots>, SyncWaitFn) {
     fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>> {
         let raft = self.0.clone();
         async move {
@@ -56,7 +56,7 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, Synced) {
         .boxed()
     }
 
-    fn receive(&self) -> io::Result<Incoming> {
+    fn receive(&self) -> io::Result<SnapshotReceiver> {
         self.1.receive()
     }
 
@@ -104,7 +104,7 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, Synced) {
 /// the log up to there may still be on its way to the disk. The leader takes the answer as durable.
 /// If this node came back with less, the leader would ask for ever for entries that are not there.
 async fn until_durable(
-    synced: &Synced,
+    synced: &SyncWaitFn,
     snapshots: &Snapshots,
     upto: Option<LogId>,
 ) -> io::Result<()> {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     /// Returns a log that is synced up to this id, or that cannot be synced.
-    fn log(synced: Result<Option<LogId>, &'static str>) -> Synced {
+    fn log(synced: Result<Option<LogId>, &'static str>) -> SyncWaitFn {
         Arc::new(move || std::future::ready(synced.map_err(io::Error::other)).boxed())
     }
 
@@ -167,7 +167,7 @@ mod tests {
         let snapshots = Snapshots::open(dir.path(), 7, None).expect("snapshots");
         let (finish, disk) = oneshot::channel::<()>();
         let disk = Arc::new(std::sync::Mutex::new(Some(disk)));
-        let synced: Synced = Arc::new(move || {
+        let synced: SyncWaitFn = Arc::new(move || {
             let disk = disk.lock().expect("unpoisoned").take();
             async move {
                 let disk = disk.ok_or_else(|| io::Error::other("asked once"))?;

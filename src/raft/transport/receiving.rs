@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use oarlock_storage::blocking::blocking;
-use oarlock_storage::snapshot::Incoming;
+use oarlock_storage::snapshot::SnapshotReceiver;
 use oarlock_storage::types::{SnapshotMeta, Vote};
 
 use crate::transport::raft_peer::RaftPeer;
@@ -20,7 +20,7 @@ struct Receiving {
     vote: Vote,
     meta: SnapshotMeta,
     total: u64,
-    incoming: Incoming,
+    incoming: SnapshotReceiver,
 }
 
 impl Receiver {

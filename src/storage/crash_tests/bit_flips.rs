@@ -6,7 +6,7 @@
 
 use std::io::Write;
 
-use super::disk_model::{Moment, Survival};
+use super::disk_model::{DiskState, Survival};
 use super::log::Log;
 use super::oracle::State;
 use super::recorder::{Image, Progress, Recorder};
@@ -20,13 +20,13 @@ const HEAD_BYTES: usize = 14;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Location of a record, read without the code of the store.
-struct Found {
+struct RecordSpan {
     offset: usize,
     end: usize,
     durable_upto: usize,
 }
 
-fn records(segment: &[u8]) -> Vec<Found> {
+fn records(segment: &[u8]) -> Vec<RecordSpan> {
     let mut records = Vec::new();
     let mut offset = 0;
     while segment.get(offset) == Some(&1) {
@@ -35,7 +35,7 @@ fn records(segment: &[u8]) -> Vec<Found> {
             digits.fold(0, |sum, byte| sum << 8 | usize::from(*byte))
         };
         let end = offset + 6 + number(2, 4) + CHECKSUM_BYTES;
-        records.push(Found { offset, end, durable_upto: number(6, 8) });
+        records.push(RecordSpan { offset, end, durable_upto: number(6, 8) });
         offset = end;
     }
     records
@@ -55,9 +55,9 @@ fn bits(image: &Image) -> Vec<(String, usize)> {
     let mut bits = Vec::new();
     let mut random = Random::new(settings::seed() as u64);
     for (name, bytes) in image {
-        for Found { offset, end, .. } in records(bytes) {
-            let whole = offset == 0;
-            let head = offset..if whole { end } else { offset + HEAD_BYTES };
+        for RecordSpan { offset, end, .. } in records(bytes) {
+            let is_header = offset == 0;
+            let head = offset..if is_header { end } else { offset + HEAD_BYTES };
             let checksum = end - CHECKSUM_BYTES..end;
             let at = head.chain(checksum).flat_map(|byte| byte * 8..byte * 8 + 8);
             bits.extend(at.map(|bit| (name.clone(), bit)));
@@ -69,38 +69,38 @@ fn bits(image: &Image) -> Vec<(String, usize)> {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Verdicts {
+struct FlipCounts {
     exact: usize,
-    refused: usize,
-    excused: usize,
+    rejected: usize,
+    tolerated: usize,
 }
 
-struct Flips {
+struct BitFlipTest {
     log: Log,
     image: Image,
-    whole: Contents,
+    intact: Contents,
     /// Progress without the last group.
     vouched: Progress,
 }
 
-impl Flips {
+impl BitFlipTest {
     /// Returns the log of a script: closed, or cut when everything but the last witness was on the
     /// disk.
     fn of(script: Script, closed: bool) -> Self {
         let trace = record(&script);
         let end = trace.calls.len();
         let Progress { acknowledged, submitted } = trace.progress_after(end);
-        let is_told = |at: &usize| trace.progress_after(*at).acknowledged == acknowledged;
-        let told = (0..=end).find(is_told).unwrap_or(end);
-        let image = Moment::after(&trace, if closed { end } else { told }).image(Survival::All);
-        let earlier = (0..told).filter_map(|at| trace.progress_after(at).acknowledged).max();
+        let is_acked = |at: &usize| trace.progress_after(*at).acknowledged == acknowledged;
+        let acked = (0..=end).find(is_acked).unwrap_or(end);
+        let image = DiskState::after(&trace, if closed { end } else { acked }).image(Survival::All);
+        let earlier = (0..acked).filter_map(|at| trace.progress_after(at).acknowledged).max();
         let vouched = Progress { acknowledged: earlier, submitted };
         let log = Log::new(script);
-        let whole = log.read(&Recorder::new(image.clone())).expect("it is whole");
-        Self { log, image, whole, vouched }
+        let intact = log.read(&Recorder::new(image.clone())).expect("it is whole");
+        Self { log, image, intact, vouched }
     }
 
-    fn judge(&self, name: &str, bit: usize, verdicts: &mut Verdicts) -> Result<(), String> {
+    fn verify(&self, name: &str, bit: usize, counts: &mut FlipCounts) -> Result<(), String> {
         let mut image = self.image.clone();
         if let Some(bytes) = image.get_mut(name) {
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -109,42 +109,42 @@ impl Flips {
         let found = match self.log.read(&recorder) {
             Ok(found) => found,
             Err(why) => {
-                verdicts.refused += 1;
-                let is_sentence = why.contains("the log is damaged")
+                counts.rejected += 1;
+                let has_message = why.contains("the log is damaged")
                     && why.contains("rebuild this node from its peers");
                 let untouched = recorder.trace().calls.is_empty();
-                return if is_sentence && untouched { Ok(()) } else { Err(why) };
+                return if has_message && untouched { Ok(()) } else { Err(why) };
             }
         };
-        if State::of(&found) == State::of(&self.whole) && found.last == self.whole.last {
-            verdicts.exact += 1;
+        if State::of(&found) == State::of(&self.intact) && found.last == self.intact.last {
+            counts.exact += 1;
         } else {
             let (last, from) = unvouched(&self.image);
             if name != last || bit / 8 < from {
                 return Err(format!("a silent difference: {found:?}"));
             }
-            self.log.oracle.judge(self.vouched, &found)?;
-            verdicts.excused += 1;
+            self.log.oracle.verify(self.vouched, &found)?;
+            counts.tolerated += 1;
         }
         if !bit.is_multiple_of(8) {
             return Ok(());
         }
         // The first start has repaired what looked torn. The second must find the same and
         // continue.
-        let go_on = |again: &Contents| {
+        let is_unchanged = |again: &Contents| {
             if again == &found {
                 Ok(())
             } else {
                 Err(format!("the second start differs: {again:?}"))
             }
         };
-        self.log.go_on(&Recorder::new(recorder.image()), go_on).map(|_| ())
+        self.log.recover_and_continue(&Recorder::new(recorder.image()), is_unchanged).map(|_| ())
     }
 
-    fn run(&self) -> Verdicts {
-        let mut verdicts = Verdicts::default();
+    fn run(&self) -> FlipCounts {
+        let mut counts = FlipCounts::default();
         for (name, bit) in bits(&self.image) {
-            self.judge(&name, bit, &mut verdicts).unwrap_or_else(|why| {
+            self.verify(&name, bit, &mut counts).unwrap_or_else(|why| {
                 let (script, seed, flips) =
                     (&self.log.script.name, settings::seed(), settings::flips());
                 panic!(
@@ -153,18 +153,18 @@ impl Flips {
                 )
             });
         }
-        verdicts
+        counts
     }
 }
 
 /// Flips bits of the script's log, closed and cut.
 fn flip(script: &Script) {
     for closed in [true, false] {
-        let verdicts = Flips::of(script.clone(), closed).run();
+        let counts = BitFlipTest::of(script.clone(), closed).run();
         let _no_terminal =
-            writeln!(std::io::stderr(), "{}, closed {closed}: {verdicts:?}", script.name);
-        assert!(verdicts.exact > 0 && verdicts.refused > 0, "{verdicts:?}");
-        assert!(!closed || verdicts.excused == 0, "{verdicts:?}");
+            writeln!(std::io::stderr(), "{}, closed {closed}: {counts:?}", script.name);
+        assert!(counts.exact > 0 && counts.rejected > 0, "{counts:?}");
+        assert!(!closed || counts.tolerated == 0, "{counts:?}");
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) enum Survival {
         side: Side,
     },
     /// All calls before that write. The file has its new length, with zeros for the bytes.
-    Hollow(usize),
+    ZeroFilled(usize),
     Only(usize),
     Without(usize),
     /// All writes, and no change of names.
@@ -41,7 +41,7 @@ pub(super) enum Survival {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Before,
-    Behind,
+    After,
 }
 
 /// A file is renamed within its directory, so the new name is enough.
@@ -55,7 +55,7 @@ fn is_name_below(call: &Call, prefix: &str) -> bool {
 }
 
 /// The disk at one moment of a trace.
-pub(super) struct Moment<'a> {
+pub(super) struct DiskState<'a> {
     synced: Content,
     unsynced: Vec<&'a Call>,
 }
@@ -64,14 +64,14 @@ fn is_write(call: &Call) -> bool {
     matches!(call, Call::Write { .. })
 }
 
-impl<'a> Moment<'a> {
+impl<'a> DiskState<'a> {
     /// Returns the disk after the first `count` calls of the trace.
     pub(super) fn after(trace: &'a Trace, count: usize) -> Self {
-        let mut moment = Self { synced: Content::of(&trace.start), unsynced: Vec::new() };
+        let mut disk_state = Self { synced: Content::of(&trace.start), unsynced: Vec::new() };
         for call in &trace.calls[..count] {
-            moment.take(call);
+            disk_state.take(call);
         }
-        moment
+        disk_state
     }
 
     /// Adds the next call.
@@ -116,10 +116,10 @@ impl<'a> Moment<'a> {
         all.extend((1..count).map(Survival::Prefix));
         for (at, call) in self.unsynced.iter().enumerate() {
             if let Call::Write { offset, bytes, .. } = call {
-                all.push(Survival::Hollow(at));
+                all.push(Survival::ZeroFilled(at));
                 for cut in cuts(*offset, bytes) {
                     let torn = |side| Survival::Torn { write: at, cut, side };
-                    all.extend([torn(Side::Before), torn(Side::Behind)]);
+                    all.extend([torn(Side::Before), torn(Side::After)]);
                 }
             }
         }
@@ -142,7 +142,7 @@ impl<'a> Moment<'a> {
                 Survival::Nothing => false,
                 Survival::All => true,
                 Survival::Prefix(first) => at < first,
-                Survival::Torn { write, .. } | Survival::Hollow(write) => at < write,
+                Survival::Torn { write, .. } | Survival::ZeroFilled(write) => at < write,
                 Survival::Only(one) => at == one,
                 Survival::Without(one) => at != one,
                 Survival::Data => is_write(call),
@@ -155,7 +155,7 @@ impl<'a> Moment<'a> {
         }
         let partly = if let Survival::Torn { write, cut, side } = survival {
             Some((write, Some((cut, side))))
-        } else if let Survival::Hollow(write) = survival {
+        } else if let Survival::ZeroFilled(write) = survival {
             Some((write, None))
         } else {
             None
@@ -168,7 +168,7 @@ impl<'a> Moment<'a> {
             match part {
                 None => {}
                 Some((cut, Side::Before)) => content.write(*file, *offset, &bytes[..cut - offset]),
-                Some((cut, Side::Behind)) => content.write(*file, cut, &bytes[cut - offset..]),
+                Some((cut, Side::After)) => content.write(*file, cut, &bytes[cut - offset..]),
             }
         }
         content.image()
@@ -190,10 +190,10 @@ impl<'a> Moment<'a> {
 fn cuts(offset: usize, bytes: &[u8]) -> BTreeSet<usize> {
     let blank = bytes.iter().all(|byte| *byte == 0);
     let sizes = if blank { &TEAR_BYTES[1..] } else { &TEAR_BYTES[..] };
-    let places = |size: &usize| {
+    let boundaries = |size: &usize| {
         let size = *size;
         (offset / size + 1..).map(move |at| at * size)
     };
     let end = offset + bytes.len();
-    sizes.iter().flat_map(|size| places(size).take_while(|at| *at < end)).collect()
+    sizes.iter().flat_map(|size| boundaries(size).take_while(|at| *at < end)).collect()
 }

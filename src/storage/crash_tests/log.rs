@@ -1,11 +1,11 @@
 //! Cuts the power at every call of a script that writes to the log.
 
-use super::disk_model::Moment;
+use super::disk_model::DiskState;
 use super::oracle::{Oracle, State};
 use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::{Script, entry, record, vote};
 use super::settings;
-use super::sweep::{Subject, run};
+use super::sweep::{CrashSubject, run};
 use crate::log::tests::driver::{Contents, Step};
 
 /// A script with the model of its results.
@@ -28,15 +28,15 @@ impl Log {
 
     /// Opens the log, lets `judge` check its contents, and continues. Returns the model of what
     /// follows.
-    pub(super) fn go_on(
+    pub(super) fn recover_and_continue(
         &self,
         recorder: &Recorder,
-        judge: impl FnOnce(&Contents) -> Result<(), String>,
+        verify: impl FnOnce(&Contents) -> Result<(), String>,
     ) -> Result<Oracle, String> {
         let open = self.script.open(recorder);
         let mut log = open.map_err(|error| format!("it is refused: {error}"))?;
         let found = log.contents().map_err(|error| format!("it cannot be read: {error}"))?;
-        judge(&found)?;
+        verify(&found)?;
         recorder.acknowledged(0);
         let steps = later_steps(&found);
         for (at, step) in steps.iter().enumerate() {
@@ -70,7 +70,7 @@ fn later_steps(found: &Contents) -> Vec<Step> {
     ]
 }
 
-impl Subject for Log {
+impl CrashSubject for Log {
     type Second = Oracle;
 
     fn name(&self) -> &str {
@@ -82,7 +82,7 @@ impl Subject for Log {
     }
 
     fn recover(&self, progress: Progress, disk: &Recorder) -> Result<Oracle, String> {
-        self.go_on(disk, |found| self.oracle.judge(progress, found))
+        self.recover_and_continue(disk, |found| self.oracle.verify(progress, found))
     }
 
     fn recover_again(
@@ -94,8 +94,8 @@ impl Subject for Log {
     ) -> Result<(), String> {
         let found = self.read(&Recorder::new(image))?;
         match progress {
-            Some(progress) => second.judge(progress, &found),
-            None => self.oracle.judge(before, &found),
+            Some(progress) => second.verify(progress, &found),
+            None => self.oracle.verify(before, &found),
         }
     }
 }
@@ -108,7 +108,7 @@ fn the_same_script_makes_the_same_calls_and_the_same_cuts() {
         let (one, other) = (record(&script), record(&again));
         assert!(one == other, "{} is not the same twice", script.name);
         for at in 0..=one.calls.len() {
-            let (one, other) = (Moment::after(&one, at), Moment::after(&other, at));
+            let (one, other) = (DiskState::after(&one, at), DiskState::after(&other, at));
             assert_eq!(one.survivals(), other.survivals());
             assert!(one.images().eq(other.images()));
         }

@@ -13,7 +13,7 @@ use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::{entry, id, vote};
 use super::settings;
 use super::snapshots::{content, receive};
-use super::sweep::{Subject, run};
+use super::sweep::{CrashSubject, run};
 use crate::log::LogOptions;
 use crate::log::tests::driver::{Contents, DrivenLog, Preparation, Step};
 use crate::snapshot::{SnapshotFile, Snapshots};
@@ -24,17 +24,17 @@ const CLUSTER: u128 = 6 << 80;
 const NAME: &str = "together";
 
 /// Operations of a node on its disk. Each begins when the one before it was answered.
-enum Does {
+enum NodeOp {
     Log(Step),
     /// Truncates the log, as Raft does before it installs a snapshot.
-    CutsOff(LogId),
-    Builds(LogId),
-    Receives(LogId),
-    Restarts,
+    Truncate(LogId),
+    BuildSnapshot(LogId),
+    ReceiveSnapshot(LogId),
+    Restart,
 }
 
-struct Both {
-    does: Vec<Does>,
+struct CombinedScript {
+    ops: Vec<NodeOp>,
     oracle: Oracle,
 }
 
@@ -48,12 +48,12 @@ fn text(error: impl std::fmt::Display) -> String {
     format!("{error}")
 }
 
-fn append(term: u64, range: std::ops::Range<u64>) -> Does {
-    Does::Log(Step::Append(range.map(|index| entry(term, index, 3)).collect()))
+fn append(term: u64, range: std::ops::Range<u64>) -> NodeOp {
+    NodeOp::Log(Step::Append(range.map(|index| entry(term, index, 3)).collect()))
 }
 
-fn purge(upto: LogId) -> Does {
-    Does::Log(Step::Purge(upto))
+fn purge(upto: LogId) -> NodeOp {
+    NodeOp::Log(Step::Purge(upto))
 }
 
 impl Stores {
@@ -67,25 +67,29 @@ impl Stores {
         Ok(Self { log, snapshots })
     }
 
-    fn take(&mut self, does: &Does) -> Result<(), String> {
-        match does {
-            Does::Log(step) => {
-                let mut is_told = false;
+    fn take(&mut self, op: &NodeOp) -> Result<(), String> {
+        match op {
+            NodeOp::Log(step) => {
+                let mut is_acked = false;
                 self.log.submit(1, step).map_err(text)?;
-                self.log.write_group(false, |_| is_told = true).map_err(text)?;
-                if is_told { Ok(()) } else { Err("it is written and no caller is told".to_owned()) }
+                self.log.write_group(false, |_| is_acked = true).map_err(text)?;
+                if is_acked {
+                    Ok(())
+                } else {
+                    Err("it is written and no caller is told".to_owned())
+                }
             }
-            Does::CutsOff(last) => self.log.truncate_as_raft(Some(*last)).map_err(text),
-            Does::Builds(at) => {
+            NodeOp::Truncate(last) => self.log.truncate_as_raft(Some(*last)).map_err(text),
+            NodeOp::BuildSnapshot(at) => {
                 let built = build(&self.snapshots, *at)?;
                 self.snapshots.put(&built).map_err(text)
             }
-            Does::Receives(at) => {
+            NodeOp::ReceiveSnapshot(at) => {
                 let disk = Recorder::default();
                 let elsewhere = Snapshots::open_in(Arc::new(disk), CLUSTER, None).map_err(text)?;
                 receive(&self.snapshots, &content(&build(&elsewhere, *at)?)?, true)
             }
-            Does::Restarts => Ok(()),
+            NodeOp::Restart => Ok(()),
         }
     }
 
@@ -117,52 +121,52 @@ fn build(snapshots: &Snapshots, at: LogId) -> Result<SnapshotFile, String> {
     writer.finish(crate::snapshot::checksum::row_hash(&key, &row)).map_err(text)
 }
 
-impl Both {
+impl CombinedScript {
     fn new() -> Self {
-        use Does::{Builds, CutsOff, Log, Receives, Restarts};
-        let does = vec![
+        use NodeOp::{BuildSnapshot, Log, ReceiveSnapshot, Restart, Truncate};
+        let ops = vec![
             append(1, 0..1),
             Log(Step::Vote(vote(1))),
             append(1, 1..6),
-            Builds(id(1, 3)),
+            BuildSnapshot(id(1, 3)),
             purge(id(1, 1)),
             append(1, 6..12),
             // From entry 6 on another leader has other entries, and a newer snapshot.
             Log(Step::Vote(vote(2))),
-            CutsOff(id(1, 5)),
-            Receives(id(2, 9)),
+            Truncate(id(1, 5)),
+            ReceiveSnapshot(id(2, 9)),
             purge(id(2, 9)),
             append(2, 10..14),
-            Restarts,
-            Builds(id(2, 12)),
+            Restart,
+            BuildSnapshot(id(2, 12)),
             purge(id(2, 9)),
             append(2, 14..18),
             // A snapshot far ahead of the log.
-            Receives(id(3, 60)),
+            ReceiveSnapshot(id(3, 60)),
             purge(id(3, 60)),
             append(3, 61..63),
-            Restarts,
+            Restart,
             append(3, 63..64),
         ];
-        let steps: Vec<Step> = does.iter().filter_map(log_step).collect();
-        Self { does, oracle: Oracle::new(State::default(), None, &steps) }
+        let steps: Vec<Step> = ops.iter().filter_map(log_step).collect();
+        Self { ops, oracle: Oracle::new(State::default(), None, &steps) }
     }
 
     /// Returns the newest snapshot of the first `count` operations.
     fn snapshot(&self, count: usize) -> Option<LogId> {
-        let made = self.does[..count].iter().filter_map(|does| match does {
-            Does::Builds(at) | Does::Receives(at) => Some(*at),
-            Does::Log(_) | Does::CutsOff(_) | Does::Restarts => None,
+        let made = self.ops[..count].iter().filter_map(|op| match op {
+            NodeOp::BuildSnapshot(at) | NodeOp::ReceiveSnapshot(at) => Some(*at),
+            NodeOp::Log(_) | NodeOp::Truncate(_) | NodeOp::Restart => None,
         });
         made.max()
     }
 
     /// Returns how many of the first `count` operations are for the log.
     fn log_steps(&self, count: usize) -> usize {
-        self.does[..count].iter().filter_map(log_step).count()
+        self.ops[..count].iter().filter_map(log_step).count()
     }
 
-    fn judge(&self, progress: Progress, stores: &Stores) -> Result<(), String> {
+    fn verify(&self, progress: Progress, stores: &Stores) -> Result<(), String> {
         let (log, snapshot) = stores.contents()?;
         let acknowledged = progress.acknowledged.unwrap_or(0);
         let possible = [self.snapshot(acknowledged), self.snapshot(progress.submitted)];
@@ -173,19 +177,19 @@ impl Both {
             acknowledged: Some(self.log_steps(acknowledged)),
             submitted: self.log_steps(progress.submitted),
         };
-        self.oracle.judge(of_log, &log)
+        self.oracle.verify(of_log, &log)
     }
 }
 
-fn log_step(does: &Does) -> Option<Step> {
-    match does {
-        Does::Log(step) => Some(step.clone()),
-        Does::CutsOff(last) => Some(Step::TruncateAfter(Some(*last))),
-        Does::Builds(_) | Does::Receives(_) | Does::Restarts => None,
+fn log_step(op: &NodeOp) -> Option<Step> {
+    match op {
+        NodeOp::Log(step) => Some(step.clone()),
+        NodeOp::Truncate(last) => Some(Step::TruncateAfter(Some(*last))),
+        NodeOp::BuildSnapshot(_) | NodeOp::ReceiveSnapshot(_) | NodeOp::Restart => None,
     }
 }
 
-impl Subject for Both {
+impl CrashSubject for CombinedScript {
     type Second = ();
 
     fn name(&self) -> &str {
@@ -196,11 +200,11 @@ impl Subject for Both {
         let recorder = Recorder::default();
         let mut stores = Stores::open(&recorder).expect("empty directories open");
         recorder.acknowledged(0);
-        for (does, number) in self.does.iter().zip(1..) {
+        for (op, number) in self.ops.iter().zip(1..) {
             recorder.submitted(number);
-            stores.take(does).expect("no disk fails");
+            stores.take(op).expect("no disk fails");
             recorder.acknowledged(number);
-            if matches!(does, Does::Restarts) {
+            if matches!(op, NodeOp::Restart) {
                 stores.log.close().expect("no disk fails");
                 stores = Stores::open(&recorder).expect("it opens again");
             }
@@ -212,7 +216,7 @@ impl Subject for Both {
     /// middle of the recovery.
     fn recover(&self, progress: Progress, disk: &Recorder) -> Result<(), String> {
         let stores = Stores::open(disk)?;
-        self.judge(progress, &stores)?;
+        self.verify(progress, &stores)?;
         disk.acknowledged(0);
         stores.log.close().map_err(text)
     }
@@ -224,33 +228,34 @@ impl Subject for Both {
         _progress: Option<Progress>,
         image: Image,
     ) -> Result<(), String> {
-        self.judge(before, &Stores::open(&Recorder::new(image))?)
+        self.verify(before, &Stores::open(&Recorder::new(image))?)
     }
 }
 
 #[test]
 fn a_cut_at_any_call_leaves_a_log_and_snapshots_that_fit_together() {
     if settings::only().is_none_or(|only| only.script == NAME) {
-        run(&Both::new());
+        run(&CombinedScript::new());
     }
 }
 
 #[test]
 fn a_log_that_contradicts_its_snapshot_or_lacks_what_comes_before_it_is_found() {
-    let made = |all: &[Does]| {
+    let made = |all: &[NodeOp]| {
         let recorder = Recorder::default();
         let mut stores = Stores::open(&recorder).expect("empty directories open");
-        for does in all {
-            stores.take(does).expect("no disk fails");
+        for op in all {
+            stores.take(op).expect("no disk fails");
         }
         stores.contents().map(drop)
     };
-    let begins = || vec![append(1, 0..1), Does::Log(Step::Vote(vote(1))), append(1, 1..12)];
-    let with = |more: Vec<Does>| made(&begins().into_iter().chain(more).collect::<Vec<_>>());
-    assert_eq!(with(vec![Does::Builds(id(1, 9))]), Ok(()));
+    let begins = || vec![append(1, 0..1), NodeOp::Log(Step::Vote(vote(1))), append(1, 1..12)];
+    let with = |more: Vec<NodeOp>| made(&begins().into_iter().chain(more).collect::<Vec<_>>());
+    assert_eq!(with(vec![NodeOp::BuildSnapshot(id(1, 9))]), Ok(()));
     // The end of the log that the snapshot replaces was not truncated.
-    let why = with(vec![Does::Receives(id(2, 9))]).expect_err("two entries 9");
+    let why = with(vec![NodeOp::ReceiveSnapshot(id(2, 9))]).expect_err("two entries 9");
     assert!(why.contains("where the snapshot has"), "{why}");
-    let why = with(vec![Does::Builds(id(1, 3)), purge(id(1, 5))]).expect_err("4 and 5 are missing");
+    let why = with(vec![NodeOp::BuildSnapshot(id(1, 3)), purge(id(1, 5))])
+        .expect_err("4 and 5 are missing");
     assert!(why.contains("begins after"), "{why}");
 }

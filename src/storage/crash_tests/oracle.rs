@@ -98,7 +98,7 @@ impl Oracle {
     }
 
     /// Says what is wrong with the contents found, if anything.
-    pub(super) fn judge(&self, progress: Progress, found: &Contents) -> Result<(), String> {
+    pub(super) fn verify(&self, progress: Progress, found: &Contents) -> Result<(), String> {
         let state = State::of(found);
         let first = self.ends[progress.acknowledged.unwrap_or(0)];
         let allowed = &self.states[first..=self.ends[progress.submitted]];
@@ -120,9 +120,9 @@ impl Oracle {
         if found.last != state.last() {
             return Err(format!("the last id is {:?}, it must be {:?}", found.last, state.last()));
         }
-        let told = |id| self.committed.iter().any(|it| it.0 <= progress.submitted && it.1 == id);
+        let acked = |id| self.committed.iter().any(|it| it.0 <= progress.submitted && it.1 == id);
         match found.committed {
-            Some(id) if !told(id) => Err(format!("{id} was never told to be committed")),
+            Some(id) if !acked(id) => Err(format!("{id} was never told to be committed")),
             Some(_) | None => Ok(()),
         }
     }

@@ -92,7 +92,7 @@ impl Script {
         let segment_bytes = [512, 1024, 4096, 16 * 1024][random.below(4)];
         let group = 1 + random.below(5);
         let count = 12 + random.below(24);
-        let steps = chance(&mut random, count, segment_bytes);
+        let steps = random_steps(&mut random, count, segment_bytes);
         let late = random.below(2) == 1;
         let preparation = if late { Preparation::Late } else { Preparation::Early };
         let name = format!("random-{seed}");
@@ -169,7 +169,7 @@ fn written(size: usize) -> Vec<Step> {
     ]
 }
 
-fn chance(random: &mut Random, count: usize, segment_bytes: usize) -> Vec<Step> {
+fn random_steps(random: &mut Random, count: usize, segment_bytes: usize) -> Vec<Step> {
     let mut steps = vec![append(1, 0, 1, 1), Step::Vote(vote(1))];
     // The term of each entry from `first` on.
     let (mut term, mut first, mut terms) = (1, 0, vec![1]);

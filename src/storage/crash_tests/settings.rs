@@ -4,12 +4,12 @@ use std::str::FromStr;
 
 /// One or two power cuts, each as the number of calls before it and the number of its survival.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct CrashPoint {
     pub(super) script: String,
     pub(super) cuts: Vec<(usize, usize)>,
 }
 
-impl Place {
+impl CrashPoint {
     pub(super) fn first(script: &str, cut: (usize, usize)) -> Self {
         Self { script: script.to_owned(), cuts: vec![cut] }
     }
@@ -34,7 +34,7 @@ impl Place {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for CrashPoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -54,7 +54,7 @@ fn number(name: &str, otherwise: usize) -> usize {
 }
 
 /// Returns the only place to test, if the environment names one.
-pub(super) fn only() -> Option<Place> {
+pub(super) fn only() -> Option<CrashPoint> {
     let text = std::env::var("OARLOCK_CRASH_POINT").ok()?;
     Some(text.parse().unwrap_or_else(|error| panic!("{error}")))
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::recorder::{Image, Progress, Recorder, Trace};
 use super::script::id;
 use super::settings;
-use super::sweep::{Subject, run};
+use super::sweep::{CrashSubject, run};
 use crate::disk::Files as _;
 use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::testing::{Hooks, MemoryFiles, Random};
@@ -22,7 +22,7 @@ const CLUSTER: u128 = 5 << 80;
 const PIECES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum SnapshotStep {
     Built,
     Received,
     /// Received up to the middle, then dropped.
@@ -35,7 +35,7 @@ enum Way {
 struct Script {
     name: String,
     bytes: usize,
-    steps: Vec<Way>,
+    steps: Vec<SnapshotStep>,
 }
 
 fn position(number: usize) -> LogId {
@@ -81,18 +81,18 @@ fn original(number: usize, bytes: usize) -> Result<Vec<u8>, String> {
     content(&build(&open(&Recorder::default(), None)?, number, bytes)?)
 }
 
-pub(super) fn receive(snapshots: &Snapshots, bytes: &[u8], whole: bool) -> Result<(), String> {
+pub(super) fn receive(snapshots: &Snapshots, bytes: &[u8], complete: bool) -> Result<(), String> {
     let mut incoming = snapshots.receive().map_err(text)?;
-    let end = if whole { bytes.len() } else { bytes.len() / 2 };
+    let end = if complete { bytes.len() } else { bytes.len() / 2 };
     for piece in bytes[..end].chunks(bytes.len().div_ceil(PIECES)) {
         incoming.write(piece).map_err(text)?;
     }
-    if whole { snapshots.put(&incoming.finish().map_err(text)?).map_err(text) } else { Ok(()) }
+    if complete { snapshots.put(&incoming.finish().map_err(text)?).map_err(text) } else { Ok(()) }
 }
 
 impl Script {
     fn usual() -> Self {
-        use Way::{Aborted, Built, Received, Restart};
+        use SnapshotStep::{Aborted, Built, Received, Restart};
         let steps = vec![
             Built, Built, Aborted, Received, Restart, Built, Aborted, Restart, Received, Received,
         ];
@@ -104,13 +104,13 @@ impl Script {
         let mut random = Random::new(seed as u64);
         let bytes = [10, 300, 2_000, 9_000][random.below(4)];
         let count = 4 + random.below(8);
-        let way = |_| match random.below(6) {
-            0..2 => Way::Built,
-            2..4 => Way::Received,
-            4 => Way::Aborted,
-            _ => Way::Restart,
+        let step_kind = |_| match random.below(6) {
+            0..2 => SnapshotStep::Built,
+            2..4 => SnapshotStep::Received,
+            4 => SnapshotStep::Aborted,
+            _ => SnapshotStep::Restart,
         };
-        let steps = (0..count).map(way).collect();
+        let steps = (0..count).map(step_kind).collect();
         Self { name: format!("snapshots-{seed}"), bytes, steps }
     }
 
@@ -123,23 +123,34 @@ impl Script {
 
     /// Returns the numbers of the snapshots that the first `steps` steps complete.
     fn completed(&self, steps: usize) -> Vec<usize> {
-        let complete = |way: &Way| matches!(way, Way::Built | Way::Received);
+        let complete = |step_kind: &SnapshotStep| {
+            matches!(step_kind, SnapshotStep::Built | SnapshotStep::Received)
+        };
         let numbered = self.steps.iter().zip(1..).take(steps);
-        numbered.filter(|(way, _)| complete(way)).map(|(_, number)| number).collect()
+        numbered.filter(|(step_kind, _)| complete(step_kind)).map(|(_, number)| number).collect()
     }
 
-    fn step(&self, snapshots: &Snapshots, number: usize, way: Way) -> Result<(), String> {
-        match way {
-            Way::Built => snapshots.put(&build(snapshots, number, self.bytes)?).map_err(text),
-            Way::Received | Way::Aborted => {
-                receive(snapshots, &original(number, self.bytes)?, way == Way::Received)
+    fn step(
+        &self,
+        snapshots: &Snapshots,
+        number: usize,
+        step_kind: SnapshotStep,
+    ) -> Result<(), String> {
+        match step_kind {
+            SnapshotStep::Built => {
+                snapshots.put(&build(snapshots, number, self.bytes)?).map_err(text)
             }
-            Way::Restart => Ok(()),
+            SnapshotStep::Received | SnapshotStep::Aborted => receive(
+                snapshots,
+                &original(number, self.bytes)?,
+                step_kind == SnapshotStep::Received,
+            ),
+            SnapshotStep::Restart => Ok(()),
         }
     }
 
     /// Checks that every file in the directory is whole and one of those that may be there.
-    fn judge(
+    fn verify(
         &self,
         recorder: &Recorder,
         current: Option<&SnapshotFile>,
@@ -177,7 +188,7 @@ fn later(script: &Script) -> usize {
     script.steps.len() + 1
 }
 
-impl Subject for Script {
+impl CrashSubject for Script {
     /// The snapshots that were found.
     type Second = Vec<usize>;
 
@@ -189,11 +200,11 @@ impl Subject for Script {
         let recorder = Recorder::default();
         let mut snapshots = open(&recorder, None).expect("an empty directory opens");
         recorder.acknowledged(0);
-        for (way, number) in self.steps.iter().zip(1..) {
+        for (step_kind, number) in self.steps.iter().zip(1..) {
             recorder.submitted(number);
-            self.step(&snapshots, number, *way).expect("no disk fails");
+            self.step(&snapshots, number, *step_kind).expect("no disk fails");
             recorder.acknowledged(number);
-            if *way == Way::Restart {
+            if *step_kind == SnapshotStep::Restart {
                 snapshots = open(&recorder, None).expect("it opens again");
             }
         }
@@ -205,7 +216,7 @@ impl Subject for Script {
         let possible = self.completed(progress.submitted);
         // The log may have been purged up to the last acknowledged snapshot.
         let snapshots = open(disk, kept.last().map(|number| position(*number)))?;
-        self.judge(disk, snapshots.current().as_ref(), &kept, &possible)?;
+        self.verify(disk, snapshots.current().as_ref(), &kept, &possible)?;
         let names = disk.list().map_err(text)?;
         let is_there = |number: &usize| {
             let LogId { leader_id, index } = position(*number);
@@ -214,7 +225,7 @@ impl Subject for Script {
         let found = possible.into_iter().filter(is_there).collect();
         disk.acknowledged(0);
         disk.submitted(1);
-        self.step(&snapshots, later(self), Way::Received)?;
+        self.step(&snapshots, later(self), SnapshotStep::Received)?;
         disk.acknowledged(1);
         Ok(found)
     }
@@ -238,7 +249,7 @@ impl Subject for Script {
             (kept, self.completed(before.submitted))
         };
         let snapshots = open(&recorder, kept.last().map(|number| position(*number)))?;
-        self.judge(&recorder, snapshots.current().as_ref(), &kept, &possible)
+        self.verify(&recorder, snapshots.current().as_ref(), &kept, &possible)
     }
 }
 
@@ -267,15 +278,15 @@ fn a_flipped_bit_in_a_snapshot_makes_the_one_before_it_count() {
     let recorder = Recorder::default();
     let snapshots = open(&recorder, None).expect("it opens");
     for number in [1, 2] {
-        script.step(&snapshots, number, Way::Built).expect("no disk fails");
+        script.step(&snapshots, number, SnapshotStep::Built).expect("no disk fails");
     }
-    let whole = recorder.image();
-    let (newest, bytes) = whole.last_key_value().expect("a file");
+    let intact = recorder.image();
+    let (newest, bytes) = intact.last_key_value().expect("a file");
     let mut random = Random::new(settings::seed() as u64);
     let (edge, end) = (200, bytes.len() * 8);
     let sample = (0..settings::flips()).map(|_| random.below(end));
     for bit in (0..edge * 8).chain(end - edge * 8..end).chain(sample.collect::<Vec<_>>()) {
-        let mut image = whole.clone();
+        let mut image = intact.clone();
         if let Some(bytes) = image.get_mut(newest) {
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
@@ -302,16 +313,16 @@ fn a_snapshot_that_cannot_be_read_now_is_not_set_aside() {
     let script = Script::usual();
     let recorder = Recorder::default();
     let snapshots = open(&recorder, None).expect("it opens");
-    script.step(&snapshots, 1, Way::Built).expect("no disk fails");
-    let whole = recorder.image();
-    let (name, bytes) = whole.first_key_value().expect("a file");
+    script.step(&snapshots, 1, SnapshotStep::Built).expect("no disk fails");
+    let intact = recorder.image();
+    let (name, bytes) = intact.first_key_value().expect("a file");
     let files = MemoryFiles::with_file(name, bytes.clone()).with_hooks(Arc::new(Unreadable));
     let error =
         Snapshots::open_in(Arc::new(files.clone()), CLUSTER, None).err().expect("it is refused");
     assert!(error.to_string().contains("the disk does not read"), "{error}");
-    assert_eq!(files.image(), whole);
+    assert_eq!(files.image(), intact);
 
-    let mut image = whole.clone();
+    let mut image = intact.clone();
     let bytes = image.values_mut().next().expect("a file");
     let end = 6 + usize::from(bytes[2]);
     bytes[0] = 2;

@@ -2,12 +2,12 @@
 
 use std::io::Write;
 
-use super::disk_model::{Moment, Survival};
+use super::disk_model::{DiskState, Survival};
 use super::recorder::{Call, Image, Progress, Recorder, Trace};
-use super::settings::{self, Place};
+use super::settings::{self, CrashPoint};
 
 /// A store and the script it runs.
-pub(super) trait Subject {
+pub(super) trait CrashSubject {
     /// What a recovery found and did afterwards, as a model for the second cut.
     type Second;
 
@@ -36,12 +36,12 @@ pub(super) trait Subject {
 pub(super) struct Count {
     calls: usize,
     cuts: usize,
-    second_cuts: usize,
+    second_crashes: usize,
 }
 
 /// Cuts at every call, or at the place asked for. One first cut in `stride` is followed by all
 /// second ones, the others by those at the two moments that matter most.
-pub(super) fn run(subject: &impl Subject) {
+pub(super) fn run(subject: &impl CrashSubject) {
     let only = settings::only();
     if only.as_ref().is_some_and(|only| only.script != subject.name()) {
         return;
@@ -49,27 +49,27 @@ pub(super) fn run(subject: &impl Subject) {
     let trace = subject.record();
     let mut count = Count { calls: trace.calls.len(), ..Count::default() };
     for at in 0..=trace.calls.len() {
-        let moment = Moment::after(&trace, at);
+        let disk_state = DiskState::after(&trace, at);
         let progress = trace.progress_after(at);
-        let images = moment.images().map(|(number, survival, image)| {
+        let images = disk_state.images().map(|(number, survival, image)| {
             (number, format!("{survival:?}"), Recorder::new(image), 0)
         });
-        for (number, what, disk, from) in images.chain(kills(&trace, at, &moment)) {
-            let place = Place::first(subject.name(), (at, number));
-            if only.as_ref().is_some_and(|only| !only.begins_with(&place)) {
+        for (number, what, disk, from) in images.chain(kills(&trace, at, &disk_state)) {
+            let point = CrashPoint::first(subject.name(), (at, number));
+            if only.as_ref().is_some_and(|only| !only.begins_with(&point)) {
                 continue;
             }
             count.cuts += 1;
             let deep = only.is_some()
                 || count.cuts.is_multiple_of(settings::stride())
                 || (from > 0 && moves_names(&trace, at));
-            let judged = subject.recover(progress, &disk);
-            let judged = judged.map_err(|why| format!("{why}\n  {}", place.command()));
-            let again = judged.and_then(|second| {
+            let verified = subject.recover(progress, &disk);
+            let verified = verified.map_err(|why| format!("{why}\n  {}", point.command()));
+            let again = verified.and_then(|second| {
                 let trace = disk.trace();
-                cut_again(subject, progress, &second, &trace, from, &place, deep)
+                crash_again(subject, progress, &second, &trace, from, &point, deep)
             });
-            count.second_cuts += again
+            count.second_crashes += again
                 .unwrap_or_else(|why| panic!("{}, {what} after {at} calls: {why}", subject.name()));
         }
     }
@@ -82,9 +82,9 @@ pub(super) fn run(subject: &impl Subject) {
 fn kills(
     trace: &Trace,
     at: usize,
-    moment: &Moment<'_>,
+    disk_state: &DiskState<'_>,
 ) -> impl Iterator<Item = (usize, String, Recorder, usize)> {
-    let first = moment.survivals().len();
+    let first = disk_state.survivals().len();
     let fails = matches!(trace.calls.get(at), Some(Call::Sync { .. }));
     let failures = if fails { &[false, true][..] } else { &[false] };
     failures.iter().zip(first..).map(move |(sync_failed, number)| {
@@ -100,24 +100,24 @@ fn moves_names(trace: &Trace, at: usize) -> bool {
     matches!(last, Some(Call::Remove { .. } | Call::Rename { .. }))
 }
 
-fn cut_again<S: Subject>(
+fn crash_again<S: CrashSubject>(
     subject: &S,
     before: Progress,
     second: &S::Second,
     trace: &Trace,
     from: usize,
-    place: &Place,
+    point: &CrashPoint,
     deep: bool,
 ) -> Result<usize, String> {
-    let only = settings::only().filter(|only| only.cuts.len() > place.cuts.len());
+    let only = settings::only().filter(|only| only.cuts.len() > point.cuts.len());
     let mut count = 0;
     let end = trace.calls.len();
     let opened = (from..=end).find(|at| trace.progress_after(*at).acknowledged.is_some());
     for at in (from..=end).filter(|at| deep || *at == end || Some(*at) == opened) {
         let progress = trace.progress_after(at);
         let progress = progress.acknowledged.is_some().then_some(progress);
-        for (number, survival, image) in Moment::after(trace, at).images() {
-            let again = place.then((at, number));
+        for (number, survival, image) in DiskState::after(trace, at).images() {
+            let again = point.then((at, number));
             let asked = only.as_ref().is_none_or(|only| only.begins_with(&again));
             if !asked || (!deep && survival != Survival::Nothing) {
                 continue;
@@ -125,8 +125,8 @@ fn cut_again<S: Subject>(
             count += 1;
             subject.recover_again(before, second, progress, image).map_err(|why| {
                 let call = trace.calls.get(at.wrapping_sub(1));
-                let place = again.command();
-                format!("second cut, {survival:?} after {at} calls ({call:.99?}): {why}\n  {place}")
+                let point = again.command();
+                format!("second cut, {survival:?} after {at} calls ({call:.99?}): {why}\n  {point}")
             })?;
         }
     }

@@ -46,7 +46,7 @@ pub trait Files: Send + Sync {
     /// Makes all changes of names durable.
     fn sync_dir(&self) -> io::Result<()>;
     /// Frees what was kept for a full disk. Returns whether there was anything.
-    fn make_room(&self) -> io::Result<bool> {
+    fn release_reserve(&self) -> io::Result<bool> {
         Ok(false)
     }
 }
@@ -59,11 +59,11 @@ const ZEROS_BYTES: u64 = 16 * 1024;
 /// the reserve.
 pub fn preallocate(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<dyn FileHandle>> {
     match fill_with_zeros(files, name, size) {
-        Err(error) if error.kind() == io::ErrorKind::StorageFull && files.make_room()? => {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull && files.release_reserve()? => {
             if_exists(files.remove(name))?;
             fill_with_zeros(files, name, size)
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -98,20 +98,20 @@ pub fn quota_as_full(error: io::Error) -> io::Error {
     }
 }
 
-/// See [`Files::make_room`].
-pub(crate) type MakeRoom = Box<dyn Fn() -> io::Result<bool> + Send + Sync>;
+/// See [`Files::release_reserve`].
+pub(crate) type ReleaseReserveFn = Box<dyn Fn() -> io::Result<bool> + Send + Sync>;
 
 /// Files of a real directory.
 pub struct Disk {
     pub(crate) dir: PathBuf,
-    pub(crate) make_room: Option<MakeRoom>,
+    pub(crate) release_reserve: Option<ReleaseReserveFn>,
 }
 
 impl Disk {
     /// Opens the directory, creating it if need be.
     pub fn open(dir: &Path) -> io::Result<Self> {
         create_dir(dir)?;
-        Ok(Self { dir: dir.to_owned(), make_room: None })
+        Ok(Self { dir: dir.to_owned(), release_reserve: None })
     }
 }
 
@@ -161,8 +161,8 @@ impl Files for Disk {
         File::open(&self.dir)?.sync_all()
     }
 
-    fn make_room(&self) -> io::Result<bool> {
-        self.make_room.as_ref().map_or(Ok(false), |make_room| make_room())
+    fn release_reserve(&self) -> io::Result<bool> {
+        self.release_reserve.as_ref().map_or(Ok(false), |release_reserve| release_reserve())
     }
 }
 
@@ -171,7 +171,7 @@ impl Files for Disk {
 pub(crate) struct ReadOnly(pub(crate) PathBuf);
 
 impl ReadOnly {
-    fn refuse<T>(&self) -> io::Result<T> {
+    fn read_only_error<T>(&self) -> io::Result<T> {
         let why = format!("{} is open for reading alone", self.0.display());
         Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, why))
     }
@@ -187,19 +187,19 @@ impl Files for ReadOnly {
     }
 
     fn create(&self, _name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        self.refuse()
+        self.read_only_error()
     }
 
     fn rename(&self, _from: &str, _to: &str) -> io::Result<()> {
-        self.refuse()
+        self.read_only_error()
     }
 
     fn remove(&self, _name: &str) -> io::Result<()> {
-        self.refuse()
+        self.read_only_error()
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        self.refuse()
+        self.read_only_error()
     }
 }
 
@@ -232,7 +232,7 @@ const UNCOMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
 
 /// Makes btrfs write the future files of a directory in place. It copies data on each write otherwise, so a full disk
 /// would refuse a write even to a preallocated file. Fails on file systems that do not know the flag.
-pub(crate) fn write_in_place(dir: &Path) -> io::Result<()> {
+pub(crate) fn disable_copy_on_write(dir: &Path) -> io::Result<()> {
     let dir = File::open(dir)?;
     // btrfs refuses the flag beside one about compression, also if the same call takes that away.
     let flags = ioctl_getflags(&dir)?.difference(IFlags::COMPRESSED.union(UNCOMPRESSED));
@@ -270,7 +270,7 @@ impl DirectoryLock {
             .truncate(false)
             .write(true)
             .open(&path)
-            .map_err(|error| not_own(&path, error))?;
+            .map_err(|error| with_ownership_hint(&path, error))?;
         // The service may run as this user, and some file systems know no other.
         let _ = inherit_owner(&path);
         match file.try_lock() {
@@ -285,7 +285,7 @@ impl DirectoryLock {
 
     /// Keeps a stopped node down while its directory is read. Fails if the node runs. Writes nothing:
     /// a directory without the file is a copy, and needs no lock.
-    pub(crate) fn keep_down(dir: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn take_shared(dir: &Path) -> io::Result<Option<Self>> {
         let Some(file) = if_exists(File::open(dir.join("LOCK")))? else { return Ok(None) };
         match file.try_lock_shared() {
             Ok(()) => Ok(Some(Self { _file: file })),
@@ -298,7 +298,7 @@ impl DirectoryLock {
 }
 
 /// The error of a file in the data directory that this process may not open.
-fn not_own(path: &Path, error: io::Error) -> io::Error {
+fn with_ownership_hint(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
     }
@@ -312,16 +312,16 @@ fn not_own(path: &Path, error: io::Error) -> io::Error {
 /// Gives a new file to the owner of its directory, if this process is root: an operator may prepare as root what the
 /// service opens as another user.
 pub fn inherit_owner(path: &Path) -> io::Result<()> {
-    give_to_owner_of(path.parent().unwrap_or(Path::new(".")), path)
+    copy_owner(path.parent().unwrap_or(Path::new(".")), path)
 }
 
 /// Creates a directory, and gives it to the owner of another one if this process is root.
 pub(crate) fn create_dir_for(dir: &Path, other: &Path) -> io::Result<()> {
     create_dir(dir)?;
-    give_to_owner_of(other, dir)
+    copy_owner(other, dir)
 }
 
-fn give_to_owner_of(other: &Path, path: &Path) -> io::Result<()> {
+fn copy_owner(other: &Path, path: &Path) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }

@@ -36,7 +36,7 @@ pub struct DiskReserve {
     /// By default room for some seconds of log at full speed, and a snapshot of a usual cluster.
     bytes: u64,
     /// Whether the reserve is in place. Locked while it is taken or released.
-    in_place: Mutex<bool>,
+    is_allocated: Mutex<bool>,
     low: AtomicBool,
     free: Probe,
 }
@@ -49,16 +49,22 @@ impl DiskReserve {
 
     fn find_with(dir: &Path, bytes: u64, free: Probe) -> Self {
         let path = dir.join(FILE_NAME);
-        let in_place = std::fs::metadata(&path).is_ok_and(|found| found.len() == bytes);
-        Self { path, bytes, in_place: Mutex::new(in_place), low: AtomicBool::new(false), free }
+        let is_allocated = std::fs::metadata(&path).is_ok_and(|found| found.len() == bytes);
+        Self {
+            path,
+            bytes,
+            is_allocated: Mutex::new(is_allocated),
+            low: AtomicBool::new(false),
+            free,
+        }
     }
 
     /// Takes the reserve unless it is in place. A disk too full for it is not an error: the node starts in the state
     /// [`DiskState::Low`].
     pub fn begin(&self) -> io::Result<()> {
-        if begins_with_zeros(&self.path)? {
-            *lock(&self.in_place) = false;
-            self.give_back()?;
+        if starts_with_zeros(&self.path)? {
+            *lock(&self.is_allocated) = false;
+            self.truncate()?;
         }
         self.check().map(drop)
     }
@@ -71,31 +77,31 @@ impl DiskReserve {
     /// Checks the free space, and takes the reserve again if there is room. Blocks for a write of
     /// the whole reserve when it does.
     pub fn check(&self) -> io::Result<DiskState> {
-        let mut in_place = lock(&self.in_place);
-        if !*in_place && self.free_now()? >= self.bytes.saturating_mul(2) {
-            match self.take().map_err(disk::quota_as_full) {
-                Ok(()) => *in_place = true,
-                Err(error) if error.kind() == ErrorKind::StorageFull => drop(self.give_back()?),
+        let mut is_allocated = lock(&self.is_allocated);
+        if !*is_allocated && self.free_now()? >= self.bytes.saturating_mul(2) {
+            match self.allocate().map_err(disk::quota_as_full) {
+                Ok(()) => *is_allocated = true,
+                Err(error) if error.kind() == ErrorKind::StorageFull => drop(self.truncate()?),
                 Err(error) => return Err(error),
             }
         }
-        let low = !*in_place || self.free_now()? < self.bytes;
-        self.note(low);
+        let low = !*is_allocated || self.free_now()? < self.bytes;
+        self.set_low(low);
         Ok(self.state())
     }
 
     /// Releases the reserve, because the disk is full. Returns whether that freed anything.
     pub fn release(&self) -> io::Result<bool> {
-        let mut in_place = lock(&self.in_place);
-        *in_place = false;
-        let has_freed = self.give_back()?;
+        let mut is_allocated = lock(&self.is_allocated);
+        *is_allocated = false;
+        let has_freed = self.truncate()?;
         if has_freed {
-            self.note(true);
+            self.set_low(true);
         }
         Ok(has_freed)
     }
 
-    fn note(&self, low: bool) {
+    fn set_low(&self, low: bool) {
         if self.low.swap(low, Ordering::AcqRel) == low {
             return;
         }
@@ -109,7 +115,7 @@ impl DiskReserve {
         }
     }
 
-    fn give_back(&self) -> io::Result<bool> {
+    fn truncate(&self) -> io::Result<bool> {
         let opened = disk::if_exists(OpenOptions::new().write(true).open(&self.path))?;
         let Some(file) = opened else { return Ok(false) };
         let has_bytes = file.metadata()?.len() > 0;
@@ -118,7 +124,7 @@ impl DiskReserve {
         Ok(has_bytes)
     }
 
-    fn take(&self) -> io::Result<()> {
+    fn allocate(&self) -> io::Result<()> {
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(&self.path)?;
         // Written, not only allocated: a sparse file reserves nothing.
         let mut noise = Noise(NOISE_SEED);
@@ -141,7 +147,7 @@ impl DiskReserve {
 
 /// Whether the file is a reserve of zeros, as earlier builds wrote it. A file system that
 /// compresses reserves no space for zeros.
-fn begins_with_zeros(path: &Path) -> io::Result<bool> {
+fn starts_with_zeros(path: &Path) -> io::Result<bool> {
     let mut first = [0; 64];
     match File::open(path).and_then(|file| file.read_exact_at(&mut first, 0)) {
         Ok(()) => Ok(first == [0; 64]),
@@ -183,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    fn begun(dir: &Path, bytes: u64, free: Probe) -> DiskReserve {
+    fn open_reserve(dir: &Path, bytes: u64, free: Probe) -> DiskReserve {
         let reserve = DiskReserve::find_with(dir, bytes, free);
         reserve.begin().expect("a reserve");
         reserve
@@ -196,7 +202,7 @@ mod tests {
         let probe = Arc::clone(&free);
         let open = || {
             let probe = Arc::clone(&probe);
-            begun(dir.path(), 3 << 20, Box::new(move |_| Ok(probe.load(Ordering::Relaxed))))
+            open_reserve(dir.path(), 3 << 20, Box::new(move |_| Ok(probe.load(Ordering::Relaxed))))
         };
         let reserve = open();
         let size = || std::fs::metadata(dir.path().join(FILE_NAME)).expect("file").len();
@@ -219,9 +225,9 @@ mod tests {
     fn the_reserve_cannot_be_compressed_and_one_of_zeros_is_written_again() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join(FILE_NAME);
-        let (bytes, room) = (2 << 20, 1 << 30);
+        let (bytes, free_space) = (2 << 20, 1 << 30);
         std::fs::write(&path, vec![0; 2 << 20]).expect("a reserve of zeros");
-        let open = || begun(dir.path(), bytes, Box::new(move |_| Ok(room)));
+        let open = || open_reserve(dir.path(), bytes, Box::new(move |_| Ok(free_space)));
         assert_eq!(open().state(), DiskState::Enough);
         let written = std::fs::read(&path).expect("read");
         assert_eq!(written.len() as u64, bytes);
@@ -235,10 +241,10 @@ mod tests {
         // compressor.
         assert!(counts.iter().all(|count| (7_600..8_800).contains(count)), "{counts:?}");
 
-        let made = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+        let modified = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
         open();
         let now = std::fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
-        assert_eq!(made, now, "a reserve in place is not written again");
+        assert_eq!(modified, now, "a reserve in place is not written again");
     }
 
     #[test]

@@ -12,8 +12,8 @@ use oarlock_core::time::LeaseTime;
 use openraft::EntryPayload;
 
 use crate::codec::invalid;
-use crate::log::metadata::Summary;
-use crate::log::segment::Location;
+use crate::log::metadata::LogMetadata;
+use crate::log::segment::EntryLocation;
 use crate::types::LogEntry;
 
 /// One entry. It has an `entry`, a `location` or both, unless it is missing.
@@ -21,7 +21,7 @@ struct Slot {
     /// Distinguishes two entries that had the same index one after the other.
     ticket: u64,
     entry: Option<Arc<LogEntry>>,
-    location: Option<Location>,
+    location: Option<EntryLocation>,
     /// Encoded size, which limits reads.
     bytes: usize,
     /// Decoded size, which limits memory; zero without an entry.
@@ -41,7 +41,7 @@ fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
 /// An entry in memory, or the location of one on disk. It can be read without the table.
 pub(super) enum StoredEntry {
     Memory(Arc<LogEntry>),
-    Disk(Location),
+    Disk(EntryLocation),
     /// Reading it fails: Raft would apply the next entry without this one.
     Missing(u64),
 }
@@ -57,7 +57,7 @@ impl StoredEntry {
 }
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct EntryIndex {
     /// Index of the first slot; meaningless while there is none.
     first: u64,
     slots: VecDeque<Slot>,
@@ -69,7 +69,7 @@ pub(super) struct Table {
     next_ticket: u64,
 }
 
-impl Table {
+impl EntryIndex {
     pub(super) fn new(memory_bytes_max: usize) -> Self {
         Self { memory_bytes_max, ..Self::default() }
     }
@@ -110,7 +110,7 @@ impl Table {
 
     /// Notes where an entry was written. From now on it may be evicted. Ignores an entry that was
     /// truncated, purged or replaced meanwhile.
-    pub(super) fn place(&mut self, index: u64, ticket: u64, location: Location) {
+    pub(super) fn set_location(&mut self, index: u64, ticket: u64, location: EntryLocation) {
         if let Some(slot) = self.position(index).and_then(|position| self.slots.get_mut(position))
             && slot.ticket == ticket
         {
@@ -133,8 +133,8 @@ impl Table {
     }
 
     /// Removes the entries that the log no longer has.
-    pub(super) fn fit(&mut self, summary: &Summary) {
-        if let (Some(first), Some(last)) = (summary.first, summary.last) {
+    pub(super) fn trim_to(&mut self, metadata: &LogMetadata) {
+        if let (Some(first), Some(last)) = (metadata.first, metadata.last) {
             self.purge_before(first);
             self.truncate_from(last.index + 1);
         } else {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_missing_entry_is_an_error_and_no_end_of_the_log() {
-        let mut table = Table::new(usize::MAX);
+        let mut table = EntryIndex::new(usize::MAX);
         table.push_missing(7);
         let read: Vec<_> =
             table.find(7, 8, usize::MAX).into_iter().map(StoredEntry::read).collect();

@@ -5,19 +5,19 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::{Files, preallocate};
-use crate::log::shared::Operation;
-use crate::log::writer::{Fatal, Prepare, Writer};
-use crate::log::{Closer, LogOptions, LogStore, parts};
+use crate::log::shared::LogOperation;
+use crate::log::writer::{Fatal, LogWriter, PrepareSegmentFn};
+use crate::log::{LogOptions, LogStore, WriterJoinGuard, recover_parts};
 
 /// Writes what is queued in the [`LogStore`] that was opened with it.
-pub struct SteppedLog {
-    writer: Writer,
-    group: Option<Vec<Operation>>,
+pub struct ManualLogWriter {
+    writer: LogWriter,
+    group: Option<Vec<LogOperation>>,
 }
 
 /// Creates a segment before the writer goes on. An error appears only when the file is awaited, as
 /// with a thread.
-pub(super) const PREPARE_AT_ONCE: Prepare = |files, name, size| {
+pub(super) const PREPARE_SYNCHRONOUSLY: PrepareSegmentFn = |files, name, size| {
     let outcome = preallocate(&*files, &name, size);
     Ok(Box::new(move || outcome))
 };
@@ -27,9 +27,9 @@ pub fn open(
     files: Arc<dyn Files>,
     options: LogOptions,
     fatal: Fatal,
-) -> io::Result<(LogStore, SteppedLog)> {
-    let (store, writer) = open_with(files, options, fatal, PREPARE_AT_ONCE)?;
-    Ok((store, SteppedLog { writer, group: None }))
+) -> io::Result<(LogStore, ManualLogWriter)> {
+    let (store, writer) = open_with(files, options, fatal, PREPARE_SYNCHRONOUSLY)?;
+    Ok((store, ManualLogWriter { writer, group: None }))
 }
 
 /// Opens a log, and returns the writer for the caller to run. `prepare` creates the segments.
@@ -37,15 +37,15 @@ pub(super) fn open_with(
     files: Arc<dyn Files>,
     options: LogOptions,
     fatal: Fatal,
-    prepare: Prepare,
-) -> io::Result<(LogStore, Writer)> {
-    let (shared, writer) = parts(files, options, Box::new(|_, _| {}), fatal, prepare)?;
+    prepare: PrepareSegmentFn,
+) -> io::Result<(LogStore, LogWriter)> {
+    let (shared, writer) = recover_parts(files, options, Box::new(|_, _| {}), fatal, prepare)?;
     writer.witness()?;
-    let closer = Closer { shared: Arc::clone(&shared), writer: None };
-    Ok((LogStore { shared, _closer: Arc::new(closer) }, writer))
+    let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer: None };
+    Ok((LogStore { shared, _join_guard: Arc::new(join_guard) }, writer))
 }
 
-impl SteppedLog {
+impl ManualLogWriter {
     /// Takes all that is queued as the next group. Returns false if there is nothing, or if the
     /// previous group is not written yet.
     pub fn begin(&mut self) -> bool {
@@ -60,7 +60,7 @@ impl SteppedLog {
     pub fn finish(&mut self) {
         let Some(group) = self.group.take() else { return };
         if let Err(error) = self.writer.write_group(group) {
-            self.writer.give_up(&error.to_string());
+            self.writer.fail(&error.to_string());
         }
     }
 }

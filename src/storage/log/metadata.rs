@@ -12,7 +12,7 @@ use crate::types::{LogId, Vote};
 
 /// Effect of one record.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Effect {
+pub(super) enum RecordEffect {
     Nothing,
     Entry(LogId),
     Vote(Vote),
@@ -23,7 +23,7 @@ pub(super) enum Effect {
 
 /// The state of a log without its entries. Persisted in segment headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Summary {
+pub(super) struct LogMetadata {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
@@ -33,14 +33,14 @@ pub(super) struct Summary {
     pub(super) last: Option<LogId>,
 }
 
-impl Summary {
+impl LogMetadata {
     /// Applies one record. The error says why it cannot follow the records before it.
-    pub(super) fn apply(&mut self, effect: Effect) -> io::Result<()> {
+    pub(super) fn apply(&mut self, effect: RecordEffect) -> io::Result<()> {
         match effect {
-            Effect::Nothing => {}
-            Effect::Vote(vote) => self.vote = Some(vote),
-            Effect::Committed(committed) => self.committed = Some(committed),
-            Effect::Entry(id) => {
+            RecordEffect::Nothing => {}
+            RecordEffect::Vote(vote) => self.vote = Some(vote),
+            RecordEffect::Committed(committed) => self.committed = Some(committed),
+            RecordEffect::Entry(id) => {
                 // Without an entry before it, any index will do.
                 if let Some(last) = self.last.filter(|last| last.index + 1 != id.index) {
                     let why = format!("entry {} does not follow entry {}", id.index, last.index);
@@ -49,8 +49,8 @@ impl Summary {
                 self.first = self.first.or(Some(id.index));
                 self.last = Some(id);
             }
-            Effect::TruncateAfter(upto) => self.truncate_after(upto),
-            Effect::Purge(upto) => self.purge(upto),
+            RecordEffect::TruncateAfter(upto) => self.truncate_after(upto),
+            RecordEffect::Purge(upto) => self.purge(upto),
         }
         Ok(())
     }

@@ -30,14 +30,14 @@ use tokio::sync::{oneshot, watch};
 
 use crate::disk::Files;
 use crate::log::index::StoredEntry;
-use crate::log::metadata::Summary;
-pub(crate) use crate::log::offline::StoppedLog;
+use crate::log::metadata::LogMetadata;
+pub(crate) use crate::log::offline::OfflineLog;
 use crate::log::record::LogRecord;
 use crate::log::segment::sizes;
-pub use crate::log::shared::Newest;
+pub use crate::log::shared::SubmittedState;
 use crate::log::shared::{Completion, LogContents, SharedLog};
 pub use crate::log::writer::{Fatal, SyncObserver};
-use crate::log::writer::{Prepare, Writer, prepare_in_thread};
+use crate::log::writer::{LogWriter, PrepareSegmentFn, prepare_in_thread};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// Smallest segment. A smaller one would hold little but its header.
@@ -65,23 +65,23 @@ impl Default for LogOptions {
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// Waits until the log is synced; see [`LogStore::synced`].
-pub type Synced = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Option<LogId>>> + Send + Sync>;
+pub type SyncWaitFn = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Option<LogId>>> + Send + Sync>;
 
 /// The log as openraft uses it. Clones share it. When the last one is dropped, the writer thread
 /// writes what is queued and ends.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<SharedLog>,
-    _closer: Arc<Closer>,
+    _join_guard: Arc<WriterJoinGuard>,
 }
 
 /// Ends the writer thread once the last handle is gone, and waits for it.
-struct Closer {
+struct WriterJoinGuard {
     shared: Arc<SharedLog>,
     writer: Option<JoinHandle<()>>,
 }
 
-impl Drop for Closer {
+impl Drop for WriterJoinGuard {
     fn drop(&mut self) {
         self.shared.state().closed = true;
         self.shared.work.notify_one();
@@ -95,7 +95,7 @@ impl Drop for Closer {
 
 /// What a power loss leaves of a log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Durable {
+pub struct DurableState {
     pub vote: Option<Vote>,
     /// The newest entry.
     pub last: Option<LogId>,
@@ -123,16 +123,16 @@ impl LogStore {
         observe: SyncObserver,
         fatal: Fatal,
     ) -> io::Result<Self> {
-        let (shared, writer) = parts(files, options, observe, fatal, prepare_in_thread)?;
+        let (shared, writer) = recover_parts(files, options, observe, fatal, prepare_in_thread)?;
         let thread = std::thread::Builder::new().name("log-writer".into());
         let writer = Some(thread.spawn(move || writer.run())?);
-        let closer = Closer { shared: Arc::clone(&shared), writer };
-        Ok(Self { shared, _closer: Arc::new(closer) })
+        let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer };
+        Ok(Self { shared, _join_guard: Arc::new(join_guard) })
     }
 
     /// Whether the entry with this id is in the log or is the last purged one.
     pub fn has(&self, id: LogId) -> io::Result<bool> {
-        let purged = self.shared.state().summary.purged;
+        let purged = self.shared.state().metadata.purged;
         if purged.is_some_and(|purged| purged.index >= id.index) {
             return Ok(purged == Some(id));
         }
@@ -142,28 +142,28 @@ impl LogStore {
 
     /// Returns the last id in the log and the last purged one.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
-        let summary = self.shared.state().summary;
-        (summary.last, summary.purged)
+        let metadata = self.shared.state().metadata;
+        (metadata.last, metadata.purged)
     }
 
     /// Watches the newest vote and entry. Keeps no log open.
-    pub fn newest(&self) -> watch::Receiver<Newest> {
+    pub fn newest(&self) -> watch::Receiver<SubmittedState> {
         self.shared.newest.subscribe()
     }
 
     /// Returns a function that reads what is synced. It keeps no log open.
-    pub fn durable(&self) -> impl Fn() -> Durable + Send + Sync + 'static {
+    pub fn durable(&self) -> impl Fn() -> DurableState + Send + Sync + 'static {
         let shared = Arc::clone(&self.shared);
         move || {
             let state = shared.state();
-            let Summary { vote, last, .. } = state.durable;
-            Durable { vote, last, committed: state.summary.committed.min(last) }
+            let LogMetadata { vote, last, .. } = state.durable;
+            DurableState { vote, last, committed: state.metadata.committed.min(last) }
         }
     }
 
     /// Returns a function that waits until everything submitted before its call is synced, and then
     /// returns the last id in the log. It keeps no log open.
-    pub fn synced(&self) -> Synced {
+    pub fn synced(&self) -> SyncWaitFn {
         let shared = Arc::clone(&self.shared);
         Arc::new(move || {
             let shared = Arc::clone(&shared);
@@ -171,7 +171,7 @@ impl LogStore {
                 let (reply, durable) = oneshot::channel();
                 shared.submit_entries(Vec::new(), Completion::Caller(reply))?;
                 durable.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))?;
-                Ok(shared.state().summary.last)
+                Ok(shared.state().metadata.last)
             }
             .boxed()
         })
@@ -179,8 +179,8 @@ impl LogStore {
 
     /// Whether nothing was ever written.
     pub fn is_empty(&self) -> bool {
-        let summary = self.shared.state().summary;
-        summary.last.is_none() && summary.vote.is_none()
+        let metadata = self.shared.state().metadata;
+        metadata.last.is_none() && metadata.vote.is_none()
     }
 
     pub fn sizes(&self) -> LogSizes {
@@ -222,23 +222,23 @@ impl LogStore {
 
 /// Reads a log directory. Returns the state that callers share, and the writer, which does not run
 /// yet.
-fn parts(
+fn recover_parts(
     files: Arc<dyn Files>,
     options: LogOptions,
     observe: SyncObserver,
     fatal: Fatal,
-    prepare: Prepare,
-) -> io::Result<(Arc<SharedLog>, Writer)> {
+    prepare: PrepareSegmentFn,
+) -> io::Result<(Arc<SharedLog>, LogWriter)> {
     let recovered = recovery::recover(&*files, options.cache_bytes)?;
     let state = LogContents {
-        summary: recovered.summary,
-        durable: recovered.summary,
+        metadata: recovered.metadata,
+        durable: recovered.metadata,
         table: recovered.table,
         segments: sizes(&recovered.segments),
         ..LogContents::default()
     };
     let shared = Arc::new(SharedLog::new(state));
-    let writer = Writer {
+    let writer = LogWriter {
         shared: Arc::clone(&shared),
         files,
         segment_bytes: options.segment_bytes.max(SEGMENT_BYTES_MIN),
@@ -247,9 +247,9 @@ fn parts(
         sealed: recovered.sealed,
         prepare,
         prepared: recovered.prepared,
-        summary: recovered.summary,
+        metadata: recovered.metadata,
         pending: Vec::new(),
-        placed: Vec::new(),
+        located: Vec::new(),
         failed: Vec::new(),
         observe,
         fatal,
@@ -270,7 +270,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared.state().summary.vote)
+        Ok(self.shared.state().metadata.vote)
     }
 }
 
@@ -291,14 +291,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.shared.note_committed(committed);
+        self.shared.set_committed(committed);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         // A crash may lose entries that were committed and not yet synced here.
-        let summary = self.shared.state().summary;
-        Ok(summary.committed.min(summary.last))
+        let metadata = self.shared.state().metadata;
+        Ok(metadata.committed.min(metadata.last))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>

@@ -19,7 +19,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::log::metadata::{Effect, Summary};
+use crate::log::metadata::{LogMetadata, RecordEffect};
 use crate::types::{LogEntry, LogId, Vote};
 
 const KIND_HEADER: u8 = 1;
@@ -39,9 +39,9 @@ pub(super) const SEAL_BYTES: u64 = RECORD_BYTES as u64;
 
 /// First record of a segment: all that must outlive the segments before it. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct SegmentHeader {
     pub(super) sequence: u64,
-    pub(super) summary: Summary,
+    pub(super) metadata: LogMetadata,
 }
 
 /// A record to be written: its kind, encoded body and effect.
@@ -49,48 +49,48 @@ pub(super) struct Header {
 pub(super) struct LogRecord {
     kind: u8,
     body: Vec<u8>,
-    pub(super) effect: Effect,
+    pub(super) effect: RecordEffect,
     /// An entry's ticket in the table; zero for other records.
     pub(super) ticket: u64,
 }
 
 impl LogRecord {
-    fn of<T: Serialize>(kind: u8, value: &T, effect: Effect) -> Self {
+    fn of<T: Serialize>(kind: u8, value: &T, effect: RecordEffect) -> Self {
         Self { kind, body: codec::encode(value), effect, ticket: 0 }
     }
 
-    pub(super) fn header(header: &Header) -> Self {
-        Self::of(KIND_HEADER, header, Effect::Nothing)
+    pub(super) fn header(header: &SegmentHeader) -> Self {
+        Self::of(KIND_HEADER, header, RecordEffect::Nothing)
     }
 
     pub(super) fn entry(entry: &LogEntry) -> Self {
         let mut body = Vec::with_capacity(codec::USUAL_BYTES);
         codec::encode_into(entry, &mut body);
-        Self { kind: KIND_ENTRY, body, effect: Effect::Entry(entry.log_id), ticket: 0 }
+        Self { kind: KIND_ENTRY, body, effect: RecordEffect::Entry(entry.log_id), ticket: 0 }
     }
 
     pub(super) fn vote(vote: Vote) -> Self {
-        Self::of(KIND_VOTE, &vote, Effect::Vote(vote))
+        Self::of(KIND_VOTE, &vote, RecordEffect::Vote(vote))
     }
 
     pub(super) fn truncate_after(last: Option<LogId>) -> Self {
-        Self::of(KIND_TRUNCATE, &last, Effect::TruncateAfter(last))
+        Self::of(KIND_TRUNCATE, &last, RecordEffect::TruncateAfter(last))
     }
 
     pub(super) fn purge(upto: LogId) -> Self {
-        Self::of(KIND_PURGE, &upto, Effect::Purge(upto))
+        Self::of(KIND_PURGE, &upto, RecordEffect::Purge(upto))
     }
 
     pub(super) fn committed(committed: LogId) -> Self {
-        Self::of(KIND_COMMITTED, &committed, Effect::Committed(committed))
+        Self::of(KIND_COMMITTED, &committed, RecordEffect::Committed(committed))
     }
 
     pub(super) fn seal() -> Self {
-        Self::of(KIND_SEAL, &(), Effect::Nothing)
+        Self::of(KIND_SEAL, &(), RecordEffect::Nothing)
     }
 
     pub(super) fn witness() -> Self {
-        Self::of(KIND_WITNESS, &(), Effect::Nothing)
+        Self::of(KIND_WITNESS, &(), RecordEffect::Nothing)
     }
 
     /// Bytes of the record in a segment.
@@ -114,42 +114,46 @@ fn seed(sequence: u64, offset: u64) -> u32 {
 
 /// A record as read back.
 #[derive(Debug)]
-pub(super) enum Content {
-    Header(Header),
+pub(super) enum RecordContent {
+    SegmentHeader(SegmentHeader),
     Entry(LogEntry),
     /// A vote, a truncation, a purge or a committed id.
-    Change(Effect),
+    Change(RecordEffect),
     Seal,
     Witness,
 }
 
 /// A record and the place it came from.
 #[derive(Debug)]
-pub(super) struct Placed {
-    pub(super) content: Content,
+pub(super) struct LocatedRecord {
+    pub(super) content: RecordContent,
     pub(super) offset: u64,
     pub(super) bytes: usize,
     pub(super) durable_upto: u64,
 }
 
 /// Reads the record at `offset` of a segment.
-pub(super) fn read(segment: &[u8], sequence: u64, offset: usize) -> Result<Placed, CodecError> {
+pub(super) fn read(
+    segment: &[u8],
+    sequence: u64,
+    offset: usize,
+) -> Result<LocatedRecord, CodecError> {
     let bytes = segment.get(offset..).ok_or(CodecError::Short)?;
     let frame = codec::parse(bytes, seed(sequence, offset as u64))?;
     let (durable, body) = frame.payload.split_first_chunk::<8>().ok_or(CodecError::Short)?;
     let content = match frame.kind {
-        KIND_HEADER => Content::Header(codec::decode(body)?),
-        KIND_ENTRY => Content::Entry(codec::decode(body)?),
-        KIND_VOTE => Content::Change(Effect::Vote(codec::decode(body)?)),
-        KIND_TRUNCATE => Content::Change(Effect::TruncateAfter(codec::decode(body)?)),
-        KIND_PURGE => Content::Change(Effect::Purge(codec::decode(body)?)),
-        KIND_COMMITTED => Content::Change(Effect::Committed(codec::decode(body)?)),
-        KIND_SEAL => Content::Seal,
-        KIND_WITNESS => Content::Witness,
+        KIND_HEADER => RecordContent::SegmentHeader(codec::decode(body)?),
+        KIND_ENTRY => RecordContent::Entry(codec::decode(body)?),
+        KIND_VOTE => RecordContent::Change(RecordEffect::Vote(codec::decode(body)?)),
+        KIND_TRUNCATE => RecordContent::Change(RecordEffect::TruncateAfter(codec::decode(body)?)),
+        KIND_PURGE => RecordContent::Change(RecordEffect::Purge(codec::decode(body)?)),
+        KIND_COMMITTED => RecordContent::Change(RecordEffect::Committed(codec::decode(body)?)),
+        KIND_SEAL => RecordContent::Seal,
+        KIND_WITNESS => RecordContent::Witness,
         kind => return Err(CodecError::Payload(format!("record kind {kind} is not known"))),
     };
     let durable_upto = u64::from_le_bytes(*durable);
-    Ok(Placed { content, offset: offset as u64, bytes: frame.bytes, durable_upto })
+    Ok(LocatedRecord { content, offset: offset as u64, bytes: frame.bytes, durable_upto })
 }
 
 pub(super) fn read_entry(
@@ -170,13 +174,13 @@ pub(super) enum SegmentEnd {
     /// Something unreadable that was never acknowledged.
     Torn,
     /// Something unreadable that was durable once.
-    Damaged(CodecError),
+    Corrupt(CodecError),
 }
 
 /// Reads the records of a segment up to the first unreadable spot, and says what that spot is. The
 /// returned offset is that of the damage, or else the place of the next record, which overwrites a
 /// witness.
-pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, SegmentEnd) {
+pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<LocatedRecord>, usize, SegmentEnd) {
     let mut records = Vec::new();
     let mut offset = 0;
     let mut end_at = 0;
@@ -185,7 +189,7 @@ pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, Segmen
             return (records, end_at, SegmentEnd::Clean);
         }
         match read(segment, sequence, offset) {
-            Ok(Placed { content: Content::Witness, bytes, .. }) => offset += bytes,
+            Ok(LocatedRecord { content: RecordContent::Witness, bytes, .. }) => offset += bytes,
             Ok(record) => {
                 offset += record.bytes;
                 end_at = offset;
@@ -194,7 +198,7 @@ pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, Segmen
             Err(error) => break error,
         }
     };
-    let damaged = match error {
+    let is_corrupt = match error {
         CodecError::Version(_) | CodecError::Payload(_) => true,
         CodecError::Short | CodecError::Checksum => (offset + 1..segment.len()).any(|later| {
             segment[later] == codec::VERSION
@@ -202,8 +206,8 @@ pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<Placed>, usize, Segmen
                     .is_ok_and(|record| record.durable_upto > offset as u64)
         }),
     };
-    if damaged {
-        (records, offset, SegmentEnd::Damaged(error))
+    if is_corrupt {
+        (records, offset, SegmentEnd::Corrupt(error))
     } else {
         (records, end_at, SegmentEnd::Torn)
     }

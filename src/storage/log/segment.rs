@@ -11,14 +11,14 @@ use crate::types::LogEntry;
 
 /// Where an entry's record is. It holds the file open, so that a read can outlive the file's name.
 #[derive(Clone)]
-pub(super) struct Location {
+pub(super) struct EntryLocation {
     pub(super) file: Arc<dyn FileHandle>,
     pub(super) sequence: u64,
     pub(super) offset: u64,
     pub(super) bytes: usize,
 }
 
-impl Location {
+impl EntryLocation {
     pub(super) fn read(&self) -> io::Result<LogEntry> {
         let mut bytes = vec![0; self.bytes];
         self.file.read_at(&mut bytes, self.offset)?;

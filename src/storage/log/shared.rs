@@ -6,29 +6,29 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use openraft::storage::IOFlushed;
 use tokio::sync::{oneshot, watch};
 
-use crate::log::index::Table;
-use crate::log::metadata::Summary;
+use crate::log::index::EntryIndex;
+use crate::log::metadata::LogMetadata;
 use crate::log::record::LogRecord;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::util::mutex::lock;
 
 /// The newest vote and entry that were submitted, synced or not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Newest {
+pub struct SubmittedState {
     pub vote: Option<Vote>,
     pub last: Option<LogId>,
     /// The newest committed entry. A change of it alone wakes no watcher.
     pub committed: Option<LogId>,
 }
 
-impl Newest {
-    fn of(summary: &Summary) -> Self {
-        Self { vote: summary.vote, last: summary.last, committed: summary.committed }
+impl SubmittedState {
+    fn of(metadata: &LogMetadata) -> Self {
+        Self { vote: metadata.vote, last: metadata.last, committed: metadata.committed }
     }
 }
 
 /// Records that become durable together, and the receiver of the result.
-pub(super) struct Operation {
+pub(super) struct LogOperation {
     pub(super) records: Vec<LogRecord>,
     pub(super) done: Completion,
 }
@@ -57,15 +57,15 @@ impl Completion {
 #[derive(Default)]
 pub(super) struct LogContents {
     /// Bounded by what openraft and the batcher have in flight.
-    pub(super) queue: Vec<Operation>,
+    pub(super) queue: Vec<LogOperation>,
     pub(super) closed: bool,
     /// The error that ended the writer.
     pub(super) failed: Option<String>,
     /// Summary of all that was submitted, written or not.
-    pub(super) summary: Summary,
+    pub(super) metadata: LogMetadata,
     /// Summary of all that is synced.
-    pub(super) durable: Summary,
-    pub(super) table: Table,
+    pub(super) durable: LogMetadata,
+    pub(super) table: EntryIndex,
     pub(super) committed_unwritten: Option<LogId>,
     /// Segment files in use, and their bytes.
     pub(super) segments: (usize, u64),
@@ -76,12 +76,12 @@ pub(super) struct SharedLog {
     state: Mutex<LogContents>,
     pub(super) work: Condvar,
     /// Changes before the caller that submitted something goes on.
-    pub(super) newest: watch::Sender<Newest>,
+    pub(super) newest: watch::Sender<SubmittedState>,
 }
 
 impl SharedLog {
     pub(super) fn new(state: LogContents) -> Self {
-        let newest = watch::Sender::new(Newest::of(&state.summary));
+        let newest = watch::Sender::new(SubmittedState::of(&state.metadata));
         Self { state: Mutex::new(state), work: Condvar::new(), newest }
     }
 
@@ -92,11 +92,11 @@ impl SharedLog {
     /// Queues one record that is not an entry. Readers see its effect at once.
     pub(super) fn submit(&self, record: LogRecord, done: Completion) -> io::Result<()> {
         let mut state = self.open_state()?;
-        state.summary.apply(record.effect)?;
-        let summary = state.summary;
-        state.table.fit(&summary);
-        self.publish(&summary);
-        state.queue.push(Operation { records: vec![record], done });
+        state.metadata.apply(record.effect)?;
+        let metadata = state.metadata;
+        state.table.trim_to(&metadata);
+        self.publish(&metadata);
+        state.queue.push(LogOperation { records: vec![record], done });
         drop(state);
         self.work.notify_one();
         Ok(())
@@ -112,25 +112,25 @@ impl SharedLog {
         let entries: Vec<Arc<LogEntry>> = entries.into_iter().map(Arc::new).collect();
         let mut state = self.open_state()?;
         // Works on a copy: a refused batch must leave no trace.
-        let mut summary = state.summary;
+        let mut metadata = state.metadata;
         for record in &records {
-            summary.apply(record.effect)?;
+            metadata.apply(record.effect)?;
         }
-        state.summary = summary;
-        self.publish(&summary);
+        state.metadata = metadata;
+        self.publish(&metadata);
         for (record, entry) in records.iter_mut().zip(entries) {
             record.ticket = state.table.push(entry, record.bytes());
         }
-        state.queue.push(Operation { records, done });
+        state.queue.push(LogOperation { records, done });
         drop(state);
         self.work.notify_one();
         Ok(())
     }
 
     /// Notes the newest committed entry. It is written with the next group, or when the store is closed.
-    pub(super) fn note_committed(&self, committed: Option<LogId>) {
+    pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let mut state = self.state();
-        state.summary.committed = committed;
+        state.metadata.committed = committed;
         state.committed_unwritten = committed;
         self.newest.send_if_modified(|known| {
             known.committed = committed;
@@ -139,8 +139,8 @@ impl SharedLog {
     }
 
     /// Call this while the state is locked, so that no older summary replaces a newer one.
-    fn publish(&self, summary: &Summary) {
-        let newest = Newest::of(summary);
+    fn publish(&self, metadata: &LogMetadata) {
+        let newest = SubmittedState::of(metadata);
         self.newest.send_if_modified(|known| std::mem::replace(known, newest) != newest);
     }
 

@@ -246,7 +246,7 @@ fn ends_in_witness(files: &MemoryFiles) -> bool {
     let (mut offset, mut is_witness) = (0, false);
     while let Ok(record) = record::read(segment, 1, offset) {
         offset += record.bytes;
-        is_witness = matches!(record.content, record::Content::Witness);
+        is_witness = matches!(record.content, record::RecordContent::Witness);
     }
     is_witness
 }

@@ -12,10 +12,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::disk::{FileHandle, Files, if_exists, preallocate};
-use crate::log::metadata::{Effect, Summary};
-use crate::log::record::{Header, LogRecord, SEAL_BYTES};
-use crate::log::segment::{Location, Segment, segment_name, sizes};
-use crate::log::shared::{Completion, Operation, SharedLog};
+use crate::log::metadata::{LogMetadata, RecordEffect};
+use crate::log::record::{LogRecord, SEAL_BYTES, SegmentHeader};
+use crate::log::segment::{EntryLocation, Segment, segment_name, sizes};
+use crate::log::shared::{Completion, LogOperation, SharedLog};
 
 /// Receives the duration of each sync and the number of bytes it made durable.
 pub type SyncObserver = Box<dyn Fn(Duration, usize) + Send + Sync>;
@@ -31,18 +31,18 @@ const SEGMENT_EXTRA_BYTES: u64 = 512;
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
 
 /// Returns the file of the next segment, and waits while it is being created.
-pub(super) type Preparing = Box<dyn FnOnce() -> io::Result<Arc<dyn FileHandle>> + Send>;
+pub(super) type PendingSegment = Box<dyn FnOnce() -> io::Result<Arc<dyn FileHandle>> + Send>;
 
 /// Begins to create a file of that name and size. Tests use another function to decide when it is
 /// done.
-pub(super) type Prepare = fn(Arc<dyn Files>, String, u64) -> io::Result<Preparing>;
+pub(super) type PrepareSegmentFn = fn(Arc<dyn Files>, String, u64) -> io::Result<PendingSegment>;
 
 /// Creates the file in a thread of its own.
 pub(super) fn prepare_in_thread(
     files: Arc<dyn Files>,
     name: String,
     size: u64,
-) -> io::Result<Preparing> {
+) -> io::Result<PendingSegment> {
     let thread = std::thread::Builder::new()
         .name("log-prepare".into())
         .spawn(move || preallocate(&*files, &name, size))?;
@@ -50,7 +50,7 @@ pub(super) fn prepare_in_thread(
     Ok(Box::new(move || thread.join().unwrap_or_else(panicked)))
 }
 
-pub(super) struct Writer {
+pub(super) struct LogWriter {
     pub(super) shared: Arc<SharedLog>,
     pub(super) files: Arc<dyn Files>,
     pub(super) segment_bytes: u64,
@@ -60,27 +60,27 @@ pub(super) struct Writer {
     pub(super) offset: u64,
     /// Whether the last segment has its seal, after which nothing may be added.
     pub(super) sealed: bool,
-    pub(super) prepare: Prepare,
-    pub(super) prepared: Option<Preparing>,
+    pub(super) prepare: PrepareSegmentFn,
+    pub(super) prepared: Option<PendingSegment>,
     /// Summary of all records so far. It goes into the header of the next segment.
-    pub(super) summary: Summary,
+    pub(super) metadata: LogMetadata,
     /// Bytes and entries of the group being written.
     pub(super) pending: Vec<u8>,
-    pub(super) placed: Vec<(u64, u64, Location)>,
+    pub(super) located: Vec<(u64, u64, EntryLocation)>,
     /// Operations that an error hit. Their callers wait for it.
-    pub(super) failed: Vec<Operation>,
+    pub(super) failed: Vec<LogOperation>,
     pub(super) observe: SyncObserver,
     pub(super) fatal: Fatal,
 }
 
-impl Writer {
+impl LogWriter {
     /// Runs until the store is closed or an error ends it.
     pub(super) fn run(mut self) {
         // A panic must end the node like an error: otherwise all callers wait for ever.
         match catch_unwind(AssertUnwindSafe(|| self.write_groups())) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => self.give_up(&error.to_string()),
-            Err(_) => self.give_up("the log writer panicked"),
+            Ok(Err(error)) => self.fail(&error.to_string()),
+            Err(_) => self.fail("the log writer panicked"),
         }
     }
 
@@ -95,14 +95,14 @@ impl Writer {
     }
 
     /// Writes a group, answers its callers, and tidies up behind it.
-    pub(super) fn write_group(&mut self, operations: Vec<Operation>) -> io::Result<()> {
+    pub(super) fn write_group(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         self.commit(operations)?;
-        self.forget_purged()?;
+        self.remove_purged_segments()?;
         self.witness()
     }
 
     /// Makes a group durable and answers its callers.
-    pub(super) fn commit(&mut self, operations: Vec<Operation>) -> io::Result<()> {
+    pub(super) fn commit(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         if let Err(error) = self.write(&operations) {
             self.failed = operations;
             return Err(error);
@@ -140,7 +140,7 @@ impl Writer {
 
     /// Waits for queued operations and takes them. Returns `None` once the store is closed and the
     /// queue empty.
-    pub(super) fn next_group(&self) -> Option<Vec<Operation>> {
+    pub(super) fn next_group(&self) -> Option<Vec<LogOperation>> {
         let mut state = self.shared.state();
         while state.queue.is_empty() && !state.closed {
             state = self.shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -150,12 +150,12 @@ impl Writer {
         // the end.
         if let Some(committed) = state.committed_unwritten.take() {
             let records = vec![LogRecord::committed(committed)];
-            operations.push(Operation { records, done: Completion::Unawaited });
+            operations.push(LogOperation { records, done: Completion::Unawaited });
         }
         (!operations.is_empty()).then_some(operations)
     }
 
-    fn write(&mut self, operations: &[Operation]) -> io::Result<()> {
+    fn write(&mut self, operations: &[LogOperation]) -> io::Result<()> {
         for record in operations.iter().flat_map(|operation| &operation.records) {
             self.add(record)?;
         }
@@ -167,7 +167,7 @@ impl Writer {
     /// Adds a record to the group, in a new segment if this one is full.
     fn add(&mut self, record: &LogRecord) -> io::Result<()> {
         let bytes = record.bytes();
-        while !self.has_room(bytes as u64) {
+        while !self.fits(bytes as u64) {
             self.roll(bytes as u64)?;
         }
         let Some(segment) = self.segments.back_mut() else {
@@ -175,17 +175,17 @@ impl Writer {
         };
         let offset = self.offset + self.pending.len() as u64;
         record.write(segment.sequence, offset, self.offset, &mut self.pending);
-        self.summary.apply(record.effect)?;
-        if let Effect::Entry(id) = record.effect {
+        self.metadata.apply(record.effect)?;
+        if let RecordEffect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
             let file = Arc::clone(&segment.file);
-            let location = Location { file, sequence: segment.sequence, offset, bytes };
-            self.placed.push((id.index, record.ticket, location));
+            let location = EntryLocation { file, sequence: segment.sequence, offset, bytes };
+            self.located.push((id.index, record.ticket, location));
         }
         Ok(())
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
+    fn fits(&self, bytes: u64) -> bool {
         let end = self.offset + self.pending.len() as u64 + bytes + SEAL_BYTES;
         !self.sealed && self.segments.back().is_some_and(|segment| end <= segment.size)
     }
@@ -196,16 +196,16 @@ impl Writer {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         segment.file.write_at(&self.pending, self.offset)?;
         segment.file.sync()?;
-        (self.observe)(began.elapsed(), self.pending.len());
+        (self.observe)(started.elapsed(), self.pending.len());
         self.offset += self.pending.len() as u64;
         self.pending.clear();
         let mut state = self.shared.state();
-        state.durable = self.summary;
-        for (index, ticket, location) in self.placed.drain(..) {
-            state.table.place(index, ticket, location);
+        state.durable = self.metadata;
+        for (index, ticket, location) in self.located.drain(..) {
+            state.table.set_location(index, ticket, location);
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Writer {
             self.sealed = true;
         }
         let size = file.size()?;
-        let header = LogRecord::header(&Header { sequence, summary: self.summary });
+        let header = LogRecord::header(&SegmentHeader { sequence, metadata: self.metadata });
         self.segments.push_back(Segment { sequence, file, size, index_max: None });
         self.shared.state().segments = sizes(&self.segments);
         self.offset = 0;
@@ -258,8 +258,8 @@ impl Writer {
 
     /// Deletes segments from the front that hold nothing but purged entries. Deletes them one by
     /// one, because a crash must not leave a gap.
-    pub(super) fn forget_purged(&mut self) -> io::Result<()> {
-        let purged = self.summary.purged.map(|id| id.index);
+    pub(super) fn remove_purged_segments(&mut self) -> io::Result<()> {
+        let purged = self.metadata.purged.map(|id| id.index);
         while self.segments.len() > 1 && self.segments[0].index_max <= purged {
             let Some(segment) = self.segments.pop_front() else { break };
             self.shared.state().segments = sizes(&self.segments);
@@ -271,7 +271,7 @@ impl Writer {
 
     /// Ends the process after the first error. Where `fatal` returns, as in tests, answers all
     /// waiting callers with the error.
-    pub(super) fn give_up(&mut self, why: &str) {
+    pub(super) fn fail(&mut self, why: &str) {
         let mut state = self.shared.state();
         state.failed = Some(why.to_owned());
         self.failed.append(&mut state.queue);

@@ -11,19 +11,19 @@ use std::hash::BuildHasher;
 /// without a secret they could find two keys that count as one row. Two hashes, because a collision loses a row: with one
 /// hash of 64 bits, that would happen to one of a hundred thousand states with ten million locks.
 #[derive(Default)]
-pub(crate) struct RowSum {
-    rows: HashMap<(u64, u64), Newest>,
+pub(crate) struct RowChecksum {
+    rows: HashMap<(u64, u64), LatestVersion>,
     pub(crate) sum: u64,
 }
 
 /// The newest version of a row.
-struct Newest {
+struct LatestVersion {
     hash: u64,
     /// Number of the block that has it.
     block: u64,
 }
 
-impl RowSum {
+impl RowChecksum {
     /// Notes a newer version of a row. An empty value removes the row.
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8], block: u64) {
         let id = self.id(key);
@@ -32,14 +32,14 @@ impl RowSum {
         } else {
             let hash = row_hash(key, value);
             self.sum = self.sum.wrapping_add(hash);
-            self.rows.insert(id, Newest { hash, block })
+            self.rows.insert(id, LatestVersion { hash, block })
         };
         self.sum = self.sum.wrapping_sub(old.map_or(0, |old| old.hash));
     }
 
     /// Whether this block has the newest version of a row.
-    pub(crate) fn is_newest(&self, key: &[u8], block: u64) -> bool {
-        self.rows.get(&self.id(key)).is_some_and(|newest| newest.block == block)
+    pub(crate) fn is_latest(&self, key: &[u8], block: u64) -> bool {
+        self.rows.get(&self.id(key)).is_some_and(|latest| latest.block == block)
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn the_sum_forgets_replaced_and_removed_rows() {
-        let mut sum = RowSum::default();
+        let mut sum = RowChecksum::default();
         sum.set(b"a", b"1", 1);
         let one = sum.sum;
         sum.set(b"b", b"2", 1);
@@ -95,15 +95,15 @@ mod tests {
         sum.set(b"a", b"1", 3);
         sum.set(b"b", b"", 3);
         assert_eq!((sum.sum, sum.count()), (one, 1));
-        assert!(sum.is_newest(b"a", 3) && !sum.is_newest(b"a", 1), "the same row, written again");
-        assert!(!sum.is_newest(b"b", 1) && !sum.is_newest(b"b", 3));
+        assert!(sum.is_latest(b"a", 3) && !sum.is_latest(b"a", 1), "the same row, written again");
+        assert!(!sum.is_latest(b"b", 1) && !sum.is_latest(b"b", 3));
     }
 
     #[test]
     fn chosen_keys_with_one_row_hash_are_two_rows() {
         let keys: [&[u8]; 2] = [b"\x01\x0ejob002aaaAbaaa", b"\x01\x0ejob000aaa1caaO"];
         assert_eq!(hash(&[keys[0]]), hash(&[keys[1]]), "a client found them");
-        let mut sum = RowSum::default();
+        let mut sum = RowChecksum::default();
         for key in keys {
             sum.set(key, b"1", 1);
         }

@@ -64,12 +64,12 @@ struct Trailer {
     offset: u64,
 }
 
-fn bad(what: impl fmt::Display) -> io::Error {
+fn corrupt(what: impl fmt::Display) -> io::Error {
     invalid(format!("the snapshot cannot be used: {what}"))
 }
 
 /// An error that is no sign of damage: a newer build can use the file, so it must stay in place.
-fn newer(what: impl fmt::Display) -> io::Error {
+fn unsupported_format(what: impl fmt::Display) -> io::Error {
     let why = format!("the snapshot was written by a newer oarlock ({what}): upgrade this node");
     io::Error::new(io::ErrorKind::Unsupported, why)
 }
@@ -77,21 +77,21 @@ fn newer(what: impl fmt::Display) -> io::Error {
 /// Writes one snapshot file under a temporary name. Removes the file if dropped unfinished.
 pub struct SnapshotWriter {
     file: Arc<dyn FileHandle>,
-    name: Removable,
+    name: TempFileGuard,
     header: Header,
     offset: u64,
     chain: u32,
     block: Vec<u8>,
     rows: u64,
     sum: u64,
-    begun: Instant,
+    started: Instant,
 }
 
 impl SnapshotWriter {
     /// Begins a file with that name.
     pub fn create(files: &Arc<dyn Files>, name: String, header: Header) -> io::Result<Self> {
         let (file, name) = create_temporary(files, name)?;
-        let begun = Instant::now();
+        let started = Instant::now();
 
         let mut writer = Self {
             file,
@@ -102,7 +102,7 @@ impl SnapshotWriter {
             block: Vec::new(),
             rows: 0,
             sum: 0,
-            begun,
+            started,
         };
         let header = codec::encode(&writer.header);
         writer.frame(KIND_HEADER, &header)?;
@@ -114,13 +114,13 @@ impl SnapshotWriter {
         let bytes = 8 + key.len() + value.len();
         let full = !self.block.is_empty() && self.block.len() + bytes > BLOCK_BYTES;
         if full {
-            self.end_block()?;
+            self.finish_block()?;
         }
         block::push(&mut self.block, key, value)?;
         self.rows += 1;
         self.sum = self.sum.wrapping_add(row_hash(key, value));
         if self.rows.is_multiple_of(PROGRESS_ROWS) {
-            let seconds = self.begun.elapsed().as_secs();
+            let seconds = self.started.elapsed().as_secs();
             tracing::info!(rows = self.rows, of = self.header.row_count, seconds, "snapshot grows");
         }
         Ok(full)
@@ -141,13 +141,13 @@ impl SnapshotWriter {
     /// Ends the file and makes it durable. Fails if number or sum of the rows is not as announced.
     pub fn finish(mut self, row_sum: u64) -> io::Result<SnapshotFile> {
         if self.rows != self.header.row_count || self.sum != row_sum {
-            return Err(bad(format!(
+            return Err(corrupt(format!(
                 "the view holds {} rows with sum {:x}, expected {} with {row_sum:x}",
                 self.rows, self.sum, self.header.row_count
             )));
         }
         if !self.block.is_empty() {
-            self.end_block()?;
+            self.finish_block()?;
         }
         let trailer = Trailer { row_count: self.rows, row_sum: self.sum, offset: self.offset };
         self.frame(KIND_TRAILER, &codec::encode(&trailer))?;
@@ -164,7 +164,7 @@ impl SnapshotWriter {
         Ok(SnapshotFile(Arc::new(inner)))
     }
 
-    fn end_block(&mut self) -> io::Result<()> {
+    fn finish_block(&mut self) -> io::Result<()> {
         let block = std::mem::take(&mut self.block);
         self.frame(KIND_BLOCK, &block)?;
         self.block = block;
@@ -183,12 +183,12 @@ impl SnapshotWriter {
 }
 
 /// A file name. The file is removed when this is dropped.
-struct Removable {
+struct TempFileGuard {
     files: Arc<dyn Files>,
     name: String,
 }
 
-impl Drop for Removable {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         // The file may be renamed already. If it cannot be removed, the next start does so.
         let _ = self.files.remove(&self.name);
@@ -198,9 +198,9 @@ impl Drop for Removable {
 fn create_temporary(
     files: &Arc<dyn Files>,
     name: String,
-) -> io::Result<(Arc<dyn FileHandle>, Removable)> {
+) -> io::Result<(Arc<dyn FileHandle>, TempFileGuard)> {
     let file = files.create(&name)?;
-    Ok((file, Removable { files: Arc::clone(files), name }))
+    Ok((file, TempFileGuard { files: Arc::clone(files), name }))
 }
 
 struct Inner {
@@ -209,7 +209,7 @@ struct Inner {
     len: u64,
     row_sum: u64,
     /// The temporary name, removed with the last handle. `None` once the file has its final name.
-    temporary: Mutex<Option<Removable>>,
+    temporary: Mutex<Option<TempFileGuard>>,
     /// The machine, from [`SnapshotFile::load`] until it is used.
     machine: Mutex<Option<Machine>>,
 }
@@ -237,16 +237,16 @@ impl SnapshotFile {
 
     fn verify(
         file: Arc<dyn FileHandle>,
-        name: Option<Removable>,
+        name: Option<TempFileGuard>,
         cluster_id: Option<u128>,
     ) -> io::Result<Self> {
         let len = file.size()?;
-        let mut reader = Reader::begin(&*file, len)?;
+        let mut reader = SnapshotReader::new(&*file, len)?;
         if cluster_id.is_some_and(|id| reader.header.cluster_id != id) {
-            return Err(bad("it belongs to another cluster"));
+            return Err(corrupt("it belongs to another cluster"));
         }
         while reader.next_row()?.is_some() {}
-        let Reader { header, sum: row_sum, .. } = reader;
+        let SnapshotReader { header, sum: row_sum, .. } = reader;
         let temporary = Mutex::new(name);
         let machine = Mutex::default();
         Ok(Self(Arc::new(Inner { file, header, len, row_sum, temporary, machine })))
@@ -283,7 +283,7 @@ impl SnapshotFile {
 
     /// Returns the decoded rows in the order of the file, and verifies them again.
     pub fn rows(&self) -> io::Result<impl Iterator<Item = io::Result<(RowKey, Row)>>> {
-        let mut reader = Reader::begin(&*self.0.file, self.0.len)?;
+        let mut reader = SnapshotReader::new(&*self.0.file, self.0.len)?;
         let rows = std::iter::from_fn(move || reader.next_row().transpose());
         Ok(rows.map(|row| {
             let (key, value) = row?;
@@ -307,9 +307,9 @@ impl SnapshotFile {
         }
         let rows = self.rows()?.collect::<io::Result<Vec<_>>>()?;
         if image::is_newer(&rows) {
-            return Err(newer("its rows are not known"));
+            return Err(unsupported_format("its rows are not known"));
         }
-        Machine::from_rows(rows).map_err(|why| bad(format!("its rows are no state: {}", why.0)))
+        Machine::from_rows(rows).map_err(|why| corrupt(format!("its rows are no state: {}", why.0)))
     }
 
     /// Gives a file with a temporary name its final one. Returns false if it already has one.
@@ -326,7 +326,7 @@ impl SnapshotFile {
 pub(crate) type EncodedRow = (Vec<u8>, Vec<u8>);
 
 /// Reads a file once, from front to back, and verifies it.
-struct Reader<'a> {
+struct SnapshotReader<'a> {
     file: &'a dyn FileHandle,
     len: u64,
     header: Header,
@@ -339,15 +339,15 @@ struct Reader<'a> {
     ended: bool,
 }
 
-impl<'a> Reader<'a> {
-    fn begin(file: &'a dyn FileHandle, len: u64) -> io::Result<Self> {
+impl<'a> SnapshotReader<'a> {
+    fn new(file: &'a dyn FileHandle, len: u64) -> io::Result<Self> {
         let (kind, payload, chain) = read_frame(file, len, 0, SEED)?;
         if kind != KIND_HEADER {
-            return Err(bad("it does not begin like one"));
+            return Err(corrupt("it does not begin like one"));
         }
         let header: Header = codec::decode(&payload)?;
         if header.format != FORMAT {
-            return Err(newer(format!("format {} is not known", header.format)));
+            return Err(unsupported_format(format!("format {} is not known", header.format)));
         }
         let offset = (payload.len() + FRAME_BYTES) as u64;
         let block = Vec::new();
@@ -369,12 +369,12 @@ impl<'a> Reader<'a> {
                 return self.check_end(&payload, begin).map(|()| None);
             }
             if kind != KIND_BLOCK || payload.is_empty() {
-                return Err(bad("a part of it is something else"));
+                return Err(corrupt("a part of it is something else"));
             }
             (self.block, self.at) = (payload, 0);
         }
         let mut rest = &self.block[self.at..];
-        let (key, value) = block::take(&mut rest).map_err(bad)?;
+        let (key, value) = block::take(&mut rest).map_err(corrupt)?;
         self.at = self.block.len() - rest.len();
         self.rows += 1;
         self.sum = self.sum.wrapping_add(row_hash(key, value));
@@ -385,7 +385,7 @@ impl<'a> Reader<'a> {
         let written: Trailer = codec::decode(payload)?;
         let found = Trailer { row_count: self.rows, row_sum: self.sum, offset: begin };
         if written != found || self.rows != self.header.row_count || self.offset != self.len {
-            return Err(bad("it does not add up"));
+            return Err(corrupt("it does not add up"));
         }
         Ok(())
     }
@@ -399,20 +399,22 @@ fn read_frame(
 ) -> io::Result<(u8, Vec<u8>, u32)> {
     let left = usize::try_from(len.saturating_sub(offset)).unwrap_or(usize::MAX);
     if left < FRAME_BYTES {
-        return Err(bad("it is cut short"));
+        return Err(corrupt("it is cut short"));
     }
     let mut start = [0; 6];
     file.read_at(&mut start, offset)?;
     let length = u32::from_le_bytes([start[2], start[3], start[4], start[5]]) as usize;
     if length > FRAME_BYTES_MAX || length + FRAME_BYTES > left {
-        return Err(bad("it is cut short, or a length is damaged"));
+        return Err(corrupt("it is cut short, or a length is damaged"));
     }
     let mut bytes = vec![0; length + FRAME_BYTES];
     file.read_at(&mut bytes, offset)?;
     let frame = codec::parse(&bytes, seed).map_err(|error| match error {
-        CodecError::Version(version) => newer(format!("format {version} is not known")),
+        CodecError::Version(version) => {
+            unsupported_format(format!("format {version} is not known"))
+        }
         CodecError::Short | CodecError::Checksum | CodecError::Payload(_) => {
-            bad(format!("at {offset}: {error}"))
+            corrupt(format!("at {offset}: {error}"))
         }
     })?;
     let kind = frame.kind;
@@ -423,14 +425,14 @@ fn read_frame(
 }
 
 /// Receives a snapshot from a peer in pieces. Removes the file if dropped unfinished.
-pub struct Incoming {
+pub struct SnapshotReceiver {
     file: Arc<dyn FileHandle>,
-    name: Removable,
+    name: TempFileGuard,
     cluster_id: u128,
     written: u64,
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     pub(crate) fn create(
         files: &Arc<dyn Files>,
         name: String,

@@ -6,6 +6,6 @@ mod file;
 mod store;
 
 pub(crate) use self::file::EncodedRow;
-pub use self::file::{Header, Incoming, SnapshotFile, SnapshotWriter};
+pub use self::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWriter};
 pub use self::store::Snapshots;
 pub(crate) use self::store::{newest_good, newest_position};

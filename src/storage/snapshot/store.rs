@@ -17,14 +17,14 @@ use tokio::sync::watch;
 
 use crate::disk::Files;
 use crate::disk::directory::on_disk;
-use crate::snapshot::file::{Header, Incoming, SnapshotFile, SnapshotWriter};
+use crate::snapshot::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWriter};
 use crate::types::{LogId, SnapshotMeta};
 use crate::util::mutex::lock;
 
 /// Good snapshots kept: the newest, and the one before in case the newest is damaged.
-const KEPT: usize = 2;
+const SNAPSHOTS_KEPT: usize = 2;
 /// Damaged snapshots kept.
-const BAD_KEPT: usize = 2;
+const CORRUPT_SNAPSHOTS_KEPT: usize = 2;
 
 pub struct Snapshots {
     files: Arc<dyn Files>,
@@ -62,8 +62,8 @@ impl Snapshots {
         for name in names(&*snapshots.files, ".tmp")? {
             snapshots.files.remove(&name)?;
         }
-        snapshots.choose(last_purged)?;
-        for name in names(&*snapshots.files, ".bad")?.iter().skip(BAD_KEPT) {
+        snapshots.select_current(last_purged)?;
+        for name in names(&*snapshots.files, ".bad")?.iter().skip(CORRUPT_SNAPSHOTS_KEPT) {
             tracing::warn!(name, "removing an old damaged snapshot");
             snapshots.files.remove(name)?;
         }
@@ -72,16 +72,16 @@ impl Snapshots {
     }
 
     /// Makes the newest good file the current one, if the log continues from it.
-    fn choose(&self, last_purged: Option<LogId>) -> io::Result<()> {
+    fn select_current(&self, last_purged: Option<LogId>) -> io::Result<()> {
         self.current.send_replace(None);
         for name in names(&*self.files, ".osnap")? {
             let file = match SnapshotFile::open(&*self.files, &name, self.cluster_id) {
                 Ok(file) => file,
-                Err(error) if !is_damage(&error) => {
+                Err(error) if !is_corruption(&error) => {
                     return Err(io::Error::new(error.kind(), format!("{name}: {error}")));
                 }
                 Err(error) => {
-                    self.rename_bad(&name, &error)?;
+                    self.rename_corrupt(&name, &error)?;
                     continue;
                 }
             };
@@ -95,23 +95,23 @@ impl Snapshots {
         Ok(())
     }
 
-    fn rename_bad(&self, name: &str, why: &io::Error) -> io::Result<()> {
+    fn rename_corrupt(&self, name: &str, why: &io::Error) -> io::Result<()> {
         tracing::error!(error = %why, name, "a snapshot is damaged and set aside; trying the one before");
         self.files.rename(name, &format!("{name}.bad"))
     }
 
     /// Sets a damaged file aside, and makes the one before it the current one, if the log continues
     /// from it.
-    pub(crate) fn set_aside(
+    pub(crate) fn quarantine(
         &self,
         file: &SnapshotFile,
         why: &io::Error,
         last_purged: Option<LogId>,
     ) -> io::Result<()> {
         let _change_guard = lock(&self.changing);
-        self.rename_bad(&name_of(file), why)?;
+        self.rename_corrupt(&name_of(file), why)?;
         self.files.sync_dir()?;
-        self.choose(last_purged)
+        self.select_current(last_purged)
     }
 
     /// Returns the newest snapshot from which the log continues.
@@ -130,8 +130,8 @@ impl Snapshots {
     }
 
     /// Begins to receive a snapshot.
-    pub fn receive(&self) -> io::Result<Incoming> {
-        Incoming::create(&self.files, self.temporary("receiving"), self.cluster_id)
+    pub fn receive(&self) -> io::Result<SnapshotReceiver> {
+        SnapshotReceiver::create(&self.files, self.temporary("receiving"), self.cluster_id)
     }
 
     /// Begins to write a snapshot.
@@ -141,7 +141,7 @@ impl Snapshots {
     }
 
     /// Gives a finished file its final name, durably, and makes it the current snapshot unless there
-    /// is a newer one. Removes all but the newest `KEPT`.
+    /// is a newer one. Removes all but the newest `SNAPSHOTS_KEPT`.
     pub fn put(&self, file: &SnapshotFile) -> io::Result<()> {
         let _change_guard = lock(&self.changing);
         if file.persist(&name_of(file))? {
@@ -150,20 +150,20 @@ impl Snapshots {
         let is_older =
             |current: &SnapshotFile| file.meta().last_log_id < current.meta().last_log_id;
         self.current.send_if_modified(|current| {
-            let is_newest = !current.as_ref().is_some_and(is_older);
-            if is_newest {
+            let is_latest = !current.as_ref().is_some_and(is_older);
+            if is_latest {
                 *current = Some(file.clone());
             }
-            is_newest
+            is_latest
         });
-        for name in names(&*self.files, ".osnap")?.into_iter().skip(KEPT) {
+        for name in names(&*self.files, ".osnap")?.into_iter().skip(SNAPSHOTS_KEPT) {
             self.files.remove(&name)?;
         }
         self.files.sync_dir()
     }
 
     /// Writes a small file durably, and removes it. Returns when the disk has answered.
-    pub(crate) fn try_disk(&self) -> io::Result<()> {
+    pub(crate) fn probe_disk(&self) -> io::Result<()> {
         let name = self.temporary("trying");
         let file = self.files.create(&name)?;
         let written = file.write_at(&[0], 0).and_then(|()| file.sync());
@@ -178,9 +178,9 @@ impl Snapshots {
 }
 
 /// Returns the names with that ending, the newest position first.
-fn names(files: &dyn Files, ending: &str) -> io::Result<Vec<String>> {
+fn names(files: &dyn Files, suffix: &str) -> io::Result<Vec<String>> {
     let mut names = files.list()?;
-    names.retain(|name| name.ends_with(ending));
+    names.retain(|name| name.ends_with(suffix));
     names.sort_by_key(|name| Reverse(position(name)));
     Ok(names)
 }
@@ -195,7 +195,7 @@ pub(crate) fn newest_good(
             .and_then(|file| file.machine().map(|machine| (file, machine)));
         match read {
             Ok(found) => return Ok(Some(found)),
-            Err(error) if is_damage(&error) => {}
+            Err(error) if is_corruption(&error) => {}
             Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
         }
     }
@@ -210,7 +210,7 @@ pub(crate) fn newest_position(files: &dyn Files) -> io::Result<(u64, u64)> {
 
 /// Whether the file was read and has wrong contents. Other errors (an unreadable disk, too many
 /// open files, a newer format) are no sign of damage.
-fn is_damage(error: &io::Error) -> bool {
+fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 

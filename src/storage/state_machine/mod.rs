@@ -31,8 +31,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::log::Fatal;
 use crate::snapshot::{SnapshotFile, Snapshots};
-use crate::state_machine::flush_queue::{MachineState, Work};
-use crate::state_store::flusher_thread::WriterThread;
+use crate::state_machine::flush_queue::{FlushTask, MachineState};
+use crate::state_store::flusher_thread::FlusherThread;
 use crate::types::{LogEntry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::util::blocking::blocking;
 use crate::util::monitor::{Guard, Monitor};
@@ -44,7 +44,7 @@ const FULL_DISK_RETRY: Duration = Duration::from_secs(5);
 
 /// How long the writer waits for the next apply to take the changed rows, before it looks whether
 /// anything is applied at all.
-const TAKEN_WITHIN: Duration = Duration::from_millis(20);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Receives events and outcomes of each applied entry, in log order, on every node. Must not block.
 pub type EventSink = Box<dyn Fn(Vec<Event>, &[Outcome]) + Send + Sync>;
@@ -62,25 +62,25 @@ pub(crate) struct SharedMachine {
     rebuilt: bool,
     /// Whether the view is in memory, because its trees on disk hang.
     hangs: AtomicBool,
-    pub(crate) writer: Mutex<Option<WriterThread>>,
-    sums: Mutex<VecDeque<StateSum>>,
+    pub(crate) flusher: Mutex<Option<FlusherThread>>,
+    sums: Mutex<VecDeque<StateHash>>,
     /// Rows that the writer has to write for a snapshot of the view.
-    left: AtomicU64,
+    rows_remaining: AtomicU64,
 }
 
 /// The sum of the hashes of all encoded rows, behind the number of the entry. Members with the same
 /// state have the same sum at one number.
-pub type StateSum = (u64, u64);
+pub type StateHash = (u64, u64);
 
 /// Returns the number of an entry for sums. Rows of another version are encoded in another way, so
 /// their sums have other numbers: members of two releases find no common one, and count as equal.
-fn compared_at(row_version: u8, index: u64) -> u64 {
+fn hash_key(row_version: u8, index: u64) -> u64 {
     // Version 1 has the plain index, as in the releases that know no other.
     u64::from(row_version.saturating_sub(1)) << 56 | index
 }
 
 /// The newest sums that a node remembers: those of some seconds.
-const SUMS_KEPT: usize = 64;
+const HASHES_KEPT: usize = 64;
 
 impl SharedMachine {
     pub(crate) fn new(
@@ -99,9 +99,9 @@ impl SharedMachine {
             snapshots,
             rebuilt,
             hangs: AtomicBool::new(false),
-            writer: Mutex::new(None),
+            flusher: Mutex::new(None),
             sums: Mutex::default(),
-            left: AtomicU64::new(0),
+            rows_remaining: AtomicU64::new(0),
         })
     }
 
@@ -110,15 +110,15 @@ impl SharedMachine {
     }
 
     /// Waits for the writer's next step. `not_before` is the end of its pause.
-    pub(crate) fn next(&self, not_before: Instant) -> Work {
+    pub(crate) fn next(&self, not_before: Instant) -> FlushTask {
         let mut state = self.lock();
         loop {
             let left = not_before.saturating_duration_since(Instant::now());
             if let Some(work) = state.next(left.is_zero()) {
                 return work;
             }
-            let is_due = left.is_zero() || state.is_awaited();
-            let pause = if is_due { TAKEN_WITHIN } else { left };
+            let is_due = left.is_zero() || state.is_snapshot_requested();
+            let pause = if is_due { IDLE_TIMEOUT } else { left };
             let limit = state.has_work().then_some(pause);
             state = self.state.wait(state, limit);
         }
@@ -135,13 +135,13 @@ impl SharedMachine {
         let mut state = self.lock();
         match apply_to(&mut state, entry) {
             Ok(applied) => {
-                if state.note_applied() {
+                if state.on_applied() {
                     self.state.notify();
                 }
                 Ok(applied)
             }
             Err(why) => {
-                state.break_off();
+                state.mark_failed();
                 drop(state);
                 Err(self.fail(&why))
             }
@@ -149,34 +149,34 @@ impl SharedMachine {
     }
 
     /// Remembers the sum of the rows at this position.
-    pub(crate) fn note_sum(&self, position: &SnapshotMeta, sum: u64) {
+    pub(crate) fn record_hash(&self, position: &SnapshotMeta, sum: u64) {
         let mut sums = lock(&self.sums);
-        if sums.len() == SUMS_KEPT {
+        if sums.len() == HASHES_KEPT {
             sums.pop_front();
         }
         let index = position.last_log_id.map_or(0, |id| id.index);
-        sums.push_back((compared_at(ROW_VERSION, index), sum));
+        sums.push_back((hash_key(ROW_VERSION, index), sum));
     }
 
     /// Notes that the view is in memory from now on.
-    pub(crate) fn note_hang(&self) {
+    pub(crate) fn mark_store_hung(&self) {
         self.hangs.store(true, Ordering::Relaxed);
     }
 
     /// Notes how many rows the writer has to write until there is a snapshot of the view.
-    pub(crate) fn note_left(&self, rows: u64) {
-        self.left.store(rows, Ordering::Relaxed);
+    pub(crate) fn set_rows_remaining(&self, rows: u64) {
+        self.rows_remaining.store(rows, Ordering::Relaxed);
     }
 
     /// Notes that the writer has written one of them.
-    pub(crate) fn note_row(&self) {
-        self.left.fetch_sub(1, Ordering::Relaxed);
+    pub(crate) fn count_row_written(&self) {
+        self.rows_remaining.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Asks the writer for a snapshot of this log position or a later one.
-    fn want_snapshot(&self) -> oneshot::Receiver<io::Result<SnapshotFile>> {
+    fn request_snapshot(&self) -> oneshot::Receiver<io::Result<SnapshotFile>> {
         let (reply, reply_rx) = oneshot::channel();
-        self.lock().want_snapshot(reply);
+        self.lock().request_snapshot(reply);
         self.state.notify();
         reply_rx
     }
@@ -199,11 +199,11 @@ impl SharedMachine {
 
     /// Pauses the writer between two parts of a write, in favour of apply. There is no pause if
     /// nothing was applied since the writer's last look. A pause ends early when the writer is hurried.
-    pub(crate) fn rest(&self, pause: Duration) {
+    pub(crate) fn throttle(&self, pause: Duration) {
         let until = Instant::now() + pause;
         let mut state = self.lock();
-        let mut left = if state.is_at_rest() { Duration::ZERO } else { pause };
-        while !left.is_zero() && !state.is_hurried() {
+        let mut left = if state.is_idle_since_last_check() { Duration::ZERO } else { pause };
+        while !left.is_zero() && !state.is_urgent() {
             state = self.state.wait(state, Some(left));
             left = until.saturating_duration_since(Instant::now());
         }
@@ -218,7 +218,7 @@ impl SharedMachine {
 /// Applies one entry to the state. The error says what to do.
 pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<Applied, String> {
     let log_id = entry.log_id;
-    if state.is_broken() {
+    if state.is_failed() {
         return Err("an earlier entry could not be applied".to_owned());
     }
     let last = state.position.last_log_id;
@@ -258,28 +258,28 @@ pub struct MachineHandle {
 
 impl MachineHandle {
     /// Reads the machine. The closure must be short: apply waits for it.
-    pub fn with<T>(&self, look: impl FnOnce(&Machine) -> T) -> T {
-        look(&self.shared.lock().machine)
+    pub fn with<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
+        read(&self.shared.lock().machine)
     }
 
     /// Reads the machine and its log position. The closure must be short: apply waits for it.
-    pub fn with_position<T>(&self, look: impl FnOnce(&Machine, &SnapshotMeta) -> T) -> T {
+    pub fn with_position<T>(&self, read: impl FnOnce(&Machine, &SnapshotMeta) -> T) -> T {
         let state = self.shared.lock();
-        look(&state.machine, &state.position)
+        read(&state.machine, &state.position)
     }
 
     /// Marks that a backup waits for the next snapshot. The writer does not pause until the guard is
     /// dropped.
-    pub fn await_snapshot(&self) -> Awaited {
-        self.shared.lock().backups_awaited += 1;
+    pub fn await_snapshot(&self) -> SnapshotWaitGuard {
+        self.shared.lock().backups_waiting += 1;
         self.shared.state.notify();
-        Awaited(Arc::clone(&self.shared))
+        SnapshotWaitGuard(Arc::clone(&self.shared))
     }
 
     /// Rows that have to be written until there is a snapshot of the present state.
     pub fn rows_to_snapshot(&self) -> u64 {
-        let untaken = self.shared.lock().untaken_rows() as u64;
-        untaken.saturating_add(self.shared.left.load(Ordering::Relaxed))
+        let untaken = self.shared.lock().unflushed_rows() as u64;
+        untaken.saturating_add(self.shared.rows_remaining.load(Ordering::Relaxed))
     }
 
     /// Watches the newest applied entry. It changes after the entry's responder and event sink were
@@ -299,7 +299,7 @@ impl MachineHandle {
     }
 
     /// Returns the newest sums of the rows on disk, the oldest first.
-    pub fn sums(&self) -> Vec<StateSum> {
+    pub fn sums(&self) -> Vec<StateHash> {
         lock(&self.shared.sums).iter().copied().collect()
     }
 
@@ -328,7 +328,7 @@ impl MachineHandle {
     /// the view or catches up from the log.
     pub fn close(&self, limit: Duration) {
         self.shared.stop();
-        let thread = lock(&self.shared.writer).take();
+        let thread = lock(&self.shared.flusher).take();
         if let Some(thread) = thread {
             thread.join_within(limit);
         }
@@ -336,11 +336,11 @@ impl MachineHandle {
 }
 
 /// Marks that a caller waits for a snapshot, until it is dropped.
-pub struct Awaited(Arc<SharedMachine>);
+pub struct SnapshotWaitGuard(Arc<SharedMachine>);
 
-impl Drop for Awaited {
+impl Drop for SnapshotWaitGuard {
     fn drop(&mut self) {
-        self.0.lock().backups_awaited -= 1;
+        self.0.lock().backups_waiting -= 1;
     }
 }
 
@@ -384,7 +384,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                         tracing::warn!(%error, "no room for a snapshot; trying again until there is");
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;
-                    self.reply = self.shared.want_snapshot();
+                    self.reply = self.shared.request_snapshot();
                 }
                 result => return result.map(as_snapshot),
             }
@@ -425,7 +425,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { shared: Arc::clone(&self.shared), reply: self.shared.want_snapshot() }
+        SnapshotBuilder { shared: Arc::clone(&self.shared), reply: self.shared.request_snapshot() }
     }
 
     async fn install_snapshot(

@@ -15,15 +15,15 @@ use crate::codec::invalid;
 use crate::log::Fatal;
 use crate::options::Options;
 use crate::snapshot::Snapshots;
-use crate::state_machine::flush_queue::{MachineState, ViewState};
-use crate::state_machine::flusher::{OldView, Writer};
+use crate::state_machine::flush_queue::{MachineState, StoreStatus};
+use crate::state_machine::flusher::{Flusher, RetiredStore};
 use crate::state_machine::{MachineHandle, SharedMachine, StateMachine};
-use crate::state_store::View;
-use crate::state_store::flusher_thread::WriterThread;
-use crate::state_store::generations::ViewDirs;
-use crate::state_store::kv::Trees;
-use crate::state_store::sled_kv::SledTrees;
-use crate::state_store::watchdog::{STEP, TreeThreads};
+use crate::state_store::StateStore;
+use crate::state_store::flusher_thread::FlusherThread;
+use crate::state_store::generations::Generations;
+use crate::state_store::kv::KvBackend;
+use crate::state_store::sled_kv::SledBackend;
+use crate::state_store::watchdog::{STEP, WatchdogBackend};
 use crate::types::{LogId, SnapshotMeta};
 use crate::util::mutex::lock;
 
@@ -48,31 +48,31 @@ pub fn open(
     log: &LogFacts<'_>,
     fatal: Fatal,
 ) -> io::Result<(StateMachine, MachineHandle)> {
-    let sled = SledTrees::open(&options.dir.join("state"), options.cache_bytes)?;
-    let trees = TreeThreads::new(Arc::new(sled), Arc::clone(&snapshots), STEP);
-    let writer = open_in(Box::new(trees), options, snapshots, log, fatal)?;
-    let shared = Arc::clone(&writer.shared);
-    *lock(&shared.writer) = Some(WriterThread::spawn(|| writer.run())?);
+    let sled = SledBackend::open(&options.dir.join("state"), options.cache_bytes)?;
+    let backend = WatchdogBackend::new(Arc::new(sled), Arc::clone(&snapshots), STEP);
+    let flusher = open_in(Box::new(backend), options, snapshots, log, fatal)?;
+    let shared = Arc::clone(&flusher.shared);
+    *lock(&shared.flusher) = Some(FlusherThread::spawn(|| flusher.run())?);
     Ok((StateMachine { shared: Arc::clone(&shared) }, MachineHandle { shared }))
 }
 
 /// Opens the state in trees of any kind. Returns its writer, which does not run yet.
 pub(crate) fn open_in(
-    trees: Box<dyn Trees>,
+    backend: Box<dyn KvBackend>,
     options: &Options,
     snapshots: Arc<Snapshots>,
     log: &LogFacts<'_>,
     fatal: Fatal,
-) -> io::Result<Writer> {
-    let view_dirs = ViewDirs { trees };
-    let found = find(&view_dirs, options, &snapshots, log)?;
-    let had_state = snapshots.current().is_some() || view_dirs.has_bad()?;
-    let rebuilt = found.view.is_none() && had_state;
-    let taken = options.taken_rows_max;
-    let (state, view) = match found.view {
-        Some((view, machine)) => {
-            let position = view.position.clone();
-            (MachineState::new(machine, position, ViewState::Ready, taken), Some(view))
+) -> io::Result<Flusher> {
+    let generations = Generations { backend };
+    let found = find(&generations, options, &snapshots, log)?;
+    let had_state = snapshots.current().is_some() || generations.has_quarantined()?;
+    let rebuilt = found.store.is_none() && had_state;
+    let taken = options.batch_rows_max;
+    let (state, store) = match found.store {
+        Some((store, machine)) => {
+            let position = store.position.clone();
+            (MachineState::new(machine, position, StoreStatus::Ready, taken), Some(store))
         }
         None => (rebuild(&snapshots, log, taken)?, None),
     };
@@ -80,68 +80,68 @@ pub(crate) fn open_in(
         tracing::info!(from = ?state.position.last_log_id, "there is no view of the state: it is built anew");
     }
     let shared = SharedMachine::new(state, snapshots, fatal, rebuilt);
-    if let Some(view) = &view {
-        shared.note_sum(&view.position, view.row_sum());
-        shared.note_left(view.row_count());
+    if let Some(store) = &store {
+        shared.record_hash(&store.position, store.row_sum());
+        shared.set_rows_remaining(store.row_count());
     }
     let options = options.clone();
-    Ok(Writer { shared, view, old: found.old, view_dirs, options, failures: 0, is_full: false })
+    Ok(Flusher { shared, store, old: found.old, generations, options, failures: 0, is_full: false })
 }
 
 /// What is left of the view of an earlier run.
-struct EarlierView {
-    view: Option<(View, Machine)>,
+struct ExistingStore {
+    store: Option<(StateStore, Machine)>,
     /// A view that is incomplete or outdated, but not damaged.
-    old: Option<OldView>,
+    old: Option<RetiredStore>,
 }
 
 fn find(
-    view_dirs: &ViewDirs,
+    generations: &Generations,
     options: &Options,
     snapshots: &Snapshots,
     log: &LogFacts<'_>,
-) -> io::Result<EarlierView> {
-    let is_young = snapshots.current().is_none() && log.last_purged.is_none();
-    let Some(name) = view_dirs.current(is_young)? else {
-        return Ok(EarlierView { view: None, old: None });
+) -> io::Result<ExistingStore> {
+    let is_new_node = snapshots.current().is_none() && log.last_purged.is_none();
+    let Some(name) = generations.current(is_new_node)? else {
+        return Ok(ExistingStore { store: None, old: None });
     };
-    let tree = view_dirs.trees.open(&name);
-    let loaded = tree.and_then(|tree| View::load(name.clone(), tree, options.cluster_id));
+    let kv = generations.backend.open(&name);
+    let loaded = kv.and_then(|kv| StateStore::load(name.clone(), kv, options.cluster_id));
     let snapshot = snapshots.current().and_then(|file| file.meta().last_log_id);
     let why = match loaded {
-        Ok(Some((view, machine))) => match distrust(&view.position, snapshot, log)? {
-            None => return Ok(EarlierView { view: Some((view, machine)), old: None }),
+        Ok(Some((store, machine))) => match validate(&store.position, snapshot, log)? {
+            None => return Ok(ExistingStore { store: Some((store, machine)), old: None }),
             Some(why) => why,
         },
-        Ok(None) => Distrust::Old("the process ended before it had a log position"),
-        Err(error) => Distrust::Damaged(error.to_string()),
+        Ok(None) => StoreRejection::Outdated("the process ended before it had a log position"),
+        Err(error) => StoreRejection::Corrupt(error.to_string()),
     };
     match why {
-        Distrust::Old(why) => {
+        StoreRejection::Outdated(why) => {
             tracing::info!(name, why, "the view is built anew");
-            Ok(EarlierView { view: None, old: Some(OldView { name, damage: None }) })
+            Ok(ExistingStore { store: None, old: Some(RetiredStore { name, corruption: None }) })
         }
-        Distrust::Damaged(why) => {
-            view_dirs.set_aside(&name, &why)?;
-            Ok(EarlierView { view: None, old: None })
+        StoreRejection::Corrupt(why) => {
+            generations.quarantine(&name, &why)?;
+            Ok(ExistingStore { store: None, old: None })
         }
     }
 }
 
 /// Why a view cannot be used.
-enum Distrust {
-    Old(&'static str),
-    Damaged(String),
+enum StoreRejection {
+    Outdated(&'static str),
+    Corrupt(String),
 }
 
-fn distrust(
+fn validate(
     position: &SnapshotMeta,
     snapshot: Option<LogId>,
     log: &LogFacts<'_>,
-) -> io::Result<Option<Distrust>> {
+) -> io::Result<Option<StoreRejection>> {
     let at = position.last_log_id;
     if at < snapshot {
-        return Ok(Some(Distrust::Old("there is a newer snapshot")));
+        return Ok(Some(StoreRejection::Outdated("there is a newer snapshot")));
     }
     let is_known = match at {
         // Entries up to the purged one were committed, and the log goes on from it.
@@ -149,7 +149,7 @@ fn distrust(
         None => log.last_purged.is_none(),
     };
     let why = || format!("it stands at {at:?}, which neither the log nor a snapshot has");
-    Ok((!is_known).then(|| Distrust::Damaged(why())))
+    Ok((!is_known).then(|| StoreRejection::Corrupt(why())))
 }
 
 /// Returns the state of the newest good snapshot, or an empty one.
@@ -158,11 +158,11 @@ fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Resul
         match file.machine() {
             Ok(machine) => {
                 let position = file.meta().clone();
-                let view = ViewState::Missing(Some(file));
-                return Ok(MachineState::new(machine, position, view, taken));
+                let store = StoreStatus::Missing(Some(file));
+                return Ok(MachineState::new(machine, position, store, taken));
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                snapshots.set_aside(&file, &error, log.last_purged)?;
+                snapshots.quarantine(&file, &error, log.last_purged)?;
             }
             Err(error) => return Err(error),
         }
@@ -170,8 +170,8 @@ fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Resul
     match log.last_purged {
         None => {
             let position = SnapshotMeta::default();
-            let view = ViewState::Missing(None);
-            Ok(MachineState::new(Machine::new(), position, view, taken))
+            let store = StoreStatus::Missing(None);
+            Ok(MachineState::new(Machine::new(), position, store, taken))
         }
         Some(purged) => Err(invalid(format!(
             "this node has neither a usable view nor a snapshot from which its log goes on (the \

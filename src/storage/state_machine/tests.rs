@@ -32,10 +32,10 @@ use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::state_machine::flush_queue::ChangedRow;
 use crate::state_machine::flusher::encoded;
 use crate::state_machine::recovery::{self, LogFacts};
-use crate::state_machine::{MachineHandle, StateMachine, compared_at};
-use crate::state_store::View;
-use crate::state_store::kv::Trees;
-use crate::state_store::sled_kv::{SledTrees, open_unlocked};
+use crate::state_machine::{MachineHandle, StateMachine, hash_key};
+use crate::state_store::StateStore;
+use crate::state_store::kv::KvBackend;
+use crate::state_store::sled_kv::{SledBackend, open_unlocked};
 use crate::testing::MemoryFiles;
 use crate::types::{CommittedLeaderId, LogEntry, LogId, Proposal, SnapshotMeta};
 
@@ -114,13 +114,15 @@ struct Node {
 /// Opens a node's store over a log that holds the entries in `first..=last`.
 fn try_open(dir: &Path, first: u64, last: u64) -> io::Result<Node> {
     let failures = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&failures);
-    let fatal = Arc::new(move |why: &str| heard.lock().expect("lock").push(why.to_owned()));
+    let received = Arc::clone(&failures);
+    let fatal = Arc::new(move |why: &str| received.lock().expect("lock").push(why.to_owned()));
     let options = Options {
         batch_interval: Duration::from_millis(1),
         ..Options::new(dir.to_owned(), CLUSTER)
     };
-    let has = |asked: LogId| Ok((first..=last).contains(&asked.index) && asked == id(asked.index));
+    let has = |wanted_id: LogId| {
+        Ok((first..=last).contains(&wanted_id.index) && wanted_id == id(wanted_id.index))
+    };
     let last_purged = (first > 1).then(|| id(first - 1));
     let snapshots = recovery::open_snapshots(&options, last_purged)?;
     let facts = LogFacts { has: &has, last_purged };
@@ -160,24 +162,24 @@ fn directory() -> tempfile::TempDir {
     tempfile::tempdir().expect("directory")
 }
 
-fn trees(dir: &Path) -> SledTrees {
-    SledTrees::open(dir, 1 << 20).expect("a directory")
+fn backend(dir: &Path) -> SledBackend {
+    SledBackend::open(dir, 1 << 20).expect("a directory")
 }
 
-fn begin(trees: &SledTrees) -> View {
-    let tree = trees.open("view").expect("a tree");
-    View::begin("view".to_owned(), tree, CLUSTER).expect("a view")
+fn create_store(backend: &SledBackend) -> StateStore {
+    let kv = backend.open("view").expect("a tree");
+    StateStore::create("view".to_owned(), kv, CLUSTER).expect("a view")
 }
 
-fn write(view: &mut View, rows: Vec<ChangedRow>, position: Option<&SnapshotMeta>) {
-    view.write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {}).expect("written");
+fn write(store: &mut StateStore, rows: Vec<ChangedRow>, position: Option<&SnapshotMeta>) {
+    store.write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {}).expect("written");
 }
 
 /// Returns the sled directory in use.
-fn view_of(dir: &Path) -> PathBuf {
-    let mut views = names(&dir.join("state"), "state-");
-    assert_eq!(views.len(), 1, "{views:?}");
-    dir.join("state").join(views.remove(0))
+fn store_dir(dir: &Path) -> PathBuf {
+    let mut stores = names(&dir.join("state"), "state-");
+    assert_eq!(stores.len(), 1, "{stores:?}");
+    dir.join("state").join(stores.remove(0))
 }
 
 fn names(dir: &Path, prefix: &str) -> Vec<String> {
@@ -256,10 +258,10 @@ async fn events_are_heard_in_order() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 50);
     let revisions = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&revisions);
+    let received = Arc::clone(&revisions);
     node.handle.on_events(Box::new(move |events, outcomes| {
         assert_eq!(outcomes.len(), 3);
-        heard.lock().expect("lock").extend(events.iter().map(|event| event.revision));
+        received.lock().expect("lock").extend(events.iter().map(|event| event.revision));
     }));
     node.apply(1..=50).await;
     let revisions = revisions.lock().expect("lock");
@@ -270,7 +272,7 @@ async fn events_are_heard_in_order() {
 /// would grant nothing.
 #[test]
 fn sums_of_rows_of_two_versions_have_no_number_in_common() {
-    let at = |version| [0, 300, u64::MAX >> 8].map(|index| compared_at(version, index));
+    let at = |version| [0, 300, u64::MAX >> 8].map(|index| hash_key(version, index));
     assert_eq!(at(1), [0, 300, u64::MAX >> 8], "released builds send the index");
     let all: std::collections::BTreeSet<u64> = (1..=u8::MAX).flat_map(at).collect();
     assert_eq!(all.len(), 3 * usize::from(u8::MAX));

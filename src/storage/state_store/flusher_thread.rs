@@ -11,19 +11,19 @@ use std::time::Duration;
 const NICENESS: i32 = 10;
 
 /// Lets other threads go first from now on. On Linux this affects the calling thread alone.
-pub(crate) fn yield_to_others() -> io::Result<()> {
+pub(crate) fn lower_thread_priority() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::setpriority_process(None, NICENESS)?;
     Ok(())
 }
 
-pub(crate) struct WriterThread {
+pub(crate) struct FlusherThread {
     thread: JoinHandle<()>,
     /// Disconnected when the thread ends, also by a panic.
     ended: mpsc::Receiver<()>,
 }
 
-impl WriterThread {
+impl FlusherThread {
     pub(crate) fn spawn(run: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let (alive, ended) = mpsc::sync_channel(1);
         let run = move || {
@@ -55,24 +55,24 @@ mod tests {
     #[test]
     fn a_writer_that_does_not_end_holds_up_no_stop() {
         let (end, ends) = mpsc::sync_channel::<()>(1);
-        let (told, heard) = mpsc::sync_channel(1);
-        let thread = WriterThread::spawn(move || {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let thread = FlusherThread::spawn(move || {
             let _disconnected = ends.recv();
-            told.send(()).expect("the test listens");
+            sender.send(()).expect("the test listens");
         });
         thread.expect("a thread").join_within(Duration::from_millis(1));
-        assert!(heard.try_recv().is_err(), "it still runs");
+        assert!(receiver.try_recv().is_err(), "it still runs");
         drop(end);
-        heard.recv().expect("it went on");
+        receiver.recv().expect("it went on");
     }
 
     #[test]
     fn a_writer_is_waited_for_until_it_ends_or_panics() {
-        let (told, heard) = mpsc::sync_channel(1);
-        let thread = WriterThread::spawn(move || told.send(()).expect("the test listens"));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let thread = FlusherThread::spawn(move || sender.send(()).expect("the test listens"));
         thread.expect("a thread").join_within(Duration::MAX);
-        heard.try_recv().expect("it had ended");
-        let thread = WriterThread::spawn(|| panic!("injected"));
+        receiver.try_recv().expect("it had ended");
+        let thread = FlusherThread::spawn(|| panic!("injected"));
         thread.expect("a thread").join_within(Duration::MAX);
     }
 }

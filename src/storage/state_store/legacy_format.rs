@@ -6,8 +6,8 @@ use oarlock_core::image::ROW_VERSION;
 
 use crate::codec::{self, invalid};
 use crate::snapshot::EncodedRow;
-use crate::snapshot::checksum::{RowSum, hash};
-use crate::state_store::kv::{Change, Tree};
+use crate::snapshot::checksum::{RowChecksum, hash};
+use crate::state_store::kv::{KvStore, KvWrite};
 use crate::types::SnapshotMeta;
 
 /// Version of the rows as well.
@@ -23,25 +23,25 @@ const META_CHECKSUM: &[u8] = b"meta/checksum";
 const META_UNFINISHED: &[u8] = b"meta/unfinished";
 
 /// A verified view.
-pub(crate) struct OldRows {
+pub(crate) struct LegacyState {
     pub(crate) rows: Vec<EncodedRow>,
     pub(crate) position: SnapshotMeta,
 }
 
 /// Returns a mark for the views of this build, so that an earlier one which finds them takes them for incomplete, and
 /// not for damaged.
-pub(crate) fn unfinished() -> Change {
+pub(crate) fn unfinished() -> KvWrite {
     (META_UNFINISHED.to_vec(), Some(Vec::new()))
 }
 
 /// Reads a view. Any inconsistency is an error. Returns `None` if it is unfinished.
-pub(crate) fn read(tree: &dyn Tree, cluster_id: u128) -> io::Result<Option<OldRows>> {
-    if tree.get(META_UNFINISHED)?.is_some() {
+pub(crate) fn read(kv: &dyn KvStore, cluster_id: u128) -> io::Result<Option<LegacyState>> {
+    if kv.get(META_UNFINISHED)?.is_some() {
         return Ok(None);
     }
-    let mut sum = RowSum::default();
+    let mut sum = RowChecksum::default();
     let mut rows = Vec::new();
-    tree.for_each(&mut |key, value| {
+    kv.for_each(&mut |key, value| {
         if let Some((&ROW, name)) = key.split_first() {
             sum.set(name, value, 0);
             rows.push((name.to_vec(), value.to_vec()));
@@ -50,7 +50,7 @@ pub(crate) fn read(tree: &dyn Tree, cluster_id: u128) -> io::Result<Option<OldRo
     })?;
     let get = |key: &[u8]| -> io::Result<Vec<u8>> {
         let name = String::from_utf8_lossy(key);
-        tree.get(key)?.ok_or_else(|| invalid(format!("{name} is missing")))
+        kv.get(key)?.ok_or_else(|| invalid(format!("{name} is missing")))
     };
     if get(META_FORMAT)? != [FORMAT] || ROW_VERSION != FORMAT {
         return Err(invalid("its format is another one"));
@@ -70,5 +70,5 @@ pub(crate) fn read(tree: &dyn Tree, cluster_id: u128) -> io::Result<Option<OldRo
         last_log_id: codec::decode(&applied)?,
         last_membership: codec::decode(&membership)?,
     };
-    Ok(Some(OldRows { rows, position }))
+    Ok(Some(LegacyState { rows, position }))
 }

@@ -5,14 +5,14 @@ use std::io;
 use std::ops::Bound;
 use std::sync::Mutex;
 
-use crate::state_store::kv::{Change, ROWS_AT_ONCE, Rows, Tree};
+use crate::state_store::kv::{KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
 use crate::util::mutex::lock;
 
 #[derive(Default)]
-pub(crate) struct MemoryTree(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+pub(crate) struct MemoryKv(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
-impl Tree for MemoryTree {
-    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
+impl KvStore for MemoryKv {
+    fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
         let mut rows = lock(&self.0);
         for (key, value) in changes {
             match value {
@@ -27,10 +27,10 @@ impl Tree for MemoryTree {
         Ok(lock(&self.0).get(key).cloned())
     }
 
-    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
+    fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
         let rows = lock(&self.0);
         let next = rows.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-        Ok(next.take(ROWS_AT_ONCE).map(|(key, value)| (key.clone(), value.clone())).collect())
+        Ok(next.take(SCAN_ROWS_MAX).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
     fn sync(&self) -> io::Result<()> {

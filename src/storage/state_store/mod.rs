@@ -9,7 +9,7 @@
 //! leaves the position before.
 //!
 //! Nothing is ever acknowledged because of a write here. After a power loss the view may be old, torn
-//! or gone, and [`View::load`] detects it.
+//! or gone, and [`StateStore::load`] detects it.
 
 pub(crate) mod flusher_thread;
 pub(crate) mod generations;
@@ -27,14 +27,14 @@ use oarlock_core::machine::Machine;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, invalid};
-use crate::snapshot::checksum::RowSum;
+use crate::snapshot::checksum::RowChecksum;
 use crate::snapshot::{EncodedRow, block};
-use crate::state_store::kv::{Change, Each, Tree};
+use crate::state_store::kv::{KvStore, KvWrite, VisitFn};
 use crate::types::SnapshotMeta;
 
 /// First byte of a block's key. Its number follows, the highest byte first. All other keys begin with `meta/`.
 const BLOCK: u8 = b'b';
-const RECORD: &[u8] = b"meta/record";
+const CHECKPOINT_KEY: &[u8] = b"meta/record";
 const KIND: u8 = 0x56;
 const SEED: u32 = 0x5649_4557;
 /// Bytes of rows after which a block ends. sled keeps up to 17 items in a page, and a page of more than 128 KiB in a file
@@ -46,11 +46,11 @@ const WRITTEN_BLOCKS_MAX: usize = 12;
 const OLD_VERSIONS_MAX: u64 = 1_000;
 
 /// Receives the number of a block, and the key and the value of a row in it.
-type EachVersion<'a> = dyn FnMut(u64, &[u8], &[u8]) -> io::Result<()> + 'a;
+type VisitVersionFn<'a> = dyn FnMut(u64, &[u8], &[u8]) -> io::Result<()> + 'a;
 
 /// Persisted with each log position.
 #[derive(Debug, Serialize, Deserialize)]
-struct ViewRecord {
+struct Checkpoint {
     /// Members compare the sums of their rows, so a view has rows of one version only.
     row_version: u8,
     cluster_id: u128,
@@ -61,11 +61,11 @@ struct ViewRecord {
     row_sum: u64,
 }
 
-pub(crate) struct View {
+pub(crate) struct StateStore {
     pub(crate) name: String,
-    tree: Box<dyn Tree>,
+    kv: Box<dyn KvStore>,
     cluster_id: u128,
-    sum: RowSum,
+    sum: RowChecksum,
     /// Number of the next block.
     blocks: u64,
     /// Versions of rows in all blocks.
@@ -74,70 +74,70 @@ pub(crate) struct View {
     pub(crate) position: SnapshotMeta,
 }
 
-impl View {
+impl StateStore {
     /// Begins a view without rows, in an empty tree. It has no log position yet.
-    pub(crate) fn begin(name: String, tree: Box<dyn Tree>, cluster_id: u128) -> io::Result<Self> {
-        tree.write(vec![legacy_format::unfinished()])?;
-        Ok(Self::new(name, tree, cluster_id))
+    pub(crate) fn create(name: String, kv: Box<dyn KvStore>, cluster_id: u128) -> io::Result<Self> {
+        kv.write(vec![legacy_format::unfinished()])?;
+        Ok(Self::new(name, kv, cluster_id))
     }
 
-    fn new(name: String, tree: Box<dyn Tree>, cluster_id: u128) -> Self {
+    fn new(name: String, kv: Box<dyn KvStore>, cluster_id: u128) -> Self {
         let position = SnapshotMeta::default();
-        Self { name, tree, cluster_id, sum: RowSum::default(), blocks: 0, versions: 0, position }
+        Self { name, kv, cluster_id, sum: RowChecksum::default(), blocks: 0, versions: 0, position }
     }
 
     /// Reads all of an existing view. Any inconsistency is an error. Returns `None` if the view has no log position
     /// yet: then it is incomplete, but not damaged.
     pub(crate) fn load(
         name: String,
-        tree: Box<dyn Tree>,
+        kv: Box<dyn KvStore>,
         cluster_id: u128,
     ) -> io::Result<Option<(Self, Machine)>> {
-        let mut view = Self::new(name, tree, cluster_id);
-        if let Some(record) = view.tree.get(RECORD)? {
-            view.read(&record)?;
+        let mut store = Self::new(name, kv, cluster_id);
+        if let Some(checkpoint) = store.kv.get(CHECKPOINT_KEY)? {
+            store.read(&checkpoint)?;
         } else {
-            let Some(old) = legacy_format::read(&*view.tree, cluster_id)? else { return Ok(None) };
-            view.write(old.rows.into_iter().map(Ok), Some(&old.position), |_| {})?;
-            view.tree.write(vec![legacy_format::unfinished()])?;
+            let Some(old) = legacy_format::read(&*store.kv, cluster_id)? else { return Ok(None) };
+            store.write(old.rows.into_iter().map(Ok), Some(&old.position), |_| {})?;
+            store.kv.write(vec![legacy_format::unfinished()])?;
             // The old items remain until a new view begins.
-            view.versions = u64::MAX;
+            store.versions = u64::MAX;
         }
         let mut rows = Vec::new();
-        view.for_each_row(&mut |key, value| {
+        store.for_each_row(&mut |key, value| {
             rows.push((codec::decode(key)?, codec::decode(value)?));
             Ok(())
         })?;
         let machine = Machine::from_rows(rows)
             .map_err(|bad| invalid(format!("the rows are no state: {}", bad.0)))?;
-        Ok(Some((view, machine)))
+        Ok(Some((store, machine)))
     }
 
     /// Reads the blocks, and compares them with the record.
-    fn read(&mut self, record: &[u8]) -> io::Result<()> {
-        let frame = codec::parse(record, SEED)?;
-        let record: ViewRecord = codec::decode(frame.payload)?;
-        if record.row_version != ROW_VERSION {
+    fn read(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        let frame = codec::parse(checkpoint, SEED)?;
+        let checkpoint: Checkpoint = codec::decode(frame.payload)?;
+        if checkpoint.row_version != ROW_VERSION {
             return Err(invalid("its rows have another version"));
         }
-        if record.cluster_id != self.cluster_id {
+        if checkpoint.cluster_id != self.cluster_id {
             return Err(invalid("it belongs to another cluster"));
         }
-        let mut sum = RowSum::default();
+        let mut sum = RowChecksum::default();
         let mut versions = 0;
-        self.blocks = record.blocks;
+        self.blocks = checkpoint.blocks;
         self.for_each_version(&mut |number, key, value| {
             sum.set(key, value, number);
             versions += 1;
             Ok(())
         })?;
         let found = (sum.count(), sum.sum);
-        let written = (record.row_count, record.row_sum);
+        let written = (checkpoint.row_count, checkpoint.row_sum);
         if found != written {
             let why = format!("its rows do not add up: {found:?}, written {written:?}");
             return Err(invalid(why));
         }
-        (self.sum, self.versions, self.position) = (sum, versions, record.position);
+        (self.sum, self.versions, self.position) = (sum, versions, checkpoint.position);
         Ok(())
     }
 
@@ -150,42 +150,42 @@ impl View {
         position: Option<&SnapshotMeta>,
         mut between: impl FnMut(Instant),
     ) -> io::Result<()> {
-        let mut begun = Instant::now();
+        let mut started = Instant::now();
         let mut blocks = Vec::new();
         let mut block = Vec::new();
         for row in rows {
             let (key, value) = row?;
             if block.len() >= BLOCK_BYTES {
-                blocks.push(self.end_block(&mut block));
+                blocks.push(self.finish_block(&mut block));
             }
             if blocks.len() == WRITTEN_BLOCKS_MAX {
-                self.tree.write(std::mem::take(&mut blocks))?;
-                between(begun);
-                begun = Instant::now();
+                self.kv.write(std::mem::take(&mut blocks))?;
+                between(started);
+                started = Instant::now();
             }
             self.sum.set(&key, &value, self.blocks);
             self.versions = self.versions.saturating_add(1);
             block::push(&mut block, &key, &value)?;
         }
         if !block.is_empty() {
-            blocks.push(self.end_block(&mut block));
+            blocks.push(self.finish_block(&mut block));
         }
         if let Some(position) = position {
             self.position = position.clone();
-            blocks.push((RECORD.to_vec(), Some(self.record())));
+            blocks.push((CHECKPOINT_KEY.to_vec(), Some(self.checkpoint())));
         }
-        self.tree.write(blocks)
+        self.kv.write(blocks)
     }
 
-    fn end_block(&mut self, block: &mut Vec<u8>) -> Change {
+    fn finish_block(&mut self, block: &mut Vec<u8>) -> KvWrite {
         let mut key = vec![BLOCK];
         key.extend_from_slice(&self.blocks.to_be_bytes());
         self.blocks += 1;
         (key, Some(std::mem::take(block)))
     }
 
-    fn record(&self) -> Vec<u8> {
-        let record = ViewRecord {
+    fn checkpoint(&self) -> Vec<u8> {
+        let checkpoint = Checkpoint {
             row_version: ROW_VERSION,
             cluster_id: self.cluster_id,
             position: self.position.clone(),
@@ -194,7 +194,7 @@ impl View {
             row_sum: self.row_sum(),
         };
         let mut bytes = Vec::new();
-        codec::frame(KIND, SEED, &mut bytes, |out| codec::encode_into(&record, out));
+        codec::frame(KIND, SEED, &mut bytes, |out| codec::encode_into(&checkpoint, out));
         bytes
     }
 
@@ -208,20 +208,20 @@ impl View {
     }
 
     /// Whether more than half of it are old versions of rows.
-    pub(crate) fn is_mostly_old(&self) -> bool {
+    pub(crate) fn needs_compaction(&self) -> bool {
         self.versions > 2 * self.row_count() + OLD_VERSIONS_MAX
     }
 
     /// Calls `each` with every encoded row until it fails.
-    pub(crate) fn for_each_row(&self, each: &mut Each<'_>) -> io::Result<()> {
+    pub(crate) fn for_each_row(&self, each: &mut VisitFn<'_>) -> io::Result<()> {
         self.for_each_version(&mut |number, key, value| {
-            if self.sum.is_newest(key, number) { each(key, value) } else { Ok(()) }
+            if self.sum.is_latest(key, number) { each(key, value) } else { Ok(()) }
         })
     }
 
     /// Calls `each` with every version of every row, the older ones first, and the number of its block.
-    fn for_each_version(&self, each: &mut EachVersion<'_>) -> io::Result<()> {
-        self.tree.for_each(&mut |key, mut block| {
+    fn for_each_version(&self, each: &mut VisitVersionFn<'_>) -> io::Result<()> {
+        self.kv.for_each(&mut |key, mut block| {
             let Some((&BLOCK, number)) = key.split_first() else { return Ok(()) };
             let bytes = number.try_into().map_err(|_| invalid("a block has no number"))?;
             let number = u64::from_be_bytes(bytes);
@@ -236,13 +236,13 @@ impl View {
 
     /// Makes everything durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.tree.sync()
+        self.kv.sync()
     }
 
     /// Removes a block.
     #[cfg(test)]
-    pub(crate) fn damage(&self) {
+    pub(crate) fn corrupt(&self) {
         let first = [&[BLOCK], &0_u64.to_be_bytes()[..]].concat();
-        self.tree.write(vec![(first, None)]).expect("removed");
+        self.kv.write(vec![(first, None)]).expect("removed");
     }
 }

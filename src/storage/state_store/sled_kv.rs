@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::codec::invalid;
 use crate::disk::{Disk, Files, if_exists, quota_as_full};
-use crate::state_store::kv::{Change, ROWS_AT_ONCE, Rows, Tree, Trees};
+use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
 
 /// Pause between two tries to open a sled that is still closing.
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
@@ -37,24 +37,24 @@ fn guard<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// A directory of sled databases.
-pub(crate) struct SledTrees {
+pub(crate) struct SledBackend {
     files: Disk,
     cache_bytes: u64,
 }
 
-impl SledTrees {
+impl SledBackend {
     /// Opens the directory, creating it if need be.
     pub(crate) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         Ok(Self { files: Disk::open(dir)?, cache_bytes })
     }
 }
 
-impl Trees for SledTrees {
+impl KvBackend for SledBackend {
     fn files(&self) -> &dyn Files {
         &self.files
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn Tree>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
         let path = self.files.dir.join(name);
         // The flusher also collects sled's garbage and does its only real fsync.
         let config = sled::Config::new()
@@ -62,7 +62,7 @@ impl Trees for SledTrees {
             .cache_capacity(self.cache_bytes)
             .flush_every_ms(Some(500));
         let db = guard(|| Ok(open_unlocked(&config)?))?;
-        Ok(Box::new(SledTree { path, db: Some(db) }))
+        Ok(Box::new(SledKv { path, db: Some(db) }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -70,20 +70,20 @@ impl Trees for SledTrees {
     }
 }
 
-struct SledTree {
+struct SledKv {
     path: PathBuf,
     /// `None` only while it is dropped.
     db: Option<sled::Db>,
 }
 
-impl SledTree {
+impl SledKv {
     fn guarded<T>(&self, call: impl FnOnce(&sled::Db) -> io::Result<T>) -> io::Result<T> {
         guard(|| call(self.db.as_ref().ok_or_else(|| invalid("it is closed"))?))
     }
 }
 
-impl Tree for SledTree {
-    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
+impl KvStore for SledKv {
+    fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
             match value {
@@ -98,10 +98,10 @@ impl Tree for SledTree {
         self.guarded(|db| Ok(db.get(key)?.map(|value| value.to_vec())))
     }
 
-    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
+    fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
         self.guarded(|db| {
             let after = db.range::<&[u8], _>((Bound::Excluded(key), Bound::Unbounded));
-            let rows = after.take(ROWS_AT_ONCE).map(|row| {
+            let rows = after.take(SCAN_ROWS_MAX).map(|row| {
                 let (key, value) = row?;
                 Ok((key.to_vec(), value.to_vec()))
             });
@@ -112,12 +112,12 @@ impl Tree for SledTree {
     fn sync(&self) -> io::Result<()> {
         self.guarded(|db| {
             db.flush()?;
-            sync_tree(&self.path)
+            sync_recursively(&self.path)
         })
     }
 }
 
-impl Drop for SledTree {
+impl Drop for SledKv {
     fn drop(&mut self) {
         let db = self.db.take();
         let closed = guard(move || {
@@ -131,7 +131,7 @@ impl Drop for SledTree {
 }
 
 /// fsyncs the files of a directory, the directories below it, itself and its parent.
-fn sync_tree(path: &Path) -> io::Result<()> {
+fn sync_recursively(path: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?.path();
         if entry.is_dir() {

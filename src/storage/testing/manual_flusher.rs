@@ -11,52 +11,52 @@ use crate::disk::{FileHandle, Files};
 use crate::log::Fatal;
 use crate::options::Options;
 use crate::snapshot::Snapshots;
-use crate::state_machine::flusher::Writer;
+use crate::state_machine::flusher::Flusher;
 use crate::state_machine::recovery::{self, LogFacts};
 use crate::state_machine::{MachineHandle, StateMachine};
-use crate::state_store::kv::{Change, Rows, Tree, Trees};
-use crate::state_store::memory_kv::MemoryTree;
+use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite};
+use crate::state_store::memory_kv::MemoryKv;
 use crate::util::mutex::lock;
 
 /// Runs the steps of the view's writer.
-pub struct SteppedView(Writer);
+pub struct ManualFlusher(Flusher);
 
 /// Opens the state machine of a node from its directories of snapshots and of views.
 pub fn open(
     snapshots: Arc<dyn Files>,
-    views: Arc<dyn Files>,
+    stores: Arc<dyn Files>,
     cluster_id: u128,
     log: &LogFacts<'_>,
     fatal: Fatal,
-) -> io::Result<(StateMachine, MachineHandle, SteppedView)> {
+) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
     let snapshots = Arc::new(Snapshots::open_in(snapshots, cluster_id, log.last_purged)?);
-    let trees = Box::new(FileTrees(views));
+    let backend = Box::new(FileBackend(stores));
     // Without an interval the writer never pauses. Few rows at a time take many to one position.
     let batch_interval = Duration::ZERO;
-    let taken_rows_max = 16;
+    let batch_rows_max = 16;
     let options =
-        Options { batch_interval, taken_rows_max, ..Options::new(PathBuf::new(), cluster_id) };
-    let writer = recovery::open_in(trees, &options, snapshots, log, fatal)?;
-    let shared = Arc::clone(&writer.shared);
+        Options { batch_interval, batch_rows_max, ..Options::new(PathBuf::new(), cluster_id) };
+    let flusher = recovery::open_in(backend, &options, snapshots, log, fatal)?;
+    let shared = Arc::clone(&flusher.shared);
     let machine = StateMachine { shared: Arc::clone(&shared) };
-    Ok((machine, MachineHandle { shared }, SteppedView(writer)))
+    Ok((machine, MachineHandle { shared }, ManualFlusher(flusher)))
 }
 
-impl SteppedView {
+impl ManualFlusher {
     /// Whether the writer has something to do.
     pub fn has_work(&self) -> bool {
         self.0.shared.lock().has_work()
     }
 
     #[cfg(test)]
-    pub(crate) fn view(&self) -> Option<&crate::state_store::View> {
-        self.0.view.as_ref()
+    pub(crate) fn store(&self) -> Option<&crate::state_store::StateStore> {
+        self.0.store.as_ref()
     }
 
     /// Runs all steps until a stop, as the writer's thread does.
     #[cfg(test)]
     pub(crate) fn run(mut self) {
-        self.0.keep();
+        self.0.run_loop();
     }
 
     /// Does the next step, if there is one.
@@ -73,28 +73,28 @@ const KIND: u8 = 0x54;
 
 /// Trees that are a file each: all writes, one after the other. A write that a power cut tore ends the
 /// tree.
-struct FileTrees(Arc<dyn Files>);
+struct FileBackend(Arc<dyn Files>);
 
-impl Trees for FileTrees {
+impl KvBackend for FileBackend {
     fn files(&self) -> &dyn Files {
         &*self.0
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn Tree>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
         let exists = self.0.list()?.iter().any(|known| known == name);
         let file = if exists { self.0.open(name)? } else { self.0.create(name)? };
         let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
         file.read_at(&mut bytes, 0)?;
-        let rows = MemoryTree::default();
-        let mut end = TreeEnd::default();
+        let rows = MemoryKv::default();
+        let mut end = AppendPosition::default();
         let mut left = &bytes[..];
         while let Ok(frame) = codec::parse(left, end.chain) {
             let Ok(changes) = codec::decode(frame.payload) else { break };
             rows.write(changes)?;
-            end.moves(frame.bytes, frame.checksum);
+            end.advance(frame.bytes, frame.checksum);
             left = &left[frame.bytes..];
         }
-        Ok(Box::new(FileTree { files: Arc::clone(&self.0), file, rows, end: Mutex::new(end) }))
+        Ok(Box::new(FileKv { files: Arc::clone(&self.0), file, rows, end: Mutex::new(end) }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -105,34 +105,34 @@ impl Trees for FileTrees {
 /// Where the next write goes. Each checksum seeds the next one, so that nothing counts that was written behind a
 /// torn write.
 #[derive(Default)]
-struct TreeEnd {
+struct AppendPosition {
     offset: u64,
     chain: u32,
 }
 
-impl TreeEnd {
-    fn moves(&mut self, bytes: usize, checksum: u32) {
+impl AppendPosition {
+    fn advance(&mut self, bytes: usize, checksum: u32) {
         self.offset += bytes as u64;
         self.chain = checksum;
     }
 }
 
-struct FileTree {
+struct FileKv {
     files: Arc<dyn Files>,
     file: Arc<dyn FileHandle>,
     /// What the file says up to `end`.
-    rows: MemoryTree,
-    end: Mutex<TreeEnd>,
+    rows: MemoryKv,
+    end: Mutex<AppendPosition>,
 }
 
-impl Tree for FileTree {
-    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
+impl KvStore for FileKv {
+    fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
         let end = &mut *lock(&self.end);
         let mut bytes = Vec::new();
         codec::frame(KIND, end.chain, &mut bytes, |out| codec::encode_into(&changes, out));
         self.file.write_at(&bytes, end.offset)?;
         let checksum = bytes.last_chunk().map_or(0, |last| u32::from_le_bytes(*last));
-        end.moves(bytes.len(), checksum);
+        end.advance(bytes.len(), checksum);
         self.rows.write(changes)
     }
 
@@ -140,7 +140,7 @@ impl Tree for FileTree {
         self.rows.get(key)
     }
 
-    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
+    fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
         self.rows.rows_after(key)
     }
 

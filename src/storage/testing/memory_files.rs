@@ -47,8 +47,8 @@ pub trait Hooks: Send + Sync {
         Ok(())
     }
 
-    /// See [`Files::make_room`].
-    fn make_room(&self) -> bool {
+    /// See [`Files::release_reserve`].
+    fn release_reserve(&self) -> bool {
         false
     }
 }
@@ -236,13 +236,13 @@ fn not_found(name: &str) -> io::Error {
 
 /// How a changing call ends.
 #[derive(Clone, Copy)]
-enum CallFate {
+enum CallOutcome {
     Succeeds,
     /// The call may still change the disk, which its caller cannot know.
     Fails,
 }
 
-impl CallFate {
+impl CallOutcome {
     fn result(self) -> io::Result<()> {
         match self {
             Self::Succeeds => Ok(()),
@@ -253,18 +253,18 @@ impl CallFate {
 
 impl Disk {
     /// Counts a changing call. Fails if an earlier call met a lasting fault: then nothing may change.
-    fn count_operation(&mut self) -> io::Result<CallFate> {
+    fn count_operation(&mut self) -> io::Result<CallOutcome> {
         self.operation_count += 1;
         match self.fault {
             Fault::From(nth) if self.operation_count > nth => Err(injected()),
             Fault::Only(nth) | Fault::From(nth) if self.operation_count == nth => {
-                Ok(CallFate::Fails)
+                Ok(CallOutcome::Fails)
             }
-            Fault::None | Fault::Only(_) | Fault::From(_) => Ok(CallFate::Succeeds),
+            Fault::None | Fault::Only(_) | Fault::From(_) => Ok(CallOutcome::Succeeds),
         }
     }
 
-    fn refuse_if_full(&self) -> io::Result<()> {
+    fn fail_if_full(&self) -> io::Result<()> {
         if self.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
@@ -289,14 +289,14 @@ impl Files for MemoryFiles {
         if disk.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let fate = disk.count_operation()?;
-        disk.refuse_if_full()?;
+        let outcome = disk.count_operation()?;
+        disk.fail_if_full()?;
         let id = disk.next_id;
         disk.next_id += 1;
         disk.contents.insert(id, Content::default());
         disk.names.insert(name.into(), id);
         drop(disk);
-        fate.result()?;
+        outcome.result()?;
         self.hooks.iter().try_for_each(|hooks| hooks.created())?;
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
@@ -322,8 +322,8 @@ impl Files for MemoryFiles {
         Ok(())
     }
 
-    fn make_room(&self) -> io::Result<bool> {
-        Ok(self.hooks.as_ref().is_some_and(|hooks| hooks.make_room()))
+    fn release_reserve(&self) -> io::Result<bool> {
+        Ok(self.hooks.as_ref().is_some_and(|hooks| hooks.release_reserve()))
     }
 }
 
@@ -335,14 +335,14 @@ struct MemoryFile {
 impl MemoryFile {
     fn change(&self, change: PendingWrite) -> io::Result<()> {
         let mut disk = self.files.disk();
-        let fate = disk.count_operation()?;
+        let outcome = disk.count_operation()?;
         if change.offset + change.bytes.len() > disk.content(self.id).live.len() {
-            disk.refuse_if_full()?;
+            disk.fail_if_full()?;
         }
         let content = disk.content(self.id);
         change.apply(&mut content.live, usize::MAX);
         content.pending.push(change);
-        fate.result()
+        outcome.result()
     }
 }
 

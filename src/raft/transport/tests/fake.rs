@@ -8,8 +8,8 @@ use futures_util::FutureExt;
 use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::Newest;
-use oarlock_storage::snapshot::{Incoming, SnapshotFile, Snapshots};
+use oarlock_storage::log::SubmittedState;
+use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
 use oarlock_storage::types::{
     LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
@@ -151,7 +151,7 @@ impl RaftPeer for Arc<FakeRaft> {
         async move { fake.agree(request).await }.boxed()
     }
 
-    fn receive(&self) -> io::Result<Incoming> {
+    fn receive(&self) -> io::Result<SnapshotReceiver> {
         self.snapshots.receive()
     }
 
@@ -269,7 +269,7 @@ pub(super) fn peers_as(
 
 /// The network of a node whose log is empty.
 pub(super) fn factory(peers: Arc<Peers>) -> NetworkFactory {
-    NetworkFactory::new(peers, watch::channel(Newest::default()).1)
+    NetworkFactory::new(peers, watch::channel(SubmittedState::default()).1)
 }
 
 /// A network in memory that hands the other end of each connection to the test.

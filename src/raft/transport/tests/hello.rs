@@ -6,7 +6,7 @@ use oarlock_core::command::LEVEL;
 use oarlock_service::call::{Call, Join, JoinToken, MembersReply, Query, Secret};
 use oarlock_service::replicator::{BoxFuture, ForwardError};
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::Durable;
+use oarlock_storage::log::DurableState;
 use oarlock_storage::starts::Starts;
 use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::types::Vote;
@@ -107,7 +107,7 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
 fn process(number: u64, to: &Node) -> Arc<Peers> {
     let peers = peers(to);
     let starts = Starts::begin(&MemoryFiles::new(), number).expect("written");
-    peers.local.marks.set_own(starts, Box::new(Durable::default));
+    peers.local.marks.set_own(starts, Box::new(DurableState::default));
     peers
 }
 
@@ -136,7 +136,7 @@ async fn a_copy_that_is_refused_does_not_move_its_node_either() {
 async fn a_copy_that_has_less_than_its_node_learns_it_from_a_peer_that_refuses_it() {
     let node = Node::start(2).await;
     let own = Starts::begin(&MemoryFiles::new(), 5).expect("written");
-    node.local.marks.set_own(own, Box::new(Durable::default));
+    node.local.marks.set_own(own, Box::new(DurableState::default));
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");

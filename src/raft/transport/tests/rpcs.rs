@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use oarlock_storage::log::Newest;
+use oarlock_storage::log::SubmittedState;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::types::{Member, TypeConfig, Vote};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
@@ -121,13 +121,17 @@ async fn an_old_answer_does_not_vouch_for_a_later_request_that_ends_where_its_ow
 async fn entries_of_a_former_leadership_do_not_go_out_with_the_commit_index_of_a_later_one() {
     let node = Node::start(2).await;
     node.raft.flow();
-    let (log, newest) = watch::channel(Newest { vote: Some(vote()), ..Newest::default() });
+    let (log, newest) =
+        watch::channel(SubmittedState { vote: Some(vote()), ..SubmittedState::default() });
     let mut network = NetworkFactory::new(peers(&node), newest).new_client(2, &place(&node)).await;
     let mut requests = vec![append(2), append(1)];
     let input = stream::poll_fn(move |_| {
         let next = requests.pop();
         if requests.is_empty() {
-            log.send_replace(Newest { vote: Some(Vote::new(5, 1)), ..Newest::default() });
+            log.send_replace(SubmittedState {
+                vote: Some(Vote::new(5, 1)),
+                ..SubmittedState::default()
+            });
         }
         std::task::Poll::Ready(next)
     });

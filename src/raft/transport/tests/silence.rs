@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use oarlock_core::command::LEVEL;
 use oarlock_service::call::{Call, Query};
 use oarlock_service::replicator::ForwardError;
-use oarlock_storage::log::Newest;
+use oarlock_storage::log::SubmittedState;
 use oarlock_storage::types::TypeConfig;
 use openraft::errors::RPCError;
 use openraft::network::v2::RaftNetworkV2;
@@ -288,7 +288,7 @@ async fn the_news_of_a_commit_wait_for_the_next_entry_but_not_for_long() {
     let cases = [(4, 0, 4), (1_000, 0, 10), (1_000, 30, 30), (20, 30, 20)];
     for (grows_after_ms, answered_after_ms, asked_after_ms) in cases {
         let (peers, mut far) = node();
-        let log = |index| Newest { last: Some(log_id(index)), ..Newest::default() };
+        let log = |index| SubmittedState { last: Some(log_id(index)), ..SubmittedState::default() };
         let (log_end, grown) = watch::channel(log(2));
         let mut network = NetworkFactory::new(peers, grown).new_client(2, &member(2)).await;
         let peer = tokio::spawn(async move {

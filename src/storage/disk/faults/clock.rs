@@ -11,45 +11,45 @@ use crate::disk::faults::CONTROL;
 use crate::util::mutex::lock;
 
 /// The point from which the shown clock is calculated.
-struct Met {
+struct ClockAnchor {
     real: Instant,
     shown: Instant,
     /// Rate error of the shown clock since that point, in millionths.
     ppm: i64,
 }
 
-static MET: Mutex<Option<Met>> = Mutex::new(None);
+static ANCHOR: Mutex<Option<ClockAnchor>> = Mutex::new(None);
 
 /// Converts real time to what the clock of this node shows.
 pub fn shown(real: Instant) -> Instant {
     let Some(control) = CONTROL.get() else { return real };
-    let ppm = control.orders().clock_ppm;
-    let mut guard = lock(&MET);
-    let met = guard.get_or_insert(Met { real, shown: real, ppm });
-    let since = real.saturating_duration_since(met.real);
-    let shown = met.shown + at_rate(since, met.ppm);
-    if met.ppm != ppm {
-        *met = Met { real: met.real.max(real), shown, ppm };
+    let ppm = control.config().clock_ppm;
+    let mut guard = lock(&ANCHOR);
+    let anchor = guard.get_or_insert(ClockAnchor { real, shown: real, ppm });
+    let since = real.saturating_duration_since(anchor.real);
+    let shown = anchor.shown + at_rate(since, anchor.ppm);
+    if anchor.ppm != ppm {
+        *anchor = ClockAnchor { real: anchor.real.max(real), shown, ppm };
     }
-    control.note(|evidence| {
+    control.record(|stats| {
         let gained = |from: Instant, to: Instant| {
             i64::try_from(to.saturating_duration_since(from).as_micros()).unwrap_or(i64::MAX)
         };
-        evidence.clock_gained_us = gained(real, shown) - gained(shown, real);
+        stats.clock_gained_us = gained(real, shown) - gained(shown, real);
     });
     shown
 }
 
 /// Converts an age by the real clock to one by the clock of this node.
 pub fn shown_age(real: Duration) -> Duration {
-    CONTROL.get().map_or(real, |control| at_rate(real, control.orders().clock_ppm))
+    CONTROL.get().map_or(real, |control| at_rate(real, control.config().clock_ppm))
 }
 
 /// Converts wall clock time to what this node shows, in milliseconds since 1970.
 pub fn shown_wall_ms(real: u64) -> u64 {
     let Some(control) = CONTROL.get() else { return real };
-    let wall_ms = control.orders().wall_ms;
-    control.note(|evidence| evidence.wall_ms = wall_ms);
+    let wall_ms = control.config().wall_ms;
+    control.record(|stats| stats.wall_ms = wall_ms);
     real.saturating_add_signed(wall_ms)
 }
 

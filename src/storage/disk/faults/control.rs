@@ -15,11 +15,11 @@ use crate::util::mutex::lock;
 use crate::util::random::Random;
 
 /// Age at which orders are read again. Reading them takes some microseconds.
-const FRESH: Duration = Duration::from_millis(20);
+const RELOAD_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Ordered behaviour of a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sync {
+pub(super) enum SyncBehavior {
     Works,
     /// Fails, and loses the data that it should write, as the page cache of Linux does.
     Fails,
@@ -30,10 +30,10 @@ pub(super) enum Sync {
 
 /// Ordered faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Orders {
+pub(super) struct FaultConfig {
     /// How many of 256 written sectors and changed names reach the disk before a sync, on average.
     pub(super) early: u8,
-    pub(super) sync: Sync,
+    pub(super) sync: SyncBehavior,
     /// Whether the disk is full, so that writes fail.
     pub(super) full: bool,
     /// Rate error of the monotonic clock, in millionths. A positive one makes it fast.
@@ -44,23 +44,30 @@ pub(super) struct Orders {
     pub(super) process: Option<u64>,
 }
 
-impl Default for Orders {
+impl Default for FaultConfig {
     fn default() -> Self {
         let early = u8::MAX;
-        Self { early, sync: Sync::Works, full: false, clock_ppm: 0, wall_ms: 0, process: None }
+        Self {
+            early,
+            sync: SyncBehavior::Works,
+            full: false,
+            clock_ppm: 0,
+            wall_ms: 0,
+            process: None,
+        }
     }
 }
 
-impl Orders {
+impl FaultConfig {
     fn parse(text: &str) -> io::Result<Self> {
-        let mut orders = Self::default();
+        let mut config = Self::default();
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let understood = line
                 .split_once('=')
-                .and_then(|(name, value)| orders.set(name.trim(), value.trim()));
+                .and_then(|(name, value)| config.set(name.trim(), value.trim()));
             understood.ok_or_else(|| invalid(format!("no such order: {line}")))?;
         }
-        Ok(orders)
+        Ok(config)
     }
 
     fn set(&mut self, name: &str, value: &str) -> Option<()> {
@@ -68,10 +75,12 @@ impl Orders {
             ("unsynced", "memory") => self.early = 0,
             ("unsynced", "sectors") => self.early = 128,
             ("unsynced", "through") => self.early = u8::MAX,
-            ("sync", "works") => self.sync = Sync::Works,
-            ("sync", "fails") => self.sync = Sync::Fails,
-            ("sync", "holds") => self.sync = Sync::Holds,
-            ("sync", ms) => self.sync = Sync::Takes(Duration::from_millis(ms.parse().ok()?)),
+            ("sync", "works") => self.sync = SyncBehavior::Works,
+            ("sync", "fails") => self.sync = SyncBehavior::Fails,
+            ("sync", "holds") => self.sync = SyncBehavior::Holds,
+            ("sync", ms) => {
+                self.sync = SyncBehavior::Takes(Duration::from_millis(ms.parse().ok()?))
+            }
             ("disk", "full") => self.full = true,
             ("disk", "free") => self.full = false,
             ("clock_ppm", ppm) => self.clock_ppm = ppm.parse().ok()?,
@@ -85,7 +94,7 @@ impl Orders {
 
 /// Effects of the orders so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Evidence {
+pub(super) struct FaultStats {
     /// Written bytes that are lost if the process is killed now.
     pub(super) unsynced_bytes: u64,
     pub(super) syncs_held: u64,
@@ -97,71 +106,71 @@ pub(super) struct Evidence {
 }
 
 /// The orders of this process and their effects.
-pub(super) struct Control {
+pub(super) struct FaultControl {
     path: PathBuf,
     inner: Mutex<Inner>,
 }
 
 struct Inner {
-    orders: Orders,
+    config: FaultConfig,
     read_at: Instant,
-    evidence: Evidence,
-    written: Evidence,
+    stats: FaultStats,
+    written: FaultStats,
     random: Random,
 }
 
-impl Control {
+impl FaultControl {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let orders = Orders::parse(&std::fs::read_to_string(path)?)?;
+        let config = FaultConfig::parse(&std::fs::read_to_string(path)?)?;
         let random = Random::new(u64::from(std::process::id()));
-        let evidence = Evidence::default();
-        let written = Evidence { syncs_held: 1, ..Default::default() };
-        let inner = Inner { orders, read_at: Instant::now(), evidence, written, random };
+        let stats = FaultStats::default();
+        let written = FaultStats { syncs_held: 1, ..Default::default() };
+        let inner = Inner { config, read_at: Instant::now(), stats, written, random };
         let control = Self { path: path.to_owned(), inner: Mutex::new(inner) };
-        control.write_evidence(&mut lock(&control.inner));
+        control.write_stats(&mut lock(&control.inner));
         Ok(control)
     }
 
     /// Returns the orders, and reads them again if they may be out of date.
-    pub(super) fn orders(&self) -> Orders {
+    pub(super) fn config(&self) -> FaultConfig {
         let mut inner = lock(&self.inner);
         let now = Instant::now();
-        if now.saturating_duration_since(inner.read_at) >= FRESH {
+        if now.saturating_duration_since(inner.read_at) >= RELOAD_INTERVAL {
             inner.read_at = now;
-            match std::fs::read_to_string(&self.path).and_then(|text| Orders::parse(&text)) {
-                Ok(orders) => inner.orders = orders,
+            match std::fs::read_to_string(&self.path).and_then(|text| FaultConfig::parse(&text)) {
+                Ok(config) => inner.config = config,
                 Err(error) => stop(&self.path, &error),
             }
-            self.write_evidence(&mut inner);
+            self.write_stats(&mut inner);
         }
-        inner.orders
+        inner.config
     }
 
     /// Notes evidence and writes it at once, because the process may end before the next reading.
-    pub(super) fn note_last(&self, note: impl FnOnce(&mut Evidence)) {
+    pub(super) fn record_now(&self, record: impl FnOnce(&mut FaultStats)) {
         let mut inner = lock(&self.inner);
-        note(&mut inner.evidence);
-        self.write_evidence(&mut inner);
+        record(&mut inner.stats);
+        self.write_stats(&mut inner);
     }
 
     /// Notes evidence, which is written at the next reading of the orders.
-    pub(super) fn note(&self, note: impl FnOnce(&mut Evidence)) {
-        note(&mut lock(&self.inner).evidence);
+    pub(super) fn record(&self, record: impl FnOnce(&mut FaultStats)) {
+        record(&mut lock(&self.inner).stats);
     }
 
     /// Returns a random number below 256.
-    pub(super) fn chance(&self) -> u8 {
+    pub(super) fn random_byte(&self) -> u8 {
         lock(&self.inner).random.number().to_le_bytes()[0]
     }
 
-    fn write_evidence(&self, inner: &mut Inner) {
-        if inner.written == inner.evidence {
+    fn write_stats(&self, inner: &mut Inner) {
+        if inner.written == inner.stats {
             return;
         }
-        inner.written = inner.evidence;
+        inner.written = inner.stats;
         let state = self.path.with_extension("state");
         let new = self.path.with_extension("new");
-        let written = toml::to_string(&inner.evidence)
+        let written = toml::to_string(&inner.stats)
             .map_err(io::Error::other)
             .and_then(|text| std::fs::write(&new, text))
             .and_then(|()| std::fs::rename(&new, &state));
@@ -183,22 +192,22 @@ mod tests {
 
     #[test]
     fn orders_are_read_line_by_line_and_an_unknown_one_is_an_error() {
-        let orders = Orders::parse(
+        let config = FaultConfig::parse(
             "unsynced = memory\nsync = 250\n\n disk=full\nclock_ppm = -4500\nwall_ms = 3600000\nprocess = 7\n",
         )
         .expect("orders");
-        let expected = Orders {
+        let expected = FaultConfig {
             early: 0,
-            sync: Sync::Takes(Duration::from_millis(250)),
+            sync: SyncBehavior::Takes(Duration::from_millis(250)),
             full: true,
             clock_ppm: -4500,
             wall_ms: 3_600_000,
             process: Some(7),
         };
-        assert_eq!(orders, expected);
-        assert_eq!(Orders::parse("").expect("none"), Orders::default());
+        assert_eq!(config, expected);
+        assert_eq!(FaultConfig::parse("").expect("none"), FaultConfig::default());
         for wrong in ["sync = soon", "sink = works", "sync"] {
-            assert!(Orders::parse(wrong).is_err(), "{wrong}");
+            assert!(FaultConfig::parse(wrong).is_err(), "{wrong}");
         }
     }
 
@@ -207,12 +216,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("node.faults");
         std::fs::write(&path, "sync = holds\n").expect("orders");
-        let control = Control::open(&path).expect("open");
-        assert_eq!(control.orders().sync, Sync::Holds);
-        control.note(|evidence| evidence.unsynced_bytes += 17);
+        let control = FaultControl::open(&path).expect("open");
+        assert_eq!(control.config().sync, SyncBehavior::Holds);
+        control.record(|stats| stats.unsynced_bytes += 17);
         std::fs::write(&path, "sync = fails\n").expect("orders");
         let until = Instant::now() + Duration::from_secs(10);
-        while control.orders().sync != Sync::Fails {
+        while control.config().sync != SyncBehavior::Fails {
             assert!(Instant::now() < until, "the orders were not read again");
         }
         let written = std::fs::read_to_string(path.with_extension("state")).expect("evidence");

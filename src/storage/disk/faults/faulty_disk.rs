@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::disk::faults::control::{Control, Sync};
+use crate::disk::faults::control::{FaultControl, SyncBehavior};
 use crate::disk::{Disk, FileHandle, Files, if_exists};
 use crate::util::mutex::lock;
 
@@ -25,7 +25,7 @@ use crate::util::mutex::lock;
 const SECTOR: usize = 512;
 
 /// Pause between two checks whether a sync is still held.
-const HELD_PAUSE: Duration = Duration::from_millis(10);
+const HELD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Directory of files whose names are not synced.
 const UNNAMED: &str = "unnamed";
@@ -40,33 +40,33 @@ fn wait(how_long: Duration) {
 }
 
 /// Lets a sync work, wait or fail as ordered.
-fn sync_as_ordered(control: &Control) -> io::Result<()> {
+fn inject_sync_fault(control: &FaultControl) -> io::Result<()> {
     let mut held = false;
     loop {
-        match control.orders().sync {
-            Sync::Works => return Ok(()),
-            Sync::Takes(how_long) => {
-                control.note(|evidence| evidence.syncs_slowed += 1);
+        match control.config().sync {
+            SyncBehavior::Works => return Ok(()),
+            SyncBehavior::Takes(how_long) => {
+                control.record(|stats| stats.syncs_slowed += 1);
                 wait(how_long);
                 return Ok(());
             }
-            Sync::Fails => {
-                control.note_last(|evidence| evidence.syncs_failed += 1);
+            SyncBehavior::Fails => {
+                control.record_now(|stats| stats.syncs_failed += 1);
                 return Err(io::Error::other("the disk was ordered to fail (EIO)"));
             }
-            Sync::Holds => {
+            SyncBehavior::Holds => {
                 if !std::mem::replace(&mut held, true) {
-                    control.note(|evidence| evidence.syncs_held += 1);
+                    control.record(|stats| stats.syncs_held += 1);
                 }
-                wait(HELD_PAUSE);
+                wait(HELD_POLL_INTERVAL);
             }
         }
     }
 }
 
-fn refuse_if_full(control: &Control) -> io::Result<()> {
-    if control.orders().full {
-        control.note_last(|evidence| evidence.writes_refused += 1);
+fn fail_if_full(control: &FaultControl) -> io::Result<()> {
+    if control.config().full {
+        control.record_now(|stats| stats.writes_refused += 1);
         return Err(io::ErrorKind::StorageFull.into());
     }
     Ok(())
@@ -74,14 +74,14 @@ fn refuse_if_full(control: &Control) -> io::Result<()> {
 
 /// An unsynced change of file names.
 enum NameChange {
-    Create { aside: PathBuf, name: String },
+    Create { staging: PathBuf, name: String },
     Rename { from: String, to: String },
     Remove { name: String },
 }
 
 /// File names as the process sees them, and the changes that the disk does not have.
 #[derive(Default)]
-struct Names {
+struct NameTable {
     /// All names.
     seen: BTreeSet<String>,
     /// Files opened or created by this process. Data written to them may exist nowhere else.
@@ -93,35 +93,39 @@ struct Names {
 /// Files of a real directory, with the ordered faults.
 pub(super) struct FaultyDisk {
     real: Disk,
-    aside: PathBuf,
-    control: &'static Control,
-    names: Mutex<Names>,
+    staging: PathBuf,
+    control: &'static FaultControl,
+    names: Mutex<NameTable>,
 }
 
 impl FaultyDisk {
     /// Adds the faults. Deletes files whose names an earlier process did not sync.
-    pub(super) fn open(real: Disk, control: &'static Control) -> io::Result<Self> {
-        let aside = real.dir.with_extension(UNNAMED);
-        if_exists(std::fs::remove_dir_all(&aside))?;
-        std::fs::create_dir(&aside)?;
+    pub(super) fn open(real: Disk, control: &'static FaultControl) -> io::Result<Self> {
+        let staging = real.dir.with_extension(UNNAMED);
+        if_exists(std::fs::remove_dir_all(&staging))?;
+        std::fs::create_dir(&staging)?;
         let seen = real.list()?.into_iter().collect();
-        let names = Mutex::new(Names { seen, ..Names::default() });
-        Ok(Self { real, aside, control, names })
+        let names = Mutex::new(NameTable { seen, ..NameTable::default() });
+        Ok(Self { real, staging, control, names })
     }
 
     /// Records a change of names. At random, this one and all earlier ones reach the disk at once.
-    fn change(&self, names: &mut Names, change: NameChange) -> io::Result<()> {
+    fn change(&self, names: &mut NameTable, change: NameChange) -> io::Result<()> {
         names.unsynced.push(change);
-        let early = self.control.orders().early;
-        if early == u8::MAX || self.control.chance() < early { self.settle(names) } else { Ok(()) }
+        let early = self.control.config().early;
+        if early == u8::MAX || self.control.random_byte() < early {
+            self.apply_name_changes(names)
+        } else {
+            Ok(())
+        }
     }
 
     /// Applies all changes of names to the real directory, in order.
-    fn settle(&self, names: &mut Names) -> io::Result<()> {
+    fn apply_name_changes(&self, names: &mut NameTable) -> io::Result<()> {
         for change in names.unsynced.drain(..) {
             match change {
-                NameChange::Create { aside, name } => {
-                    std::fs::rename(aside, self.real.dir.join(name))?;
+                NameChange::Create { staging, name } => {
+                    std::fs::rename(staging, self.real.dir.join(name))?;
                 }
                 NameChange::Rename { from, to } => self.real.rename(&from, &to)?,
                 NameChange::Remove { name } => self.real.remove(&name)?,
@@ -151,18 +155,18 @@ impl Files for FaultyDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
-        refuse_if_full(self.control)?;
+        fail_if_full(self.control)?;
         let mut names = lock(&self.names);
         if names.seen.contains(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         names.created += 1;
-        let aside = self.aside.join(names.created.to_string());
-        let real = OpenOptions::new().read(true).write(true).create_new(true).open(&aside)?;
+        let staging = self.staging.join(names.created.to_string());
+        let real = OpenOptions::new().read(true).write(true).create_new(true).open(&staging)?;
         let file = Arc::new(FaultyFile::new(real, self.control)?);
         names.seen.insert(name.to_owned());
         names.files.insert(name.to_owned(), Arc::clone(&file));
-        self.change(&mut names, NameChange::Create { aside, name: name.to_owned() })?;
+        self.change(&mut names, NameChange::Create { staging, name: name.to_owned() })?;
         Ok(file)
     }
 
@@ -190,19 +194,19 @@ impl Files for FaultyDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        sync_as_ordered(self.control)?;
-        self.settle(&mut lock(&self.names))?;
+        inject_sync_fault(self.control)?;
+        self.apply_name_changes(&mut lock(&self.names))?;
         self.real.sync_dir()
     }
 
-    fn make_room(&self) -> io::Result<bool> {
-        self.real.make_room()
+    fn release_reserve(&self) -> io::Result<bool> {
+        self.real.release_reserve()
     }
 }
 
 /// Parts of a file that are in memory only, in the order in which they were written.
 #[derive(Default)]
-struct Unsynced {
+struct UnsyncedWrites {
     parts: Vec<(u64, Vec<u8>)>,
     /// Bytes of the file as the process sees it.
     size: u64,
@@ -211,20 +215,20 @@ struct Unsynced {
 /// An open file, with the ordered faults.
 struct FaultyFile {
     real: File,
-    control: &'static Control,
-    unsynced: Mutex<Unsynced>,
+    control: &'static FaultControl,
+    unsynced: Mutex<UnsyncedWrites>,
 }
 
 impl FaultyFile {
-    fn new(real: File, control: &'static Control) -> io::Result<Self> {
+    fn new(real: File, control: &'static FaultControl) -> io::Result<Self> {
         let size = real.metadata()?.len();
-        Ok(Self { real, control, unsynced: Mutex::new(Unsynced { parts: Vec::new(), size }) })
+        Ok(Self { real, control, unsynced: Mutex::new(UnsyncedWrites { parts: Vec::new(), size }) })
     }
 
-    fn forget(&self, parts: &[(u64, Vec<u8>)]) {
+    fn untrack(&self, parts: &[(u64, Vec<u8>)]) {
         let bytes: u64 = parts.iter().map(|(_, bytes)| bytes.len() as u64).sum();
-        self.control.note(|evidence| {
-            evidence.unsynced_bytes = evidence.unsynced_bytes.saturating_sub(bytes);
+        self.control.record(|stats| {
+            stats.unsynced_bytes = stats.unsynced_bytes.saturating_sub(bytes);
         });
     }
 }
@@ -241,8 +245,8 @@ fn sectors(bytes: &[u8], offset: u64) -> impl Iterator<Item = (u64, &[u8])> {
 
 impl FileHandle for FaultyFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        refuse_if_full(self.control)?;
-        let early = self.control.orders().early;
+        fail_if_full(self.control)?;
+        let early = self.control.config().early;
         let mut unsynced = lock(&self.unsynced);
         unsynced.size = unsynced.size.max(offset + bytes.len() as u64);
         if early == u8::MAX {
@@ -250,10 +254,10 @@ impl FileHandle for FaultyFile {
         }
         // Keep all sectors, also those that reach the disk early: the sync writes them all.
         unsynced.parts.push((offset, bytes.to_owned()));
-        self.control.note(|evidence| evidence.unsynced_bytes += bytes.len() as u64);
+        self.control.record(|stats| stats.unsynced_bytes += bytes.len() as u64);
         if early > 0 {
             for (at, piece) in sectors(bytes, offset) {
-                if self.control.chance() < early {
+                if self.control.random_byte() < early {
                     self.real.write_all_at(piece, at)?;
                 }
             }
@@ -292,11 +296,11 @@ impl FileHandle for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let ordered = sync_as_ordered(self.control);
+        let injected = inject_sync_fault(self.control);
         let mut unsynced = lock(&self.unsynced);
         let parts = std::mem::take(&mut unsynced.parts);
-        self.forget(&parts);
-        ordered?;
+        self.untrack(&parts);
+        injected?;
         for (at, part) in &parts {
             self.real.write_all_at(part, *at)?;
         }
@@ -307,7 +311,7 @@ impl FileHandle for FaultyFile {
 
 impl Drop for FaultyFile {
     fn drop(&mut self) {
-        self.forget(&lock(&self.unsynced).parts);
+        self.untrack(&lock(&self.unsynced).parts);
     }
 }
 
@@ -315,18 +319,18 @@ impl Drop for FaultyFile {
 mod tests {
     use super::*;
 
-    struct Machine {
+    struct TestHost {
         dir: tempfile::TempDir,
-        control: &'static Control,
+        control: &'static FaultControl,
     }
 
-    impl Machine {
+    impl TestHost {
         /// Creates a disk of its own, with these orders.
-        fn with(orders: &str) -> Self {
+        fn with(config: &str) -> Self {
             let dir = tempfile::tempdir().expect("directory");
             let path = dir.path().join("node.faults");
-            std::fs::write(&path, orders).expect("orders");
-            let control = Box::leak(Box::new(Control::open(&path).expect("control")));
+            std::fs::write(&path, config).expect("orders");
+            let control = Box::leak(Box::new(FaultControl::open(&path).expect("control")));
             Self { dir, control }
         }
 
@@ -346,14 +350,14 @@ mod tests {
 
     #[test]
     fn a_killed_process_leaves_what_it_synced_and_no_more() {
-        let machine = Machine::with("unsynced = memory\n");
-        let disk = machine.start();
+        let host = TestHost::with("unsynced = memory\n");
+        let disk = host.start();
         let file = disk.create("a").expect("create");
         file.write_at(b"kept", 0).expect("write");
         file.sync().expect("sync");
-        assert!(machine.start().list().expect("list").is_empty(), "its name is not synced");
+        assert!(host.start().list().expect("list").is_empty(), "its name is not synced");
 
-        let disk = machine.start();
+        let disk = host.start();
         let file = disk.create("a").expect("create");
         file.write_at(b"kept", 0).expect("write");
         file.sync().expect("sync");
@@ -363,47 +367,47 @@ mod tests {
         disk.rename("a", "c").expect("rename");
         assert_eq!(disk.list().expect("list"), ["b", "c"]);
         assert_eq!(read(&disk, "c"), b"kelost", "the process sees what it wrote");
-        let next = machine.start();
+        let next = host.start();
         assert_eq!(next.list().expect("list"), ["a"]);
         assert_eq!(read(&next, "a"), b"kept");
     }
 
     #[test]
     fn of_a_write_that_was_not_synced_some_sectors_are_there_and_some_are_not() {
-        let machine = Machine::with("unsynced = sectors\n");
-        let disk = machine.start();
+        let host = TestHost::with("unsynced = sectors\n");
+        let disk = host.start();
         let file = disk.create("a").expect("create");
         disk.sync_dir().expect("sync");
         let size = 64 * SECTOR;
         file.write_at(&vec![1; size], 7).expect("write");
-        let found = read(&machine.start(), "a");
+        let found = read(&host.start(), "a");
         let ones: usize = found.iter().map(|byte| usize::from(*byte)).sum();
         assert!(0 < ones && ones < size, "{ones} of {size}");
         file.sync().expect("sync");
-        assert_eq!(read(&machine.start(), "a")[7..], vec![1; size]);
+        assert_eq!(read(&host.start(), "a")[7..], vec![1; size]);
     }
 
     #[test]
     fn a_failed_sync_loses_its_bytes_and_a_full_disk_takes_none() {
-        let machine = Machine::with("unsynced = memory\n");
-        let disk = machine.start();
+        let host = TestHost::with("unsynced = memory\n");
+        let disk = host.start();
         let file = disk.create("a").expect("create");
         disk.sync_dir().expect("sync");
         file.write_at(b"lost", 0).expect("write");
-        let orders = |text: &str, as_wanted: &dyn Fn() -> bool| {
-            std::fs::write(machine.dir.path().join("node.faults"), text).expect("orders");
+        let config = |text: &str, as_wanted: &dyn Fn() -> bool| {
+            std::fs::write(host.dir.path().join("node.faults"), text).expect("orders");
             (0..1000).find(|_| {
-                wait(HELD_PAUSE);
+                wait(HELD_POLL_INTERVAL);
                 as_wanted()
             });
         };
-        orders("unsynced = memory\nsync = fails\n", &|| {
-            machine.control.orders().sync == Sync::Fails
+        config("unsynced = memory\nsync = fails\n", &|| {
+            host.control.config().sync == SyncBehavior::Fails
         });
         assert!(file.sync().is_err());
-        orders("unsynced = memory\ndisk = full\n", &|| machine.control.orders().full);
+        config("unsynced = memory\ndisk = full\n", &|| host.control.config().full);
         file.sync().expect("it works again, with nothing to write");
-        assert!(read(&machine.start(), "a").is_empty());
+        assert!(read(&host.start(), "a").is_empty());
         let error = file.write_at(b"more", 0).expect_err("full");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(disk.create("b").is_err());

@@ -18,17 +18,17 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use crate::disk::faults::control::Control;
+use crate::disk::faults::control::FaultControl;
 use crate::disk::faults::faulty_disk::FaultyDisk;
 use crate::disk::{Disk, Files};
 
 /// The orders of this process, once it has any.
-static CONTROL: OnceLock<Control> = OnceLock::new();
+static CONTROL: OnceLock<FaultControl> = OnceLock::new();
 
 /// Makes this process follow the orders in `file`. Without a file there are no faults.
 pub fn obey(file: Option<OsString>) -> io::Result<()> {
     if let Some(file) = file {
-        let control = Control::open(Path::new(&file))?;
+        let control = FaultControl::open(Path::new(&file))?;
         tracing::warn!(orders = %Path::new(&file).display(), "this node obeys orders to fail");
         let _ = CONTROL.set(control);
     }
@@ -45,5 +45,5 @@ pub(crate) fn disk(real: Disk) -> io::Result<Arc<dyn Files>> {
 
 /// The ordered number of this process, or the given one.
 pub(crate) fn process(random: u64) -> u64 {
-    CONTROL.get().and_then(|control| control.orders().process).unwrap_or(random)
+    CONTROL.get().and_then(|control| control.config().process).unwrap_or(random)
 }

@@ -1,6 +1,6 @@
 //! Runs openraft's own conformance suite on the real store, in a real directory.
 
-use std::sync::{Arc as SharedLog, Mutex};
+use std::sync::Mutex;
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -14,16 +14,16 @@ use crate::types::{Outcomes, SnapshotMeta, StoredMembership};
 
 /// The smallest state machine that the suite accepts.
 #[derive(Clone, Default)]
-struct Machine(SharedLog<Mutex<Applied>>);
+struct StubStateMachine(Arc<Mutex<AppliedState>>);
 
 #[derive(Default)]
-struct Applied {
+struct AppliedState {
     last: Option<LogId>,
     membership: StoredMembership,
     snapshot: Option<SnapshotMeta>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for StubStateMachine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
@@ -35,7 +35,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StubStateMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
 
@@ -84,15 +84,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
 struct Builder(LogOptions);
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, StubStateMachine, tempfile::TempDir> for Builder {
     async fn build(
         &self,
-    ) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<TypeConfig>> {
+    ) -> Result<(tempfile::TempDir, LogStore, StubStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
         let files = Disk::open(&directory.path().join("log")).unwrap();
         let store =
             LogStore::open(Arc::new(files), self.0, Box::new(|_, _| {}), Arc::new(|_| {})).unwrap();
-        Ok((directory, store, Machine::default()))
+        Ok((directory, store, StubStateMachine::default()))
     }
 }
 

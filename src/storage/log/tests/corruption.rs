@@ -14,7 +14,7 @@ fn written(last: u64) -> MemoryFiles {
 }
 
 /// Checks that opening fails, names the file, says what to do and leaves the disk as it is.
-fn refused(files: &MemoryFiles, name: &str) {
+fn assert_rejected(files: &MemoryFiles, name: &str) {
     let before = files.image();
     let error = try_open(files, SMALL).err().expect("it is refused").to_string();
     assert!(error.contains(name), "{name}: {error}");
@@ -33,10 +33,10 @@ fn last_used(files: &MemoryFiles) -> (String, usize) {
 
 #[test]
 fn a_tail_torn_at_any_byte_loses_only_the_last_record() {
-    let whole = written(25);
-    let (name, end) = last_used(&whole);
+    let intact = written(25);
+    let (name, end) = last_used(&intact);
     for cut in 1..40 {
-        let files = whole.crash(Survival::Everything);
+        let files = intact.crash(Survival::Everything);
         // A cut in the middle of the last write: it has no witness yet.
         files.damage(&name, |bytes| bytes[end - cut..].fill(0));
         let store = open(&files);
@@ -73,18 +73,18 @@ fn a_whole_record_behind_a_torn_one_never_comes_back() {
 
 #[test]
 fn a_flipped_bit_before_later_records_is_refused() {
-    let whole = written(60);
-    let names: Vec<String> = whole.image().into_keys().collect();
+    let intact = written(60);
+    let names: Vec<String> = intact.image().into_keys().collect();
     for (name, at) in [(&names[0], 3), (&names[0], 60), (&names[1], 0), (&names[1], 400)] {
-        let files = whole.crash(Survival::Everything);
+        let files = intact.crash(Survival::Everything);
         files.damage(name, |bytes| bytes[at] ^= 4);
-        refused(&files, name);
+        assert_rejected(&files, name);
     }
-    let (name, end) = last_used(&whole);
+    let (name, end) = last_used(&intact);
     for at in (0..end - 80).step_by(7) {
-        let files = whole.crash(Survival::Everything);
+        let files = intact.crash(Survival::Everything);
         files.damage(&name, |bytes| bytes[at] ^= 1);
-        refused(&files, &name);
+        assert_rejected(&files, &name);
     }
 }
 
@@ -93,15 +93,15 @@ fn a_blank_stretch_before_later_records_is_refused() {
     let files = written(60);
     let (name, _) = last_used(&files);
     files.damage(&name, |bytes| bytes[40..90].fill(0));
-    refused(&files, &name);
+    assert_rejected(&files, &name);
 }
 
 #[test]
 fn a_missing_segment_is_refused_wherever_it_was() {
-    let whole = written(60);
-    let (last, _) = last_used(&whole);
-    for name in whole.image().into_keys().filter(|name| *name <= last) {
-        let files = whole.crash(Survival::Everything);
+    let intact = written(60);
+    let (last, _) = last_used(&intact);
+    for name in intact.image().into_keys().filter(|name| *name <= last) {
+        let files = intact.crash(Survival::Everything);
         files.remove(&name).unwrap();
         if name == last {
             // Without the prepared segment only the seal before it shows that one is missing.
@@ -111,7 +111,7 @@ fn a_missing_segment_is_refused_wherever_it_was() {
                 files.remove(&name).unwrap();
             }
         }
-        refused(&files, &name);
+        assert_rejected(&files, &name);
     }
 }
 
@@ -120,7 +120,7 @@ fn a_segment_whose_end_is_lost_is_refused() {
     let files = written(60);
     let name = segment_name(2);
     files.damage(&name, |bytes| bytes[350..].fill(0));
-    refused(&files, &name);
+    assert_rejected(&files, &name);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn entries_without_a_vote_are_refused() {
     let store = open(&files);
     append_range(&store, 1, 1..=1);
     drop(store);
-    refused(&files, &segment_name(1));
+    assert_rejected(&files, &segment_name(1));
 }
 
 #[test]

@@ -43,9 +43,9 @@ impl Expected {
     }
 
     fn read(store: &LogStore) -> Self {
-        let summary = store.shared.state().summary;
+        let metadata = store.shared.state().metadata;
         let entries = ids(store).into_iter().map(|id| (id.index, id)).collect();
-        Self { vote: summary.vote, purged: summary.purged, entries }
+        Self { vote: metadata.vote, purged: metadata.purged, entries }
     }
 }
 
@@ -103,13 +103,13 @@ fn history(steps: &[Step]) -> (Vec<Expected>, Vec<usize>) {
     let mut history = vec![Expected::default()];
     let mut ends = vec![0];
     for step in steps {
-        let parts = match *step {
+        let recover_parts = match *step {
             Step::Append(term, from, count) => {
                 (from..from + count).map(|index| Step::Append(term, index, 1)).collect()
             }
             Step::Vote(_) | Step::TruncateAfter(..) | Step::Purge(..) => vec![*step],
         };
-        for part in parts {
+        for part in recover_parts {
             history.push(history[history.len() - 1].after(part));
         }
         ends.push(history.len() - 1);

@@ -22,7 +22,7 @@ impl Hooks for FullDisk {
         Ok(())
     }
 
-    fn make_room(&self) -> bool {
+    fn release_reserve(&self) -> bool {
         self.reserve.swap(false, Ordering::SeqCst) && self.full.swap(false, Ordering::SeqCst)
     }
 }

@@ -9,10 +9,10 @@ use openraft::storage::RaftLogStorage;
 use tokio::sync::oneshot;
 
 use crate::disk::{Files, preallocate};
-use crate::log::manual_writer::{PREPARE_AT_ONCE, open_with};
+use crate::log::manual_writer::{PREPARE_SYNCHRONOUSLY, open_with};
 use crate::log::record::LogRecord;
 use crate::log::shared::Completion;
-use crate::log::writer::{Prepare, Writer};
+use crate::log::writer::{LogWriter, PrepareSegmentFn};
 use crate::log::{LogOptions, LogStore};
 use crate::types::{LogEntry, LogId, Vote};
 
@@ -26,9 +26,9 @@ pub(crate) enum Preparation {
 }
 
 impl Preparation {
-    fn as_prepare(self) -> Prepare {
+    fn as_prepare(self) -> PrepareSegmentFn {
         match self {
-            Self::Early => PREPARE_AT_ONCE,
+            Self::Early => PREPARE_SYNCHRONOUSLY,
             Self::Late => {
                 |files, name, size| Ok(Box::new(move || preallocate(&*files, &name, size)))
             }
@@ -57,13 +57,13 @@ pub(crate) struct Contents {
     pub(crate) entries: Vec<LogEntry>,
 }
 
-type Waiting = (usize, oneshot::Receiver<io::Result<()>>);
+type PendingAck = (usize, oneshot::Receiver<io::Result<()>>);
 
 /// A log whose writer is run by its caller.
 pub(crate) struct DrivenLog {
     store: LogStore,
-    writer: Writer,
-    waiting: Vec<Waiting>,
+    writer: LogWriter,
+    waiting: Vec<PendingAck>,
 }
 
 impl DrivenLog {
@@ -82,8 +82,8 @@ impl DrivenLog {
     pub(crate) fn truncate_as_raft(&mut self, last: Option<LogId>) -> io::Result<()> {
         let mut store = self.store.clone();
         let mut cut = Box::pin(store.truncate_after(last));
-        if let Some(answer) = cut.as_mut().now_or_never() {
-            return answer;
+        if let Some(result) = cut.as_mut().now_or_never() {
+            return result;
         }
         self.write_group(false, |_| {})?;
         cut.now_or_never().unwrap_or_else(|| Err(io::Error::other("it is written, not answered")))
@@ -101,7 +101,7 @@ impl DrivenLog {
             Step::Purge(upto) => shared.submit(LogRecord::purge(*upto), done)?,
             Step::Committed(id) => {
                 let mut state = shared.state();
-                state.summary.committed = Some(*id);
+                state.metadata.committed = Some(*id);
                 state.committed_unwritten = Some(*id);
                 return Ok(());
             }
@@ -115,27 +115,27 @@ impl DrivenLog {
     pub(crate) fn write_group(
         &mut self,
         busy: bool,
-        mut told: impl FnMut(usize),
+        mut on_ack: impl FnMut(usize),
     ) -> io::Result<()> {
         if self.store.shared.state().queue.is_empty() {
             return Ok(());
         }
         let Some(group) = self.writer.next_group() else { return Ok(()) };
         // An acknowledgement before the write would come too early, and the power cuts must see it.
-        self.hear(&mut told)?;
+        self.collect_acks(&mut on_ack)?;
         self.writer.commit(group)?;
-        self.hear(&mut told)?;
-        self.writer.forget_purged()?;
+        self.collect_acks(&mut on_ack)?;
+        self.writer.remove_purged_segments()?;
         if busy { Ok(()) } else { self.writer.witness() }
     }
 
     /// Calls `told` with the number of each step that is acknowledged by now.
-    fn hear(&mut self, told: &mut impl FnMut(usize)) -> io::Result<()> {
+    fn collect_acks(&mut self, on_ack: &mut impl FnMut(usize)) -> io::Result<()> {
         for (number, mut receiver) in std::mem::take(&mut self.waiting) {
             match receiver.try_recv() {
                 Ok(result) => {
                     result?;
-                    told(number);
+                    on_ack(number);
                 }
                 Err(_) => self.waiting.push((number, receiver)),
             }
@@ -148,7 +148,7 @@ impl DrivenLog {
         self.store.shared.state().closed = true;
         if let Some(group) = self.writer.next_group() {
             self.writer.commit(group)?;
-            self.writer.forget_purged()?;
+            self.writer.remove_purged_segments()?;
         }
         self.writer.witness()?;
         self.writer.end();
@@ -157,12 +157,12 @@ impl DrivenLog {
 
     /// Returns all contents, with every entry.
     pub(crate) fn contents(&self) -> io::Result<Contents> {
-        let summary = self.store.shared.state().summary;
+        let metadata = self.store.shared.state().metadata;
         Ok(Contents {
-            vote: summary.vote,
-            purged: summary.purged,
-            last: summary.last,
-            committed: summary.committed,
+            vote: metadata.vote,
+            purged: metadata.purged,
+            last: metadata.last,
+            committed: metadata.committed,
             entries: self.store.entries(.., usize::MAX)?,
         })
     }

@@ -2,8 +2,8 @@
 //! not a new expectation.
 
 use super::*;
-use crate::log::metadata::Summary;
-use crate::log::record::{self, Header, LogRecord};
+use crate::log::metadata::LogMetadata;
+use crate::log::record::{self, LogRecord, SegmentHeader};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
@@ -11,7 +11,7 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn the_bytes_of_every_record_are_fixed() {
-    let summary = Summary {
+    let metadata = LogMetadata {
         vote: Some(vote(3)),
         purged: Some(log_id(2, 4)),
         committed: Some(log_id(3, 300)),
@@ -19,7 +19,7 @@ fn the_bytes_of_every_record_are_fixed() {
         last: Some(log_id(3, 301)),
     };
     let records = [
-        ("header", LogRecord::header(&Header { sequence: 2, summary })),
+        ("header", LogRecord::header(&SegmentHeader { sequence: 2, metadata })),
         ("blank entry", LogRecord::entry(&blank(3, 300))),
         ("vote", LogRecord::vote(vote(3))),
         ("truncate", LogRecord::truncate_after(Some(log_id(2, 4)))),

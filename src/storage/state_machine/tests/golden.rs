@@ -172,21 +172,21 @@ fn bytes(hex: &str) -> Vec<u8> {
 #[test]
 fn a_view_of_an_earlier_build_is_read_and_goes_on_in_the_new_form() {
     let dir = directory();
-    let trees = trees(dir.path());
+    let backend = backend(dir.path());
     let stored = ROWS.iter().map(|row| {
         let (key, value) = row.split_once(' ').expect("key and value");
         let key = if key.starts_with("meta/") { key.as_bytes().to_vec() } else { bytes(key) };
         (key, Some(bytes(value)))
     });
-    trees.open("view").expect("a tree").write(stored.collect()).expect("written");
+    backend.open("view").expect("a tree").write(stored.collect()).expect("written");
     for _ in 0..2 {
-        let tree = trees.open("view").expect("a tree");
-        let loaded = View::load("view".to_owned(), tree, CLUSTER).expect("readable");
-        let (view, found) = loaded.expect("finished");
-        assert_eq!((image(&found), &view.position), (image(&machine()), &position()));
+        let kv = backend.open("view").expect("a tree");
+        let loaded = StateStore::load("view".to_owned(), kv, CLUSTER).expect("readable");
+        let (store, found) = loaded.expect("finished");
+        assert_eq!((image(&found), &store.position), (image(&machine()), &position()));
     }
-    let tree = trees.open("view").expect("a tree");
-    let unfinished = tree.get(b"meta/unfinished").expect("readable");
+    let kv = backend.open("view").expect("a tree");
+    let unfinished = kv.get(b"meta/unfinished").expect("readable");
     assert_eq!(unfinished, Some(Vec::new()), "an earlier build does not go on from the old rows");
 }
 
@@ -199,7 +199,7 @@ fn the_bytes_of_every_row_in_sled_are_fixed() {
     let dir = directory();
     let rows = image(&machine());
     let changes: Vec<_> = rows.iter().cloned().map(|(key, row)| (key, Some(row))).collect();
-    write(&mut begin(&trees(dir.path())), changes, Some(&position()));
+    write(&mut create_store(&backend(dir.path())), changes, Some(&position()));
     let db = open_unlocked(&sled::Config::new().path(dir.path().join("view"))).expect("sled");
     let get = |key: &[u8]| db.get(key).expect("readable").expect("it is there").to_vec();
     assert_eq!(hex(&get(b"meta/record")), RECORD);
@@ -260,9 +260,9 @@ fn the_bytes_of_a_snapshot_are_fixed() {
 #[test]
 fn the_bytes_of_the_pointer_and_of_an_identity_are_fixed() {
     let dir = directory();
-    let view_dirs =
-        crate::state_store::generations::ViewDirs { trees: Box::new(trees(dir.path())) };
-    view_dirs.switch("state-12").expect("switch");
+    let generations =
+        crate::state_store::generations::Generations { backend: Box::new(backend(dir.path())) };
+    generations.switch("state-12").expect("switch");
     let pointer = std::fs::read(dir.path().join("CURRENT")).expect("read");
     assert_eq!(hex(&pointer), "01430800000073746174652d3132d7ac2bc5");
 

@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 
 use super::*;
 use crate::state_machine::SnapshotBuilder;
-use crate::testing::manual_flusher::{self, SteppedView};
+use crate::testing::manual_flusher::{self, ManualFlusher};
 use crate::testing::{MemoryFiles, Random, Survival};
 
 /// Steps in one order, so that all orders take a second.
@@ -64,7 +64,7 @@ pub(super) fn index_of(file: &SnapshotFile) -> u64 {
 }
 
 /// Fails unless the snapshot is the machine at its entry.
-pub(super) fn judge(file: &SnapshotFile) {
+pub(super) fn assert_consistent(file: &SnapshotFile) {
     let rows: io::Result<BTreeMap<_, _>> = file.rows().expect("readable").collect();
     let index = index_of(file);
     let is_it = rows.expect("readable").into_iter().eq(rows_at(index).iter().cloned());
@@ -72,24 +72,24 @@ pub(super) fn judge(file: &SnapshotFile) {
 }
 
 /// A node whose writer the test moves.
-pub(super) struct Driven {
+pub(super) struct ManualNode {
     pub(super) snapshots: MemoryFiles,
-    pub(super) views: MemoryFiles,
+    pub(super) stores: MemoryFiles,
     pub(super) machine: StateMachine,
     pub(super) handle: MachineHandle,
-    pub(super) keeper: SteppedView,
+    pub(super) flusher: ManualFlusher,
     applied: u64,
     /// Snapshots that were asked for, and the entry at that time.
     wanted: Vec<(u64, SnapshotBuilder)>,
 }
 
-impl Driven {
-    pub(super) fn open(snapshots: MemoryFiles, views: MemoryFiles) -> Self {
+impl ManualNode {
+    pub(super) fn open(snapshots: MemoryFiles, stores: MemoryFiles) -> Self {
         let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
-        let (machine, handle, keeper) = manual_flusher::open(
+        let (machine, handle, flusher) = manual_flusher::open(
             Arc::new(snapshots.clone()),
-            Arc::new(views.clone()),
+            Arc::new(stores.clone()),
             CLUSTER,
             &facts,
             fatal,
@@ -98,7 +98,7 @@ impl Driven {
         let applied = handle.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
         let found = handle.with(image);
         assert!(found == rows_at(applied), "not the rows at entry {applied}");
-        Self { snapshots, views, machine, handle, keeper, applied, wanted: Vec::new() }
+        Self { snapshots, stores, machine, handle, flusher, applied, wanted: Vec::new() }
     }
 
     pub(super) fn apply(&mut self) {
@@ -127,12 +127,12 @@ impl Driven {
                 let builder = self.machine.get_snapshot_builder().now_or_never();
                 self.wanted.push((self.applied, builder.expect("it never waits")));
             }
-            Step::Write => self.keeper.work(),
+            Step::Write => self.flusher.work(),
             Step::Install => self.install(),
-            Step::Restart => *self = Self::open(self.snapshots.clone(), self.views.clone()),
+            Step::Restart => *self = Self::open(self.snapshots.clone(), self.stores.clone()),
             Step::PowerCut => {
                 let survival = Survival::Sectors(self.applied);
-                *self = Self::open(self.snapshots.crash(survival), self.views.crash(survival));
+                *self = Self::open(self.snapshots.crash(survival), self.stores.crash(survival));
             }
         }
     }
@@ -140,8 +140,8 @@ impl Driven {
     /// Lets the writer finish, and judges all that it wrote.
     fn finish(mut self) {
         let mut steps = 0;
-        while self.keeper.has_work() {
-            self.keeper.work();
+        while self.flusher.has_work() {
+            self.flusher.work();
             steps += 1;
             assert!(steps < 1_000, "the writer never ends");
         }
@@ -149,19 +149,19 @@ impl Driven {
             let built = builder.build_snapshot().now_or_never().expect("an answer");
             let file = built.expect("a snapshot").snapshot;
             assert!(index_of(&file) >= since, "{} for {since}", index_of(&file));
-            judge(&file);
+            assert_consistent(&file);
         }
         if let Some(file) = self.handle.snapshots().current() {
-            judge(&file);
+            assert_consistent(&file);
         }
-        let again = Self::open(self.snapshots.clone(), self.views.clone());
+        let again = Self::open(self.snapshots.clone(), self.stores.clone());
         assert_eq!(again.applied, self.applied, "the view has all that was applied");
     }
 }
 
 fn run(steps: &[Step]) {
     let failed = std::panic::catch_unwind(|| {
-        let mut node = Driven::open(MemoryFiles::new(), MemoryFiles::new());
+        let mut node = ManualNode::open(MemoryFiles::new(), MemoryFiles::new());
         for step in steps {
             node.step(*step);
         }

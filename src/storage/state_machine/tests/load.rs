@@ -14,7 +14,7 @@ fn number(name: &str, usual: u64) -> u64 {
 }
 
 /// Applies entries to a second machine, and compares each snapshot with it.
-fn judge_all(files: &mpsc::Receiver<SnapshotFile>) {
+fn verify_snapshots(files: &mpsc::Receiver<SnapshotFile>) {
     let (mut machine, mut applied) = (Machine::new(), 0);
     for file in files {
         while applied < index_of(&file) {
@@ -33,11 +33,11 @@ async fn each_snapshot_under_load_is_the_machine_at_its_entry_and_so_is_each_res
     let wanted = number("OARLOCK_SNAPSHOTS", 150) / restarts;
     for _ in 0..restarts {
         let dir = directory();
-        let (tell, files) = mpsc::sync_channel(64);
-        let judge = std::thread::spawn(move || judge_all(&files));
+        let (sender, files) = mpsc::sync_channel(64);
+        let checker = std::thread::spawn(move || verify_snapshots(&files));
         let mut node = open(dir.path(), 1, u64::MAX);
         // As for a backup: the writer does not pause.
-        let hurries = node.handle.await_snapshot();
+        let backup_guard = node.handle.await_snapshot();
         let mut index = 0;
         for _ in 0..wanted {
             let mut builder = node.machine.get_snapshot_builder().await;
@@ -51,10 +51,10 @@ async fn each_snapshot_under_load_is_the_machine_at_its_entry_and_so_is_each_res
                 }
             };
             let file = built.expect("no panic").expect("a snapshot").snapshot;
-            tell.send(file).expect("heard");
+            sender.send(file).expect("heard");
         }
-        drop((tell, hurries));
-        judge.join().expect("every snapshot is right");
+        drop((sender, backup_guard));
+        checker.join().expect("every snapshot is right");
         let before = node.image();
         node.close();
         let again = open(dir.path(), 1, u64::MAX);

@@ -4,43 +4,43 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use super::*;
-use crate::state_store::flusher_thread::WriterThread;
-use crate::state_store::kv::{Change, Rows, Tree};
-use crate::state_store::watchdog::TreeThreads;
+use crate::state_store::flusher_thread::FlusherThread;
+use crate::state_store::kv::{KvPairs, KvStore, KvWrite};
+use crate::state_store::watchdog::WatchdogBackend;
 use crate::testing::Hooks;
 use crate::util::mutex::lock;
 
 /// Too short for a call that is only slow. The tests that use it hold also if such a call counts as one that hangs.
-const HARDLY: Duration = Duration::from_millis(1);
+const TINY_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// Makes calls hang until it is dropped.
-struct Hang {
-    begun: Arc<AtomicBool>,
+struct HangTrigger {
+    active: Arc<AtomicBool>,
     _until_dropped: SyncSender<()>,
 }
 
-impl Hang {
-    fn begins(&self) {
-        self.begun.store(true, Ordering::Release);
+impl HangTrigger {
+    fn activate(&self) {
+        self.active.store(true, Ordering::Release);
     }
 }
 
 /// What the calls of a tree ask before they do anything.
 #[derive(Clone)]
-struct Calls {
+struct CallGate {
     hang: Arc<AtomicBool>,
     end: Arc<Mutex<Receiver<()>>>,
 }
 
-impl Calls {
-    fn new() -> (Self, Hang) {
+impl CallGate {
+    fn new() -> (Self, HangTrigger) {
         let (until_dropped, end) = sync_channel(1);
-        let begun = Arc::new(AtomicBool::new(false));
-        let calls = Self { hang: Arc::clone(&begun), end: Arc::new(Mutex::new(end)) };
-        (calls, Hang { begun, _until_dropped: until_dropped })
+        let active = Arc::new(AtomicBool::new(false));
+        let gate = Self { hang: Arc::clone(&active), end: Arc::new(Mutex::new(end)) };
+        (gate, HangTrigger { active, _until_dropped: until_dropped })
     }
 
-    fn pass(&self) {
+    fn block_if_active(&self) {
         if self.hang.load(Ordering::Acquire) {
             let _the_hang_was_dropped = lock(&self.end).recv();
         }
@@ -48,16 +48,16 @@ impl Calls {
 }
 
 /// Sled, whose calls hang on request.
-struct HangingTrees(SledTrees, Calls);
+struct HangingBackend(SledBackend, CallGate);
 
-impl Trees for HangingTrees {
+impl KvBackend for HangingBackend {
     fn files(&self) -> &dyn Files {
         self.0.files()
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn Tree>> {
-        self.1.pass();
-        Ok(Box::new(HangingTree(self.0.open(name)?, self.1.clone())))
+    fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
+        self.1.block_if_active();
+        Ok(Box::new(HangingKv(self.0.open(name)?, self.1.clone())))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -65,46 +65,46 @@ impl Trees for HangingTrees {
     }
 }
 
-struct HangingTree(Box<dyn Tree>, Calls);
+struct HangingKv(Box<dyn KvStore>, CallGate);
 
-impl Tree for HangingTree {
-    fn write(&self, changes: Vec<Change>) -> io::Result<()> {
-        self.1.pass();
+impl KvStore for HangingKv {
+    fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
+        self.1.block_if_active();
         self.0.write(changes)
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.1.pass();
+        self.1.block_if_active();
         self.0.get(key)
     }
 
-    fn rows_after(&self, key: &[u8]) -> io::Result<Rows> {
-        self.1.pass();
+    fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs> {
+        self.1.block_if_active();
         self.0.rows_after(key)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.1.pass();
+        self.1.block_if_active();
         self.0.sync()
     }
 }
 
 /// Opens a node whose log has the first 120 entries, and whose trees hang on request.
-fn hanging(dir: &Path, calls: Calls) -> Node {
+fn open_with_gate(dir: &Path, gate: CallGate) -> Node {
     let options = Options {
         batch_interval: Duration::from_millis(1),
         ..Options::new(dir.to_owned(), CLUSTER)
     };
     let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
-    let trees = Arc::new(HangingTrees(trees(&dir.join("state")), calls));
-    let trees = TreeThreads::new(trees, Arc::clone(&snapshots), HARDLY);
-    let has = |asked: LogId| Ok(asked.index <= 120);
+    let backend = Arc::new(HangingBackend(backend(&dir.join("state")), gate));
+    let backend = WatchdogBackend::new(backend, Arc::clone(&snapshots), TINY_TIMEOUT);
+    let has = |requested: LogId| Ok(requested.index <= 120);
     let facts = LogFacts { has: &has, last_purged: None };
     let fatal = Arc::new(|why: &str| panic!("{why}"));
-    let writer =
-        recovery::open_in(Box::new(trees), &options, snapshots, &facts, fatal).expect("it opens");
-    let shared = Arc::clone(&writer.shared);
-    *lock(&shared.writer) = Some(WriterThread::spawn(|| writer.run()).expect("a thread"));
+    let flusher =
+        recovery::open_in(Box::new(backend), &options, snapshots, &facts, fatal).expect("it opens");
+    let shared = Arc::clone(&flusher.shared);
+    *lock(&shared.flusher) = Some(FlusherThread::spawn(|| flusher.run()).expect("a thread"));
     let machine = StateMachine { shared: Arc::clone(&shared) };
     Node { machine, handle: MachineHandle { shared }, failures: Arc::default() }
 }
@@ -112,11 +112,11 @@ fn hanging(dir: &Path, calls: Calls) -> Node {
 #[tokio::test]
 async fn snapshots_go_on_when_a_call_into_sled_never_returns() {
     let dir = directory();
-    let (calls, hang) = Calls::new();
-    let mut node = hanging(dir.path(), calls);
+    let (gate, hang) = CallGate::new();
+    let mut node = open_with_gate(dir.path(), gate);
     node.apply(1..=60).await;
     node.snapshot().await;
-    hang.begins();
+    hang.activate();
     for last in [80, 100] {
         node.apply(last - 19..=last).await;
         let file = node.snapshot().await;
@@ -142,9 +142,9 @@ async fn a_node_starts_although_its_view_cannot_be_opened_or_read() {
     node.snapshot().await;
     node.apply(61..=90).await;
     node.close();
-    let (calls, hang) = Calls::new();
-    hang.begins();
-    let mut node = hanging(dir.path(), calls);
+    let (gate, hang) = CallGate::new();
+    hang.activate();
+    let mut node = open_with_gate(dir.path(), gate);
     assert_eq!((node.applied(), node.image()), (Some(60), image(&model(60))));
     node.apply(61..=100).await;
     let file = node.snapshot().await;
@@ -157,16 +157,16 @@ async fn a_node_starts_although_its_view_cannot_be_opened_or_read() {
 }
 
 /// A disk that answers only when the test lets it.
-struct SilentDisk {
-    asked: SyncSender<()>,
-    answers: Mutex<Receiver<()>>,
+struct BlockingDisk {
+    requested: SyncSender<()>,
+    resumes: Mutex<Receiver<()>>,
 }
 
-impl Hooks for SilentDisk {
+impl Hooks for BlockingDisk {
     fn created(&self) -> io::Result<()> {
         // The test takes only the first signal, and answers by dropping its sender.
-        let _ = self.asked.try_send(());
-        let _ = lock(&self.answers).recv();
+        let _ = self.requested.try_send(());
+        let _ = lock(&self.resumes).recv();
         Ok(())
     }
 }
@@ -174,21 +174,21 @@ impl Hooks for SilentDisk {
 #[test]
 fn sled_is_not_given_up_while_the_disk_itself_hangs() {
     let dir = directory();
-    let ((asked, is_asked), (answer, answers)) = (sync_channel(1), sync_channel::<()>(1));
-    let disk =
-        MemoryFiles::new().with_hooks(Arc::new(SilentDisk { asked, answers: Mutex::new(answers) }));
+    let ((requested, is_requested), (resume, resumes)) = (sync_channel(1), sync_channel::<()>(1));
+    let disk = MemoryFiles::new()
+        .with_hooks(Arc::new(BlockingDisk { requested, resumes: Mutex::new(resumes) }));
     let snapshots = Snapshots::open_in(Arc::new(disk), CLUSTER, None).expect("snapshots");
-    let (calls, hang) = Calls::new();
-    let trees = Arc::new(HangingTrees(trees(dir.path()), calls));
-    let trees = TreeThreads::new(trees, Arc::new(snapshots), Duration::from_secs(1));
-    let tree = trees.open("view").expect("a tree");
-    hang.begins();
+    let (gate, hang) = CallGate::new();
+    let backend = Arc::new(HangingBackend(backend(dir.path()), gate));
+    let backend = WatchdogBackend::new(backend, Arc::new(snapshots), Duration::from_secs(1));
+    let kv = backend.open("view").expect("a tree");
+    hang.activate();
     std::thread::scope(|scope| {
-        let written = scope.spawn(move || tree.sync());
-        is_asked.recv().expect("the disk is asked");
+        let written = scope.spawn(move || kv.sync());
+        is_requested.recv().expect("the disk is asked");
         // The disk is back, and so is everything that waited for it.
-        drop((hang, answer));
+        drop((hang, resume));
         written.join().expect("no panic").expect("it was only slow");
     });
-    assert!(!trees.hang());
+    assert!(!backend.is_hung());
 }

@@ -92,7 +92,7 @@ async fn a_received_snapshot_replaces_everything_at_once() {
     node.apply(1..=20).await;
     node.close();
     let mut node = open(to.path(), 1, 20);
-    let before = view_of(to.path());
+    let before = store_dir(to.path());
 
     let snapshots = node.handle.snapshots();
     let mut other = snapshots.receive().expect("receive");

@@ -1,29 +1,29 @@
 //! The view of the state in sled: written whole, refused when damaged, and rebuilt.
 
 use super::*;
-use crate::state_machine::flush_queue::Work;
+use crate::state_machine::flush_queue::FlushTask;
 
-fn load(trees: &SledTrees, name: &str) -> Option<(View, Machine)> {
-    let tree = trees.open(name).expect("a tree");
-    View::load(name.to_owned(), tree, CLUSTER).expect("readable")
+fn load(backend: &SledBackend, name: &str) -> Option<(StateStore, Machine)> {
+    let kv = backend.open(name).expect("a tree");
+    StateStore::load(name.to_owned(), kv, CLUSTER).expect("readable")
 }
 
 #[test]
 fn the_view_is_whole_at_every_batch_boundary() {
     let dir = directory();
-    let trees = trees(dir.path());
-    let mut view = begin(&trees);
+    let backend = backend(dir.path());
+    let mut store = create_store(&backend);
     let mut machine = Machine::new();
     for index in 1..=40 {
         machine.apply(&core_entry(index)).expect("a known level");
-        write(&mut view, machine.take_changes(), Some(&at(index)));
+        write(&mut store, machine.take_changes(), Some(&at(index)));
         if index % 4 == 0 {
-            drop(view);
-            let (loaded, found) = load(&trees, "view").expect("a finished view");
+            drop(store);
+            let (loaded, found) = load(&backend, "view").expect("a finished view");
             assert_eq!(loaded.position.last_log_id, Some(id(index)));
             assert_eq!(image(&found), image(&machine));
             assert_eq!(loaded.row_count(), image(&machine).len() as u64);
-            view = loaded;
+            store = loaded;
         }
     }
 }
@@ -31,7 +31,7 @@ fn the_view_is_whole_at_every_batch_boundary() {
 #[test]
 fn a_write_of_very_many_rows_is_whole_or_refused() {
     let dir = directory();
-    let trees = trees(dir.path());
+    let backend = backend(dir.path());
     let mut machine = Machine::new();
     for index in 1..=2_000 {
         let mut entry = core_entry(index);
@@ -46,55 +46,55 @@ fn a_write_of_very_many_rows_is_whole_or_refused() {
     }
     let rows = machine.take_changes();
     assert!(rows.len() > 4_000, "several parts");
-    let mut view = begin(&trees);
+    let mut store = create_store(&backend);
     let mut pauses = 0;
     let all = rows.iter().cloned().map(|row| Ok(encoded(row)));
-    view.write(all, Some(&at(2_000)), |_| pauses += 1).expect("write");
+    store.write(all, Some(&at(2_000)), |_| pauses += 1).expect("write");
     assert!(pauses > 1, "one after each part but the last: {pauses}");
-    drop(view);
-    let (mut view, found) = load(&trees, "view").expect("a finished view");
-    assert_eq!(view.position, at(2_000));
+    drop(store);
+    let (mut store, found) = load(&backend, "view").expect("a finished view");
+    assert_eq!(store.position, at(2_000));
     assert_eq!(image(&found), image(&machine));
     // Of a later position, of which not all rows arrived.
     let removed = rows.iter().map(|(key, _)| (key.clone(), None));
-    write(&mut view, removed.collect(), None);
-    drop(view);
-    let (view, found) = load(&trees, "view").expect("a finished view");
-    assert_eq!(view.position, at(2_000));
+    write(&mut store, removed.collect(), None);
+    drop(store);
+    let (store, found) = load(&backend, "view").expect("a finished view");
+    assert_eq!(store.position, at(2_000));
     assert_eq!(image(&found), image(&machine));
 }
 
 #[test]
 fn a_view_of_mostly_old_versions_says_so() {
     let dir = directory();
-    let mut view = begin(&trees(dir.path()));
+    let mut store = create_store(&backend(dir.path()));
     let mut machine = model(300);
-    write(&mut view, machine.take_changes(), Some(&at(300)));
+    write(&mut store, machine.take_changes(), Some(&at(300)));
     let mut writes = 0;
-    while !view.is_mostly_old() {
+    while !store.needs_compaction() {
         machine.mark_all();
-        write(&mut view, machine.take_changes(), Some(&at(300)));
+        write(&mut store, machine.take_changes(), Some(&at(300)));
         writes += 1;
     }
     let rows = image(&machine).len();
     assert!(writes * rows > 1_000 && (writes - 2) * rows < 1_000, "{writes} times {rows}");
-    assert_eq!(view.row_count(), rows as u64);
+    assert_eq!(store.row_count(), rows as u64);
 }
 
 #[test]
 fn a_machine_whose_rows_are_all_marked_fills_an_empty_view() {
     let dir = directory();
-    let trees = trees(dir.path());
+    let backend = backend(dir.path());
     let mut machine = model(300);
     let whole = machine.take_changes().len();
     assert!(machine.take_changes().is_empty());
     machine.mark_all();
     let rows = machine.take_changes();
     assert!(rows.len() >= image(&machine).len() && rows.len() <= whole);
-    let mut view = begin(&trees);
-    write(&mut view, rows, Some(&at(300)));
-    drop(view);
-    assert_eq!(image(&load(&trees, "view").expect("a finished view").1), image(&machine));
+    let mut store = create_store(&backend);
+    write(&mut store, rows, Some(&at(300)));
+    drop(store);
+    assert_eq!(image(&load(&backend, "view").expect("a finished view").1), image(&machine));
 }
 
 #[tokio::test]
@@ -103,13 +103,13 @@ async fn a_write_that_was_cut_off_leaves_the_position_before() {
     let mut node = open(dir.path(), 1, 130);
     node.apply(1..=120).await;
     node.close();
-    let trees = trees(&dir.path().join("state"));
-    let name = view_of(dir.path()).file_name().expect("a name").to_string_lossy().into_owned();
+    let backend = backend(&dir.path().join("state"));
+    let name = store_dir(dir.path()).file_name().expect("a name").to_string_lossy().into_owned();
     for _ in 0..2 {
-        let (mut view, mut machine) = load(&trees, &name).expect("a finished view");
+        let (mut store, mut machine) = load(&backend, &name).expect("a finished view");
         machine.apply(&core_entry(121)).expect("a known level");
-        write(&mut view, machine.take_changes(), None);
-        drop(view);
+        write(&mut store, machine.take_changes(), None);
+        drop(store);
         let node = open(dir.path(), 1, 130);
         assert!(!node.handle.was_rebuilt());
         assert_eq!((node.applied(), node.image()), (Some(120), image(&model(120))));
@@ -128,13 +128,13 @@ async fn a_snapshot_of_a_view_of_mostly_old_versions_begins_a_new_one() {
     let mut node = open(dir.path(), 1, 900);
     node.apply(1..=20).await;
     node.snapshot().await;
-    let first = view_of(dir.path());
+    let first = store_dir(dir.path());
     for last in (40..=900).step_by(20) {
         node.apply(last - 19..=last).await;
         node.snapshot().await;
     }
     node.close();
-    assert_ne!(view_of(dir.path()), first);
+    assert_ne!(store_dir(dir.path()), first);
     let node = open(dir.path(), 1, 900);
     assert!(!node.handle.was_rebuilt());
     assert_eq!((node.applied(), node.image()), (Some(900), image(&model(900))));
@@ -148,7 +148,7 @@ async fn a_deleted_view_is_rebuilt_from_the_snapshot() {
     node.snapshot().await;
     node.apply(91..=120).await;
     node.close();
-    std::fs::remove_dir_all(view_of(dir.path())).expect("remove");
+    std::fs::remove_dir_all(store_dir(dir.path())).expect("remove");
     let mut node = open(dir.path(), 50, 120);
     assert!(node.handle.was_rebuilt());
     assert_eq!((node.applied(), node.image()), (Some(90), image(&model(90))));
@@ -164,10 +164,10 @@ async fn a_view_of_garbage_is_set_aside_and_rebuilt() {
     node.snapshot().await;
     node.close();
     for round in 1..=5 {
-        let view = view_of(dir.path());
-        for name in names(&view, "") {
-            if view.join(&name).is_file() {
-                std::fs::write(view.join(name), vec![0x5a; 100_000 * round]).expect("write");
+        let store = store_dir(dir.path());
+        for name in names(&store, "") {
+            if store.join(&name).is_file() {
+                std::fs::write(store.join(name), vec![0x5a; 100_000 * round]).expect("write");
             }
         }
         let node = open(dir.path(), 1, 60);
@@ -186,7 +186,7 @@ async fn one_changed_row_is_noticed() {
     node.apply(1..=60).await;
     node.snapshot().await;
     node.close();
-    let db = open_unlocked(&sled::Config::new().path(view_of(dir.path()))).expect("sled");
+    let db = open_unlocked(&sled::Config::new().path(store_dir(dir.path()))).expect("sled");
     let (key, value) = db.scan_prefix(b"b").next().expect("a block").expect("readable");
     let mut value = value.to_vec();
     *value.last_mut().expect("not empty") ^= 1;
@@ -233,7 +233,7 @@ async fn a_crash_before_the_switch_leaves_the_old_view() {
     let node = open(dir.path(), 1, 30);
     assert!(!node.handle.was_rebuilt());
     assert_eq!(node.image(), image(&model(30)));
-    assert!(view_of(dir.path()).ends_with("state-1"));
+    assert!(store_dir(dir.path()).ends_with("state-1"));
 }
 
 #[tokio::test]
@@ -250,47 +250,47 @@ async fn a_crash_in_the_first_moments_of_a_node_is_no_damage() {
 }
 
 /// Returns a node with the view and the snapshots in memory, whose writer the test moves.
-fn driven() -> interleavings::Driven {
-    let mut node = interleavings::Driven::open(MemoryFiles::new(), MemoryFiles::new());
+fn manual_node() -> interleavings::ManualNode {
+    let mut node = interleavings::ManualNode::open(MemoryFiles::new(), MemoryFiles::new());
     for _ in 0..9 {
         node.apply();
     }
-    while node.keeper.has_work() {
-        node.keeper.work();
+    while node.flusher.has_work() {
+        node.flusher.work();
     }
     node
 }
 
 #[tokio::test]
 async fn a_view_that_turns_out_damaged_does_not_reach_a_snapshot() {
-    let mut node = driven();
-    node.keeper.view().expect("a view").damage();
+    let mut node = manual_node();
+    node.flusher.store().expect("a view").corrupt();
     let mut builder = node.machine.get_snapshot_builder().await;
-    while node.keeper.has_work() {
-        node.keeper.work();
+    while node.flusher.has_work() {
+        node.flusher.work();
     }
-    interleavings::judge(&builder.build_snapshot().await.expect("a snapshot").snapshot);
-    let views = node.views.list().expect("readable");
-    assert!(views.contains(&"state.bad-1".to_owned()), "the damaged view is kept: {views:?}");
+    interleavings::assert_consistent(&builder.build_snapshot().await.expect("a snapshot").snapshot);
+    let stores = node.stores.list().expect("readable");
+    assert!(stores.contains(&"state.bad-1".to_owned()), "the damaged view is kept: {stores:?}");
 }
 
 #[test]
 fn a_full_disk_leaves_no_views_behind_and_the_next_view_has_everything() {
-    let mut node = driven();
-    node.views.set_full(true);
+    let mut node = manual_node();
+    node.stores.set_full(true);
     node.apply();
     for _ in 0..20 {
-        node.keeper.work();
+        node.flusher.work();
     }
-    let views = node.views.list().expect("readable");
-    assert!(views.len() <= 2, "the current view and its pointer: {views:?}");
-    node.views.set_full(false);
+    let stores = node.stores.list().expect("readable");
+    assert!(stores.len() <= 2, "the current view and its pointer: {stores:?}");
+    node.stores.set_full(false);
     node.apply();
-    while node.keeper.has_work() {
-        node.keeper.work();
+    while node.flusher.has_work() {
+        node.flusher.work();
     }
     // Judges the state that it finds.
-    let again = interleavings::Driven::open(node.snapshots.clone(), node.views.clone());
+    let again = interleavings::ManualNode::open(node.snapshots.clone(), node.stores.clone());
     assert_eq!(again.handle.with_position(|_, at| at.last_log_id), Some(id(11)));
 }
 
@@ -298,21 +298,21 @@ fn a_full_disk_leaves_no_views_behind_and_the_next_view_has_everything() {
 fn a_disk_that_takes_no_view_at_all_ends_the_process() {
     let dir = directory();
     let failures = Arc::new(Mutex::new(Vec::new()));
-    let heard = Arc::clone(&failures);
-    let fatal = Arc::new(move |why: &str| heard.lock().expect("lock").push(why.to_owned()));
+    let received = Arc::clone(&failures);
+    let fatal = Arc::new(move |why: &str| received.lock().expect("lock").push(why.to_owned()));
     let options = Options::new(dir.path().to_owned(), CLUSTER);
     let snapshots = recovery::open_snapshots(&options, None).expect("snapshots");
     let facts = LogFacts { has: &|_| Ok(true), last_purged: None };
-    let trees = Box::new(trees(&dir.path().join("state")));
-    let mut writer = recovery::open_in(trees, &options, snapshots, &facts, fatal).expect("open");
+    let backend = Box::new(backend(&dir.path().join("state")));
+    let mut flusher = recovery::open_in(backend, &options, snapshots, &facts, fatal).expect("open");
     std::fs::remove_dir_all(dir.path().join("state")).expect("remove");
     std::fs::write(dir.path().join("state"), b"a file where the directory was").expect("write");
     for _ in 0..5 {
-        let work = writer.shared.lock().next(true).expect("a view is missing");
-        assert!(writer.perform(work).is_some());
+        let work = flusher.shared.lock().next(true).expect("a view is missing");
+        assert!(flusher.perform(work).is_some());
     }
     assert_eq!(failures.lock().expect("lock").len(), 1);
-    assert!(matches!(writer.shared.lock().next(true), Some(Work::Stop)));
+    assert!(matches!(flusher.shared.lock().next(true), Some(FlushTask::Stop)));
 }
 
 #[test]

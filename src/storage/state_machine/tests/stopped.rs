@@ -77,8 +77,8 @@ async fn a_stopped_node_gives_the_state_after_its_last_entry_and_stays_as_it_is(
     let found = read(dir.path()).expect("a state");
     assert_eq!(image(&found.machine), image(&model(150)));
     assert_eq!(found.position.last_log_id, Some(id(150)));
-    let told = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
-    let Summary { cluster_id, term, applied_index, origin, .. } = told;
+    let summary = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
+    let Summary { cluster_id, term, applied_index, origin, .. } = summary;
     assert_eq!((cluster_id, term, applied_index), (CLUSTER, 2, 150));
     assert_eq!(origin, Origin::Node { id: 3, written_wall_ms: Some(150) });
     assert_eq!(contents(dir.path()), before);
@@ -160,7 +160,7 @@ async fn a_node_that_runs_is_not_read_and_one_that_is_read_does_not_start() {
     let why = read(dir.path()).err().expect("it runs");
     assert!(why.contains("still runs: stop it"), "{why}");
     drop(running);
-    let _reading = DirectoryLock::keep_down(dir.path()).expect("it is down");
+    let _reading = DirectoryLock::take_shared(dir.path()).expect("it is down");
     read(dir.path()).expect("a second reader does no harm");
     assert!(DirectoryLock::take(dir.path()).is_err());
 }

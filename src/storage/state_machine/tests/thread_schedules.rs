@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use futures_util::FutureExt;
 
-use super::interleavings::{Driven, index_of, judge};
+use super::interleavings::{ManualNode, assert_consistent, index_of};
 use super::*;
 use crate::testing::MemoryFiles;
 
@@ -21,10 +21,10 @@ pub(crate) fn is_scheduled() -> bool {
 const ENTRIES: u64 = 5;
 
 /// Applies entries, and begins a snapshot after each second one, while the writer runs.
-fn apply_and_cut() {
-    let Driven { mut machine, handle, keeper, snapshots, views, .. } =
-        Driven::open(MemoryFiles::new(), MemoryFiles::new());
-    let writer = shuttle::thread::spawn(|| keeper.run());
+fn apply_and_snapshot() {
+    let ManualNode { mut machine, handle, flusher, snapshots, stores, .. } =
+        ManualNode::open(MemoryFiles::new(), MemoryFiles::new());
+    let writer = shuttle::thread::spawn(|| flusher.run());
     let mut wanted = Vec::new();
     for index in 1..=ENTRIES {
         let entries = stream::iter([Ok((interleavings::busy_entry(index), None))]);
@@ -37,17 +37,17 @@ fn apply_and_cut() {
     for (since, mut builder) in wanted {
         let built = shuttle::future::block_on(builder.build_snapshot()).expect("a snapshot");
         assert!(index_of(&built.snapshot) >= since);
-        judge(&built.snapshot);
+        assert_consistent(&built.snapshot);
     }
     handle.stop();
     writer.join().expect("no panic");
     // Judges the state that it finds.
-    drop(Driven::open(snapshots, views));
+    drop(ManualNode::open(snapshots, stores));
 }
 
 #[test]
 fn whatever_the_scheduler_does_no_snapshot_mixes_two_entries() {
     IS_SCHEDULED.set(true);
-    shuttle::check_random(apply_and_cut, 500);
-    shuttle::check_pct(apply_and_cut, 500, 3);
+    shuttle::check_random(apply_and_snapshot, 500);
+    shuttle::check_pct(apply_and_snapshot, 500, 3);
 }
