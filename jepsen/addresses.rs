@@ -1,21 +1,22 @@
-//! Where nodes listen, and which addresses they have for each other.
+//! Assigns the listen and advertised addresses of the nodes in a test cluster.
 
 use oarlock_jepsen::machine::free_ports;
 
 use crate::network::Network;
 
+/// The network addresses of a test cluster. Each list is indexed by machine.
 #[derive(Clone)]
 pub(crate) struct Addresses {
     pub(crate) apis: Vec<String>,
     pub(crate) peers: Vec<String>,
-    /// For clients of Redis.
+    /// Listen addresses for the Redis protocol.
     pub(crate) redis: Vec<String>,
-    /// Addresses of the peers, or of the proxies in front of them.
+    /// The peer addresses that other nodes connect to: those in `peers`, or those of their proxies.
     pub(crate) known: Vec<String>,
 }
 
 impl Addresses {
-    /// The usual ports in network namespaces, and free ones on loopback.
+    /// Uses the default ports in network namespaces, and free ports on loopback.
     pub(crate) fn new(nodes: usize, network: Option<&Network>) -> Result<Self, String> {
         if network.is_some() {
             let on = |port: u16| move |node| format!("{}:{port}", Network::address(node));
@@ -30,7 +31,7 @@ impl Addresses {
         Ok(Self { apis, known: peers.clone(), peers, redis })
     }
 
-    /// The same with other ports for one node, which its peers reach without a proxy.
+    /// Returns a copy in which one node has new ports and is reached without a proxy.
     pub(crate) fn moved(&self, node: usize) -> Result<Self, String> {
         let mut moved = self.clone();
         let own = [&mut moved.apis, &mut moved.peers, &mut moved.redis];

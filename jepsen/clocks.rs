@@ -1,16 +1,19 @@
-//! Gives each node a clock that is hours apart from the others, by time namespaces of the kernel. A
-//! node that took another node's clock reading for its own would expire all leases or none.
+//! Offsets the monotonic clock of each node by hours, using Linux time namespaces.
 //!
-//! Needs root, `unshare` and `nsenter`.
+//! On a single host all nodes share one monotonic clock, which would hide a bug that compares clock
+//! readings across nodes. With the offsets, such a node expires either all leases or none.
+//!
+//! Requires root, `unshare` and `nsenter`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Distance between the monotonic clocks of one node and the next: five hours.
+/// Offset between the monotonic clocks of consecutive nodes: five hours.
 const APART_S: u64 = 5 * 3600;
 
-/// The directory with the files that keep the time namespaces alive.
+/// The time namespaces of a test cluster. Holds the directory of the bind mounts that keep them
+/// alive.
 #[derive(Debug)]
 pub(crate) struct Clocks(PathBuf);
 
@@ -22,13 +25,13 @@ fn run(command: &mut Command) -> Result<String, String> {
     Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// Whole seconds of an uptime.
+/// Parses the whole seconds from `/proc/uptime`.
 fn uptime_s(text: &str) -> Option<u64> {
     text.split('.').next()?.parse().ok()
 }
 
 impl Clocks {
-    /// Makes a namespace for each node. `dir` holds the files that keep them alive.
+    /// Creates a time namespace for each node, bind-mounted to a file in `dir`.
     pub(crate) fn set_apart(dir: &Path, nodes: usize) -> Result<Self, String> {
         let clocks = Self(dir.to_owned());
         for node in 0..nodes {
@@ -70,8 +73,8 @@ impl Clocks {
         format!("--time={}", self.file(node).display())
     }
 
-    /// The command prefix that runs a program with the node's clock. The program replaces it in the
-    /// same process.
+    /// The command prefix that runs a program in the node's time namespace. `nsenter` execs the
+    /// program, so the process id stays the same.
     pub(crate) fn exec(&self, node: usize) -> [String; 2] {
         ["nsenter".to_owned(), self.option(node)]
     }
@@ -79,7 +82,8 @@ impl Clocks {
 
 impl Drop for Clocks {
     fn drop(&mut self) {
-        // The files are mount points. If this fails, they end with the mount namespace of the run.
+        // The files are mount points. If unmounting fails, they disappear with the run's mount
+        // namespace.
         let mut node = 0;
         while self.file(node).exists() {
             let _ends_with_the_run = run(Command::new("umount").arg(self.file(node)));

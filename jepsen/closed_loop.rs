@@ -1,5 +1,8 @@
-//! Clients in a closed loop. They fail if a call fails for good, if a token is not higher than all
-//! tokens known before its request, or if two clients hold one lock.
+//! Closed-loop background clients, for measuring gaps in availability.
+//!
+//! The clients also check safety as they go. They fail if a request fails despite retries, if a
+//! token is not higher than all tokens received before its request, or if two of them hold the same
+//! lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,37 +18,37 @@ use crate::open_loop::client;
 /// How long a client waits for the shared lock.
 const WAIT_MS: u64 = 30_000;
 
-/// Clients that acquire and release locks.
-pub(crate) struct Load {
-    common: Arc<Common>,
+/// Clients that each acquire and release a lock as fast as possible, and record the time of each
+/// grant.
+pub(crate) struct ClosedLoopClients {
+    common: Arc<SharedState>,
     clients: JoinSet<Result<Vec<Instant>, String>>,
 }
 
-/// State that all clients share.
+/// The stop flag and the safety checks that all closed-loop clients share.
 #[derive(Default)]
-struct Common {
+struct SharedState {
     stop: AtomicBool,
     /// The highest token that any client has received.
     highest: AtomicU64,
-    /// Whether a client believes that it holds the shared lock.
+    /// Whether a client currently holds the contended lock.
     inside: AtomicBool,
 }
 
-impl Load {
-    /// Starts the clients. The first `taking_turns` of them share one lock; each of the others has
-    /// its own.
-    pub(crate) fn start(endpoints: &[String], clients: u64, taking_turns: u64) -> Self {
-        let common = Arc::new(Common::default());
+impl ClosedLoopClients {
+    /// Starts the clients. The first `contending` of them compete for one lock, and each of the
+    /// others has a dedicated lock.
+    pub(crate) fn start(endpoints: &[String], clients: u64, contending: u64) -> Self {
+        let common = Arc::new(SharedState::default());
         let mut set = JoinSet::new();
         for number in 0..clients {
-            let (shares, common) = (number < taking_turns, Arc::clone(&common));
+            let (shares, common) = (number < contending, Arc::clone(&common));
             set.spawn(work(client(endpoints, number), number, shares, common));
         }
         Self { common, clients: set }
     }
 
-    /// Stops the clients and returns the moments of all grants, sorted. Fails if a call failed for
-    /// good.
+    /// Stops the clients and returns the sorted times of all grants. Fails if any client failed.
     pub(crate) async fn stop(mut self) -> Result<Vec<Instant>, String> {
         self.common.stop.store(true, Ordering::SeqCst);
         let mut grants = Vec::new();
@@ -57,13 +60,13 @@ impl Load {
     }
 }
 
-/// Acquires and releases in a loop. If a reply is lost, the client library repeats the call with
-/// the same request id.
+/// Acquires and releases in a loop. If a response is lost, the client library retries with the same
+/// request id.
 async fn work(
     client: Client,
     number: u64,
     shares: bool,
-    common: Arc<Common>,
+    common: Arc<SharedState>,
 ) -> Result<Vec<Instant>, String> {
     let mut grants = Vec::new();
     let name = if shares { "load/turns".to_owned() } else { format!("load/{number}") };
@@ -88,8 +91,8 @@ async fn work(
     Ok(grants)
 }
 
-impl Common {
-    /// Checks a new token. `before` is the highest token that was known before the request.
+impl SharedState {
+    /// Checks a new grant. `before` is the highest token that had been received before its request.
     fn granted(&self, before: u64, token: u64, shares: bool) -> Result<(), String> {
         if token <= before {
             return Err(format!("token {token} was granted after {before}"));
@@ -102,7 +105,7 @@ impl Common {
     }
 }
 
-/// The longest time without a grant between the two moments. `grants` must be sorted.
+/// The longest time without a grant between `from` and `to`. `grants` must be sorted.
 pub(crate) fn longest_gap(grants: &[Instant], from: Instant, to: Instant) -> Duration {
     let first = grants.partition_point(|at| *at < from);
     let inside = grants[first..].iter().take_while(|at| **at <= to);
@@ -119,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gap_is_between_grants_and_to_both_ends() {
+    fn longest_gap_includes_interval_boundaries() {
         let zero = Instant::now();
         let at = |ms| zero + Duration::from_millis(ms);
         let grants = [at(10), at(100), at(150), at(500), at(900)];
@@ -131,8 +134,8 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_is_not_above_those_before_and_a_second_holder_are_told() {
-        let common = Common::default();
+    fn stale_token_and_second_holder_are_detected() {
+        let common = SharedState::default();
         assert_eq!(common.granted(0, 7, false), Ok(()));
         assert_eq!(common.granted(3, 5, false), Ok(()), "5 was not told of when it was asked for");
         assert!(common.granted(7, 7, false).is_err());

@@ -1,5 +1,12 @@
-//! The node processes, in network namespaces or on free loopback ports. Dropping the cluster kills
-//! them. A process that ends without a fault that allows it fails the run.
+//! Starts, stops and inspects the node processes of a test cluster.
+//!
+//! Nodes run either in network namespaces or on free loopback ports. A *machine* is a slot with its
+//! own addresses and data directory, identified by an index from zero. It can host different node
+//! ids over time as the membership changes. Parameters named `node` are machine indexes.
+//!
+//! An unexpected crash must not go undetected, so a process that exits on its own fails the run
+//! unless a fault has allowed that with [`Cluster::may_exit`]. Dropping the cluster kills all
+//! nodes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,24 +19,24 @@ use oarlock_jepsen::machine::{self, Machine};
 use crate::addresses::Addresses;
 use crate::clocks::Clocks;
 use crate::disks::Disks;
-use crate::failpoints::Orders;
+use crate::failpoints::Failpoints;
 use crate::links::Links;
 use crate::network::Network;
 
-/// How long a node may take to end after SIGTERM.
-const END_DEADLINE: Duration = Duration::from_secs(12);
+/// Maximum time for a node to exit after SIGTERM.
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(12);
 
-/// How long a node that cannot go on may take to log the reason and end.
-const REFUSAL_DEADLINE: Duration = Duration::from_secs(30);
+/// Maximum time for a node to log a fatal error and exit.
+const EXIT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The most bytes of a log that are shown.
+/// Maximum number of log bytes to include in an error message.
 const LOG_SHOWN: usize = 64 * 1024;
 
-/// How to build a cluster.
-pub(crate) struct Setup {
-    /// The node's program.
+/// Parameters for starting a test [`Cluster`].
+pub(crate) struct ClusterConfig {
+    /// Path of the `oarlock` binary.
     pub(crate) binary: PathBuf,
-    /// Whether that is an earlier release, which lacks newer settings.
+    /// Whether the binary is an earlier release, which does not support newer settings.
     pub(crate) is_old: bool,
     /// Number of members.
     pub(crate) nodes: usize,
@@ -39,14 +46,14 @@ pub(crate) struct Setup {
     pub(crate) network: Option<Network>,
     /// Whether each node gets a small disk. Works only with namespaces.
     pub(crate) small_disks: bool,
-    /// Whether fault proxies stand between the peers on loopback.
+    /// Whether peer connections on loopback go through fault-injecting proxies.
     pub(crate) proxies: bool,
     pub(crate) seed: u64,
-    /// Additional lines of each configuration.
+    /// Extra lines for each node's configuration file.
     pub(crate) settings: &'static str,
 }
 
-impl Setup {
+impl ClusterConfig {
     /// Three members on loopback, without faults.
     pub(crate) fn of(binary: PathBuf) -> Self {
         Self {
@@ -63,27 +70,29 @@ impl Setup {
     }
 }
 
-/// Settings for faults: small log segments, frequent snapshots, and a reserve that is small beside
-/// a small disk.
-pub(crate) const FAULTY: &str =
+/// Settings for fault injection runs: frequent snapshots, small log segments, and a disk reserve
+/// that fits on a small disk.
+pub(crate) const FAULT_SETTINGS: &str =
     "snapshot_log_entries = 50\nlog_segment_bytes = 262144\nreserve_bytes = 8388608\n";
 
+/// One machine of the test cluster, and the node that currently runs on it.
 struct Node {
     machine: Machine,
-    /// Id of the node on this machine: zero if there is none, and a new one each time the machine
+    /// Id of the node on this machine, or zero for a spare. The machine gets a new id each time it
     /// joins.
     id: u64,
-    /// The invitation to the cluster, needed until the node is a member.
+    /// The join token, which is needed until the node is a member.
     join_token: Option<String>,
-    /// Whether a current fault may end the process.
-    may_end: bool,
-    /// Commands that inject faults into the process; only for fault injection builds.
-    orders: Option<Orders>,
+    /// Whether an active fault is expected to make the process exit.
+    may_exit: bool,
+    /// `None` unless the binary is a fault injection build.
+    failpoints: Option<Failpoints>,
 }
 
+/// A cluster of real oarlock processes, with the means to inject faults into it.
 pub(crate) struct Cluster {
     binary: PathBuf,
-    /// Whether the program is an earlier release.
+    /// Whether the binary is an earlier release.
     is_old: bool,
     settings: &'static str,
     at: Addresses,
@@ -101,17 +110,17 @@ pub(crate) struct Cluster {
     dir: tempfile::TempDir,
     /// Unsynced bytes that were lost in all power cuts.
     pub(crate) lost_bytes: u64,
-    /// Who looks at the nodes.
+    /// The credentials with which the harness queries the nodes.
     pub(crate) identity: Identity,
 }
 
-/// The data directory. It lies one level below the mount point of a small disk, so that it can be
-/// moved.
+/// The data directory of a machine. It is a subdirectory of the small disk's mount point, so that
+/// faults can rename it.
 fn data_dir(dir: &Path, node: usize) -> PathBuf {
     dir.join(format!("node{node}")).join("data")
 }
 
-/// Whether the program is a fault injection build.
+/// Whether the binary was built with failpoints (the `proof` feature).
 pub(crate) fn injects_faults(binary: &Path) -> Result<bool, String> {
     let output = Command::new(binary).arg("--version").stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("run {}: {error}", binary.display()))?;
@@ -119,37 +128,38 @@ pub(crate) fn injects_faults(binary: &Path) -> Result<bool, String> {
 }
 
 impl Cluster {
-    pub(crate) async fn start(setup: Setup) -> Result<Self, String> {
+    pub(crate) async fn start(config: ClusterConfig) -> Result<Self, String> {
         let failed = |error: &dyn std::fmt::Display| format!("set up the cluster: {error}");
         let dir = tempfile::tempdir().map_err(|error| failed(&error))?;
-        let machines = setup.nodes + setup.spares;
-        let mut at = Addresses::new(machines, setup.network.as_ref())?;
-        let links = match &setup.network {
+        let machines = config.nodes + config.spares;
+        let mut at = Addresses::new(machines, config.network.as_ref())?;
+        let links = match &config.network {
             Some(network) => Links::Namespaces(network.clone()),
-            None if setup.proxies => {
+            None if config.proxies => {
                 let (links, known) = Links::proxies(&at.peers).await?;
                 at.known = known;
                 links
             }
             None => Links::Bare,
         };
-        let clocks = setup.network.as_ref();
+        let clocks = config.network.as_ref();
         let clocks = clocks.map(|_| Clocks::set_apart(dir.path(), machines)).transpose()?;
-        let disks = setup.small_disks.then(|| Disks::mount(dir.path(), machines)).transpose()?;
-        let takes_orders = injects_faults(&setup.binary)?;
+        let disks = config.small_disks.then(|| Disks::mount(dir.path(), machines)).transpose()?;
+        let has_failpoints = injects_faults(&config.binary)?;
         let mut nodes = Vec::new();
         for (node, number) in (0..machines).zip(1..) {
             let data = data_dir(dir.path(), node);
             fs::create_dir_all(&data).map_err(|error| failed(&error))?;
-            let orders =
-                takes_orders.then(|| Orders::new(dir.path(), node, setup.seed)).transpose()?;
-            let id = if node < setup.nodes { number } else { 0 };
+            let failpoints = has_failpoints
+                .then(|| Failpoints::new(dir.path(), node, config.seed))
+                .transpose()?;
+            let id = if node < config.nodes { number } else { 0 };
             let machine = Machine::new(dir.path(), &format!("node{node}"));
-            nodes.push(Node { machine, id, join_token: None, may_end: false, orders });
+            nodes.push(Node { machine, id, join_token: None, may_exit: false, failpoints });
         }
-        let (members, leaving, joining) = ((0..setup.nodes).collect::<Vec<_>>(), None, None);
-        let (binary, is_old) = (setup.binary, setup.is_old);
-        let (settings, lost_bytes) = (setup.settings, 0);
+        let (members, leaving, joining) = ((0..config.nodes).collect::<Vec<_>>(), None, None);
+        let (binary, is_old) = (config.binary, config.is_old);
+        let (settings, lost_bytes) = (config.settings, 0);
         #[rustfmt::skip]
         let mut cluster = Self {
             binary, is_old, settings, at, nodes, members, leaving, joining, links, clocks, disks, dir,
@@ -198,13 +208,13 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// The members that faults may target: all but the one that is being removed.
+    /// The members that faults may target. A member that is being removed is excluded.
     pub(crate) fn members(&self) -> Vec<usize> {
         self.members.iter().copied().filter(|node| Some(*node) != self.leaving).collect()
     }
 
-    /// The machines whose nodes talk to each other: the members and one that joins.
-    pub(crate) fn talking(&self) -> Vec<usize> {
+    /// The machines that exchange peer traffic: all members, and a joining node if there is one.
+    pub(crate) fn connected(&self) -> Vec<usize> {
         self.members.iter().copied().chain(self.joining).collect()
     }
 
@@ -222,18 +232,20 @@ impl Cluster {
         self.at.apis.clone()
     }
 
-    /// Has every node run this program from its next start on. An old one does not know all settings.
+    /// Switches all nodes to this binary, effective at their next start. Rewrites the
+    /// configurations, because an earlier release does not support all settings.
     pub(crate) fn replace_program(&mut self, binary: &Path, is_old: bool) -> Result<(), String> {
         (self.binary, self.is_old) = (binary.to_owned(), is_old);
         self.write_configurations()
     }
 
-    /// Where the nodes serve clients of Redis.
+    /// The Redis protocol address of each machine.
     pub(crate) fn redis(&self) -> Vec<String> {
         self.at.redis.clone()
     }
 
-    /// Starts a node with this invitation on a spare machine, and returns the machine.
+    /// Starts a node with this id and join token on a spare machine, and returns the machine's
+    /// index.
     pub(crate) fn add_machine(&mut self, id: u64, join_token: String) -> Result<usize, String> {
         let spare = (0..self.machines()).find(|node| !self.members.contains(node));
         let joining = spare.ok_or("there is no machine to spare")?;
@@ -245,15 +257,15 @@ impl Cluster {
         Ok(joining)
     }
 
-    /// Marks a member as leaving: its process ends by itself after the removal.
+    /// Marks a member as leaving, which allows its process to exit once it has been removed.
     pub(crate) fn begin_removal(&mut self, leaving: usize) {
         self.leaving = Some(leaving);
-        self.may_end(leaving, true);
+        self.may_exit(leaving, true);
     }
 
-    /// Completes a change. The joined node is now a member, and the machine of the removed one is
-    /// emptied.
-    pub(crate) fn settle(&mut self) -> Result<(), String> {
+    /// Updates the harness after a membership change. The joining node becomes a member, and the
+    /// machine of the removed node is wiped and becomes a spare.
+    pub(crate) fn finish_membership_change(&mut self) -> Result<(), String> {
         if let Some(joined) = self.joining.take() {
             self.members.push(joined);
             self.nodes[joined].join_token = None;
@@ -261,7 +273,7 @@ impl Cluster {
         if let Some(left) = self.leaving.take() {
             self.members.retain(|node| *node != left);
             let gone = &mut self.nodes[left];
-            (gone.id, gone.may_end) = (0, false);
+            (gone.id, gone.may_exit) = (0, false);
             gone.machine.kill().map_err(|error| format!("end node {left}: {error}"))?;
             let data = self.data(left);
             fs::remove_dir_all(&data)
@@ -280,15 +292,15 @@ impl Cluster {
         self.disks.as_ref()
     }
 
-    /// The commands that inject faults into a node.
-    pub(crate) fn orders(&mut self, node: usize) -> Result<&mut Orders, String> {
-        let orders = self.nodes[node].orders.as_mut();
-        orders.ok_or_else(|| "only a build with the feature `proof` takes orders".to_owned())
+    /// The failpoints of a node. Fails unless the binary is a fault injection build.
+    pub(crate) fn failpoints(&mut self, node: usize) -> Result<&mut Failpoints, String> {
+        let failpoints = self.nodes[node].failpoints.as_mut();
+        failpoints.ok_or_else(|| "only a build with the feature `proof` takes orders".to_owned())
     }
 
-    /// A value that the node reports under this name; zero if there is none.
-    pub(crate) fn said(&self, node: usize, name: &str) -> i64 {
-        self.nodes[node].orders.as_ref().map_or(0, |orders| orders.evidence(name))
+    /// The failpoint evidence that a node reports under this name, or zero if there is none.
+    pub(crate) fn reported(&self, node: usize, name: &str) -> i64 {
+        self.nodes[node].failpoints.as_ref().map_or(0, |failpoints| failpoints.evidence(name))
     }
 
     pub(crate) fn data(&self, node: usize) -> PathBuf {
@@ -300,17 +312,18 @@ impl Cluster {
         self.nodes[node].machine.runs()
     }
 
-    /// Whether a current fault may end the process of a node.
-    pub(crate) fn is_ending(&self, node: usize) -> bool {
-        self.nodes[node].may_end
+    /// Whether an active fault is expected to make the node exit.
+    pub(crate) fn is_exit_allowed(&self, node: usize) -> bool {
+        self.nodes[node].may_exit
     }
 
-    /// Sets whether the process of a node may end by itself.
-    pub(crate) fn may_end(&mut self, node: usize, may_end: bool) {
-        self.nodes[node].may_end = may_end;
+    /// Sets whether the node may exit on its own without failing the run.
+    pub(crate) fn may_exit(&mut self, node: usize, may_exit: bool) {
+        self.nodes[node].may_exit = may_exit;
     }
 
-    /// Launches a node that another fault has killed. Leaves one that ended by itself as it is.
+    /// Starts a node if another fault has killed it. A node that exited on its own is not
+    /// restarted, so that the caller can inspect its exit code.
     pub(crate) fn launch_if_killed(&mut self, node: usize) -> Result<(), String> {
         if self.has_process(node) { Ok(()) } else { self.launch_if_down(node) }
     }
@@ -319,28 +332,28 @@ impl Cluster {
         if self.runs(node) {
             return Ok(());
         }
-        if self.has_process(node) && !self.nodes[node].may_end {
+        if self.has_process(node) && !self.nodes[node].may_exit {
             return Err(format!("node {node} ended by itself:\n{}", self.log_since(node, 0)));
         }
         let mut command = self.program(node);
         if let Some(token) = &self.nodes[node].join_token {
             command.env("OARLOCK_JOIN_TOKEN", token);
         }
-        if let Some(orders) = &self.nodes[node].orders {
-            orders.forget_evidence();
-            command.env("OARLOCK_FAULTS", orders.path());
+        if let Some(failpoints) = &self.nodes[node].failpoints {
+            failpoints.clear_evidence();
+            command.env("OARLOCK_FAULTS", failpoints.path());
         }
         let arguments: &[&str] = if self.is_old { &[] } else { &["--exit-with-stdin"] };
         let machine = &mut self.nodes[node].machine;
         machine.start(command, arguments).map_err(|error| format!("start node {node}: {error}"))?;
-        self.links.lives_in(node, machine.process());
+        self.links.set_process(node, machine.process());
         Ok(())
     }
 
-    /// The program of a node, on its machine.
+    /// Builds the command that runs the binary in the node's network and time namespaces.
     fn program(&self, node: usize) -> Command {
         match &self.links {
-            // Each program replaces itself with the next, so the process id is the node's.
+            // Each wrapper execs the next program, so the child's process id is that of the node.
             Links::Namespaces(network) => {
                 let mut command = Command::new("ip");
                 let clock = self.clocks.as_ref().map(|clocks| clocks.exec(node));
@@ -352,8 +365,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a node on a copy of the data of another one, with the configuration that an operator would give it: its own
-    /// addresses stand in the place of those of the other.
+    /// Starts a clone of a node from a copy of its data directory. The clone has the same
+    /// configuration but new addresses, as an operator would set it up.
     pub(crate) fn launch_copy(&self, node: usize, data: &Path) -> Result<Machine, String> {
         let configuration = self.configuration(node, &self.at.moved(node)?, data);
         let mut copy = Machine::new(self.dir.path(), "copy");
@@ -363,41 +376,42 @@ impl Cluster {
         Ok(copy)
     }
 
-    /// Whether a process was launched that no fault has killed since.
+    /// Whether the node was started and not killed since. It may have exited on its own.
     fn has_process(&self, node: usize) -> bool {
         self.nodes[node].machine.was_started()
     }
 
-    /// Sends SIGKILL and waits until the process is gone, because a fault that did not happen
-    /// proves nothing. Does nothing if another fault killed the process before. Fails if it ended
-    /// by itself without a fault that allows it.
+    /// Sends SIGKILL and waits until the process is gone, so that the fault has certainly taken
+    /// effect. Does nothing if the node was already killed. Fails if the node had exited
+    /// unexpectedly.
     pub(crate) fn kill(&mut self, node: usize) -> Result<(), String> {
         let ended = self.has_process(node) && !self.runs(node);
-        if ended && !self.nodes[node].may_end {
+        if ended && !self.nodes[node].may_exit {
             return Err(format!("node {node} ended by itself:\n{}", self.log_since(node, 0)));
         }
         self.nodes[node].machine.kill().map_err(|error| format!("kill node {node}: {error}"))
     }
 
-    /// Sends SIGTERM and waits until the process has ended.
+    /// Sends SIGTERM and waits for the process to exit. Fails unless it exits successfully and in
+    /// time.
     pub(crate) async fn terminate(&mut self, node: usize) -> Result<(), String> {
         if !self.has_process(node) {
             return Ok(());
         }
         self.signal(node, "TERM")?;
-        let ended = self.exit_within(node, END_DEADLINE).await;
+        let ended = self.exit_within(node, SHUTDOWN_DEADLINE).await;
         let killed = self.nodes[node].machine.kill();
         killed.map_err(|error| format!("kill node {node}: {error}"))?;
         match ended {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(format!("node {node} ended badly on SIGTERM: {status}")),
-            None => Err(format!("node {node} did not end within {END_DEADLINE:?} of SIGTERM")),
+            None => Err(format!("node {node} did not end within {SHUTDOWN_DEADLINE:?} of SIGTERM")),
         }
     }
 
-    /// Waits until a process has ended by itself, and returns its exit code.
-    pub(crate) async fn wait_ended(&mut self, node: usize) -> Result<i32, String> {
-        match self.exit_within(node, REFUSAL_DEADLINE).await {
+    /// Waits for the process to exit on its own, and returns its exit code.
+    pub(crate) async fn wait_for_exit(&mut self, node: usize) -> Result<i32, String> {
+        match self.exit_within(node, EXIT_DEADLINE).await {
             Some(status) => Ok(status.code().unwrap_or(-1)),
             None if self.has_process(node) => {
                 let log = self.log_since(node, 0);
@@ -407,8 +421,8 @@ impl Cluster {
         }
     }
 
-    async fn exit_within(&mut self, node: usize, patience: Duration) -> Option<ExitStatus> {
-        let until = Instant::now() + patience;
+    async fn exit_within(&mut self, node: usize, time_limit: Duration) -> Option<ExitStatus> {
+        let until = Instant::now() + time_limit;
         while self.runs(node) && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -420,7 +434,7 @@ impl Cluster {
         self.nodes[node].machine.log_length()
     }
 
-    /// The end of what the node logged after that length.
+    /// Returns the node's log from byte offset `length`, limited to the last `LOG_SHOWN` bytes.
     pub(crate) fn log_since(&self, node: usize, length: usize) -> String {
         let machine = &self.nodes[node].machine;
         machine.log_since(length.max(machine.log_length().saturating_sub(LOG_SHOWN)))
@@ -433,7 +447,7 @@ impl Cluster {
             .map_err(|error| format!("send SIG{signal} to node {node}: {error}"))
     }
 
-    /// Whether SIGSTOP holds the node. A node that is down or has ended counts as stopped.
+    /// Whether the node is suspended by SIGSTOP. Also true if it is not running at all.
     pub(crate) fn is_stopped(&self, node: usize) -> bool {
         let Some(pid) = self.nodes[node].machine.process() else { return true };
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -462,9 +476,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// The machine of the leader, according to the first node that knows one.
+    /// The leader's machine, according to the first node that reports a leader.
     pub(crate) async fn leader_if_known(&self) -> Option<usize> {
-        for node in self.talking() {
+        for node in self.connected() {
             if let Ok(cluster) = self.client(node).cluster().await
                 && let Some(id) = cluster.leader_id
             {

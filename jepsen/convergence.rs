@@ -1,6 +1,8 @@
-//! E: at the same applied entry, all nodes show the same holders, waiters, value, newest token and
-//! history of every lock. Compared while some locks are held by leases that never expire, after
-//! restarts of the whole cluster, and again after their release.
+//! Rule E: replicas converge. At the same applied index, all nodes must report the same holders,
+//! waiters, value, latest token and history for every lock.
+//!
+//! The states are compared after the workload has stopped: while locks are held by leases that
+//! never expire, after restarts of the whole cluster, and after those leases are released.
 
 use std::time::Duration;
 
@@ -9,36 +11,39 @@ use oarlock_client::{Client, ClientError, Options};
 
 use crate::cluster::Cluster;
 
-/// Past grants of each lock that are compared.
-const PAST_SHOWN: u32 = 100;
+/// Number of past grants per lock that are compared.
+const HISTORY_LIMIT: u32 = 100;
 
-/// Number of tries and the pause between two. Leases that the clients left may expire in between.
-const TRIES_MAX: usize = 300;
-const TRY_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of comparisons. One may fail because an abandoned lease expires during it.
+const ATTEMPTS_MAX: usize = 300;
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Restarts of the whole cluster while the locks are held.
 const RESTARTS: usize = 2;
 
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Longer than any lease that the clients left.
+/// Maximum wait for a lock. It exceeds the TTL of any lease that the workload abandoned.
 const WAIT_MS: u64 = 30_000;
 
-/// What one node shows.
+/// The lock state of one node, as seen through stale (local) reads.
 #[derive(Debug, PartialEq, Eq)]
-struct Knows {
+struct NodeState {
     applied_index: u64,
-    /// Whether no entry was applied between the reads.
-    stood_still: bool,
+    /// Whether the applied index stayed the same during the reads, so that they are consistent.
+    is_stable: bool,
     /// Names of all locks, from all pages.
     names: Vec<String>,
     locks: Vec<Lock>,
-    pasts: Vec<History>,
+    histories: Vec<History>,
 }
 
 impl Cluster {
-    /// Waits until all nodes show the same state of these locks while some are held. What clients were
-    /// told has to be known after restarts of all nodes. Then releases the locks.
-    pub(crate) async fn agrees_with_holders(&mut self, names: &[String]) -> Result<(), String> {
+    /// Acquires these locks, waits until all nodes report the same state, and checks that this
+    /// state survives restarts of the whole cluster. Then releases the locks.
+    pub(crate) async fn check_convergence_with_holders(
+        &mut self,
+        names: &[String],
+    ) -> Result<(), String> {
         let options =
             Options { endpoints: self.endpoints(), deadline: DEADLINE, ..Options::default() };
         let client = Client::new(options);
@@ -46,12 +51,14 @@ impl Cluster {
         for (at, name) in names.iter().enumerate() {
             leases.extend(hold(&client, name, at).await.map_err(|why| format!("{name}: {why}"))?);
         }
-        let before =
-            self.agreed(names).await.map_err(|why| format!("while some are held: {why}"))?;
+        let before = self
+            .wait_for_convergence(names)
+            .await
+            .map_err(|why| format!("while some are held: {why}"))?;
         for number in 1..=RESTARTS {
             self.restart_all().await?;
-            let after = self.agreed(names).await?;
-            if (&before.locks, &before.pasts) != (&after.locks, &after.pasts) {
+            let after = self.wait_for_convergence(names).await?;
+            if (&before.locks, &before.histories) != (&after.locks, &after.histories) {
                 let why = difference(&[before, after]);
                 return Err(format!("restart {number} of all nodes changed what they know: {why}"));
             }
@@ -62,12 +69,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all nodes show the same state of these locks and the same list of locks.
-    pub(crate) async fn agrees(&self, names: &[String]) -> Result<(), String> {
-        self.agreed(names).await.map(drop)
+    /// Waits until all nodes report the same state of these locks and the same list of locks.
+    pub(crate) async fn check_convergence(&self, names: &[String]) -> Result<(), String> {
+        self.wait_for_convergence(names).await.map(drop)
     }
 
-    /// Stops all nodes in order, and starts them again from their disks.
+    /// Shuts down all nodes gracefully, then restarts them from their disks.
     async fn restart_all(&mut self) -> Result<(), String> {
         for node in self.members() {
             self.terminate(node).await?;
@@ -78,30 +85,30 @@ impl Cluster {
         self.wait_ready().await
     }
 
-    async fn agreed(&self, names: &[String]) -> Result<Knows, String> {
+    async fn wait_for_convergence(&self, names: &[String]) -> Result<NodeState, String> {
         let mut why = String::new();
-        for _ in 0..TRIES_MAX {
-            match self.all_know(names).await {
-                Ok(mut seen) if are_the_same(&seen) => return Ok(seen.swap_remove(0)),
+        for _ in 0..ATTEMPTS_MAX {
+            match self.read_all_states(names).await {
+                Ok(mut seen) if are_equal(&seen) => return Ok(seen.swap_remove(0)),
                 Ok(seen) => why = difference(&seen),
-                // A node that hangs or has no leader for a moment is asked again.
+                // The node may be briefly unresponsive or without a leader, so retry.
                 Err(error) => why = error.to_string(),
             }
-            tokio::time::sleep(TRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
         Err(format!("the nodes do not come to agree: {why}"))
     }
 
-    async fn all_know(&self, names: &[String]) -> Result<Vec<Knows>, ClientError> {
+    async fn read_all_states(&self, names: &[String]) -> Result<Vec<NodeState>, ClientError> {
         let mut seen = Vec::new();
         for node in self.members() {
-            seen.push(knows(&self.client(node), names).await?);
+            seen.push(read_state(&self.client(node), names).await?);
         }
         Ok(seen)
     }
 }
 
-async fn knows(client: &Client, names: &[String]) -> Result<Knows, ClientError> {
+async fn read_state(client: &Client, names: &[String]) -> Result<NodeState, ClientError> {
     let before = client.cluster().await?.applied_index;
     let (mut found, mut cursor) = (Vec::new(), None);
     loop {
@@ -112,21 +119,21 @@ async fn knows(client: &Client, names: &[String]) -> Result<Knows, ClientError> 
             break;
         }
     }
-    let (mut locks, mut pasts) = (Vec::new(), Vec::new());
+    let (mut locks, mut histories) = (Vec::new(), Vec::new());
     for name in names {
         locks.push(without_times(client.inspect(name, true).await?));
-        pasts.push(without_growth(client.history_stale(name, PAST_SHOWN).await?));
+        histories.push(without_held_time(client.history_stale(name, HISTORY_LIMIT).await?));
     }
     let applied_index = client.cluster().await?.applied_index;
-    let stood_still = before == applied_index;
-    Ok(Knows { applied_index, stood_still, names: found, locks, pasts })
+    let is_stable = before == applied_index;
+    Ok(NodeState { applied_index, is_stable, names: found, locks, histories })
 }
 
-fn are_the_same(seen: &[Knows]) -> bool {
-    seen.iter().all(|known| known.stood_still && known == &seen[0])
+fn are_equal(seen: &[NodeState]) -> bool {
+    seen.iter().all(|state| state.is_stable && state == &seen[0])
 }
 
-/// Removes what depends on the moment of the read.
+/// Clears the fields that depend on the time of the read.
 fn without_times(mut lock: Lock) -> Lock {
     for holder in &mut lock.holders {
         (holder.held_ms, holder.renewed_ms_ago) = (0, 0);
@@ -139,24 +146,27 @@ fn without_times(mut lock: Lock) -> Lock {
     lock
 }
 
-/// Removes how long present grants have been held, which grows with the lease clock.
-fn without_growth(mut past: History) -> History {
+/// Clears the hold time of current grants, which grows with the lease clock.
+fn without_held_time(mut past: History) -> History {
     for grant in past.grants.iter_mut().filter(|grant| grant.until.is_none()) {
         grant.held_ms = 0;
     }
     past
 }
 
-fn difference(seen: &[Knows]) -> String {
-    let indexes: Vec<u64> = seen.iter().map(|known| known.applied_index).collect();
+fn difference(seen: &[NodeState]) -> String {
+    let indexes: Vec<u64> = seen.iter().map(|state| state.applied_index).collect();
     let first = &seen[0];
     let lock = first.locks.iter().find(|lock| !seen.iter().all(|it| it.locks.contains(lock)));
-    let past = first.pasts.iter().find(|past| !seen.iter().all(|it| it.pasts.contains(past)));
+    let past =
+        first.histories.iter().find(|past| !seen.iter().all(|it| it.histories.contains(past)));
     format!("applied {indexes:?}, first lock: {lock:?}, first past: {past:?}")
 }
 
-/// Takes a lock with leases that never expire. Locks for permits are held by one lease with two of
-/// three permits. Of the others, every third is held exclusively and gets a value, and the rest are
+/// Acquires a lock with leases that never expire, and returns their ids.
+///
+/// The mode varies to cover each kind of state. For a semaphore, one lease takes two of three
+/// permits. Of the other locks, every third is held exclusively and gets a value, and the rest are
 /// shared by two leases.
 async fn hold(client: &Client, name: &str, at: usize) -> Result<Vec<String>, ClientError> {
     let request = AcquireRequest {

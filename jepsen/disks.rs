@@ -1,16 +1,17 @@
-//! Gives each node a small disk that can be filled: a file system in memory, mounted where only
-//! this run sees it. Needs root.
+//! Gives each node a small tmpfs as its disk, so that the disk-full fault can fill it. The mounts
+//! are visible only to this run. Requires root.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Size of one disk: the reserve, some segments and views, and the same again.
+/// Size of one disk: about twice the reserve plus a few log segments and state stores.
 const SIZE: &str = "size=96m";
 
 const BLOCK_BYTES: usize = 64 * 1024;
 
+/// The mount points of the nodes' small disks. Dropping this unmounts them.
 #[derive(Debug)]
 pub(crate) struct Disks(Vec<PathBuf>);
 
@@ -36,7 +37,7 @@ impl Disks {
         self.0[node].join("filler")
     }
 
-    /// Fills the disk of a node until this many bytes are free.
+    /// Fills a node's disk, leaving `leave_bytes` free.
     pub(crate) fn fill(&self, node: usize, leave_bytes: u64) -> Result<(), String> {
         let fill = || {
             let mut file = File::options().create(true).append(true).open(self.filler(node))?;
@@ -54,7 +55,7 @@ impl Disks {
         fill().map_err(|error| format!("fill the disk of node {node}: {error}"))
     }
 
-    /// Frees the space again.
+    /// Frees the space that [`Disks::fill`] occupied.
     pub(crate) fn free(&self, node: usize) -> Result<(), String> {
         fs::remove_file(self.filler(node))
             .map_err(|error| format!("free the disk of node {node}: {error}"))

@@ -1,5 +1,6 @@
-//! `oarlock-jepsen drain`: many leases fall due within the same second. Measures how long it takes
-//! until all have ended, and how long other clients wait for their locks meanwhile.
+//! `oarlock-jepsen drain`: measures a mass expiry. Many leases expire within the same second, and
+//! the command reports how long the cluster takes to remove them all, and the latency of other
+//! clients meanwhile.
 
 use std::time::Duration;
 
@@ -10,36 +11,36 @@ use oarlock_jepsen::report::percentile;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::measure::Measure;
-use crate::open_loop::{Arrival, Arrivals, between, client};
-use crate::say;
+use crate::measure::MeasureArgs;
+use crate::open_loop::{Arrival, OpenLoopClients, between, client};
+use crate::print_progress;
 
-/// Locks of one request: the most that the API accepts.
+/// Number of locks per acquire request: the maximum that the API accepts.
 const LOCKS_PER_REQUEST: u64 = 64;
 /// Clients that acquire the leases.
 const FILLERS: u64 = 8;
-/// Clients that meanwhile acquire and release other locks at fixed moments.
+/// Number of open-loop clients that measure latency on unrelated locks.
 const BYSTANDERS: u64 = 8;
 
-/// A rate that any machine reaches, from which the common deadline is computed.
+/// A conservative acquire rate. It determines how far in the future the common expiry time must be.
 const LEASES_PER_S: u64 = 1_500;
 
 const DRAINED_WITHIN: Duration = Duration::from_secs(10);
 const BYSTANDER_P99: Duration = Duration::from_millis(100);
 
-const GIVE_UP: Duration = Duration::from_mins(3);
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_mins(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// Leases that fall due within the same second
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(64..=1_000_000))]
     leases: u64,
     #[command(flatten)]
-    common: Measure,
+    common: MeasureArgs,
 }
 
-impl Drain {
+impl DrainArgs {
     pub(crate) async fn measure(&self) -> Result<String, String> {
         let cluster = self.common.cluster(3, 0).await?;
         let endpoints = cluster.endpoints();
@@ -49,15 +50,19 @@ impl Drain {
         if filled + Duration::from_secs(1) > due {
             return Err(format!("this machine is too slow to take {} leases in time", self.leases));
         }
-        say(&format!("{} leases held, due together in {:.1?}", self.leases, due - filled));
-        let bystanders = Arrivals::start(&endpoints, "bystander", BYSTANDERS);
-        let drained = timeout(GIVE_UP, watch(&endpoints))
+        print_progress(&format!(
+            "{} leases held, due together in {:.1?}",
+            self.leases,
+            due - filled
+        ));
+        let bystanders = OpenLoopClients::start(&endpoints, "bystander", BYSTANDERS);
+        let drained = timeout(TIMEOUT, watch(&endpoints))
             .await
-            .map_err(|_| format!("not all leases were over after {GIVE_UP:?}"))??;
-        self.judge(due, drained, &bystanders.stop().await?)
+            .map_err(|_| format!("not all leases were over after {TIMEOUT:?}"))??;
+        self.check(due, drained, &bystanders.stop().await?)
     }
 
-    /// Acquires all leases so that they end at the given moment.
+    /// Acquires all leases, with TTLs such that they expire at `due`.
     async fn fill(&self, endpoints: &[String], due: Instant) -> Result<(), String> {
         let mut fillers = JoinSet::new();
         let requests = self.leases.div_ceil(LOCKS_PER_REQUEST);
@@ -69,7 +74,8 @@ impl Drain {
                     let names = (from..leases.min(from + LOCKS_PER_REQUEST))
                         .map(|lease| format!("drain/{lease:07}"));
                     let left = due.saturating_duration_since(Instant::now());
-                    take(&client, names, u64::try_from(left.as_millis()).unwrap_or(0)).await?;
+                    acquire_batch(&client, names, u64::try_from(left.as_millis()).unwrap_or(0))
+                        .await?;
                 }
                 Ok::<(), String>(())
             });
@@ -80,17 +86,17 @@ impl Drain {
         Ok(())
     }
 
-    fn judge(
+    fn check(
         &self,
         due: Instant,
         drained: Instant,
         arrivals: &[Arrival],
     ) -> Result<String, String> {
         let took = drained.saturating_duration_since(due);
-        let before = between(arrivals, due.checked_sub(GIVE_UP).unwrap_or(due), due);
+        let before = between(arrivals, due.checked_sub(TIMEOUT).unwrap_or(due), due);
         let during = between(arrivals, due, drained);
         let p99 = percentile(&during, 99);
-        let told = format!(
+        let summary = format!(
             "{} leases drained in {took:.2?}; meanwhile {} acquires and releases of others: \
              median {:.1?}, p99 {p99:.1?}, most {:.1?} (before: {}, p99 {:.1?})",
             self.leases,
@@ -101,11 +107,11 @@ impl Drain {
             percentile(&before, 99),
         );
         let missed = took > DRAINED_WITHIN || p99 > BYSTANDER_P99 || during.is_empty();
-        self.common.verdict(!missed, told)
+        self.common.verdict(!missed, summary)
     }
 }
 
-async fn take(
+async fn acquire_batch(
     client: &Client,
     names: impl Iterator<Item = String>,
     ttl_ms: u64,
@@ -121,7 +127,7 @@ async fn take(
     taken.map(drop).map_err(|error| format!("take {LOCKS_PER_REQUEST} leases: {error}"))
 }
 
-/// Waits until the last lease has ended, and returns that moment.
+/// Waits until the last lease has expired, and returns the time.
 async fn watch(endpoints: &[String]) -> Result<Instant, String> {
     let client = client(endpoints, 0);
     loop {
@@ -130,6 +136,6 @@ async fn watch(endpoints: &[String]) -> Result<Instant, String> {
         if page.locks.is_empty() {
             return Ok(Instant::now());
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,32 +1,38 @@
-//! Orders that make one node inject faults into itself, and the effects that it reports. Both are
-//! small files, which fault injection builds read and write (`src/storage/faults` in the repository).
+//! Controls the failpoints of a node that was built with the `proof` feature.
+//!
+//! Disk and clock faults are hard to cause from outside, so such a build simulates them. The
+//! harness writes `name = value` lines to a control file that the node reads. The node reports
+//! evidence, such as the number of failed fsyncs, in a `.state` file of the same format. The node's
+//! side is implemented in `oarlock-storage`.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub(crate) struct Orders {
+/// The failpoints that are set on one node, and the control file that passes them to it.
+pub(crate) struct Failpoints {
     path: PathBuf,
     given: BTreeMap<&'static str, String>,
 }
 
-impl Orders {
-    /// Makes the file of one node. When killed, some nodes lose all unsynced data. The others lose
-    /// a random part of it, torn at sector boundaries.
+impl Failpoints {
+    /// Creates the control file of one node. The seed decides how the node behaves when it is
+    /// killed: it loses either all unsynced data, or a random part that is torn at sector
+    /// boundaries.
     pub(crate) fn new(dir: &Path, node: usize, seed: u64) -> Result<Self, String> {
         let path = dir.join(format!("node{node}.faults"));
         let torn = (seed + node as u64).is_multiple_of(2);
         let unsynced = if torn { "sectors" } else { "memory" };
-        let orders = Self { path, given: BTreeMap::from([("unsynced", unsynced.to_owned())]) };
-        orders.write()?;
-        Ok(orders)
+        let failpoints = Self { path, given: BTreeMap::from([("unsynced", unsynced.to_owned())]) };
+        failpoints.write()?;
+        Ok(failpoints)
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(crate) fn give(
+    pub(crate) fn set(
         &mut self,
         name: &'static str,
         value: &(impl ToString + ?Sized),
@@ -35,20 +41,20 @@ impl Orders {
         self.write()
     }
 
-    pub(crate) fn withdraw(&mut self, name: &'static str) -> Result<(), String> {
+    pub(crate) fn clear(&mut self, name: &'static str) -> Result<(), String> {
         self.given.remove(name);
         self.write()
     }
 
-    /// The value that the node reports under this name; zero if there is none.
+    /// The evidence counter that the node reports under this name, or zero if there is none.
     pub(crate) fn evidence(&self, name: &str) -> i64 {
-        let told = fs::read_to_string(self.path.with_extension("state")).unwrap_or_default();
-        let lines = told.lines().filter_map(|line| line.split_once(" = "));
+        let summary = fs::read_to_string(self.path.with_extension("state")).unwrap_or_default();
+        let lines = summary.lines().filter_map(|line| line.split_once(" = "));
         lines.filter(|(of, _)| *of == name).find_map(|(_, value)| value.parse().ok()).unwrap_or(0)
     }
 
-    /// Deletes the report of the last process, which says nothing about the next one.
-    pub(crate) fn forget_evidence(&self) {
+    /// Deletes the evidence of the previous process, so that it is not attributed to the next one.
+    pub(crate) fn clear_evidence(&self) {
         let _may_not_be_there = fs::remove_file(self.path.with_extension("state"));
     }
 

@@ -1,7 +1,9 @@
-//! `oarlock-jepsen growth`: a cluster of three grows to five, every original member is replaced,
-//! and it shrinks to three again, all under load. No call may fail after the client's retries with
-//! the same request id, no token may be out of order, and no held lock may be lost. The result is
-//! the longest time without a grant.
+//! `oarlock-jepsen growth`: measures membership changes under load. A cluster grows from three to
+//! five members, has every initial member replaced, and shrinks back to three.
+//!
+//! No request may fail once the client has retried it with the same request id, no fencing token
+//! may be out of order, and no held lock may be lost. The result is the longest time without a
+//! grant.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,64 +15,70 @@ use oarlock_client::wire::{AcquireRequest, Lease, TtlMs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::closed_loop::{Load, longest_gap};
+use crate::closed_loop::{ClosedLoopClients, longest_gap};
 use crate::cluster::Cluster;
-use crate::measure::Measure;
-use crate::membership::{self, Step};
+use crate::measure::MeasureArgs;
+use crate::membership::{self, MembershipStep};
 use crate::open_loop::client;
-use crate::say;
+use crate::print_progress;
 
-/// The service must grant again within this time: the default of the shortest election timeout.
+/// Limit for the time without a grant: the default minimum election timeout.
 const GAP_MAX: Duration = Duration::from_millis(400);
 
 /// Number of members at the start and end, and in between.
-const FEW: usize = 3;
-const MANY: usize = 5;
+const MEMBERS_MIN: usize = 3;
+const MEMBERS_MAX: usize = 5;
 
-/// Load before the first change and after the last, so that a gap has two ends.
-const CALM: Duration = Duration::from_secs(1);
+/// Duration of the load before the first change and after the last, so that grants surround any
+/// gap.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 /// How many of the clients share one lock.
-const TAKE_TURNS: u64 = 4;
+const CONTENDING_CLIENTS: u64 = 4;
 
-/// Clients that hold locks all the time, and the number of locks for each.
-const KEEPERS: u64 = 4;
-const KEPT: u64 = 8;
-/// TTL of those locks, many times the pause between two renewals.
-const KEPT_TTL_MS: u64 = 20_000;
-const KEPT_PAUSE: Duration = Duration::from_millis(250);
+/// Number of clients that hold locks throughout the run.
+const HOLDERS: u64 = 4;
+const LOCKS_PER_HOLDER: u64 = 8;
+/// TTL of the long-held locks. It is much longer than `RENEW_INTERVAL`.
+const HOLDER_TTL_MS: u64 = 20_000;
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
-pub(crate) struct Growth {
+pub(crate) struct GrowthArgs {
     /// Clients that take and release locks; four of them take turns at one
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: u64,
     #[command(flatten)]
-    common: Measure,
+    common: MeasureArgs,
 }
 
-/// A change, with its start and end.
-struct Done {
+/// A membership change, with its description and the time that it took.
+struct CompletedChange {
     what: String,
     from: Instant,
     to: Instant,
 }
 
-impl Growth {
+impl GrowthArgs {
     pub(crate) async fn measure(&self) -> Result<String, String> {
-        let mut cluster = self.common.cluster(FEW, MANY - FEW + 1).await?;
-        let kept = Keepers::start(&cluster.endpoints()).await?;
-        let load = Load::start(&cluster.endpoints(), self.clients, TAKE_TURNS);
-        sleep(CALM).await;
+        let mut cluster = self.common.cluster(MEMBERS_MIN, MEMBERS_MAX - MEMBERS_MIN + 1).await?;
+        let kept = LeaseHolders::start(&cluster.endpoints()).await?;
+        let load = ClosedLoopClients::start(&cluster.endpoints(), self.clients, CONTENDING_CLIENTS);
+        sleep(QUIET_PERIOD).await;
         let changed = change_all(&mut cluster).await;
-        sleep(CALM).await;
-        // If both fail, the client's error says more.
+        sleep(QUIET_PERIOD).await;
+        // Stop the clients before checking `changed`, because their error is more informative.
         let grants = load.stop().await?;
         let renewals = kept.stop().await?;
-        self.judge(&changed?, &grants, renewals)
+        self.check(&changed?, &grants, renewals)
     }
 
-    fn judge(&self, done: &[Done], grants: &[Instant], renewals: u64) -> Result<String, String> {
+    fn check(
+        &self,
+        done: &[CompletedChange],
+        grants: &[Instant],
+        renewals: u64,
+    ) -> Result<String, String> {
         let (Some(first), Some(last)) = (done.first(), done.last()) else {
             return Err("nothing was changed".to_owned());
         };
@@ -79,7 +87,7 @@ impl Growth {
             .map(|it| format!("{}: {:.0?}", it.what, longest_gap(grants, it.from, it.to)))
             .collect();
         let longest = longest_gap(grants, first.from, last.to);
-        let told = format!(
+        let summary = format!(
             "{} changes of the members under {} clients in {:.1?}, {} grants and {renewals} renewals, \
              no call failed, no token out of order, no lock lost: longest time without a grant \
              {longest:.0?}, at most {GAP_MAX:?} are meant ({})",
@@ -89,16 +97,16 @@ impl Growth {
             grants.len(),
             shown.join(", "),
         );
-        self.common.verdict(longest <= GAP_MAX, told)
+        self.common.verdict(longest <= GAP_MAX, summary)
     }
 }
 
-/// Grows from three to five members, replaces the first three, and shrinks to three. Each
-/// replacement or removal takes the leader first where possible.
-async fn change_all(cluster: &mut Cluster) -> Result<Vec<Done>, String> {
+/// Grows the cluster to five members, replaces the initial three, and shrinks it to three. Each
+/// replacement or removal targets the leader if possible.
+async fn change_all(cluster: &mut Cluster) -> Result<Vec<CompletedChange>, String> {
     let mut done = Vec::new();
     let first: Vec<u64> = cluster.members().iter().map(|node| cluster.id(*node)).collect();
-    while cluster.members().len() < MANY {
+    while cluster.members().len() < MEMBERS_MAX {
         done.push(add(cluster).await?);
     }
     loop {
@@ -107,7 +115,7 @@ async fn change_all(cluster: &mut Cluster) -> Result<Vec<Done>, String> {
         let Some(leaving) = leader_or_first(cluster, &left).await else { break };
         done.push(replace(cluster, leaving).await?);
     }
-    while cluster.members().len() > FEW {
+    while cluster.members().len() > MEMBERS_MIN {
         let members = cluster.members();
         let leaving = leader_or_first(cluster, &members).await.ok_or("there is no member")?;
         done.push(remove(cluster, leaving).await?);
@@ -120,15 +128,20 @@ async fn leader_or_first(cluster: &Cluster, among: &[usize]) -> Option<usize> {
     leader.or(among.first().copied())
 }
 
-/// The API addresses of the members that stay.
+/// The API addresses of the members, except one that is being removed.
 fn apis(cluster: &Cluster) -> Vec<String> {
     cluster.members().iter().map(|node| cluster.endpoints()[*node].clone()).collect()
 }
 
-async fn ask(cluster: &Cluster, step: Step, new: u64, old: u64) -> Result<(), String> {
+async fn send_request(
+    cluster: &Cluster,
+    step: MembershipStep,
+    new: u64,
+    old: u64,
+) -> Result<(), String> {
     let what = format!("{step:?} (node {new} comes, node {old} goes)");
-    membership::again(&what, &apis(cluster), |client| async move {
-        step.ask(&client, new, old).await.map(|done| done.then_some(()))
+    membership::retry_on_each_node(&what, &apis(cluster), |client| async move {
+        step.request(&client, new, old).await.map(|done| done.then_some(()))
     })
     .await
 }
@@ -137,38 +150,38 @@ async fn join_new(cluster: &mut Cluster) -> Result<u64, String> {
     let invitation = membership::invite(&apis(cluster)).await?;
     let new = invitation.node_id;
     cluster.add_machine(new, invitation.join_token)?;
-    ask(cluster, Step::Joined, new, 0).await?;
+    send_request(cluster, MembershipStep::Joined, new, 0).await?;
     Ok(new)
 }
 
-async fn add(cluster: &mut Cluster) -> Result<Done, String> {
+async fn add(cluster: &mut Cluster) -> Result<CompletedChange, String> {
     let from = Instant::now();
     let new = join_new(cluster).await?;
-    ask(cluster, Step::Promoted, new, 0).await?;
-    cluster.settle()?;
+    send_request(cluster, MembershipStep::Promoted, new, 0).await?;
+    cluster.finish_membership_change()?;
     ended(cluster, format!("node {new} comes"), from).await
 }
 
-async fn replace(cluster: &mut Cluster, leaving: usize) -> Result<Done, String> {
+async fn replace(cluster: &mut Cluster, leaving: usize) -> Result<CompletedChange, String> {
     let (from, old) = (Instant::now(), cluster.id(leaving));
     let role = role(cluster, leaving).await;
     let logged = cluster.log_length(leaving);
     cluster.begin_removal(leaving);
     let new = join_new(cluster).await?;
-    ask(cluster, Step::Replaced, new, old).await?;
-    membership::has_learnt(cluster, leaving, logged).await?;
-    cluster.settle()?;
+    send_request(cluster, MembershipStep::Replaced, new, old).await?;
+    membership::check_removed_node_exited(cluster, leaving, logged).await?;
+    cluster.finish_membership_change()?;
     ended(cluster, format!("node {new} replaces {old}{role}"), from).await
 }
 
-async fn remove(cluster: &mut Cluster, leaving: usize) -> Result<Done, String> {
+async fn remove(cluster: &mut Cluster, leaving: usize) -> Result<CompletedChange, String> {
     let (from, old) = (Instant::now(), cluster.id(leaving));
     let role = role(cluster, leaving).await;
     let logged = cluster.log_length(leaving);
     cluster.begin_removal(leaving);
-    ask(cluster, Step::Removed, 0, old).await?;
-    membership::has_learnt(cluster, leaving, logged).await?;
-    cluster.settle()?;
+    send_request(cluster, MembershipStep::Removed, 0, old).await?;
+    membership::check_removed_node_exited(cluster, leaving, logged).await?;
+    cluster.finish_membership_change()?;
     ended(cluster, format!("node {old}{role} goes"), from).await
 }
 
@@ -176,51 +189,56 @@ async fn role(cluster: &Cluster, leaving: usize) -> &'static str {
     if cluster.leader_if_known().await == Some(leaving) { ", the leader," } else { "" }
 }
 
-/// Waits until all members know the change.
-async fn ended(cluster: &Cluster, what: String, from: Instant) -> Result<Done, String> {
-    membership::all_know(cluster).await?;
-    say(&what);
-    Ok(Done { what, from, to: Instant::now() })
+/// Waits until all members report the new membership.
+async fn ended(cluster: &Cluster, what: String, from: Instant) -> Result<CompletedChange, String> {
+    membership::wait_for_member_lists(cluster).await?;
+    print_progress(&what);
+    Ok(CompletedChange { what, from, to: Instant::now() })
 }
 
-/// Clients that hold locks and renew them.
-struct Keepers {
+/// Clients that hold and renew locks throughout the run, to detect a lost lease.
+struct LeaseHolders {
     stop: Arc<AtomicBool>,
-    keepers: JoinSet<Result<u64, String>>,
+    holders: JoinSet<Result<u64, String>>,
 }
 
-impl Keepers {
+impl LeaseHolders {
     async fn start(endpoints: &[String]) -> Result<Self, String> {
         let stop = Arc::new(AtomicBool::new(false));
-        let mut keepers = JoinSet::new();
-        for keeper in 0..KEEPERS {
-            let (client, mut leases) = (client(endpoints, keeper), Vec::new());
-            for lock in 0..KEPT {
+        let mut holders = JoinSet::new();
+        for holder in 0..HOLDERS {
+            let (client, mut leases) = (client(endpoints, holder), Vec::new());
+            for lock in 0..LOCKS_PER_HOLDER {
                 let request = AcquireRequest {
-                    owner: Some(format!("keeper-{keeper}")),
-                    ttl_ms: TtlMs::Ms(KEPT_TTL_MS),
+                    owner: Some(format!("keeper-{holder}")),
+                    ttl_ms: TtlMs::Ms(HOLDER_TTL_MS),
                     ..AcquireRequest::default()
                 };
-                let taken = client.acquire(&format!("kept/{keeper}/{lock}"), request).await;
+                let taken = client.acquire(&format!("kept/{holder}/{lock}"), request).await;
                 leases.push(taken.map_err(|error| format!("take a lock to keep: {error}"))?.0);
             }
-            keepers.spawn(keep(client, leases, Arc::clone(&stop)));
+            holders.spawn(renew_until_stopped(client, leases, Arc::clone(&stop)));
         }
-        Ok(Self { stop, keepers })
+        Ok(Self { stop, holders })
     }
 
-    /// Stops the clients and returns the number of renewals. Fails if a renewal failed for good.
+    /// Stops the clients and returns the number of renewals. Fails if a renewal failed despite
+    /// retries.
     async fn stop(mut self) -> Result<u64, String> {
         self.stop.store(true, Ordering::SeqCst);
         let mut renewals = 0;
-        while let Some(ended) = self.keepers.join_next().await {
+        while let Some(ended) = self.holders.join_next().await {
             renewals += ended.map_err(|error| format!("a keeper failed: {error}"))??;
         }
         Ok(renewals)
     }
 }
 
-async fn keep(client: Client, leases: Vec<Lease>, stop: Arc<AtomicBool>) -> Result<u64, String> {
+async fn renew_until_stopped(
+    client: Client,
+    leases: Vec<Lease>,
+    stop: Arc<AtomicBool>,
+) -> Result<u64, String> {
     let mut renewals = 0;
     while !stop.load(Ordering::SeqCst) {
         for lease in &leases {
@@ -233,7 +251,7 @@ async fn keep(client: Client, leases: Vec<Lease>, stop: Arc<AtomicBool>) -> Resu
             }
             renewals += 1;
         }
-        sleep(KEPT_PAUSE).await;
+        sleep(RENEW_INTERVAL).await;
     }
     Ok(renewals)
 }

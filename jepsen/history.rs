@@ -1,43 +1,45 @@
-//! What clients requested and which replies they got, with times of this machine's monotonic clock.
+//! The history of a run: each client operation with its timing and outcome, and the injected
+//! faults.
 //!
-//! An operation is a call and its reply. It happened, did not happen, or has an unknown outcome.
-//! The history draws no conclusions; the checker does.
+//! An operation is a request and its response. It succeeded, definitely failed, or has an unknown
+//! outcome. Times are taken from this host's monotonic clock, relative to the start of the
+//! workload. The history only records; the [checker](crate::checker) interprets it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Which grants may share a lock.
+/// The mode in which a lock is requested, which determines the grants that can coexist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     Exclusive,
     Shared,
-    /// Some of a limited number of permits.
+    /// `count` permits of a semaphore that has `limit` permits in total.
     Permits {
         count: u32,
         limit: u32,
     },
 }
 
-/// One lock of an acquire.
+/// One lock in an acquire request, with the requested mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask {
+pub struct LockRequest {
     pub lock: String,
     pub mode: Mode,
 }
 
-/// What a client requested.
+/// The request of a recorded operation.
 ///
-/// A `request` stands for a request id, so a repeat has the same one. Request and lock identify a
-/// lease, so no history contains lease ids.
+/// `request` is a number that represents the request id of an acquire, so duplicates share it.
+/// Together with the lock name it identifies a lease, which keeps lease ids out of the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
-    /// All of these locks or none.
+    /// Acquires all of these locks atomically.
     Acquire {
         request: u64,
-        asks: Vec<Ask>,
+        lock_requests: Vec<LockRequest>,
         wait_ms: u64,
-        /// `None` in a session.
+        /// `None` if the leases belong to a session.
         ttl_ms: Option<u64>,
         session: Option<u64>,
     },
@@ -61,11 +63,11 @@ pub enum Call {
     CloseSession {
         session: u64,
     },
-    /// A linearizable read.
-    Look {
+    /// A linearizable read of a lock's holders and waiters.
+    Read {
         lock: String,
     },
-    /// Asks whether a token is held now.
+    /// Checks whether a fencing token is currently held.
     Fence {
         lock: String,
         token: u64,
@@ -80,40 +82,41 @@ pub enum Call {
     },
 }
 
-/// What the cluster replied.
+/// The response to a successful operation, reduced to the fields that the checker needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// One token for each lock, in the order of the request.
+pub enum Response {
+    /// `tokens` has one fencing token per lock, in request order. The client may rely on the leases
+    /// until `local_deadline`.
     Granted {
         tokens: Vec<u64>,
         waited_ms: u64,
-        believed_until: Duration,
+        local_deadline: Duration,
     },
     Renewed {
-        believed_until: Duration,
+        local_deadline: Duration,
     },
     Done,
-    Seen(Seen),
+    LockState(LockState),
     /// The value of a lock and the token under which it was written. `None` if the lock has no
     /// value.
     Value(Option<(u64, u64)>),
 }
 
-/// What a read shows.
+/// The holders and waiters of a lock, as returned by a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// Token and request of each holder. The request is 0 for foreign clients.
+pub struct LockState {
+    /// Token and request number of each holder. The number is 0 for clients outside this workload.
     pub holders: Vec<(u64, u64)>,
-    /// Whether these are all holders.
+    /// Whether `holders` lists all holders, rather than a truncated list.
     pub complete: bool,
-    /// Requests of the waiters, the next in line first.
+    /// Request numbers of the waiters, in queue order.
     pub waiters: Vec<u64>,
-    /// The reply says that no higher token was ever granted.
+    /// An upper bound on all tokens granted so far, according to the response.
     pub token_ceiling: u64,
 }
 
-/// Start of the reason for an unknown outcome if a reply came but was not understood.
-pub const MISUNDERSTOOD: &str = "not an answer of oarlock";
+/// Prefix of the reason in [`Outcome::Unknown`] if a response arrived but could not be parsed.
+pub const UNPARSABLE_RESPONSE: &str = "not an answer of oarlock";
 
 /// All results of [`Operation::kind`].
 pub const KINDS: [&str; 11] = [
@@ -130,17 +133,17 @@ pub const KINDS: [&str; 11] = [
     "get-value",
 ];
 
-/// A definite rejection: the call had no effect.
+/// A definite failure of an operation: the request had no effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     /// The stable code of the problem, such as `lock-held`.
     pub kind: String,
-    /// Tokens of the holders that the rejection named.
+    /// Tokens of the holders that the rejection listed.
     pub holders: Vec<u64>,
 }
 
-impl Refusal {
-    /// Whether it says that the lease, session or token is no longer held.
+impl Rejection {
+    /// Whether the rejection means that the lease, session or token is no longer held.
     pub fn is_gone(&self) -> bool {
         let gone =
             ["lease-gone", "lease-unknown", "session-gone", "session-unknown", "token-stale"];
@@ -148,18 +151,18 @@ impl Refusal {
     }
 }
 
-/// How a call ended.
+/// The outcome of an operation. After `Unknown`, the request may or may not have been applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    Ok(Answer),
-    Failed(Refusal),
+    Ok(Response),
+    Failed(Rejection),
     Unknown(String),
 }
 
-/// One call of one client.
+/// One request of one client, with its invocation time, return time and outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// Number of the client, which makes one call at a time.
+    /// Number of the client. Each client has at most one operation in flight.
     pub client: u64,
     pub call: Call,
     pub called_at: Duration,
@@ -167,38 +170,39 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-/// A write that the guarded resource rejected although the client still trusted its lease.
+/// A write that the fenced resource rejected although the writer's local lease deadline had not
+/// passed. It proves that another client was granted the lock too early.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stranded {
+pub struct FencedWrite {
     pub lock: String,
     pub token: u64,
     pub highest: u64,
     pub at: Duration,
 }
 
-/// A fault with its start and end.
+/// An injected fault, with its description and the interval in which it was active.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub what: String,
-    pub began_at: Duration,
+    pub started_at: Duration,
     pub ended_at: Duration,
 }
 
-/// A complete history.
+/// The complete history of a run: the input of the checker and the report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records {
     pub operations: Vec<Operation>,
-    pub stranded: Vec<Stranded>,
-    /// Writes to the guarded resource: accepted, and rejected because the writer was no longer the
-    /// holder.
+    pub fenced_writes: Vec<FencedWrite>,
+    /// Number of writes that the fenced resource accepted, and number that it rejected for a stale
+    /// token.
     pub writes: (usize, usize),
-    /// When the clients were asked to stop, if they were. From then on they make fewer and fewer
-    /// calls.
+    /// When the clients were told to stop. They start no new work afterwards, so later gaps between
+    /// grants are not outages.
     pub stopped_at: Option<Duration>,
     pub faults: Vec<Fault>,
 }
 
-/// Counts that are available while the clients still work.
+/// Running totals of a history, for progress output while the workload is active.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     pub operations: usize,
@@ -208,6 +212,7 @@ pub struct Counts {
     pub left: usize,
 }
 
+/// Records operations and faults from concurrent tasks while a workload runs.
 #[derive(Default)]
 pub struct History {
     records: Mutex<Records>,
@@ -217,14 +222,14 @@ pub struct History {
 }
 
 impl History {
-    /// The lock is never held across an await.
+    /// Locks the records. The mutex is never held across an await.
     fn records(&self) -> MutexGuard<'_, Records> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn operation(&self, operation: Operation) {
         match &operation.outcome {
-            Outcome::Ok(Answer::Granted { .. }) => self.grants.fetch_add(1, Ordering::Relaxed),
+            Outcome::Ok(Response::Granted { .. }) => self.grants.fetch_add(1, Ordering::Relaxed),
             Outcome::Unknown(_) => self.unknown.fetch_add(1, Ordering::Relaxed),
             Outcome::Ok(_) | Outcome::Failed(_) => 0,
         };
@@ -236,13 +241,13 @@ impl History {
         self.left.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn stranded(&self, stranded: Stranded) {
-        self.records().stranded.push(stranded);
+    pub fn fenced_writes(&self, fenced_writes: FencedWrite) {
+        self.records().fenced_writes.push(fenced_writes);
     }
 
-    pub fn wrote(&self, taken: bool) {
+    pub fn wrote(&self, is_accepted: bool) {
         let writes = &mut self.records().writes;
-        if taken {
+        if is_accepted {
             writes.0 += 1;
         } else {
             writes.1 += 1;
@@ -284,20 +289,20 @@ impl History {
 
 impl Operation {
     pub fn is_grant(&self) -> bool {
-        matches!(self.outcome, Outcome::Ok(Answer::Granted { .. }))
+        matches!(self.outcome, Outcome::Ok(Response::Granted { .. }))
     }
 
-    /// The name of the kind of call.
+    /// The name of the operation's kind, one of [`KINDS`].
     pub fn kind(&self) -> &'static str {
         match &self.call {
-            Call::Acquire { asks, .. } if asks.len() > 1 => "acquire-many",
+            Call::Acquire { lock_requests, .. } if lock_requests.len() > 1 => "acquire-many",
             Call::Acquire { .. } => "acquire",
             Call::Renew { .. } => "renew",
             Call::Release { .. } => "release",
             Call::OpenSession { .. } => "open-session",
             Call::RenewSession { .. } => "renew-session",
             Call::CloseSession { .. } => "close-session",
-            Call::Look { .. } => "look",
+            Call::Read { .. } => "look",
             Call::Fence { .. } => "fence",
             Call::SetValue { .. } => "set-value",
             Call::GetValue { .. } => "get-value",
@@ -315,19 +320,19 @@ impl Records {
         self.operations.iter().filter(unknown).count()
     }
 
-    pub fn looks(&self) -> usize {
+    pub fn reads(&self) -> usize {
         self.operations.iter().filter(|operation| operation.kind() == "look").count()
     }
 
-    /// The longest time without a grant while the clients worked, from the first grant on.
+    /// The longest time without a grant, between the first grant and the stop of the workload.
     pub fn longest_gap(&self) -> Duration {
         let grants = self.operations.iter().filter(|operation| operation.is_grant());
         let end = self.stopped_at.unwrap_or(Duration::MAX);
-        let mut heard: Vec<Duration> = grants.map(|it| it.returned_at.min(end)).collect();
-        // The last gap ends when the clients were asked to stop.
-        heard.extend(self.stopped_at);
-        heard.sort_unstable();
-        let gaps = heard.iter().zip(heard.iter().skip(1));
+        let mut granted_at: Vec<Duration> = grants.map(|it| it.returned_at.min(end)).collect();
+        // Count the interval between the last grant and the stop as a gap too.
+        granted_at.extend(self.stopped_at);
+        granted_at.sort_unstable();
+        let gaps = granted_at.iter().zip(granted_at.iter().skip(1));
         gaps.map(|(before, after)| after.saturating_sub(*before)).max().unwrap_or_default()
     }
 }

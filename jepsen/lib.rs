@@ -1,14 +1,25 @@
-//! Clients that work on a cluster, the history of what they saw, and the rules that judge it.
+//! A Jepsen-style test library for oarlock: a workload, its recorded history, and a checker.
+//!
+//! This crate is internal to oarlock. Its API may change in any release.
 //!
 //! ```text
-//!   workload  -->  history  -->  checker  -->  report
-//!     clients        what they     the rules     a page, and the history
-//!                    saw, when                   in Jepsen's form
+//! workload  ---->  history  ---->  checker  ---->  report
+//! concurrent       requests,       one result      HTML page and
+//! clients          responses       per rule        Jepsen EDN file
 //! ```
 //!
-//! These neither start nodes nor inject faults. The program beside this library does so with a cluster of its own, whose
-//! nodes run on a [`machine`] each, as those of the integration tests do. `oarlock prove` leaves faults to the operator of
-//! the cluster.
+//! - [`workload`] runs clients that acquire, renew, release, abandon and read a small set of locks
+//!   through the public API.
+//! - [`history`] records when each operation was invoked and returned, and its outcome. A timeout
+//!   is recorded as unknown, because the request may still have been applied.
+//! - [`checker`] verifies that a correct lock service could have produced this history.
+//! - [`report`] and [`edn`] write the results for people and for Jepsen's tools.
+//!
+//! The library injects no faults, and has two users. The `oarlock-jepsen` binary in this package
+//! starts its own cluster and injects faults into it. `oarlock prove` runs the same workload and
+//! checker against an existing cluster, and leaves the faults to its operator.
+//!
+//! [`machine`] manages a node process. The binary shares it with the integration tests.
 
 pub mod checker;
 pub mod edn;

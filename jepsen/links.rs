@@ -1,16 +1,19 @@
-//! The connections between nodes. With root, each node has a network namespace that can drop
-//! packets; otherwise a proxy in front of each node holds bytes back. Both count what they kept
-//! from arriving.
+//! A common interface for injecting network faults between nodes.
+//!
+//! With root, each node has a network namespace in which iptables drops packets. Otherwise a proxy
+//! in front of each node holds back data. Both count the affected traffic, as evidence that a fault
+//! had an effect.
 
 use std::time::Duration;
 
 use crate::network::Network;
 use crate::proxy::Proxies;
 
+/// The mechanism by which a test cluster's peer connections can be cut or degraded.
 pub(crate) enum Links {
     Namespaces(Network),
     Proxies(Proxies),
-    /// Direct connections, which cannot be cut.
+    /// Direct connections, which do not support faults.
     Bare,
 }
 
@@ -25,10 +28,10 @@ impl Links {
         Ok((Self::Proxies(proxies), addresses))
     }
 
-    /// Records the process of a node.
-    pub(crate) fn lives_in(&self, node: usize, process: Option<u32>) {
+    /// Registers a node's process id, which the proxies use to identify the source of a connection.
+    pub(crate) fn set_process(&self, node: usize, process: Option<u32>) {
         match self {
-            Self::Proxies(proxies) => proxies.lives_in(node, process),
+            Self::Proxies(proxies) => proxies.set_process(node, process),
             Self::Namespaces(_) | Self::Bare => {}
         }
     }
@@ -42,7 +45,8 @@ impl Links {
         }
     }
 
-    /// Loses this many percent of what `from` sends to `to`. Lost data arrives late.
+    /// Drops this percentage of the traffic from `from` to `to`. TCP retransmits it, so it arrives
+    /// late.
     pub(crate) fn lose(&self, from: usize, to: usize, percent: u64) -> Result<(), String> {
         match self {
             Self::Namespaces(network) => network.lose(from, to, percent),
@@ -59,7 +63,7 @@ impl Links {
         }
     }
 
-    /// Number of packets or pieces that were held back so far.
+    /// Number of packets or chunks that were dropped or delayed since the last heal.
     pub(crate) fn dropped(&self) -> Result<u64, String> {
         match self {
             Self::Namespaces(network) => network.dropped(),
@@ -68,8 +72,8 @@ impl Links {
         }
     }
 
-    /// Ends all faults of the links. Returns how much they held back: a cut that held back nothing
-    /// was no fault.
+    /// Heals all network faults, and returns the number of packets or chunks that they affected.
+    /// Zero means that the faults had no effect.
     pub(crate) fn heal(&self) -> Result<u64, String> {
         match self {
             Self::Namespaces(network) => network.heal(),

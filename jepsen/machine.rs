@@ -1,4 +1,5 @@
-//! A place for one node on this machine: its configuration, its log, and its process while one runs.
+//! Manages one `oarlock serve` child process for tests, and provides helpers for signals and free
+//! ports.
 
 use std::fs;
 use std::io;
@@ -9,22 +10,23 @@ use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Free ports are looked for here, below the kernel's ephemeral ports: a connection could take the port of a node that is
-/// down for a moment.
+/// The range from which test ports are chosen. It is below the kernel's ephemeral range, where an
+/// outgoing connection could take the port of a node that is restarting.
 const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
-/// Dropping it kills the process.
+/// A simulated host for one oarlock node: its configuration file, its log file, and its process if
+/// one is running. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Machine {
-    /// Without an extension.
+    /// Common path of the configuration and log file, without an extension.
     path: PathBuf,
     process: Option<Child>,
-    /// How the process ended, once that was noticed. Its id may belong to another one then.
+    /// The exit status, once it has been collected. The process id may have been reused by then.
     ended: Option<ExitStatus>,
 }
 
 impl Machine {
-    /// A machine with files of that name in a folder.
+    /// Creates a machine whose files are `<name>.toml` and `<name>.log` in `dir`.
     pub fn new(dir: &Path, name: &str) -> Self {
         Self { path: dir.join(name), process: None, ended: None }
     }
@@ -33,25 +35,26 @@ impl Machine {
         self.path.with_extension("toml")
     }
 
-    /// Starts the node. `program` is oarlock, or a program that becomes it.
+    /// Starts the node. `program` is the oarlock binary, or a wrapper that execs it.
     pub fn start(&mut self, mut program: Command, arguments: &[&str]) -> io::Result<()> {
         let log = self.path.with_extension("log");
         let log = fs::File::options().create(true).append(true).open(log)?;
         program.arg("serve").args(arguments).arg("--config").arg(self.config());
         // A fault injection build serves only if this variable is set.
         program.env("OARLOCK_PROOF", "1");
-        // With `--exit-with-stdin`, the node ends when the pipe does, at the latest with this process.
+        // With `--exit-with-stdin`, the node exits when this pipe closes, so it cannot outlive the
+        // test.
         program.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         (self.process, self.ended) = (Some(program.spawn()?), None);
         Ok(())
     }
 
-    /// Whether a node was started and not killed since. It may have ended by itself.
+    /// Whether a node was started and not killed since. It may have exited on its own.
     pub fn was_started(&self) -> bool {
         self.process.is_some()
     }
 
-    /// The id of the process, unless it is known to have ended.
+    /// The process id, or `None` once the exit has been detected.
     pub fn process(&self) -> Option<u32> {
         self.process.as_ref().filter(|_| self.ended.is_none()).map(Child::id)
     }
@@ -60,7 +63,7 @@ impl Machine {
         self.process.is_some() && self.exit().is_none()
     }
 
-    /// How the process ended by itself.
+    /// The exit status, if the process has exited on its own. Does not block.
     pub fn exit(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.process.as_mut()?.try_wait().ok()?;
@@ -68,7 +71,7 @@ impl Machine {
         self.ended
     }
 
-    /// Sends SIGKILL unless the process has ended, and waits until it is gone.
+    /// Sends SIGKILL unless the process has exited, and waits until it is gone.
     pub fn kill(&mut self) -> io::Result<()> {
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.kill()?;
@@ -81,7 +84,7 @@ impl Machine {
         log.map_or(0, |log| usize::try_from(log.len()).unwrap_or(usize::MAX))
     }
 
-    /// What the node has logged after that length.
+    /// Returns the node's log from byte offset `length`.
     pub fn log_since(&self, length: usize) -> String {
         let log = fs::read(self.path.with_extension("log")).unwrap_or_default();
         String::from_utf8_lossy(log.get(length..).unwrap_or_default()).into_owned()
@@ -94,8 +97,8 @@ impl Drop for Machine {
     }
 }
 
-/// Sends a signal by its name, such as `TERM` or `-TERM`, without the program `kill`, which small images lack. Fails if the
-/// process is gone.
+/// Sends a signal by name, such as `TERM` or `-TERM`. Fails if the process is gone. This uses the
+/// system call, because small container images have no `kill` program.
 pub fn signal(process: u32, name: &str) -> io::Result<()> {
     let signal = match name.trim_start_matches('-') {
         "CONT" => Signal::CONT,
@@ -118,7 +121,7 @@ pub fn signal(process: u32, name: &str) -> io::Result<()> {
 pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let ports = PORTS.end - PORTS.start;
-    // Test programs that run at the same time begin at different ports.
+    // Derive the first port from the process id, so that concurrent test binaries rarely collide.
     let first = u16::try_from(u64::from(std::process::id()) * 97 % u64::from(ports)).unwrap_or(0);
     let candidates =
         (0..ports).map(|_| PORTS.start + (first + NEXT.fetch_add(1, Relaxed) % ports) % ports);
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_a_process_is_forgotten_with_its_end() {
+    fn process_id_is_cleared_after_exit() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut machine = Machine::new(dir.path(), "node");
         machine.start(Command::new("true"), &[]).expect("it starts");

@@ -1,11 +1,29 @@
-//! Tests real processes under real faults, records what clients see, and checks it.
+//! `oarlock-jepsen`: fault injection tests and availability measurements against real oarlock
+//! processes. This binary is internal to oarlock, and its flags may change in any release.
 //!
-//! `oarlock-jepsen run` starts a cluster in its own network, lets clients work, injects up to three
-//! faults at once, and checks what the clients saw. The seed determines the faults and their
-//! targets, but not the timing of the machine, so a failing seed may need several runs. `recovery`
-//! and `drain` measure the promises about fail-over and expiry. `rolling` measures the cost of
-//! restarting all nodes, and `growth` that of replacing all members. `hold` runs programs that hold
-//! locks, as users write them.
+//! The main subcommand is `run`. It starts a cluster in a private network, runs the library's
+//! workload, injects up to three concurrent faults per round, and checks the recorded history. The
+//! seed determines the faults and their targets but not the timing, so reproducing a failure may
+//! take more than one run.
+//!
+//! ```text
+//! run        safety under faults
+//! hold       mutual exclusion as applications see it, with faults in the clients too
+//! recovery   time to the next grant after the leader is killed
+//! drain      time to expire many leases that share a deadline
+//! rolling    gaps in availability during a rolling restart or upgrade
+//! growth     gaps in availability while all members are replaced
+//! ```
+//!
+//! All subcommands start their nodes through `cluster`. The `nemesis` module implements the faults
+//! with these mechanisms:
+//!
+//! - `links` cuts or slows connections, using `network` (namespaces, as root) or `proxy`.
+//! - `disks` and `clocks` give each node a small tmpfs and an offset monotonic clock, as root.
+//! - `failpoints` makes a build with the `proof` feature simulate disk and clock faults.
+//!
+//! A test that did nothing must not pass. Each fault must leave evidence that it had an effect, and
+//! `coverage` checks that every kind of operation succeeded at least once.
 
 mod addresses;
 mod clocks;
@@ -36,12 +54,12 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use tokio::time::Instant;
 
-use crate::drain::Drain;
-use crate::growth::Growth;
-use crate::hold::Hold;
-use crate::recovery::Recovery;
-use crate::rolling::Rolling;
-use crate::run::Run;
+use crate::drain::DrainArgs;
+use crate::growth::GrowthArgs;
+use crate::hold::HoldArgs;
+use crate::recovery::RecoveryArgs;
+use crate::rolling::RollingArgs;
+use crate::run::RunArgs;
 
 #[derive(Debug, Parser)]
 #[command(version, about = "Fault tests of oarlock against real processes")]
@@ -53,35 +71,35 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a cluster under clients and faults, and check what the clients saw
-    Run(Run),
+    Run(RunArgs),
     /// Kill the leader again and again, and measure until the next grant
-    Recovery(Recovery),
+    Recovery(RecoveryArgs),
     /// Let very many leases fall due at once, and measure until all are over
-    Drain(Drain),
+    Drain(DrainArgs),
     /// Restart all nodes in turn under load, and measure the longest time without a grant
-    Rolling(Rolling),
+    Rolling(RollingArgs),
     /// Grow, replace and shrink all members in turn under load, and measure the longest time without a grant
-    Growth(Growth),
+    Growth(GrowthArgs),
     /// Hold locks with `oarlock run` and with clients in several languages, while all of them, links and nodes fail
-    Hold(Hold),
+    Hold(HoldArgs),
     /// The command that `hold` runs under a lock
     #[command(hide = true, name = "hold-command")]
-    UnderLock(hold::Command),
+    UnderLock(hold::CommandArgs),
     /// The clients of `hold`
     #[command(hide = true)]
-    HoldClients(hold::Clients),
+    HoldClients(hold::ClientsArgs),
     /// The counters of a program of `hold` in another language
     #[command(hide = true)]
-    HoldCounters(hold::Counters),
+    HoldCounters(hold::CounterServerArgs),
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the verdict is what this prints")]
 fn main() -> ExitCode {
     let command = Arguments::parse().command;
     match start(&command) {
-        Ok(Ended::Inside(code)) => code,
-        Ok(Ended::Here(summary)) => {
-            // The programs of `hold` have none, and perhaps no reader any more.
+        Ok(RunOutcome::Inside(code)) => code,
+        Ok(RunOutcome::Here(summary)) => {
+            // The helper subcommands of `hold` have no summary, and their stdout may be closed.
             if !summary.is_empty() {
                 println!("{summary}");
             }
@@ -97,18 +115,20 @@ fn main() -> ExitCode {
     }
 }
 
-enum Ended {
-    /// The run took place in the inner process, which has printed its verdict.
+/// How a subcommand finished: in a child process, or in this one with a summary to print.
+enum RunOutcome {
+    /// The command ran in a child process inside the network namespace, which has printed the
+    /// result.
     Inside(ExitCode),
     Here(String),
 }
 
-fn start(command: &Command) -> Result<Ended, String> {
+fn start(command: &Command) -> Result<RunOutcome, String> {
     if let Command::Run(run) = command
         && let Some(machines) = run.network_machines()
         && let Some(status) = network::run_inside(machines)?
     {
-        return Ok(Ended::Inside(if status.success() {
+        return Ok(RunOutcome::Inside(if status.success() {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE
@@ -128,16 +148,16 @@ fn start(command: &Command) -> Result<Ended, String> {
             Command::HoldCounters(counters) => counters.serve().await,
         }
     });
-    ended.map(Ended::Here)
+    ended.map(RunOutcome::Here)
 }
 
 /// Prints progress.
 #[expect(clippy::print_stderr, reason = "long runs are watched")]
-fn say(progress: &str) {
+fn print_progress(progress: &str) {
     eprintln!("{progress}");
 }
 
-fn beside_this() -> Result<PathBuf, String> {
+fn sibling_binary() -> Result<PathBuf, String> {
     let this = std::env::current_exe().map_err(|error| error.to_string())?;
     let binary = this.with_file_name("oarlock");
     let missing = format!("{} is missing: cargo build, or --binary", binary.display());

@@ -1,13 +1,14 @@
-//! What the measuring commands share: the nodes' program, a cluster on loopback, and the verdict.
+//! Flags and helpers that the measuring subcommands share: `recovery`, `drain`, `rolling` and
+//! `growth`.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, ClusterConfig};
 
 #[derive(Debug, Default, Args)]
-pub(crate) struct Measure {
+pub(crate) struct MeasureArgs {
     /// Print the times, and judge all but those: for machines that are slow or busy
     #[arg(long)]
     pub(crate) lenient: bool,
@@ -16,18 +17,19 @@ pub(crate) struct Measure {
     pub(crate) binary: Option<PathBuf>,
 }
 
-impl Measure {
+impl MeasureArgs {
     pub(crate) fn program(&self) -> Result<PathBuf, String> {
-        self.binary.clone().map_or_else(crate::beside_this, Ok)
+        self.binary.clone().map_or_else(crate::sibling_binary, Ok)
     }
 
-    /// A cluster of so many members, and of machines that may become members.
+    /// Starts a cluster on loopback with this many members and spare machines.
     pub(crate) async fn cluster(&self, nodes: usize, spares: usize) -> Result<Cluster, String> {
-        Cluster::start(Setup { nodes, spares, ..Setup::of(self.program()?) }).await
+        Cluster::start(ClusterConfig { nodes, spares, ..ClusterConfig::of(self.program()?) }).await
     }
 
-    /// The verdict on the figures. `is_met` says whether all times are within their limits.
-    pub(crate) fn verdict(&self, is_met: bool, told: String) -> Result<String, String> {
-        if is_met || self.lenient { Ok(told) } else { Err(told) }
+    /// Turns a summary into the command's result. It is an error if a time limit was missed
+    /// (`is_met` is false), unless `--lenient` is set.
+    pub(crate) fn verdict(&self, is_met: bool, summary: String) -> Result<String, String> {
+        if is_met || self.lenient { Ok(summary) } else { Err(summary) }
     }
 }

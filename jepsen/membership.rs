@@ -1,5 +1,5 @@
-//! Changes of the members, requested as an operator would: at one node after the other until each
-//! has taken effect.
+//! Performs membership changes as an operator would: each request is retried on one node after
+//! another until it has taken effect.
 
 use std::time::Duration;
 
@@ -9,29 +9,31 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 
-/// Deadline of one request. For a promotion the leader may wait some seconds.
+/// Deadline of one request. The leader may take a few seconds to promote a learner.
 const DEADLINE: Duration = Duration::from_secs(9);
 
-/// Pause between two tries, and how long they go on. Other faults have to end in that time.
-const TRY_PAUSE: Duration = Duration::from_millis(200);
-const GIVE_UP: Duration = Duration::from_mins(4);
+/// Delay between two attempts. Retries continue for `TIMEOUT`, which must outlast concurrent
+/// faults.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_mins(4);
 
-/// Exit code and log message of a node that was removed.
-const REFUSED_CODE: i32 = 2;
-const REFUSED_SAYS: &str = "it was removed from this cluster";
+/// Exit code of a node that was removed from the cluster. The next constant must match its log
+/// message.
+const REMOVED_EXIT_CODE: i32 = 2;
+const REMOVED_MESSAGE: &str = "it was removed from this cluster";
 
-/// The changes, in the order in which they happen.
+/// One step of a membership change, named after the state that it waits for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Step {
+pub(crate) enum MembershipStep {
     Joined,
     Promoted,
     Removed,
     Replaced,
 }
 
-impl Step {
-    /// Requests the change and returns whether it has taken effect. It may be requested again.
-    pub(crate) async fn ask(
+impl MembershipStep {
+    /// Requests the step, and returns whether it has taken effect. It is safe to retry.
+    pub(crate) async fn request(
         self,
         client: &Client,
         new: u64,
@@ -49,70 +51,74 @@ impl Step {
     }
 }
 
-/// Requests an invitation. If the reply is lost, its token is lost too, so the next try gets
-/// another one.
+/// Requests a join token. If a response is lost, its token stays unused and the retry creates
+/// another.
 pub(crate) async fn invite(apis: &[String]) -> Result<Invitation, String> {
-    again("an invitation", apis, |client| async move {
+    retry_on_each_node("an invitation", apis, |client| async move {
         client.invite(&InvitationRequest::default()).await.map(Some)
     })
     .await
 }
 
-/// Asks one node after the other until one gives a result. Each try uses a new connection, because
-/// the last one may lead to a node that hangs.
-pub(crate) async fn again<T, F>(
+/// Sends a request to the nodes round-robin until it yields `Some`, or until `TIMEOUT`. Each
+/// attempt opens a new connection, because the previous one may lead to an unresponsive node.
+pub(crate) async fn retry_on_each_node<T, F>(
     what: &str,
     apis: &[String],
-    ask: impl Fn(Client) -> F,
+    send_request: impl Fn(Client) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<Option<T>, ClientError>>,
 {
-    let until = Instant::now() + GIVE_UP;
+    let until = Instant::now() + TIMEOUT;
     let mut why = "not yet".to_owned();
     for api in apis.iter().cycle() {
         let endpoints = vec![api.clone()];
-        match ask(Client::new(Options { endpoints, deadline: DEADLINE, ..Options::default() }))
-            .await
+        match send_request(Client::new(Options {
+            endpoints,
+            deadline: DEADLINE,
+            ..Options::default()
+        }))
+        .await
         {
-            Ok(Some(answer)) => return Ok(answer),
+            Ok(Some(response)) => return Ok(response),
             Ok(None) => "not yet".clone_into(&mut why),
             Err(error) => why = error.to_string(),
         }
         if Instant::now() > until {
             break;
         }
-        sleep(TRY_PAUSE).await;
+        sleep(RETRY_BACKOFF).await;
     }
     Err(format!("{what} did not come about: {why}"))
 }
 
-/// Checks that a removed node ended by itself and logged the reason. `logged` is the length of its
-/// log before.
-pub(crate) async fn has_learnt(
+/// Checks that a removed node exits on its own and logs the reason. `logged` is the length of its
+/// log before the removal.
+pub(crate) async fn check_removed_node_exited(
     cluster: &mut Cluster,
     leaving: usize,
     logged: usize,
 ) -> Result<(), String> {
-    let code = cluster.wait_ended(leaving).await?;
+    let code = cluster.wait_for_exit(leaving).await?;
     let log = cluster.log_since(leaving, logged);
-    if code == REFUSED_CODE && log.contains(REFUSED_SAYS) {
+    if code == REMOVED_EXIT_CODE && log.contains(REMOVED_MESSAGE) {
         return Ok(());
     }
     Err(format!("a node that was removed ended with {code} and said:\n{log}"))
 }
 
-/// Waits until every member shows the same list of members, all of them voters.
-pub(crate) async fn all_know(cluster: &Cluster) -> Result<(), String> {
+/// Waits until every member reports the expected member list, with all members as voters.
+pub(crate) async fn wait_for_member_lists(cluster: &Cluster) -> Result<(), String> {
     let mut expected: Vec<(u64, bool)> =
         cluster.members().iter().map(|node| (cluster.id(*node), true)).collect();
     expected.sort_unstable();
     for node in cluster.members() {
         let what = format!("node {} knows {expected:?}", cluster.id(node));
         let (api, expected) = (cluster.endpoints()[node].clone(), &expected);
-        again(&what, &[api], |client| async move {
-            let known = client.members().await?.members;
-            let mut known: Vec<_> = known.iter().map(|it| (it.id, it.voter)).collect();
+        retry_on_each_node(&what, &[api], |client| async move {
+            let members = client.members().await?.members;
+            let mut known: Vec<_> = members.iter().map(|it| (it.id, it.voter)).collect();
             known.sort_unstable();
             Ok((known == *expected).then_some(()))
         })

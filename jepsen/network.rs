@@ -1,5 +1,5 @@
-//! A network on one machine: a namespace for each node, all on one bridge. Links can be cut by
-//! dropping packets, and nothing outside is affected.
+//! A virtual network on one host, with one network namespace per node, joined by a bridge. Links
+//! are cut with iptables rules inside the namespaces, so the host's network is not affected.
 //!
 //! ```text
 //!   hub namespace: bridge 10.77.0.254, this program, its clients
@@ -7,13 +7,14 @@
 //!      └── node n namespace 10.77.0.n
 //! ```
 //!
-//! Needs root, `ip` and `iptables`. The program builds the network, runs itself again inside the
-//! hub, and removes the network when that run ends, even if it fails.
+//! Requires root, `ip` and `iptables`. The outer process creates the network and runs this binary
+//! again inside the hub namespace. It removes the network when the inner process exits, even after
+//! a failure.
 
 use std::env;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Tells the inner run the name of its hub namespace.
+/// Environment variable that passes the name of the hub namespace to the inner process.
 const HUB_VARIABLE: &str = "OARLOCK_JEPSEN_HUB";
 
 fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
@@ -37,16 +38,16 @@ fn address(node: usize) -> String {
     format!("10.77.0.{}", node + 1)
 }
 
-/// The namespaces. Dropping this removes them.
-struct Built {
+/// Owns the network namespaces of a run, and deletes them when dropped.
+struct NamespaceGuard {
     hub: String,
     nodes: usize,
 }
 
-impl Built {
+impl NamespaceGuard {
     fn new(nodes: usize) -> Result<Self, String> {
-        let built = Self { hub: format!("oj{}", std::process::id()), nodes };
-        let hub = built.hub.as_str();
+        let namespaces = Self { hub: format!("oj{}", std::process::id()), nodes };
+        let hub = namespaces.hub.as_str();
         run("ip", &["netns", "add", hub])?;
         run("ip", &["-n", hub, "link", "set", "lo", "up"])?;
         run("ip", &["-n", hub, "link", "add", "br0", "type", "bridge"])?;
@@ -64,11 +65,11 @@ impl Built {
             run("ip", &["-n", &inside, "addr", "add", &with_mask, "dev", "eth0"])?;
             run("ip", &["-n", &inside, "link", "set", "eth0", "up"])?;
         }
-        Ok(built)
+        Ok(namespaces)
     }
 }
 
-impl Drop for Built {
+impl Drop for NamespaceGuard {
     fn drop(&mut self) {
         for node in 0..self.nodes {
             let _may_not_exist = run("ip", &["netns", "del", &namespace(&self.hub, node)]);
@@ -77,27 +78,27 @@ impl Drop for Built {
     }
 }
 
-/// Builds the network and runs this program inside it with the same arguments. Returns `None` if
-/// this is already the inner run.
+/// Creates the network, and runs this binary inside it with the same arguments. Returns `None` if
+/// the current process is already the inner one.
 pub(crate) fn run_inside(nodes: usize) -> Result<Option<ExitStatus>, String> {
     if env::var_os(HUB_VARIABLE).is_some() {
         return Ok(None);
     }
-    let built = Built::new(nodes).map_err(|why| {
+    let namespaces = NamespaceGuard::new(nodes).map_err(|why| {
         format!("cannot build a network of its own ({why}); it needs root, ip and iptables")
     })?;
     let this = env::current_exe().map_err(|error| error.to_string())?;
     let status = Command::new("ip")
-        .args(["netns", "exec", &built.hub])
+        .args(["netns", "exec", &namespaces.hub])
         .arg(this)
         .args(env::args_os().skip(1))
-        .env(HUB_VARIABLE, &built.hub)
+        .env(HUB_VARIABLE, &namespaces.hub)
         .status()
-        .map_err(|error| format!("run inside {}: {error}", built.hub))?;
+        .map_err(|error| format!("run inside {}: {error}", namespaces.hub))?;
     Ok(Some(status))
 }
 
-/// The network as the inner run sees it.
+/// The inner process's handle to the virtual network, with which it cuts and heals links.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
     hub: String,
@@ -119,32 +120,32 @@ impl Network {
         ["netns".to_owned(), "exec".to_owned(), namespace(&self.hub, node)]
     }
 
-    fn tables(&self, node: usize, rule: &[&str]) -> Result<String, String> {
+    fn iptables(&self, node: usize, rule: &[&str]) -> Result<String, String> {
         let inside = namespace(&self.hub, node);
-        // -w waits for another call that holds the lock of the tables.
+        // `-w` waits for the xtables lock if another invocation holds it.
         let fixed = ["netns", "exec", &inside, "iptables", "-w", "5"];
         run("ip", &[&fixed[..], rule].concat())
     }
 
     /// Drops everything that `from` sends to `to`.
     pub(crate) fn cut(&self, from: usize, to: usize) -> Result<(), String> {
-        self.tables(to, &["-A", "INPUT", "-s", &address(from), "-j", "DROP"]).map(drop)
+        self.iptables(to, &["-A", "INPUT", "-s", &address(from), "-j", "DROP"]).map(drop)
     }
 
     /// Drops this many percent of the packets from `from` to `to`.
     pub(crate) fn lose(&self, from: usize, to: usize, percent: u64) -> Result<(), String> {
-        let chance = format!("0.{percent:02}");
-        let random = ["-m", "statistic", "--mode", "random", "--probability", &chance];
+        let probability = format!("0.{percent:02}");
+        let random = ["-m", "statistic", "--mode", "random", "--probability", &probability];
         let from = address(from);
         let rule = [&["-A", "INPUT", "-s", &from][..], &random, &["-j", "DROP"]].concat();
-        self.tables(to, &rule).map(drop)
+        self.iptables(to, &rule).map(drop)
     }
 
     /// Number of packets that were dropped so far.
     pub(crate) fn dropped(&self) -> Result<u64, String> {
         let mut dropped = 0;
         for node in 0..self.nodes {
-            let listing = self.tables(node, &["-L", "INPUT", "-v", "-n", "-x"])?;
+            let listing = self.iptables(node, &["-L", "INPUT", "-v", "-n", "-x"])?;
             let rules = listing.lines().filter(|line| line.contains("DROP"));
             dropped += rules
                 .filter_map(|line| line.split_whitespace().next()?.parse::<u64>().ok())
@@ -153,11 +154,11 @@ impl Network {
         Ok(dropped)
     }
 
-    /// Ends all faults of the links. Returns the number of dropped packets: a cut that dropped none
-    /// was no fault.
+    /// Removes all drop rules, and returns the number of packets that they dropped. Zero means that
+    /// the faults had no effect.
     pub(crate) fn heal(&self) -> Result<u64, String> {
         let dropped = self.dropped()?;
-        (0..self.nodes).try_for_each(|node| self.tables(node, &["-F", "INPUT"]).map(drop))?;
+        (0..self.nodes).try_for_each(|node| self.iptables(node, &["-F", "INPUT"]).map(drop))?;
         Ok(dropped)
     }
 }

@@ -1,5 +1,7 @@
-//! Calls that start at fixed moments, even if earlier ones were slow. Latency counts from the
-//! planned start, so a stall shows in every call that arrives during it.
+//! Open-loop background clients, for measuring latency during a disturbance.
+//!
+//! Requests start on a fixed schedule, and latency is measured from the scheduled time. A stall
+//! therefore shows in every request that was due during it, not just in one per client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,21 +12,21 @@ use oarlock_client::{Client, Options};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Time between two calls of one client.
-const EVERY: Duration = Duration::from_millis(25);
+/// Interval between two acquire-release pairs of one client.
+const INTERVAL: Duration = Duration::from_millis(25);
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The planned start of an acquire and release, and the latency of the slower of the two.
+/// The scheduled start of an acquire-release pair, and the latency of its slower request.
 pub(crate) type Arrival = (Instant, Duration);
 
-/// Clients that each acquire and release a lock of their own.
-pub(crate) struct Arrivals {
+/// Clients that each acquire and release an uncontended lock at a fixed rate.
+pub(crate) struct OpenLoopClients {
     stop: Arc<AtomicBool>,
     clients: JoinSet<Result<Vec<Arrival>, String>>,
 }
 
-impl Arrivals {
+impl OpenLoopClients {
     /// Starts the clients. Their locks have names under `name`, which no other client may use.
     pub(crate) fn start(endpoints: &[String], name: &str, clients: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -47,7 +49,7 @@ impl Arrivals {
     }
 }
 
-/// A client whose first endpoint depends on its number, so that clients spread over the nodes.
+/// Creates a client whose first endpoint depends on `number`, to spread clients over the nodes.
 pub(crate) fn client(endpoints: &[String], number: u64) -> Client {
     let mut endpoints = endpoints.to_vec();
     let shift = usize::try_from(number).unwrap_or(0) % endpoints.len();
@@ -55,7 +57,7 @@ pub(crate) fn client(endpoints: &[String], number: u64) -> Client {
     Client::new(Options { endpoints, deadline: DEADLINE, ..Options::default() })
 }
 
-/// Latencies of the calls planned between the two moments, in ascending order.
+/// Sorted latencies of the pairs that were scheduled between `from` and `to`.
 pub(crate) fn between(all: &[Arrival], from: Instant, to: Instant) -> Vec<Duration> {
     let inside = all.iter().filter(|(at, _)| from <= *at && *at <= to);
     let mut took: Vec<Duration> = inside.map(|(_, took)| *took).collect();
@@ -68,10 +70,10 @@ async fn arrive(
     lock: String,
     stop: Arc<AtomicBool>,
 ) -> Result<Vec<Arrival>, String> {
-    let (mut arrivals, mut meant) = (Vec::new(), Instant::now());
+    let (mut arrivals, mut scheduled_at) = (Vec::new(), Instant::now());
     while !stop.load(Ordering::Relaxed) {
-        meant += EVERY;
-        sleep_until(meant).await;
+        scheduled_at += INTERVAL;
+        sleep_until(scheduled_at).await;
         let request = AcquireRequest {
             owner: Some("bystander".to_owned()),
             ttl_ms: TtlMs::Ms(60_000),
@@ -82,7 +84,7 @@ async fn arrive(
         let acquired = Instant::now();
         let released = client.release(&lease.lease_id).await;
         released.map_err(|error| format!("a bystander's release: {error}"))?;
-        arrivals.push((meant, (acquired - meant).max(acquired.elapsed())));
+        arrivals.push((scheduled_at, (acquired - scheduled_at).max(acquired.elapsed())));
     }
     Ok(arrivals)
 }

@@ -1,14 +1,18 @@
-//! A proxy in front of each node's listener, for machines where packets cannot be dropped.
+//! Fault-injecting TCP proxies, for runs that cannot drop packets because they lack root.
 //!
 //! ```text
 //!   node 1 ──┐                    ┌── rule 1 -> 2 ──>┐
 //!            ├──> proxy of node 2 ┤                  ├── node 2
 //!   node 3 ──┘                    └<── rule 2 -> 1 ──┘
 //! ```
-//! The kernel's socket table and the open files of the node processes show which node has
-//! connected. That lookup is slow, so any other program gets its own proxies. A cut holds bytes
-//! back until it ends, as TCP would send them again. Lost data arrives late. A delay keeps the
-//! order.
+//!
+//! Each node has one proxy in front of its listener, and each direction between two parties has a
+//! [`Rule`]. The proxy identifies the source node of a connection from the kernel's socket table
+//! and the open files of the node processes. That lookup is slow, so client programs get dedicated
+//! proxies instead.
+//!
+//! The proxies never discard or reorder data, because applications would not see that over TCP. A
+//! cut holds data back until it is healed, and simulated packet loss adds a retransmission delay.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -24,17 +28,17 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// TCP's first retransmission timeout.
-const SENT_AGAIN: Duration = Duration::from_millis(200);
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
-/// Pause between two checks whether a cut has ended.
-const CUT_PAUSE: Duration = Duration::from_millis(10);
+/// Interval at which a blocked connection checks whether its cut has been healed.
+const CUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The most pieces in flight over one connection.
-const PIECES_MAX: usize = 256;
+/// Maximum number of buffered chunks per direction of a connection.
+const CHUNKS_MAX: usize = 256;
 
-const PIECE_BYTES: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 
-/// What happens to bytes from one node to another.
+/// The network faults that apply to traffic in one direction between two parties.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Rule {
     pub(crate) cut: bool,
@@ -42,11 +46,12 @@ pub(crate) struct Rule {
     pub(crate) delay: Duration,
 }
 
+/// The rules and counters that all connections of a set of proxies share.
 #[derive(Default)]
-struct Shared {
+struct ProxyState {
     /// Number of nodes, plus one if the proxies belong to a program.
     parties: usize,
-    /// Number of the program if only it connects.
+    /// The party number of the client program, if these proxies are dedicated to one.
     program: Option<usize>,
     /// The rule of each pair, at `from * parties + to`.
     rules: Mutex<Vec<Rule>>,
@@ -58,8 +63,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// A set of fault-injecting TCP proxies, one in front of each node.
 pub(crate) struct Proxies {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     // Aborts all connections when dropped.
     _tasks: JoinSet<()>,
 }
@@ -70,8 +76,8 @@ impl Proxies {
         Self::for_parties(peers, peers.len(), None).await
     }
 
-    /// Starts a proxy in front of each node for one program, and returns the addresses of the
-    /// proxies. The program's number follows those of the nodes.
+    /// Starts a dedicated proxy in front of each node for one client program, and returns their
+    /// addresses. In rules, the program's party number is `nodes.len()`.
     pub(crate) async fn for_program(nodes: &[String]) -> Result<(Self, Vec<String>), String> {
         Self::for_parties(nodes, nodes.len() + 1, Some(nodes.len())).await
     }
@@ -83,7 +89,7 @@ impl Proxies {
     ) -> Result<(Self, Vec<String>), String> {
         let (rules, processes) = (vec![Rule::default(); parties * parties], vec![None; parties]);
         let (rules, processes) = (Mutex::new(rules), Mutex::new(processes));
-        let shared = Shared { parties, program, rules, processes, ..Shared::default() };
+        let shared = ProxyState { parties, program, rules, processes, ..ProxyState::default() };
         let shared = Arc::new(shared);
         let (mut tasks, mut addresses) = (JoinSet::new(), Vec::new());
         for (to, peer) in listeners.iter().enumerate() {
@@ -96,7 +102,7 @@ impl Proxies {
         Ok((Self { shared, _tasks: tasks }, addresses))
     }
 
-    pub(crate) fn lives_in(&self, node: usize, process: Option<u32>) {
+    pub(crate) fn set_process(&self, node: usize, process: Option<u32>) {
         lock(&self.shared.processes)[node] = process;
     }
 
@@ -121,40 +127,41 @@ impl Proxies {
     }
 }
 
-async fn serve(listener: TcpListener, to: usize, peer: String, shared: Arc<Shared>) {
+async fn serve(listener: TcpListener, to: usize, peer: String, shared: Arc<ProxyState>) {
     let mut connections = JoinSet::new();
     while let Ok((stream, from)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
         let (peer, shared) = (peer.clone(), Arc::clone(&shared));
         connections.spawn(async move {
-            // A node that has died since needs no connection.
-            if let Some(party) = shared.program.or_else(|| shared.who_connects_from(from)) {
+            // Drop the connection if its source is not found: that node has exited.
+            if let Some(party) = shared.program.or_else(|| shared.node_at(from)) {
                 connect(stream, (party, to), &peer, &shared).await;
             }
         });
     }
 }
 
-async fn connect(stream: TcpStream, (one, other): (usize, usize), peer: &str, shared: &Shared) {
-    // A cut also prevents new connections, because the first packet must get through.
-    shared.pass(one, other, Instant::now()).await;
+async fn connect(stream: TcpStream, (one, other): (usize, usize), peer: &str, shared: &ProxyState) {
+    // A cut also blocks new connections, as it would block their SYN packet.
+    shared.wait_for_link(one, other, Instant::now()).await;
     let Ok(onward) = TcpStream::connect(peer).await else { return };
     let _slower_without = (stream.set_nodelay(true), onward.set_nodelay(true));
     let (from_one, to_one) = stream.into_split();
     let (from_other, to_other) = onward.into_split();
     tokio::join!(
-        shared.carry((one, other), from_one, to_other),
-        shared.carry((other, one), from_other, to_one),
+        shared.forward((one, other), from_one, to_other),
+        shared.forward((other, one), from_other, to_one),
     );
 }
 
-impl Shared {
+impl ProxyState {
     fn rule(&self, from: usize, to: usize) -> Rule {
         lock(&self.rules)[from * self.parties + to]
     }
 
-    /// Waits as long as the rule requires for data that was sent at `sent_at`.
-    async fn pass(&self, from: usize, to: usize, sent_at: Instant) {
+    /// Waits until data that was sent at `sent_at` may pass: its delay has elapsed and the link is
+    /// not cut.
+    async fn wait_for_link(&self, from: usize, to: usize, sent_at: Instant) {
         let delay = self.rule(from, to).delay;
         if !delay.is_zero() {
             self.held.fetch_add(1, Ordering::Relaxed);
@@ -165,47 +172,47 @@ impl Shared {
             if !std::mem::replace(&mut counted, true) {
                 self.held.fetch_add(1, Ordering::Relaxed);
             }
-            tokio::time::sleep(CUT_PAUSE).await;
+            tokio::time::sleep(CUT_POLL_INTERVAL).await;
         }
     }
 
-    /// Forwards one direction of a connection until it ends, then closes the other side.
-    async fn carry(
+    /// Forwards one direction of a connection until EOF, then shuts down the output.
+    async fn forward(
         &self,
         (from, to): (usize, usize),
         mut input: impl AsyncRead + Unpin,
         mut output: impl AsyncWrite + Unpin,
     ) {
-        let (pieces, mut queue) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES_MAX);
+        let (chunks, mut queue) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
         let reading = async move {
-            let mut buffer = vec![0; PIECE_BYTES];
+            let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(read @ 1..) = input.read(&mut buffer).await {
-                if pieces.send((Instant::now(), buffer[..read].to_vec())).await.is_err() {
+                if chunks.send((Instant::now(), buffer[..read].to_vec())).await.is_err() {
                     break;
                 }
             }
         };
         let writing = async {
-            let mut chance = Chance::new((from * self.parties + to) as u64 + 1);
-            while let Some((sent_at, piece)) = queue.recv().await {
-                if chance.below(100) < self.rule(from, to).lost_percent {
+            let mut rng = Rng::new((from * self.parties + to) as u64 + 1);
+            while let Some((sent_at, chunk)) = queue.recv().await {
+                if rng.below(100) < self.rule(from, to).lost_percent {
                     self.held.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(SENT_AGAIN).await;
+                    tokio::time::sleep(RETRANSMIT_DELAY).await;
                 }
-                self.pass(from, to, sent_at).await;
-                if output.write_all(&piece).await.is_err() {
+                self.wait_for_link(from, to, sent_at).await;
+                if output.write_all(&chunk).await.is_err() {
                     break;
                 }
             }
             queue.close();
-            self.pass(from, to, Instant::now()).await;
+            self.wait_for_link(from, to, Instant::now()).await;
             let _gone = output.shutdown().await;
         };
         tokio::join!(reading, writing);
     }
 
-    /// The node whose process has the other end of the socket.
-    fn who_connects_from(&self, from: SocketAddr) -> Option<usize> {
+    /// Finds the node whose process owns the socket with the local address `from`.
+    fn node_at(&self, from: SocketAddr) -> Option<usize> {
         let table = fs::read_to_string("/proc/net/tcp").ok()?;
         let port = format!(":{:04X}", from.port());
         let socket = table.lines().skip(1).find_map(|line| {

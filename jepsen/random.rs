@@ -1,9 +1,10 @@
-//! Random choices that a seed repeats, such as the target of a fault or the next call of a client.
+//! A seeded random number generator for reproducible choices, such as the target of a fault or a
+//! client's next operation.
 
-/// Marsaglia's xorshift64: small and repeatable, not for secrets.
-pub struct Chance(u64);
+/// Marsaglia's xorshift64 generator. It is deterministic, and not suitable for secrets.
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }

@@ -1,5 +1,7 @@
-//! `oarlock-jepsen run`: rounds of faults while clients work, and the check of what the clients
-//! saw.
+//! `oarlock-jepsen run`: injects rounds of faults while the workload runs, then checks the history.
+//!
+//! Each round injects one to three faults, heals them, and waits until clients make progress again.
+//! After the last round, the replicas must converge and every lock must be acquirable.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,31 +11,31 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use oarlock_jepsen::checker;
 use oarlock_jepsen::history::{Fault, History, Records};
-use oarlock_jepsen::random::Chance;
-use oarlock_jepsen::report::{self, Heading};
+use oarlock_jepsen::random::Rng;
+use oarlock_jepsen::report::{self, ReportHeader};
 use oarlock_jepsen::workload::{self, Plan, Workload};
 use tokio::time::Instant;
 
-use crate::cluster::{self, Cluster, Setup};
+use crate::cluster::{self, Cluster, ClusterConfig};
 use crate::coverage;
 use crate::nemesis::{self, Kind};
 use crate::network::Network;
-use crate::{say, wait_for};
+use crate::{print_progress, wait_for};
 
 /// Grants that clients must get after each round. A round without progress proves nothing.
 const GRANTS_PER_ROUND: usize = 20;
 
-/// Additional machines, for nodes that join.
+/// Number of spare machines for the membership fault.
 const SPARES: usize = 1;
 
-/// A kind of fault that began this often without any effect fails the run.
-const BEGUN_JUDGED_FROM: u64 = 4;
+/// The run fails if a kind of fault was injected this many times and never had an effect.
+const INJECTIONS_MIN: u64 = 4;
 
-/// How long the clients may take to finish: a few calls up to their deadlines.
-const PATIENCE: Duration = Duration::from_mins(3);
+/// Maximum time for the clients to stop: enough for a few requests to reach their deadlines.
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Rounds of faults, one after the other
     #[arg(long, default_value_t = 10)]
     rounds: u32,
@@ -57,8 +59,8 @@ pub(crate) struct Run {
     binary: Option<PathBuf>,
 }
 
-impl Run {
-    /// Number of machines in a network of their own; `None` for loopback.
+impl RunArgs {
+    /// Number of machines in the virtual network, or `None` on loopback.
     pub(crate) fn network_machines(&self) -> Option<usize> {
         (!self.loopback).then_some(usize::from(self.nodes) + SPARES)
     }
@@ -79,66 +81,71 @@ impl Run {
         format!("run --rounds {rounds} --seed {seed} --nodes {nodes}{faults}{loopback}")
     }
 
-    /// The requested kinds of faults that are possible here. Without a request these are all
-    /// possible kinds, and the rest is reported. A kind that was named but is impossible is an
-    /// error.
-    fn kinds(&self, has_orders: bool) -> Result<Vec<Kind>, String> {
+    /// Returns the kinds of faults to choose from.
+    ///
+    /// Without `--faults`, these are all kinds that the binary and the environment support, and the
+    /// others are printed. It is an error to request an unsupported kind explicitly.
+    fn kinds(&self, has_failpoints: bool) -> Result<Vec<Kind>, String> {
         let is_possible = |kind: &Kind| {
-            // On loopback there is no small disk to fill, so the node has to be ordered to report a
-            // full one.
-            let needs_orders = kind.needs_orders() && (*kind != Kind::DiskFull || self.loopback);
-            (has_orders || !needs_orders) && (self.loopback || !kind.needs_proxy())
+            // On loopback there is no small disk to fill, so a full disk needs a failpoint.
+            let needs_failpoints =
+                kind.needs_failpoints() && (*kind != Kind::DiskFull || self.loopback);
+            (has_failpoints || !needs_failpoints) && (self.loopback || !kind.needs_proxy())
         };
         let all = Kind::value_variants();
-        let asked = if self.faults.is_empty() { all } else { &self.faults };
-        let (possible, not): (Vec<Kind>, Vec<Kind>) = asked.iter().copied().partition(is_possible);
+        let requested = if self.faults.is_empty() { all } else { &self.faults };
+        let (possible, not): (Vec<Kind>, Vec<Kind>) =
+            requested.iter().copied().partition(is_possible);
         if !not.is_empty() && !self.faults.is_empty() {
             return Err(format!(
                 "not possible here: {not:?} (a fault injection build and a proxy have them)"
             ));
         }
         if !not.is_empty() {
-            say(&format!("left out here: {not:?} (a fault injection build and a proxy have them)"));
+            print_progress(&format!(
+                "left out here: {not:?} (a fault injection build and a proxy have them)"
+            ));
         }
         Ok(possible)
     }
 
     pub(crate) async fn under_faults(&self) -> Result<String, String> {
-        let binary = self.binary.clone().map_or_else(crate::beside_this, Ok)?;
+        let binary = self.binary.clone().map_or_else(crate::sibling_binary, Ok)?;
         let kinds = self.kinds(cluster::injects_faults(&binary)?)?;
         let nodes = usize::from(self.nodes);
         let network = self.network_machines().map(Network::of_this_run).transpose()?;
-        let mut cluster = Cluster::start(Setup {
+        let mut cluster = Cluster::start(ClusterConfig {
             nodes,
             spares: if kinds.contains(&Kind::Members) { SPARES } else { 0 },
             network,
             small_disks: !self.loopback && kinds.contains(&Kind::DiskFull),
             proxies: kinds.iter().any(|kind| kind.needs_links()),
             seed: self.seed,
-            settings: cluster::FAULTY,
-            ..Setup::of(binary)
+            settings: cluster::FAULT_SETTINGS,
+            ..ClusterConfig::of(binary)
         })
         .await?;
         let history = Arc::new(History::default());
         let plan = Plan::of_tests(&cluster.endpoints(), self.seed).with_redis(cluster.redis());
         let workload = Workload::start(&plan, &history);
         let mut rounds = Rounds::new(kinds, self.seed);
-        // Even after a failure, the history is judged and kept.
+        // Do not return early on errors: the history of a failed run must still be checked and
+        // saved.
         let worked = self.all_rounds(&mut rounds, &mut cluster, &history).await;
-        let stopped = workload.stop(PATIENCE).await;
+        let stopped = workload.stop(TIMEOUT).await;
         let mut ended = worked.and(stopped);
         if ended.is_ok() {
-            ended = come_to_rest(&mut cluster, &plan).await;
+            ended = check_final_state(&mut cluster, &plan).await;
         }
         let records = history.take();
-        let ended = ended.and_then(|()| coverage::judge(&records, self.rounds));
-        let told = format!(
+        let ended = ended.and_then(|()| coverage::check(&records, self.rounds));
+        let summary = format!(
             "{}, {} bytes lost, {:.1?}",
-            rounds.begun_and_bit(),
+            rounds.fault_summary(),
             cluster.lost_bytes,
-            rounds.began.elapsed()
+            rounds.started.elapsed()
         );
-        self.verdict(&records, ended, &told)
+        self.verdict(&records, ended, &summary)
     }
 
     async fn all_rounds(
@@ -148,31 +155,31 @@ impl Run {
         history: &History,
     ) -> Result<(), String> {
         for number in 1..=self.rounds {
-            let told = rounds.next(number, cluster, history).await?;
-            say(&format!("round {number} of {}: {told}", self.rounds));
+            let summary = rounds.next(number, cluster, history).await?;
+            print_progress(&format!("round {number} of {}: {summary}", self.rounds));
         }
-        rounds.each_kind_bit()
+        rounds.check_each_kind_triggered()
     }
 
-    /// Judges the history, and combines the verdict with other failures.
+    /// Checks the history, writes the report, and combines the verdict with any other failure.
     fn verdict(
         &self,
         records: &Records,
         ended: Result<(), String>,
-        told: &str,
+        summary: &str,
     ) -> Result<String, String> {
         let verdict = checker::check(records);
         let problem = ended.as_ref().err().map(String::as_str);
         if let Some(dir) = &self.out {
             let commands = format!("oarlock-jepsen {}", self.as_arguments());
             let title = "oarlock under faults";
-            let heading = Heading { title, commands: &commands, verdict: &verdict, problem };
-            report::write(dir, &heading, records)?;
+            let header = ReportHeader { title, commands: &commands, verdict: &verdict, problem };
+            report::write(dir, &header, records)?;
         }
         let expiries = report::expiries(records);
         let summary = format!(
             "{} rounds, {} faults, {} operations, {} grants, {} expiries of which {} under faults, {} unknown, \
-             {} reads, {told}",
+             {} reads, {summary}",
             self.rounds,
             records.faults.len(),
             records.operations.len(),
@@ -180,7 +187,7 @@ impl Run {
             expiries.all,
             expiries.under_faults,
             records.unknown(),
-            records.looks(),
+            records.reads(),
         );
         match (verdict.as_result(), ended) {
             (Ok(()), Ok(())) => Ok(format!("no violation found: {summary}")),
@@ -190,46 +197,50 @@ impl Run {
     }
 }
 
-/// After the run: checks that all nodes agree and that every lock can be acquired.
-async fn come_to_rest(cluster: &mut Cluster, plan: &Plan) -> Result<(), String> {
+/// Checks after the workload that the replicas converge and that every lock can be acquired.
+async fn check_final_state(cluster: &mut Cluster, plan: &Plan) -> Result<(), String> {
     let names = plan.locks.names();
-    cluster.agrees_with_holders(&names).await?;
+    cluster.check_convergence_with_holders(&names).await?;
     workload::every_lock_is_acquirable(plan).await.map_err(|stuck| stuck.to_string())?;
-    cluster.agrees(&names).await
+    cluster.check_convergence(&names).await
 }
 
+/// Chooses the faults of each round, and counts how often each kind had an effect.
 struct Rounds {
     kinds: Vec<Kind>,
-    chance: Chance,
-    began: Instant,
-    /// How often each kind of fault began, and how often it left evidence.
+    rng: Rng,
+    started: Instant,
+    /// For each kind of fault, how often it was injected and how often it had an effect.
     counts: BTreeMap<String, (u64, u64)>,
 }
 
 impl Rounds {
     fn new(kinds: Vec<Kind>, seed: u64) -> Self {
-        Self { kinds, chance: Chance::new(seed), began: Instant::now(), counts: BTreeMap::new() }
+        Self { kinds, rng: Rng::new(seed), started: Instant::now(), counts: BTreeMap::new() }
     }
 
-    fn count(&mut self, kind: Kind, bit: bool) {
+    fn count(&mut self, kind: Kind, had_effect: bool) {
         let name = kind.to_possible_value().map(|value| value.get_name().to_owned());
-        let (begun, bitten) = self.counts.entry(name.unwrap_or_default()).or_default();
-        *begun += 1;
-        *bitten += u64::from(bit);
+        let (injected, triggered) = self.counts.entry(name.unwrap_or_default()).or_default();
+        *injected += 1;
+        *triggered += u64::from(had_effect);
     }
 
-    fn begun_and_bit(&self) -> String {
-        let each =
-            self.counts.iter().map(|(kind, (begun, bit))| format!("{kind} {bit} of {begun}"));
+    fn fault_summary(&self) -> String {
+        let each = self
+            .counts
+            .iter()
+            .map(|(kind, (injected, had_effect))| format!("{kind} {had_effect} of {injected}"));
         format!("bit: {}", each.collect::<Vec<_>>().join(", "))
     }
 
-    fn each_kind_bit(&self) -> Result<(), String> {
-        let idle =
-            |(_, (begun, bit)): &(&String, &(u64, u64))| *begun >= BEGUN_JUDGED_FROM && *bit == 0;
+    fn check_each_kind_triggered(&self) -> Result<(), String> {
+        let idle = |(_, (injected, had_effect)): &(&String, &(u64, u64))| {
+            *injected >= INJECTIONS_MIN && *had_effect == 0
+        };
         match self.counts.iter().find(idle) {
-            Some((kind, (begun, _))) => {
-                Err(format!("{kind} was begun {begun} times and did nothing"))
+            Some((kind, (injected, _))) => {
+                Err(format!("{kind} was begun {injected} times and did nothing"))
             }
             None => Ok(()),
         }
@@ -240,58 +251,59 @@ impl Rounds {
         let mut chosen: Vec<Kind> = Vec::new();
         for tries in 0..3 {
             let below = self.kinds.len() as u64;
-            let kind = self.kinds[usize::try_from(self.chance.below(below)).unwrap_or(0)];
+            let kind = self.kinds[usize::try_from(self.rng.below(below)).unwrap_or(0)];
             let apart = chosen.iter().all(|other| kind.can_overlap(*other));
-            let apart = apart && (chosen.is_empty() || !kind.begins_first());
-            if apart && (tries == 0 || self.chance.below(2) == 0) {
+            let apart = apart && (chosen.is_empty() || !kind.needs_healthy_cluster());
+            if apart && (tries == 0 || self.rng.below(2) == 0) {
                 chosen.push(kind);
             }
         }
         chosen
     }
 
-    /// Injects faults, ends them, and waits until the cluster is healthy and clients make progress.
-    /// Returns a summary.
+    /// Runs one round: injects faults, heals them, and waits until the cluster is healthy and
+    /// clients make progress. Returns a summary.
     async fn next(
         &mut self,
         number: u32,
         cluster: &mut Cluster,
         history: &History,
     ) -> Result<String, String> {
-        let (started, before) = (self.began.elapsed(), history.granted());
+        let (started, before) = (self.started.elapsed(), history.granted());
         self.pause(200, 800).await;
         let mut active = Vec::new();
         for kind in self.choose() {
-            let began_at = self.began.elapsed();
-            let fault = nemesis::begin(kind, cluster, &mut self.chance).await;
-            active.push((fault.map_err(|why| format!("{kind:?} cannot begin: {why}"))?, began_at));
+            let started_at = self.started.elapsed();
+            let fault = nemesis::inject(kind, cluster, &mut self.rng).await;
+            active
+                .push((fault.map_err(|why| format!("{kind:?} cannot begin: {why}"))?, started_at));
             self.pause(300, 2_500).await;
         }
         let whats: Vec<String> = active.iter().map(|(fault, _)| fault.what.clone()).collect();
-        let told = whats.join(" + ");
-        let in_round = |why: String| format!("round {number} ({told}): {why}");
-        active.sort_by_key(|(fault, _)| fault.end());
+        let summary = whats.join(" + ");
+        let in_round = |why: String| format!("round {number} ({summary}): {why}");
+        active.sort_by_key(|(fault, _)| fault.heal_order());
         let alone = active.len() == 1;
-        for (mut fault, began_at) in active {
-            let bit = nemesis::end(&mut fault, cluster, alone).await.map_err(in_round)?;
-            self.count(fault.kind(), bit);
-            if bit {
-                let ended_at = self.began.elapsed();
-                history.fault(Fault { what: fault.what, began_at, ended_at });
+        for (mut fault, started_at) in active {
+            let had_effect = nemesis::heal(&mut fault, cluster, alone).await.map_err(in_round)?;
+            self.count(fault.kind(), had_effect);
+            if had_effect {
+                let ended_at = self.started.elapsed();
+                history.fault(Fault { what: fault.what, started_at, ended_at });
             } else {
-                say(&format!("{}: nothing was there for it, not counted", fault.what));
+                print_progress(&format!("{}: nothing was there for it, not counted", fault.what));
             }
         }
         cluster.wait_ready().await.map_err(in_round)?;
         let healed = history.granted();
         let more = || history.granted() >= healed + GRANTS_PER_ROUND;
-        wait_for(&format!("progress after round {number} ({told})"), more).await?;
-        let took = self.began.elapsed().saturating_sub(started);
-        Ok(format!("{told}; {} grants in {took:.1?}", history.granted() - before))
+        wait_for(&format!("progress after round {number} ({summary})"), more).await?;
+        let took = self.started.elapsed().saturating_sub(started);
+        Ok(format!("{summary}; {} grants in {took:.1?}", history.granted() - before))
     }
 
     async fn pause(&mut self, least_ms: u64, more_ms: u64) {
-        let ms = least_ms + self.chance.below(more_ms);
+        let ms = least_ms + self.rng.below(more_ms);
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 }

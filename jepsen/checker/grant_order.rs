@@ -1,54 +1,60 @@
-//! A: an order of grants, releases and unseen expiries exists that explains all replies (P1, P3).
+//! Rule A: there is an order of grants, releases and unobserved expiries that explains all
+//! responses (P1, P3).
 //!
-//! Tokens give the order of the grants, so no search is needed. In that order, each grant takes
-//! effect as early as it can, and each holder leaves as early as it may. If a grant would still
-//! take effect only after a client saw it, no order explains the history. Requests with an unknown
-//! outcome are treated as not executed, which only allows more orders.
+//! Fencing tokens reveal the order of the grants, so no search is needed. The check replays the
+//! grants in token order. Each grant takes effect as early as possible, and each holder gives up
+//! the lock as early as the history allows. If a grant could still only take effect after a client
+//! had observed it, no valid order exists.
+//!
+//! Requests with an unknown outcome are treated as not applied. That can only make more orders
+//! valid, so it causes no false alarm.
 
 use std::time::Duration;
 
-use super::fits;
-use crate::grant_facts::Claim;
+use super::is_compatible;
+use crate::grant_facts::GrantFacts;
 
-/// Takes the grants of one lock in token order.
-pub(super) fn follow_each_other(claims: &[&Claim]) -> Result<(), String> {
-    // Possible holders, each with the earliest moment at which it may have left.
-    let mut holders: Vec<(Duration, &Claim)> = Vec::new();
+/// Checks the grants of one lock, which must be sorted by token.
+pub(super) fn check_grant_order(grants: &[&GrantFacts]) -> Result<(), String> {
+    // Possible holders, each with the earliest time at which its lease may have ended. Sorted with
+    // the earliest last.
+    let mut holders: Vec<(Duration, &GrantFacts)> = Vec::new();
     let mut clock = Duration::ZERO;
-    for claim in claims {
-        clock = clock.max(claim.called_at);
-        holders.retain(|(leaves_from, _)| *leaves_from > clock);
+    for grant in grants {
+        clock = clock.max(grant.called_at);
+        holders.retain(|(earliest_end, _)| *earliest_end > clock);
         let mut last = None;
-        while !fits(claim.mode, holders.iter().map(|(_, holder)| holder.mode)) {
-            // The holder that may leave first makes room, and the clock moves on to that moment.
+        while !is_compatible(grant.mode, holders.iter().map(|(_, holder)| holder.mode)) {
+            // Remove the holder that can finish first, and advance the clock to that time.
             let next = holders.pop();
-            clock = next.map_or(clock, |(leaves_from, _)| clock.max(leaves_from));
+            clock = next.map_or(clock, |(earliest_end, _)| clock.max(earliest_end));
             last = next.or(last);
             if next.is_none() {
-                return Err(format!("granted beyond what there is: {claim:?}"));
+                return Err(format!("granted beyond what there is: {grant:?}"));
             }
         }
-        if clock > claim.held_by {
+        if clock > grant.held_by {
             let last = last.map(|(_, holder)| holder);
-            return Err(format!("granted before its time: {claim:?}, after {last:?}"));
+            return Err(format!("granted before its time: {grant:?}, after {last:?}"));
         }
-        let leaves_from = claim.leaves_from().max(clock);
-        let at = holders.partition_point(|(other, _)| *other > leaves_from);
-        holders.insert(at, (leaves_from, claim));
+        let earliest_end = grant.earliest_end().max(clock);
+        let at = holders.partition_point(|(other, _)| *other > earliest_end);
+        holders.insert(at, (earliest_end, grant));
     }
     Ok(())
 }
 
-/// Checks that no lease ends early, and that none is held after its end.
-pub(super) fn end_once_and_in_time(claims: &[&Claim]) -> Result<(), String> {
-    for claim in claims {
-        let Some(ended_by) = claim.ended_by else { continue };
-        let may_end = claim.expires_from.min(claim.released_at.unwrap_or(Duration::MAX));
-        if ended_by < may_end {
-            return Err(format!("ended before its time, by {ended_by:?}: {claim:?}"));
+/// Checks that no lease was gone before its expiry or release, and that none was held again after
+/// it was reported gone.
+pub(super) fn check_lease_ends(grants: &[&GrantFacts]) -> Result<(), String> {
+    for grant in grants {
+        let Some(ended_by) = grant.ended_by else { continue };
+        let may_exit = grant.expires_from.min(grant.released_at.unwrap_or(Duration::MAX));
+        if ended_by < may_exit {
+            return Err(format!("ended before its time, by {ended_by:?}: {grant:?}"));
         }
-        if claim.held_at > ended_by {
-            return Err(format!("held after it had ended by {ended_by:?}: {claim:?}"));
+        if grant.held_at > ended_by {
+            return Err(format!("held after it had ended by {ended_by:?}: {grant:?}"));
         }
     }
     Ok(())

@@ -1,22 +1,24 @@
-//! C: clients that trust their leases only as long as they may never trust in incompatible grants
-//! at once, nor in more permits than the limit (P3).
+//! Rule C: local lease deadlines never overlap (P3).
+//!
+//! A client may assume that it holds a lock from the response until its local deadline. At no time
+//! may these intervals overlap for incompatible grants, or add up to more permits than the limit.
 
-use super::fits;
-use crate::grant_facts::Claim;
+use super::is_compatible;
+use crate::grant_facts::GrantFacts;
 
-/// Takes the claims of one lock.
-pub(super) fn never_overlaps(claims: &[&Claim]) -> Result<(), String> {
-    let believes = |claim: &&&Claim| claim.believed_until > claim.returned_at;
-    let mut claims: Vec<&Claim> = claims.iter().filter(believes).copied().collect();
-    claims.sort_by_key(|claim| claim.returned_at);
-    let mut believing: Vec<&Claim> = Vec::new();
-    for claim in claims {
-        believing.retain(|other| other.believed_until > claim.returned_at);
-        if !fits(claim.mode, believing.iter().map(|other| other.mode)) {
-            let lock = &claim.lock;
-            return Err(format!("too many believed to hold {lock}: {believing:?}, {claim:?}"));
+/// Checks the grants of one lock.
+pub(super) fn check_no_overlap(grants: &[&GrantFacts]) -> Result<(), String> {
+    let is_valid = |grant: &&&GrantFacts| grant.local_deadline > grant.returned_at;
+    let mut grants: Vec<&GrantFacts> = grants.iter().filter(is_valid).copied().collect();
+    grants.sort_by_key(|grant| grant.returned_at);
+    let mut valid: Vec<&GrantFacts> = Vec::new();
+    for grant in grants {
+        valid.retain(|other| other.local_deadline > grant.returned_at);
+        if !is_compatible(grant.mode, valid.iter().map(|other| other.mode)) {
+            let lock = &grant.lock;
+            return Err(format!("too many believed to hold {lock}: {valid:?}, {grant:?}"));
         }
-        believing.push(claim);
+        valid.push(grant);
     }
     Ok(())
 }

@@ -1,8 +1,25 @@
-//! The rules that a history must satisfy, one file each, independent of the code that they judge.
-//! `docs/testing.md` explains the letters.
+//! Checks a recorded history against the guarantees of the lock service.
 //!
-//! Most rules are fast and rely on tokens, which give the order of the grants. The general search
-//! (`search`) relies only on the meaning of the calls, and judges every lock again.
+//! The checker shares no code with the service, so a bug cannot cancel itself out. It first derives
+//! time bounds for each grant (`grant_facts`), then applies each rule. The letters group the rules
+//! as in `docs/testing.md`, and P1 to P9 are the guarantees in `docs/guarantees.md`.
+//!
+//! ```text
+//! A  grant_order     a valid order of grants, releases and expiries exists
+//! A  search          the same, by a general linearizability search
+//! B  tokens          fencing tokens are unique and increase in real time
+//! C  lease_validity  clients never rely on conflicting leases at the same time
+//! C  reads, values   reads are linearizable
+//! D  queue_order     waiters are granted in FIFO order
+//! D  multi_lock      multi-lock requests are atomic
+//! D  rejections      rejected requests have no effect
+//! ```
+//!
+//! Most rules are fast because fencing tokens reveal the order of the grants. The search
+//! cross-checks them: it replays the operations of each lock against a sequential model.
+//!
+//! An inconclusive result is a failure. A history without grants, or a search that exhausts its
+//! budget, yields [`RuleResult::Unknown`] rather than a pass.
 
 mod grant_order;
 mod lease_validity;
@@ -21,110 +38,116 @@ pub(crate) use self::tests::legal_history;
 
 use std::collections::BTreeMap;
 
-use crate::grant_facts::{self, Claim, Claims};
+use crate::grant_facts::{self, GrantFacts, GrantMap};
 use crate::history::{Mode, Records};
 
-/// The result of one rule.
+/// The result of checking one rule against a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// The rule holds; says what was judged.
-    Nothing(String),
-    /// The rule is broken; describes the first violation.
+pub enum RuleResult {
+    /// The rule holds. The string summarizes the operations that were checked.
+    Passed(String),
+    /// The rule is violated. The string describes the first violation.
     Violation(String),
-    /// The rule could not be judged, which is a failure too.
+    /// The check was inconclusive, which also fails the run.
     Unknown(String),
 }
 
-/// The results of all rules.
+/// The result of checking a history: the title and result of each rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    pub rules: Vec<(&'static str, Found)>,
+    pub rules: Vec<(&'static str, RuleResult)>,
 }
 
 impl Verdict {
     pub fn violation(&self) -> Option<&str> {
         self.rules.iter().find_map(|(_, found)| match found {
-            Found::Violation(why) => Some(why.as_str()),
-            Found::Nothing(_) | Found::Unknown(_) => None,
+            RuleResult::Violation(why) => Some(why.as_str()),
+            RuleResult::Passed(_) | RuleResult::Unknown(_) => None,
         })
     }
 
     pub fn unknown(&self) -> Option<&str> {
         self.rules.iter().find_map(|(_, found)| match found {
-            Found::Unknown(why) => Some(why.as_str()),
-            Found::Nothing(_) | Found::Violation(_) => None,
+            RuleResult::Unknown(why) => Some(why.as_str()),
+            RuleResult::Passed(_) | RuleResult::Violation(_) => None,
         })
     }
 
-    /// The first violation, or else the first rule that could not be judged.
+    /// Fails with the first violation, or else with the first inconclusive rule.
     pub fn as_result(&self) -> Result<(), String> {
         let problem = self.violation().or_else(|| self.unknown());
         problem.map_or(Ok(()), |why| Err(why.to_owned()))
     }
 }
 
-/// Judges a history by all rules.
+/// Checks a history against all rules.
 pub fn check(records: &Records) -> Verdict {
-    let claims = grant_facts::of(records);
+    let grants = grant_facts::of(records);
     let operations = &records.operations;
-    let by_lock = by_lock(&claims);
-    let grants = format!("{} grants of {} locks", claims.len(), by_lock.len());
-    let each = |rule: fn(&[&Claim]) -> Result<(), String>| {
-        by_lock.values().try_for_each(|claims| rule(claims))
+    let by_lock = by_lock(&grants);
+    let summary = format!("{} grants of {} locks", grants.len(), by_lock.len());
+    let each = |rule: fn(&[&GrantFacts]) -> Result<(), String>| {
+        by_lock.values().try_for_each(|grants| rule(grants))
     };
     let mut rules = vec![
-        ("something was granted", some_grants(claims.len())),
-        ("A an order of grants explains all", found(each(grant_order::follow_each_other), &grants)),
-        ("A leases end in time, and once", found(each(grant_order::end_once_and_in_time), &grants)),
-        ("B tokens are given once", found(tokens::are_given_once(operations), &grants)),
-        ("B tokens follow real time", found(each(tokens::follow_real_time), &grants)),
-        ("B the guarded resource strands no client", found(stranded(records), &writes(records))),
-        ("C beliefs never overlap", found(each(lease_validity::never_overlaps), &grants)),
-        ("C reads are fresh", found(reads::are_fresh(operations, &claims), &looks(records))),
+        ("something was granted", some_grants(grants.len())),
+        (
+            "A an order of grants explains all",
+            found(each(grant_order::check_grant_order), &summary),
+        ),
+        ("A leases end in time, and once", found(each(grant_order::check_lease_ends), &summary)),
+        ("B tokens are given once", found(tokens::check_unique(operations), &summary)),
+        ("B tokens follow real time", found(each(tokens::check_real_time_order), &summary)),
+        (
+            "B the guarded resource strands no client",
+            found(fenced_writes(records), &writes(records)),
+        ),
+        ("C beliefs never overlap", found(each(lease_validity::check_no_overlap), &summary)),
+        ("C reads are fresh", found(reads::check_reads(operations, &grants), &reads(records))),
         (
             "C values are the last written",
-            found(values::are_the_last_written(operations, &claims), &kind(records, "get-value")),
+            found(values::check_values(operations, &grants), &kind(records, "get-value")),
         ),
         (
             "D first come is first served",
-            found(queue_order::is_first_come_first_served(operations, &claims), &looks(records)),
+            found(queue_order::check_fifo(operations, &grants), &reads(records)),
         ),
         (
             "D several locks are all or nothing",
-            found(multi_lock::are_all_or_nothing(operations), &kind(records, "acquire-many")),
+            found(multi_lock::check_atomic_grants(operations), &kind(records, "acquire-many")),
         ),
         (
             "D what was refused did not happen",
-            found(rejections::did_not_happen(operations), &looks(records)),
+            found(rejections::check_no_effect(operations), &reads(records)),
         ),
     ];
-    rules.push(("A again, by a search for any order", searched(records, &claims)));
+    rules.push(("A again, by a search for any order", searched(records, &grants)));
     Verdict { rules }
 }
 
-fn found(result: Result<(), String>, what: &str) -> Found {
-    result.map_or_else(Found::Violation, |()| Found::Nothing(what.to_owned()))
+fn found(result: Result<(), String>, what: &str) -> RuleResult {
+    result.map_or_else(RuleResult::Violation, |()| RuleResult::Passed(what.to_owned()))
 }
 
-fn some_grants(count: usize) -> Found {
+fn some_grants(count: usize) -> RuleResult {
     if count == 0 {
-        return Found::Unknown("nothing was granted: the history proves nothing".to_owned());
+        return RuleResult::Unknown("nothing was granted: the history proves nothing".to_owned());
     }
-    Found::Nothing(format!("{count} grants"))
+    RuleResult::Passed(format!("{count} grants"))
 }
 
-fn searched(records: &Records, claims: &Claims<'_>) -> Found {
-    match search::explains(records, claims) {
+fn searched(records: &Records, grants: &GrantMap<'_>) -> RuleResult {
+    match search::linearize(records, grants) {
         Ok(searched) => {
-            Found::Nothing(format!("{} calls on {} locks", searched.calls, searched.locks))
+            RuleResult::Passed(format!("{} calls on {} locks", searched.calls, searched.locks))
         }
-        Err(search::Unexplained::Never(why)) => Found::Violation(why),
-        Err(search::Unexplained::Unknown(why)) => Found::Unknown(why),
+        Err(search::SearchError::NoLinearization(why)) => RuleResult::Violation(why),
+        Err(search::SearchError::Unknown(why)) => RuleResult::Unknown(why),
     }
 }
 
-fn stranded(records: &Records) -> Result<(), String> {
-    let first = records.stranded.first();
+fn fenced_writes(records: &Records) -> Result<(), String> {
+    let first = records.fenced_writes.first();
     first.map_or(Ok(()), |it| Err(format!("the write of another client came between: {it:?}")))
 }
 
@@ -132,7 +155,7 @@ fn writes(records: &Records) -> String {
     format!("{} writes, {} refused to former holders", records.writes.0, records.writes.1)
 }
 
-fn looks(records: &Records) -> String {
+fn reads(records: &Records) -> String {
     kind(records, "look")
 }
 
@@ -142,19 +165,19 @@ fn kind(records: &Records, kind: &str) -> String {
 }
 
 /// The grants of each lock in token order.
-fn by_lock<'a>(claims: &'a Claims<'_>) -> BTreeMap<&'a str, Vec<&'a Claim>> {
-    let mut by_lock: BTreeMap<&str, Vec<&Claim>> = BTreeMap::new();
-    for claim in claims.values() {
-        by_lock.entry(&claim.lock).or_default().push(claim);
+fn by_lock<'a>(grants: &'a GrantMap<'_>) -> BTreeMap<&'a str, Vec<&'a GrantFacts>> {
+    let mut by_lock: BTreeMap<&str, Vec<&GrantFacts>> = BTreeMap::new();
+    for grant in grants.values() {
+        by_lock.entry(&grant.lock).or_default().push(grant);
     }
-    for claims in by_lock.values_mut() {
-        claims.sort_by_key(|claim| claim.token);
+    for grants in by_lock.values_mut() {
+        grants.sort_by_key(|grant| grant.token);
     }
     by_lock
 }
 
 /// Whether a request in this mode is compatible with the holders (P1).
-fn fits(mode: Mode, mut holders: impl Iterator<Item = Mode>) -> bool {
+fn is_compatible(mode: Mode, mut holders: impl Iterator<Item = Mode>) -> bool {
     match mode {
         Mode::Exclusive => holders.next().is_none(),
         Mode::Shared => holders.all(|holder| holder == Mode::Shared),

@@ -1,19 +1,21 @@
-//! Reads are linearizable (P6). A read shows every grant that a client knew before the read began,
-//! and none that was requested after the read ended. It never shows incompatible holders.
+//! Rule C: reads are linearizable (P6).
+//!
+//! A read must reflect every grant that any client had received before the read started, and no
+//! grant that was requested after the read returned. It must never show incompatible holders.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::fits;
-use crate::grant_facts::{Claim, Claims};
-use crate::history::{Answer, Call, Mode, Operation, Outcome, Seen};
+use super::is_compatible;
+use crate::grant_facts::{GrantFacts, GrantMap};
+use crate::history::{Call, LockState, Mode, Operation, Outcome, Response};
 
-pub(super) fn are_fresh(operations: &[Operation], claims: &Claims<'_>) -> Result<(), String> {
-    let known = known(claims);
-    let asked = asked(claims);
+pub(super) fn check_reads(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
+    let known = known(grants);
+    let requested = requested(grants);
     let modes = modes(operations);
     for operation in operations {
-        let (Call::Look { lock }, Outcome::Ok(Answer::Seen(seen))) =
+        let (Call::Read { lock }, Outcome::Ok(Response::LockState(seen))) =
             (&operation.call, &operation.outcome)
         else {
             continue;
@@ -23,21 +25,22 @@ pub(super) fn are_fresh(operations: &[Operation], claims: &Claims<'_>) -> Result
         if seen.token_ceiling < highest {
             return Err(format!("a look missed token {highest}, known before: {operation:?}"));
         }
-        let after = asked.partition_point(|(at, _)| *at <= operation.returned_at);
-        if let Some((_, claim)) = asked.get(after)
-            && claim.token <= seen.token_ceiling
+        let after = requested.partition_point(|(at, _)| *at <= operation.returned_at);
+        if let Some((_, grant)) = requested.get(after)
+            && grant.token <= seen.token_ceiling
         {
-            return Err(format!("a look foresaw a token: {operation:?}, {claim:?}"));
+            return Err(format!("a look foresaw a token: {operation:?}, {grant:?}"));
         }
-        holds_together(lock, seen, &modes).map_err(|why| format!("{why}: {operation:?}"))?;
+        check_holders_compatible(lock, seen, &modes)
+            .map_err(|why| format!("{why}: {operation:?}"))?;
     }
     Ok(())
 }
 
-/// The highest token that clients knew at each moment.
-fn known(claims: &Claims<'_>) -> Vec<(Duration, u64)> {
+/// Lists the response times of all grants in order, each with the highest token received by then.
+fn known(grants: &GrantMap<'_>) -> Vec<(Duration, u64)> {
     let mut known: Vec<(Duration, u64)> =
-        claims.values().map(|claim| (claim.returned_at, claim.token)).collect();
+        grants.values().map(|grant| (grant.returned_at, grant.token)).collect();
     known.sort_unstable();
     let mut highest = 0;
     for (_, token) in &mut known {
@@ -47,43 +50,48 @@ fn known(claims: &Claims<'_>) -> Vec<(Duration, u64)> {
     known
 }
 
-/// For each moment, the lowest token that was requested after it.
-fn asked<'a>(claims: &'a Claims<'_>) -> Vec<(Duration, &'a Claim)> {
-    let mut asked: Vec<(Duration, &Claim)> =
-        claims.values().map(|claim| (claim.called_at, claim)).collect();
-    asked.sort_by_key(|(called_at, _)| *called_at);
-    let mut lowest: Option<&Claim> = None;
-    for (_, claim) in asked.iter_mut().rev() {
-        lowest = lowest.filter(|lowest| lowest.token < claim.token).or(Some(*claim));
-        *claim = lowest.unwrap_or(*claim);
+/// Lists the request times of all grants in order, each with the lowest-token grant that was
+/// requested at that time or later.
+fn requested<'a>(grants: &'a GrantMap<'_>) -> Vec<(Duration, &'a GrantFacts)> {
+    let mut requested: Vec<(Duration, &GrantFacts)> =
+        grants.values().map(|grant| (grant.called_at, grant)).collect();
+    requested.sort_by_key(|(called_at, _)| *called_at);
+    let mut lowest: Option<&GrantFacts> = None;
+    for (_, grant) in requested.iter_mut().rev() {
+        lowest = lowest.filter(|lowest| lowest.token < grant.token).or(Some(*grant));
+        *grant = lowest.unwrap_or(*grant);
     }
-    asked
+    requested
 }
 
-/// The mode in which each request asked for each of its locks, whatever its outcome.
+/// Maps each request number and lock to the requested mode, regardless of the outcome.
 fn modes(operations: &[Operation]) -> BTreeMap<(u64, &str), Mode> {
     let mut modes = BTreeMap::new();
     for operation in operations {
-        if let Call::Acquire { request, asks, .. } = &operation.call {
-            modes.extend(asks.iter().map(|ask| ((*request, ask.lock.as_str()), ask.mode)));
+        if let Call::Acquire { request, lock_requests, .. } = &operation.call {
+            modes.extend(
+                lock_requests.iter().map(|lock_request| {
+                    ((*request, lock_request.lock.as_str()), lock_request.mode)
+                }),
+            );
         }
     }
     modes
 }
 
 /// Checks that the holders which one read shows are compatible.
-fn holds_together(
+fn check_holders_compatible(
     lock: &str,
-    seen: &Seen,
-    asked: &BTreeMap<(u64, &str), Mode>,
+    seen: &LockState,
+    requested: &BTreeMap<(u64, &str), Mode>,
 ) -> Result<(), String> {
     if let Some((token, _)) = seen.holders.iter().find(|(token, _)| *token > seen.token_ceiling) {
         return Err(format!("token {token} is above the ceiling"));
     }
     let mut modes = Vec::new();
     for (_, request) in &seen.holders {
-        let Some(mode) = asked.get(&(*request, lock)).copied() else { continue };
-        if !fits(mode, modes.iter().copied()) {
+        let Some(mode) = requested.get(&(*request, lock)).copied() else { continue };
+        if !is_compatible(mode, modes.iter().copied()) {
             return Err("a look shows more holders than fit".to_owned());
         }
         modes.push(mode);

@@ -1,33 +1,35 @@
-//! D: a rejected request has no effect (P9). A request whose every attempt was rejected is never
-//! seen to hold or wait afterwards.
+//! Rule D: a rejected request has no effect (P9). If every attempt of a request was rejected, no
+//! later read may show it as a holder or waiter.
 
 use std::collections::BTreeMap;
 
-use crate::history::{Answer, Call, Operation, Outcome};
+use crate::history::{Call, Operation, Outcome, Response};
 
-pub(super) fn did_not_happen(operations: &[Operation]) -> Result<(), String> {
-    // The last rejection of each request; `None` if an attempt may have had an effect.
-    let mut refused: BTreeMap<u64, Option<&Operation>> = BTreeMap::new();
+pub(super) fn check_no_effect(operations: &[Operation]) -> Result<(), String> {
+    // The last rejection of each request, or `None` if any attempt may have been applied.
+    let mut last_rejections: BTreeMap<u64, Option<&Operation>> = BTreeMap::new();
     for operation in operations {
         let Call::Acquire { request, .. } = &operation.call else { continue };
         let rejected = match &operation.outcome {
-            // A lease that is gone did exist.
-            Outcome::Failed(refusal) if !refusal.is_gone() => Some(operation),
+            // A rejection such as `lease-gone` implies that the request was granted earlier.
+            Outcome::Failed(rejection) if !rejection.is_gone() => Some(operation),
             Outcome::Failed(_) | Outcome::Ok(_) | Outcome::Unknown(_) => None,
         };
-        let known = refused.entry(*request).or_insert(rejected);
+        let known = last_rejections.entry(*request).or_insert(rejected);
         *known = known
             .zip(rejected)
             .map(|(one, other)| if one.returned_at < other.returned_at { other } else { one });
     }
     for operation in operations {
-        let Outcome::Ok(Answer::Seen(seen)) = &operation.outcome else { continue };
+        let Outcome::Ok(Response::LockState(seen)) = &operation.outcome else { continue };
         let there = seen.holders.iter().map(|(_, request)| request).chain(&seen.waiters);
-        let mut lies = there.filter_map(|request| {
-            refused.get(request)?.filter(|it| it.returned_at < operation.called_at)
+        let mut contradictions = there.filter_map(|request| {
+            last_rejections.get(request)?.filter(|it| it.returned_at < operation.called_at)
         });
-        if let Some(lie) = lies.next() {
-            return Err(format!("a refused request is there: {operation:?}, refused: {lie:?}"));
+        if let Some(contradiction) = contradictions.next() {
+            return Err(format!(
+                "a refused request is there: {operation:?}, refused: {contradiction:?}"
+            ));
         }
     }
     Ok(())

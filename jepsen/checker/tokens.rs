@@ -1,28 +1,33 @@
-//! B: rules about tokens, which hold without any clock (P1, P2, P7).
+//! Rule B: fencing tokens are unique and increase in real time (P1, P2, P7). These checks do not
+//! depend on TTLs or clock rates.
 
 use std::collections::BTreeMap;
 
-use crate::grant_facts::Claim;
-use crate::history::{Answer, Call, Operation, Outcome};
+use crate::grant_facts::GrantFacts;
+use crate::history::{Call, Operation, Outcome, Response};
 
-/// Checks that no two requests share a token, and that all replies to a request name the same
+/// Checks that no token was issued twice, and that all responses to one request have the same
 /// tokens.
-pub(super) fn are_given_once(operations: &[Operation]) -> Result<(), String> {
+pub(super) fn check_unique(operations: &[Operation]) -> Result<(), String> {
     let mut requests: BTreeMap<u64, &Operation> = BTreeMap::new();
     let mut tokens: BTreeMap<u64, (u64, &str)> = BTreeMap::new();
     for operation in operations {
         let (
-            Call::Acquire { request, asks, .. },
-            Outcome::Ok(Answer::Granted { tokens: given, .. }),
+            Call::Acquire { request, lock_requests, .. },
+            Outcome::Ok(Response::Granted { tokens: given, .. }),
         ) = (&operation.call, &operation.outcome)
         else {
             continue;
         };
-        if asks.len() != given.len() {
-            return Err(format!("{} locks, {} tokens: {operation:?}", asks.len(), given.len()));
+        if lock_requests.len() != given.len() {
+            return Err(format!(
+                "{} locks, {} tokens: {operation:?}",
+                lock_requests.len(),
+                given.len()
+            ));
         }
-        for (ask, token) in asks.iter().zip(given) {
-            let to = (*request, ask.lock.as_str());
+        for (lock_request, token) in lock_requests.iter().zip(given) {
+            let to = (*request, lock_request.lock.as_str());
             let other = tokens.insert(*token, to);
             if let Some(other) = other.filter(|other| *other != to) {
                 return Err(format!("token {token} was given twice: to {other:?} and {to:?}"));
@@ -38,23 +43,23 @@ pub(super) fn are_given_once(operations: &[Operation]) -> Result<(), String> {
 }
 
 fn same_tokens(first: &Operation, given: &[u64]) -> bool {
-    matches!(&first.outcome, Outcome::Ok(Answer::Granted { tokens, .. }) if tokens == given)
+    matches!(&first.outcome, Outcome::Ok(Response::Granted { tokens, .. }) if tokens == given)
 }
 
-/// Checks that a grant which was known before another was requested has the lower token. `claims`
-/// are those of one lock, in token order.
-pub(super) fn follow_real_time(claims: &[&Claim]) -> Result<(), String> {
-    // The claim with the latest call so far. No claim with a higher token may have returned before
-    // that call.
-    let mut latest: Option<&Claim> = None;
-    for claim in claims {
+/// Checks that if one grant returned before another was requested, it has the lower token. `grants`
+/// are those of one lock, sorted by token.
+pub(super) fn check_real_time_order(grants: &[&GrantFacts]) -> Result<(), String> {
+    // The grant with the latest request so far. No grant with a higher token may have returned
+    // before that request was sent.
+    let mut latest: Option<&GrantFacts> = None;
+    for grant in grants {
         if let Some(before) = latest
-            && claim.returned_at < before.called_at
+            && grant.returned_at < before.called_at
         {
-            return Err(format!("a later grant has a lower token: {claim:?} then {before:?}"));
+            return Err(format!("a later grant has a lower token: {grant:?} then {before:?}"));
         }
-        if latest.is_none_or(|before| before.called_at < claim.called_at) {
-            latest = Some(claim);
+        if latest.is_none_or(|before| before.called_at < grant.called_at) {
+            latest = Some(grant);
         }
     }
     Ok(())

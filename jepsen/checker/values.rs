@@ -1,13 +1,14 @@
-//! Values: a read shows what a holder wrote, with the token of its grant, and never a value that
-//! was overwritten before the read began (P6).
+//! Rule C: lock values are linearizable (P6). A read must return a value that a holder wrote,
+//! together with that holder's token. It must not return a value that was overwritten before the
+//! read started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::grant_facts::Claims;
-use crate::history::{Answer, Call, Mode, Operation, Outcome};
+use crate::grant_facts::GrantMap;
+use crate::history::{Call, Mode, Operation, Outcome, Response};
 
-/// One write: the writer's request, the value, and the call.
+/// A write of a lock's value, with the number of the request that acquired the writer's lease.
 struct Write<'a> {
     request: u64,
     value: u64,
@@ -20,37 +21,35 @@ impl Write<'_> {
     }
 }
 
-/// The writes to one lock.
+/// All writes to the value of one lock, indexed for checking reads.
 #[derive(Default)]
 struct Writes<'a> {
     by_value: BTreeMap<u64, Write<'a>>,
-    /// The values of each request in the order of their calls.
+    /// The values written under each lease, keyed by request number, in the order of the writes.
     by_request: BTreeMap<u64, Vec<u64>>,
-    /// The highest token of an exclusive holder with an acknowledged write, for each moment.
+    /// The acknowledgement times of writes by exclusive holders in order, each with the highest
+    /// token that had written by then.
     known: Vec<(Duration, u64)>,
     first_done_at: Option<Duration>,
 }
 
-pub(super) fn are_the_last_written(
-    operations: &[Operation],
-    claims: &Claims<'_>,
-) -> Result<(), String> {
-    let writes = writes(operations, claims);
+pub(super) fn check_values(operations: &[Operation], grants: &GrantMap<'_>) -> Result<(), String> {
+    let writes = writes(operations, grants);
     let none = Writes::default();
     for operation in operations {
-        if let (Call::GetValue { lock }, Outcome::Ok(Answer::Value(read))) =
+        if let (Call::GetValue { lock }, Outcome::Ok(Response::Value(read))) =
             (&operation.call, &operation.outcome)
         {
             let of_lock = writes.get(lock.as_str()).unwrap_or(&none);
             of_lock
-                .explain(operation, *read, (lock, claims))
+                .explain(operation, *read, (lock, grants))
                 .map_err(|why| format!("a read of a value {why}: {operation:?}"))?;
         }
     }
     Ok(())
 }
 
-fn writes<'a>(operations: &'a [Operation], claims: &Claims<'_>) -> BTreeMap<&'a str, Writes<'a>> {
+fn writes<'a>(operations: &'a [Operation], grants: &GrantMap<'_>) -> BTreeMap<&'a str, Writes<'a>> {
     let mut writes: BTreeMap<&str, Writes<'_>> = BTreeMap::new();
     for operation in operations {
         let Call::SetValue { request, lock, value } = &operation.call else { continue };
@@ -58,10 +57,10 @@ fn writes<'a>(operations: &'a [Operation], claims: &Claims<'_>) -> BTreeMap<&'a 
         let write = Write { request: *request, value: *value, operation };
         let first = of_lock.first_done_at.into_iter().chain(write.done_at()).min();
         of_lock.first_done_at = first;
-        if let (Some(at), Some(claim)) = (write.done_at(), claims.get(&(*request, lock.as_str()))) {
+        if let (Some(at), Some(grant)) = (write.done_at(), grants.get(&(*request, lock.as_str()))) {
             // Holders that share a lock may write in any order.
-            if claim.mode == Mode::Exclusive {
-                of_lock.known.push((at, claim.token));
+            if grant.mode == Mode::Exclusive {
+                of_lock.known.push((at, grant.token));
             }
         }
         of_lock.by_request.entry(*request).or_default().push(*value);
@@ -83,7 +82,7 @@ impl Writes<'_> {
         &self,
         read: &Operation,
         shown: Option<(u64, u64)>,
-        (lock, claims): (&str, &Claims<'_>),
+        (lock, grants): (&str, &GrantMap<'_>),
     ) -> Result<(), String> {
         let before = self.known.partition_point(|(at, _)| *at < read.called_at);
         let highest = before.checked_sub(1).and_then(|at| self.known.get(at)).map_or(0, |it| it.1);
@@ -99,8 +98,8 @@ impl Writes<'_> {
         let Some(write) = write.filter(|it| it.operation.called_at <= read.returned_at) else {
             return Err("shows what no client had written".to_owned());
         };
-        let writer = claims.get(&(write.request, lock));
-        if writer.is_some_and(|claim| claim.token != token) {
+        let writer = grants.get(&(write.request, lock));
+        if writer.is_some_and(|grant| grant.token != token) {
             return Err("shows another token than its writer's".to_owned());
         }
         // Only the client that holds the token writes under it.

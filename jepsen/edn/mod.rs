@@ -1,9 +1,10 @@
-//! Writes a history in Jepsen's format, so that Jepsen's checkers can read it: one map per line for
-//! each invocation and each completion, in time order.
+//! Writes a history in Jepsen's EDN format, so that Jepsen's checkers can read it. There is one map
+//! per line for each invocation and completion, in time order.
 //!
-//! As in Jepsen, a process makes one call at a time and ends once a call of it completes as `:info`
-//! (unknown); its client then continues as a new process. Faults are `:info` lines of the process
-//! `:nemesis`. Additional keys follow Jepsen's: the lock modes, request, session and TTL.
+//! As in Jepsen, a process has one operation in flight, and is retired when an operation completes
+//! as `:info` (unknown outcome). Its client then continues under a new process number. Faults are
+//! `:info` lines of the process `:nemesis`. After Jepsen's standard keys come additional ones for
+//! the lock modes, request, session and TTL.
 
 #[cfg(test)]
 mod tests;
@@ -12,9 +13,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::history::{Answer, Call, Mode, Operation, Outcome, Records};
+use crate::history::{Call, Mode, Operation, Outcome, Records, Response};
 
-/// One line without its index, which follows from its place in time.
+/// One line of the EDN history, before sorting assigns its `:index` and `:process`.
 struct Line {
     at: Duration,
     client: Option<u64>,
@@ -22,7 +23,7 @@ struct Line {
     text: String,
 }
 
-/// The whole history.
+/// Formats a history as EDN.
 pub fn history(records: &Records) -> String {
     let mut lines: Vec<Line> = Vec::new();
     for operation in &records.operations {
@@ -30,12 +31,12 @@ pub fn history(records: &Records) -> String {
         lines.push(completion(operation));
     }
     for fault in &records.faults {
-        for (at, function) in [(fault.began_at, "start"), (fault.ended_at, "stop")] {
+        for (at, function) in [(fault.started_at, "start"), (fault.ended_at, "stop")] {
             let text = format!(":type :info, :f :{function}, :value {}", quoted(&fault.what));
             lines.push(Line { at, client: None, ends_process: false, text });
         }
     }
-    // The sort is stable, so a call that took no time keeps its order.
+    // The sort is stable, so an invocation stays before a completion with the same time.
     lines.sort_by_key(|line| line.at);
     let clients = records.operations.iter().map(|operation| operation.client + 1).max();
     let clients = clients.unwrap_or(0);
@@ -65,35 +66,38 @@ fn invocation(operation: &Operation) -> Line {
 }
 
 fn completion(operation: &Operation) -> Line {
-    let (kind, answer, error) = match &operation.outcome {
-        Outcome::Ok(answer) => ("ok", Some(answer), String::new()),
-        Outcome::Failed(refusal) => ("fail", None, format!(", :error :{}", keyword(&refusal.kind))),
+    let (kind, response, error) = match &operation.outcome {
+        Outcome::Ok(response) => ("ok", Some(response), String::new()),
+        Outcome::Failed(rejection) => {
+            ("fail", None, format!(", :error :{}", keyword(&rejection.kind)))
+        }
         Outcome::Unknown(why) => ("info", None, format!(", :error {}", quoted(why))),
     };
     let text = format!(
         ":type :{kind}, :f :{}, :value {}{}{error}",
         operation.kind(),
-        subject(&operation.call, answer),
+        subject(&operation.call, response),
         details(&operation.call)
     );
     let ends_process = matches!(operation.outcome, Outcome::Unknown(_));
     Line { at: operation.returned_at, client: Some(operation.client), ends_process, text }
 }
 
-/// `[lock value]`, as Jepsen writes independent keys. A call for several locks has a list of them.
-fn subject(call: &Call, answer: Option<&Answer>) -> String {
+/// Formats `:value` as `[lock value]`, Jepsen's convention for independent keys. A multi-lock
+/// operation has a list of such pairs.
+fn subject(call: &Call, response: Option<&Response>) -> String {
     let pair = |lock: &str, value: Option<u64>| format!("[{} {}]", quoted(lock), number(value));
-    match (call, answer) {
-        (Call::Acquire { asks, .. }, answer) => {
-            let tokens = if let Some(Answer::Granted { tokens, .. }) = answer {
+    match (call, response) {
+        (Call::Acquire { lock_requests, .. }, response) => {
+            let tokens = if let Some(Response::Granted { tokens, .. }) = response {
                 tokens.as_slice()
             } else {
                 &[]
             };
-            let pairs: Vec<String> = asks
+            let pairs: Vec<String> = lock_requests
                 .iter()
                 .enumerate()
-                .map(|(at, ask)| pair(&ask.lock, tokens.get(at).copied()))
+                .map(|(at, lock_request)| pair(&lock_request.lock, tokens.get(at).copied()))
                 .collect();
             if let [only] = pairs.as_slice() {
                 only.clone()
@@ -101,12 +105,12 @@ fn subject(call: &Call, answer: Option<&Answer>) -> String {
                 format!("[{}]", pairs.join(" "))
             }
         }
-        (Call::Look { lock }, Some(Answer::Seen(seen))) => {
+        (Call::Read { lock }, Some(Response::LockState(seen))) => {
             let holders: Vec<String> =
                 seen.holders.iter().map(|(token, _)| token.to_string()).collect();
             format!("[{} [{}]]", quoted(lock), holders.join(" "))
         }
-        (Call::GetValue { lock }, Some(Answer::Value(value))) => {
+        (Call::GetValue { lock }, Some(Response::Value(value))) => {
             pair(lock, value.map(|(value, _)| value))
         }
         (Call::SetValue { lock, value, .. }, _) => pair(lock, Some(*value)),
@@ -114,7 +118,7 @@ fn subject(call: &Call, answer: Option<&Answer>) -> String {
         (
             Call::Renew { lock, .. }
             | Call::Release { lock, .. }
-            | Call::Look { lock }
+            | Call::Read { lock }
             | Call::GetValue { lock },
             _,
         ) => pair(lock, None),
@@ -129,8 +133,9 @@ fn subject(call: &Call, answer: Option<&Answer>) -> String {
 
 fn details(call: &Call) -> String {
     match call {
-        Call::Acquire { request, asks, wait_ms, ttl_ms, session } => {
-            let modes: Vec<String> = asks.iter().map(|ask| mode(ask.mode)).collect();
+        Call::Acquire { request, lock_requests, wait_ms, ttl_ms, session } => {
+            let modes: Vec<String> =
+                lock_requests.iter().map(|lock_request| mode(lock_request.mode)).collect();
             format!(
                 ", :request {request}, :modes [{}], :wait-ms {wait_ms}, :ttl-ms {}, :session {}",
                 modes.join(" "),
@@ -146,7 +151,7 @@ fn details(call: &Call) -> String {
             format!(", :ttl-ms {ttl_ms}")
         }
         Call::CloseSession { .. }
-        | Call::Look { .. }
+        | Call::Read { .. }
         | Call::Fence { .. }
         | Call::GetValue { .. } => String::new(),
     }
@@ -164,7 +169,7 @@ fn number(value: Option<u64>) -> String {
     value.map_or("nil".to_owned(), |value| value.to_string())
 }
 
-/// A string in EDN.
+/// Formats an EDN string literal.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {

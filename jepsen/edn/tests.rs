@@ -6,7 +6,7 @@ use super::*;
 use crate::checker::legal_history;
 use crate::history::Fault;
 
-/// The part of EDN that a history uses.
+/// The subset of EDN that a history uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Edn {
     Nil,
@@ -92,15 +92,15 @@ fn keyword(line: &BTreeMap<String, Edn>, key: &str) -> String {
 }
 
 #[test]
-fn a_history_reads_back_as_calls_and_completions() {
+fn edn_history_pairs_invocations_with_completions() {
     let mut records = legal_history();
     let what = "kill \"leader\"".to_owned();
-    let [began_at, ended_at] = [100, 200].map(Duration::from_millis);
-    records.faults.push(Fault { what: what.clone(), began_at, ended_at });
+    let [started_at, ended_at] = [100, 200].map(Duration::from_millis);
+    records.faults.push(Fault { what: what.clone(), started_at, ended_at });
     let lines = lines(&records);
     assert_eq!(lines.len(), 2 * records.operations.len() + 2);
     let mut last_time = 0;
-    let mut under_way: BTreeMap<u64, (String, Option<Edn>)> = BTreeMap::new();
+    let mut in_flight: BTreeMap<u64, (String, Option<Edn>)> = BTreeMap::new();
     let mut gone: Vec<u64> = Vec::new();
     let mut ends: BTreeMap<String, usize> = BTreeMap::new();
     for (index, line) in lines.iter().enumerate() {
@@ -122,11 +122,11 @@ fn a_history_reads_back_as_calls_and_completions() {
         assert!(line.contains_key("value"), "{line:?}");
         match kind.as_str() {
             "invoke" => {
-                let other = under_way.insert(*process, call);
+                let other = in_flight.insert(*process, call);
                 assert_eq!(other, None, "two calls at once: {line:?}");
             }
             "ok" | "fail" | "info" => {
-                assert_eq!(under_way.remove(process), Some(call), "{line:?}");
+                assert_eq!(in_flight.remove(process), Some(call), "{line:?}");
                 if kind == "info" {
                     gone.push(*process);
                 }
@@ -135,12 +135,12 @@ fn a_history_reads_back_as_calls_and_completions() {
         }
         *ends.entry(kind).or_default() += 1;
     }
-    assert!(under_way.is_empty(), "calls without completion: {under_way:?}");
+    assert!(in_flight.is_empty(), "calls without completion: {in_flight:?}");
     assert!(["ok", "fail", "info"].iter().all(|kind| ends.contains_key(*kind)), "{ends:?}");
 }
 
 #[test]
-fn a_grant_shows_its_tokens_beside_its_locks() {
+fn edn_grant_pairs_each_lock_with_its_token() {
     let mut records = legal_history();
     records.operations.retain(Operation::is_grant);
     for line in lines(&records).iter().filter(|line| keyword(line, "type") == "ok") {

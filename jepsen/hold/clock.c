@@ -1,5 +1,6 @@
-// Shifts the time of day of a program by the seconds in the file that `CLOCK_SHIFT` names. Preload it as a library.
-// Other clocks stay as they are. Programs in Go ask the kernel themselves, and keep their time.
+// An LD_PRELOAD library that offsets a program's wall clock by the number of seconds in the file
+// named by `CLOCK_SHIFT`. Other clocks are unchanged. Go programs bypass libc, so they are not
+// affected.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,4 +1,5 @@
-//! What changes around all programs while they hold locks: their access token, and their time of day.
+//! Changes the environment of the client programs while they hold locks: rotates their access
+//! token, and shifts their wall clock.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,25 +10,26 @@ use oarlock_client::wire::{AccessToken, AccessTokenRequest};
 use oarlock_client::{Client, ClientError, Identity, Options};
 use tokio::time::{Instant, sleep};
 
-/// For how long a renewed and the former token are both valid, as the manual advises.
+/// Time for which the old and the new token are both valid during a rotation, as the manual
+/// advises.
 const OVERLAP: Duration = Duration::from_secs(10);
-/// How long the cluster may take to make or revoke a token while nodes fail.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Maximum time for creating or revoking a token while nodes are failing.
+const TIMEOUT: Duration = Duration::from_mins(1);
 const HOUR_S: i64 = 3600;
-/// Pause between two tries.
+/// Delay between two attempts.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The files that all programs read.
+/// Paths of the files through which the programs get their access token and clock offset.
 #[derive(Debug, Clone)]
 pub(super) struct Files {
     token: PathBuf,
     shift: PathBuf,
-    /// The library that shifts the time of day.
+    /// The `LD_PRELOAD` library that shifts the wall clock, built from `clock.c`.
     clock: PathBuf,
 }
 
 impl Files {
-    /// The variables that tell a program of the files.
+    /// The environment variables that point a program to these files.
     pub(super) fn variables(&self) -> [(&str, &Path); 3] {
         [
             ("OARLOCK_TOKEN_FILE", &self.token),
@@ -37,18 +39,18 @@ impl Files {
     }
 }
 
-/// Changes the files.
-pub(super) struct Surroundings {
+/// Controls the access token and wall clock of all client programs in the `hold` test.
+pub(super) struct Environment {
     pub(super) files: Files,
-    /// Has all rights.
+    /// A client with all permissions.
     admin: Client,
     /// Id of the token that the programs use.
     token_id: String,
 }
 
-impl Surroundings {
-    /// Closes the cluster to callers without a token, and makes a token for the programs. Returns also who may
-    /// do everything.
+impl Environment {
+    /// Enables authentication on the cluster, and creates an access token for the programs. Also
+    /// returns the administrator's credentials.
     pub(super) async fn new(
         dir: &Path,
         endpoints: Vec<String>,
@@ -66,21 +68,21 @@ impl Surroundings {
         let identity = identity.map_err(|error| error.0)?;
         let options = Options { endpoints, identity: identity.clone(), ..Options::default() };
         let admin = Client::new(options);
-        let token = made(&admin).await?;
-        let surroundings = Self { files, admin, token_id: token.token_id.clone() };
-        surroundings.hand_out(&token)?;
-        Ok((surroundings, identity))
+        let token = create_token(&admin).await?;
+        let environment = Self { files, admin, token_id: token.token_id.clone() };
+        environment.distribute(&token)?;
+        Ok((environment, identity))
     }
 
-    /// Gives the programs another token, and then revokes the former one.
+    /// Rotates the programs' access token: distributes a new one, then revokes the previous one.
     pub(super) async fn renew_token(&mut self) -> Result<(), String> {
-        let token = made(&self.admin).await?;
-        self.hand_out(&token)?;
+        let token = create_token(&self.admin).await?;
+        self.distribute(&token)?;
         sleep(OVERLAP).await;
         let former = std::mem::replace(&mut self.token_id, token.token_id);
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while let Err(error) = self.admin.revoke_token(&former).await {
-            // An earlier try whose answer was lost has revoked it.
+            // A rejection means that an earlier attempt succeeded and its response was lost.
             if matches!(error, ClientError::Refused(_)) {
                 break;
             }
@@ -92,7 +94,7 @@ impl Surroundings {
         Ok(())
     }
 
-    /// Sets the time of day of the programs so many hours off, and checks that they see it.
+    /// Offsets the programs' wall clock by `hours`, and verifies that the offset takes effect.
     pub(super) fn shift_clock(&self, hours: i64) -> Result<(), String> {
         replace(&self.files.shift, &(hours * HOUR_S).to_string())?;
         let (here, there) = (time_of_day([])?, time_of_day(self.files.variables())?);
@@ -104,23 +106,23 @@ impl Surroundings {
         ))
     }
 
-    fn hand_out(&self, token: &AccessToken) -> Result<(), String> {
+    fn distribute(&self, token: &AccessToken) -> Result<(), String> {
         replace(&self.files.token, token.access_token.as_deref().unwrap_or_default())
     }
 }
 
-/// Replaces a file at once, so that no program reads half of it.
+/// Replaces a file atomically, so that no program reads a partial write.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let new = path.with_extension("new");
     let written = fs::write(&new, text).and_then(|()| fs::rename(&new, path));
     written.map_err(|error| format!("write {}: {error}", path.display()))
 }
 
-/// Makes a token. One whose answer was lost stays unused.
-async fn made(admin: &Client) -> Result<AccessToken, String> {
+/// Creates an access token, with retries. A token whose response was lost stays unused.
+async fn create_token(admin: &Client) -> Result<AccessToken, String> {
     let rights = ["acquire", "inspect"].map(str::to_owned).into();
     let request = AccessTokenRequest { name: "programs".to_owned(), rights, ..Default::default() };
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         match admin.create_token(&request).await {
             Ok(token) => return Ok(token),
@@ -130,7 +132,7 @@ async fn made(admin: &Client) -> Result<AccessToken, String> {
     }
 }
 
-/// The seconds since 1970 that a program with these variables sees.
+/// The Unix time that a program sees with these environment variables.
 fn time_of_day<'a>(
     variables: impl IntoIterator<Item = (&'a str, &'a Path)>,
 ) -> Result<i64, String> {

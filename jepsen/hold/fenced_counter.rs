@@ -1,5 +1,8 @@
-//! A counter in a file that several processes change. It rejects every fencing token lower than the
-//! highest it has seen.
+//! A file-backed counter that multiple processes increment, as an example of a fenced resource.
+//!
+//! It rejects every fencing token lower than the highest it has seen. An increment is a read
+//! followed by a write, so a lost update shows that the lock and its tokens failed to provide
+//! exclusion.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -9,13 +12,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// Pause between two tries to lock the file. A process that was stopped may hold the file lock.
+/// Delay between attempts to take the file lock, which a suspended process may be holding.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Digits of the largest number, and a space.
+/// Width of a field in the file: the 20 digits of `u64::MAX` and a space.
 const FIELD_BYTES: usize = 21;
 
-/// The content of the file.
+/// The persistent state of a fenced counter: its value, highest token and statistics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Record {
     /// The highest token so far.
@@ -26,15 +29,15 @@ pub(super) struct Record {
     /// Accepted writes.
     pub(super) writes: u64,
     /// Reads and writes that were rejected for a lower token.
-    pub(super) refusals: u64,
-    /// Accepted writes whose writer had read another value than the current one.
+    pub(super) rejections: u64,
+    /// Accepted writes that were based on an outdated read.
     pub(super) lost_updates: u64,
 }
 
 impl Record {
     fn admits(&mut self, token: u64) -> bool {
         if token < self.token {
-            self.refusals += 1;
+            self.rejections += 1;
             return false;
         }
         self.holders += u64::from(token > self.token);
@@ -42,12 +45,13 @@ impl Record {
         true
     }
 
-    /// Returns the value, unless a higher token was here before.
+    /// Returns the value, or `None` if the token is stale.
     fn read(&mut self, token: u64) -> Option<u64> {
         self.admits(token).then_some(self.value)
     }
 
-    /// Sets the value to one more than the writer had read, unless a higher token was here before.
+    /// Sets the value to `was + 1`, where `was` is the value that the writer read. Returns false if
+    /// the token is stale.
     fn write(&mut self, token: u64, was: u64) -> bool {
         let is_admitted = self.admits(token);
         if is_admitted {
@@ -67,31 +71,32 @@ impl Record {
             value: next(),
             holders: next(),
             writes: next(),
-            refusals: next(),
+            rejections: next(),
             lost_updates: next(),
         }
     }
 
-    /// The length is fixed, so a killed process leaves either the old record or the new one.
+    /// Encodes the record at a fixed length, so that a single write replaces it. A killed process
+    /// leaves either the old or the new record.
     fn to_bytes(self) -> Vec<u8> {
-        let Self { token, value, holders, writes, refusals, lost_updates } = self;
-        let fields = [token, value, holders, writes, refusals, lost_updates];
+        let Self { token, value, holders, writes, rejections, lost_updates } = self;
+        let fields = [token, value, holders, writes, rejections, lost_updates];
         fields.map(|field| format!("{field:020} ")).concat().into_bytes()
     }
 }
 
-/// The counter of one lock.
-pub(super) struct Store(File);
+/// A counter in a file that rejects reads and writes with a stale fencing token.
+pub(super) struct FencedCounter(File);
 
-impl Store {
+impl FencedCounter {
     pub(super) fn open(dir: &Path, name: &str) -> io::Result<Self> {
         let mut options = File::options();
         let file = options.read(true).write(true).create(true).truncate(false).open(dir.join(name));
         file.map(Self)
     }
 
-    /// Adds one in two steps, a read and a write. Only the distributed lock keeps other clients
-    /// from writing in between.
+    /// Increments the counter with a separate read and write. Only the distributed lock makes this
+    /// atomic.
     pub(super) async fn count(&self, token: u64) -> io::Result<()> {
         if let Some(value) = self.read(token).await? {
             self.write(token, value).await?;
@@ -99,12 +104,12 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the value, unless a higher token was here before.
+    /// Returns the value, or `None` if the token is stale.
     pub(super) async fn read(&self, token: u64) -> io::Result<Option<u64>> {
         self.change(|record| record.read(token)).await
     }
 
-    /// Sets the value to one more than the writer had read. Returns whether its token was accepted.
+    /// Sets the value to `was + 1`. Returns false if the token is stale.
     pub(super) async fn write(&self, token: u64, was: u64) -> io::Result<bool> {
         self.change(|record| record.write(token, was)).await
     }
@@ -145,14 +150,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_smaller_token_is_refused_and_a_lost_update_is_seen() {
+    fn fenced_counter_rejects_stale_token_and_detects_lost_update() {
         let mut record = Record::default();
         assert_eq!(record.read(5), Some(0));
         record.write(5, 0);
         assert_eq!(record.read(7), Some(1));
         // The former holder read the value before and writes late.
         record.write(5, 1);
-        assert_eq!((record.value, record.refusals, record.lost_updates), (1, 1, 0));
+        assert_eq!((record.value, record.rejections, record.lost_updates), (1, 1, 0));
         record.write(7, 1);
         // A second writer has the same token: the lock was held twice.
         record.write(7, 1);

@@ -1,5 +1,5 @@
-//! The lock holders: a command under `oarlock run`, and clients that use the guard of the Rust
-//! client.
+//! The lock-holding programs of the `hold` test: a command that runs under `oarlock run`, and
+//! clients that use the Rust library's `LockGuard`.
 
 use std::env;
 use std::fs::{self, File};
@@ -9,49 +9,50 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Identity, LockGuard, Options};
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::fenced_counter::Store;
+use super::fenced_counter::FencedCounter;
 
 /// The file to which running commands write their tokens.
 pub(super) const JOURNAL: &str = "journal";
-/// The counter of the commands.
+/// Name of the counter that the commands increment.
 pub(super) const COMMANDS: &str = "commands";
-/// The locks of the clients, and their counters.
+/// Names of the clients' locks and of the corresponding counters.
 pub(super) const LOCKS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// How long a command runs if nothing stops it.
 const COMMAND_LENGTH: Duration = Duration::from_secs(8);
-/// Pause between two entries of a command, or between two critical sections of a client.
+/// Delay between two journal entries of a command, or two critical sections of a client.
 const PAUSE: Duration = Duration::from_millis(2);
-/// Clients of one process.
+/// Number of clients per process.
 const CLIENTS: u64 = 4;
-/// TTL of the clients' locks. Short, so that faults last longer.
+/// TTL of the clients' locks. It is short, so that faults outlast a lease.
 const TTL: Duration = Duration::from_secs(2);
-/// The most critical sections of a client in one grant.
+/// Maximum number of critical sections per grant.
 const SECTIONS_MAX: u64 = 50;
 
 /// A command under `oarlock run`.
 #[derive(Debug, Args)]
-pub(crate) struct Command {
+pub(crate) struct CommandArgs {
     /// Directory of the journal and the counters
     dir: PathBuf,
 }
 
-impl Command {
-    /// Notes its token again and again, whether or not another command does so, and counts.
+impl CommandArgs {
+    /// Appends the fencing token to the journal and increments the counter in a loop. It never
+    /// checks the lock, because stopping the command is the job of `oarlock run`.
     pub(crate) async fn work(&self) -> Result<String, String> {
         let failed = |error: std::io::Error| format!("{}: {error}", self.dir.display());
-        // Below a second `oarlock run`, the token of the first one stands in another variable.
+        // Under a nested `oarlock run`, the token of the outer lock is in `HOLD_TOKEN`.
         let token = env::var("HOLD_TOKEN").or_else(|_| env::var("OARLOCK_TOKEN")).ok();
         let token: u64 = token.and_then(|token| token.parse().ok()).ok_or("there is no token")?;
         let journal = File::options().create(true).append(true).open(self.dir.join(JOURNAL));
         let (mut journal, store) =
-            (journal.map_err(failed)?, Store::open(&self.dir, COMMANDS).map_err(failed)?);
-        let began = Instant::now();
-        while began.elapsed() < COMMAND_LENGTH {
+            (journal.map_err(failed)?, FencedCounter::open(&self.dir, COMMANDS).map_err(failed)?);
+        let started = Instant::now();
+        while started.elapsed() < COMMAND_LENGTH {
             journal.write_all(format!("{token}\n").as_bytes()).map_err(failed)?;
             store.count(token).await.map_err(failed)?;
             sleep(PAUSE).await;
@@ -62,7 +63,7 @@ impl Command {
 
 /// Clients that take the same few locks in turn.
 #[derive(Debug, Args)]
-pub(crate) struct Clients {
+pub(crate) struct ClientsArgs {
     /// Directory of the counters
     dir: PathBuf,
     /// Which locks they take, and when
@@ -73,7 +74,7 @@ pub(crate) struct Clients {
     endpoints: Vec<String>,
 }
 
-impl Clients {
+impl ClientsArgs {
     /// Works until a client fails for a reason that no fault explains.
     pub(crate) async fn work(&self) -> Result<String, String> {
         let mut clients = JoinSet::new();
@@ -81,8 +82,8 @@ impl Clients {
             let identity = identity().ok_or("there is no access token")?.renewed_by(identity);
             let endpoints = self.endpoints.clone();
             let options = Options { endpoints, identity, ..Options::default() };
-            let chance = Chance::new(self.seed * CLIENTS + number);
-            clients.spawn(take_turns(Client::new(options), self.dir.clone(), chance));
+            let rng = Rng::new(self.seed * CLIENTS + number);
+            clients.spawn(run_client(Client::new(options), self.dir.clone(), rng));
         }
         let first = clients.join_next().await;
         Err(first.map_or_else(String::new, |ended| match ended {
@@ -92,19 +93,19 @@ impl Clients {
     }
 }
 
-/// Who the clients are, as the file says now.
+/// Reads the clients' current credentials from the token file.
 fn identity() -> Option<Identity> {
     let token = fs::read_to_string(env::var_os("OARLOCK_TOKEN_FILE")?).ok()?;
     Identity::default().with_token(&token).ok()
 }
 
-async fn take_turns(client: Client, dir: PathBuf, mut chance: Chance) -> String {
+async fn run_client(client: Client, dir: PathBuf, mut rng: Rng) -> String {
     loop {
-        let name = LOCKS[usize::try_from(chance.below(LOCKS.len() as u64)).unwrap_or(0)];
+        let name = LOCKS[usize::try_from(rng.below(LOCKS.len() as u64)).unwrap_or(0)];
         let lock = client.lock(format!("sections/{name}")).ttl(TTL).wait(Duration::from_mins(1));
         match lock.acquire().await {
             Ok(lock) => {
-                if let Err(error) = sections(&lock, &dir, name, &mut chance).await {
+                if let Err(error) = sections(&lock, &dir, name, &mut rng).await {
                     return format!("the counter {name}: {error}");
                 }
                 // If the release is lost, the lease expires.
@@ -118,14 +119,9 @@ async fn take_turns(client: Client, dir: PathBuf, mut chance: Chance) -> String 
     }
 }
 
-async fn sections(
-    lock: &LockGuard,
-    dir: &Path,
-    name: &str,
-    chance: &mut Chance,
-) -> std::io::Result<()> {
-    let store = Store::open(dir, name)?;
-    for _ in 0..=chance.below(SECTIONS_MAX) {
+async fn sections(lock: &LockGuard, dir: &Path, name: &str, rng: &mut Rng) -> std::io::Result<()> {
+    let store = FencedCounter::open(dir, name)?;
+    for _ in 0..=rng.below(SECTIONS_MAX) {
         if !lock.is_held() {
             break;
         }

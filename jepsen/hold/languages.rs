@@ -1,27 +1,28 @@
-//! The programs with the clients for Python, Go and TypeScript. Their sources stand beside this file, and are looked for from the
-//! folder of the repository.
+//! Finds and builds the Python, Go and TypeScript clients of the `hold` test. Their source paths
+//! are relative to the repository root, which must be the working directory.
 
 use std::env;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::say;
+use crate::print_progress;
 
-/// A program in another language.
-pub(super) struct Foreign {
+/// A lock-holding test program in a language other than Rust.
+pub(super) struct ForeignClient {
     pub(super) language: &'static str,
-    /// How it is started. Its own arguments follow.
+    /// The start of its command line. The caller appends the arguments.
     pub(super) start: Vec<String>,
 }
 
-/// Node of this major version and later ones run the client.
-const NODE_LEAST: &str = "process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)";
+/// A script that succeeds on the Node versions that the client library supports.
+const NODE_VERSION_CHECK: &str = "process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)";
 
-/// Python of this version and later ones runs the client.
-const PYTHON_LEAST: &str = "import sys; sys.exit(sys.version_info < (3, 9))";
+/// A script that succeeds on the Python versions that the client library supports.
+const PYTHON_VERSION_CHECK: &str = "import sys; sys.exit(sys.version_info < (3, 9))";
 
-/// Returns the programs whose languages are installed, and builds what needs it.
-pub(super) fn installed(dir: &Path) -> Result<Vec<Foreign>, String> {
+/// Returns the clients whose toolchain is installed, and builds the Go client in `dir`. A missing
+/// toolchain is an error only if `OARLOCK_TESTS_COMPLETE` is set.
+pub(super) fn installed(dir: &Path) -> Result<Vec<ForeignClient>, String> {
     let mut all = Vec::new();
     let (go, node) = (Path::new("jepsen/hold/go"), "jepsen/hold/typescript/holder.mjs");
     if go.exists() && runs("go", &["version"]) {
@@ -31,16 +32,16 @@ pub(super) fn installed(dir: &Path) -> Result<Vec<Foreign>, String> {
         if !build.status().is_ok_and(|status| status.success()) {
             return Err(format!("{} was not built; its compiler says why", go.display()));
         }
-        all.push(Foreign { language: "Go", start: vec![program] });
+        all.push(ForeignClient { language: "Go", start: vec![program] });
     }
-    if Path::new(node).exists() && runs("node", &["--eval", NODE_LEAST]) {
+    if Path::new(node).exists() && runs("node", &["--eval", NODE_VERSION_CHECK]) {
         let start = vec!["node".to_owned(), node.to_owned()];
-        all.push(Foreign { language: "TypeScript", start });
+        all.push(ForeignClient { language: "TypeScript", start });
     }
     let python = "jepsen/hold/python/holder.py";
-    if Path::new(python).exists() && runs("python3", &["-c", PYTHON_LEAST]) {
+    if Path::new(python).exists() && runs("python3", &["-c", PYTHON_VERSION_CHECK]) {
         let start = ["env", "PYTHONPATH=clients/python/src", "python3", python];
-        all.push(Foreign { language: "Python", start: start.map(str::to_owned).into() });
+        all.push(ForeignClient { language: "Python", start: start.map(str::to_owned).into() });
     }
     if all.len() < 3 {
         let found: Vec<&str> = all.iter().map(|it| it.language).collect();
@@ -50,7 +51,7 @@ pub(super) fn installed(dir: &Path) -> Result<Vec<Foreign>, String> {
         if env::var_os("OARLOCK_TESTS_COMPLETE").is_some() {
             return Err(text);
         }
-        say(&text);
+        print_progress(&text);
     }
     Ok(all)
 }

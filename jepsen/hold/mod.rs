@@ -1,15 +1,25 @@
-//! `oarlock-jepsen hold`: programs hold locks while the programs, their links and the nodes fail.
+//! `oarlock-jepsen hold`: an end-to-end test of mutual exclusion, using locks the way applications
+//! do.
+//!
+//! `run` checks the responses of the service. This test instead checks the work done under a lock,
+//! so it also covers `oarlock run` and the lock guards of the client libraries. These processes
+//! compete for locks:
 //!
 //! ```text
-//!   5 x oarlock run turns -- command    one command at a time, judged by what the commands wrote
-//!   4 x 4 clients with guards, 4 locks  counters that refuse former holders lose no update
-//!   2 x 4 clients in Go                 the same locks and counters, if Go is installed
-//!   2 x 4 clients in TypeScript         the same, if Node is installed
-//!   2 x 4 clients in Python             the same, if Python is installed
+//! 5 x oarlock run turns -- command    each command appends its fencing token to a journal
+//! 4 x 4 Rust clients                  increment 4 fenced counters, each under its own lock
+//! 2 x 4 Go clients                    the same locks and counters, if Go is installed
+//! 2 x 4 TypeScript clients            the same, if Node is installed
+//! 2 x 4 Python clients                the same, if Python is installed
 //! ```
 //!
-//! A guard in a stopped process cannot notice in time that its lock has ended. So the clients are
-//! judged by the counters alone.
+//! Each round injects one `Fault` into the current holder and one client process, usually together
+//! with a node fault, and then waits until another command gets the lock.
+//!
+//! The test passes if the tokens in the journal never decrease, which shows that no two commands
+//! overlapped, and if no counter has lost an update. Library clients are checked only through the
+//! counters: a guard in a suspended process cannot detect in time that its lease has expired, so
+//! only fencing protects the data.
 
 mod counter_server;
 mod environment;
@@ -26,57 +36,58 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Options};
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::nemesis::{self, Kind};
-use crate::say;
-pub(crate) use counter_server::Counters;
-use environment::Surroundings;
-use fenced_counter::Store;
-pub(crate) use holders::{Clients, Command};
-use languages::Foreign;
+use crate::print_progress;
+pub(crate) use counter_server::CounterServerArgs;
+use environment::Environment;
+use fenced_counter::FencedCounter;
+pub(crate) use holders::{ClientsArgs, CommandArgs};
+use languages::ForeignClient;
 use programs::Programs;
 
-/// How the commands run that take turns, each under an `oarlock run` of its own. `$OARLOCK` is the program, and `"$@"`
-/// the command. Some ignore SIGTERM, so that only SIGKILL ends them early.
+/// Shell wrappers for the commands, one per `oarlock run` process. Each makes its command hard to
+/// stop in a different way. For example, some ignore SIGTERM, so that only SIGKILL stops them.
+/// `$OARLOCK` is the binary, and `"$@"` is the command.
 const COMMANDS: [&str; 5] = [
     r#"exec "$@""#,
     r#"trap '' TERM; "$@"; true"#,
-    // In a process group of its own.
+    // In a separate process group.
     r#"trap '' TERM; timeout 60 "$@""#,
-    // In a session of its own.
+    // In a separate process session.
     r#"setsid --fork --wait "$@"; true"#,
-    // Under another lock, which outlives the first.
+    // Under a nested lock whose TTL is longer than that of the outer lock.
     r#"export HOLD_TOKEN="$OARLOCK_TOKEN"
        trap '' TERM; "$OARLOCK" run "inner/$OARLOCK_TOKEN" --ttl 1m -- "$@""#,
 ];
-/// Number of processes with clients.
+/// Number of Rust client processes.
 const PROCESSES: usize = 4;
-/// Number of processes with clients in each other language.
+/// Number of client processes for each other language.
 const FOREIGN_PROCESSES: usize = 2;
-/// TTL of the lock under which commands run. A command has a third of it to stop. A fifth of that
-/// third remains before the lock can be granted again, as a margin for a busy machine.
+/// TTL of the command lock. A command gets a third of the TTL to stop. 20 % of that third is a
+/// margin for a busy host before the lock can be granted again.
 const TTL: &str = "5s";
-/// The lock under which commands run.
-const TURNS: &str = "turns";
-/// How long the next command may take to get the lock.
-const PATIENCE: Duration = Duration::from_mins(2);
-/// Longer than the last two lines of the journal.
+/// The lock for which the `oarlock run` processes compete.
+const COMMAND_LOCK: &str = "turns";
+/// Maximum time for the next command to get the lock.
+const TIMEOUT: Duration = Duration::from_mins(2);
+/// Number of bytes to read from the end of the journal: more than its last two lines.
 const TAIL_BYTES: u64 = 64;
-/// Pause between two checks.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Interval at which the journal and the lock are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Expected exit codes of `oarlock run`: the command succeeded, the cluster was unreachable, or the
 /// lock was lost.
 const RUN_CODES: &[i32] = &[0, 69, 79, KILLED, TERMINATED];
-/// SIGKILL ended the command, because its guard process was killed.
+/// Exit code after SIGKILL, which the command receives when its watchdog is killed.
 const KILLED: i32 = 137;
-/// SIGTERM did so, and `timeout` below a shell told it by this code.
+/// Exit code after SIGTERM, as reported by `timeout` running under a shell.
 const TERMINATED: i32 = 143;
 
 #[derive(Debug, Args)]
-pub(crate) struct Hold {
+pub(crate) struct HoldArgs {
     /// Rounds of faults, one after the other
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -88,22 +99,23 @@ pub(crate) struct Hold {
     binary: Option<PathBuf>,
 }
 
-/// A fault of the process whose command runs and of one process with clients.
+/// A client-side fault. It targets the `oarlock run` process that holds the lock, and one client
+/// process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
-    /// The process reaches no node.
+    /// The process is partitioned from all nodes.
     CutOff,
     /// SIGSTOP.
     Suspend,
     /// SIGKILL.
     Kill,
-    /// SIGKILL for the guard process of the command, and for the clients.
+    /// SIGKILL for the command's watchdog process, and for the client process.
     KillGuard,
     /// An operator force-releases the locks with the default lock-delay.
     Force,
-    /// All programs get another access token, and the former one is revoked.
+    /// All programs get a new access token, and the previous one is revoked.
     Renew,
-    /// The time of day of all programs jumps by hours.
+    /// The wall clock of all programs jumps by hours.
     Clock,
 }
 
@@ -116,41 +128,42 @@ const FAULTS: [Fault; 7] = [
     Fault::KillGuard,
     Fault::Force,
 ];
-/// The time of day jumps by less than this, forward or back.
+/// Maximum size of a wall clock jump, in either direction.
 const JUMP_HOURS: i64 = 48;
-/// Faults of nodes that happen at the same time.
+/// Node faults, one of which is chosen at random to accompany each client-side fault.
 const NODE_FAULTS: [Option<Kind>; 4] =
     [None, Some(Kind::Kill), Some(Kind::Pause), Some(Kind::Partition)];
 
-impl Hold {
+impl HoldArgs {
     pub(crate) async fn measure(&self) -> Result<String, String> {
-        let binary = self.binary.clone().map_or_else(crate::beside_this, Ok)?;
-        let setup = Setup { proxies: true, seed: self.seed, ..Setup::of(binary.clone()) };
-        let mut cluster = Cluster::start(setup).await?;
+        let binary = self.binary.clone().map_or_else(crate::sibling_binary, Ok)?;
+        let config =
+            ClusterConfig { proxies: true, seed: self.seed, ..ClusterConfig::of(binary.clone()) };
+        let mut cluster = Cluster::start(config).await?;
         let dir = tempfile::tempdir().map_err(|error| format!("a directory: {error}"))?;
         let foreign = languages::installed(dir.path())?;
         let endpoints = cluster.endpoints();
-        let (surroundings, identity) = Surroundings::new(dir.path(), endpoints.clone()).await?;
+        let (environment, identity) = Environment::new(dir.path(), endpoints.clone()).await?;
         cluster.identity = identity.clone();
         let client = Client::new(Options { endpoints, identity, ..Options::default() });
-        let mut programs = Programs::new(cluster.endpoints(), surroundings.files.clone());
+        let mut programs = Programs::new(cluster.endpoints(), environment.files.clone());
         start_programs(&binary, dir.path(), &mut programs, self.seed).await?;
         start_foreign(&foreign, dir.path(), &mut programs).await?;
-        let chance = Chance::new(self.seed);
+        let rng = Rng::new(self.seed);
         let counts = BTreeMap::new();
         let dir_path = dir.path().to_owned();
         let mut rounds =
-            Rounds { dir: dir_path, cluster, programs, surroundings, client, chance, counts };
+            Rounds { dir: dir_path, cluster, programs, environment, client, rng, counts };
         for (number, fault) in (1..=self.rounds).zip(FAULTS.into_iter().cycle()) {
-            let told = rounds.next(fault).await?;
-            say(&format!("round {number} of {}: {told}", self.rounds));
+            let summary = rounds.next(fault).await?;
+            print_progress(&format!("round {number} of {}: {summary}", self.rounds));
         }
         rounds.until_all_wrote(&foreign).await?;
         rounds.programs.stop().await?;
         let counts: Vec<String> =
             rounds.counts.iter().map(|(fault, count)| format!("{fault:?} {count}")).collect();
-        let commands = judge_commands(dir.path()).await?;
-        let clients = judge_clients(dir.path()).await?;
+        let commands = check_commands(dir.path()).await?;
+        let clients = check_clients(dir.path()).await?;
         let languages: Vec<&str> =
             std::iter::once("Rust").chain(foreign.iter().map(|it| it.language)).collect();
         Ok(format!(
@@ -176,7 +189,17 @@ async fn start_programs(
         let line = |endpoints: &str| {
             let variables = [format!("OARLOCK={binary}"), format!("OARLOCK_ENDPOINTS={endpoints}")];
             let mut line = vec!["env", &*variables[0], &*variables[1]];
-            line.extend([&*binary, "run", TURNS, "--ttl", TTL, "--wait", "1h", "--owner", &owner]);
+            line.extend([
+                &*binary,
+                "run",
+                COMMAND_LOCK,
+                "--ttl",
+                TTL,
+                "--wait",
+                "1h",
+                "--owner",
+                &owner,
+            ]);
             line.extend(["--", "sh", "-c", command, "sh", &*this, "hold-command", &*dir]);
             line.into_iter().map(str::to_owned).collect()
         };
@@ -194,13 +217,13 @@ async fn start_programs(
 }
 
 async fn start_foreign(
-    foreign: &[Foreign],
+    foreign: &[ForeignClient],
     dir: &Path,
     programs: &mut Programs,
 ) -> Result<(), String> {
     let this = std::env::current_exe().map_err(|error| format!("find this program: {error}"))?;
     let (this, dir) = (this.display().to_string(), dir.display().to_string());
-    for Foreign { language, start } in foreign {
+    for ForeignClient { language, start } in foreign {
         for _ in 0..FOREIGN_PROCESSES {
             let line = |endpoints: &str| {
                 let counters = [&*this, "hold-counters", &*dir, *language, endpoints];
@@ -212,29 +235,31 @@ async fn start_foreign(
     Ok(())
 }
 
+/// The cluster, client programs and fault counts of a running `hold` test.
 struct Rounds {
     dir: PathBuf,
     cluster: Cluster,
     programs: Programs,
-    surroundings: Surroundings,
+    environment: Environment,
     client: Client,
-    chance: Chance,
+    rng: Rng,
     counts: BTreeMap<Fault, u32>,
 }
 
 impl Rounds {
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.chance.below(bound as u64)).unwrap_or(0)
+        usize::try_from(self.rng.below(bound as u64)).unwrap_or(0)
     }
 
-    /// Injects faults into programs and nodes, and waits until another command runs.
+    /// Runs one round: injects a client-side fault and possibly a node fault, waits until another
+    /// command runs, and heals the faults.
     async fn next(&mut self, fault: Fault) -> Result<String, String> {
         let (token, wrapper) = self.running().await?;
         let process = COMMANDS.len() + self.below(self.programs.count() - COMMANDS.len());
         *self.counts.entry(fault).or_default() += 1;
         let mut node_fault = None;
         if let Some(kind) = NODE_FAULTS[self.below(NODE_FAULTS.len())] {
-            node_fault = Some(nemesis::begin(kind, &mut self.cluster, &mut self.chance).await?);
+            node_fault = Some(nemesis::inject(kind, &mut self.cluster, &mut self.rng).await?);
         }
         for program in [wrapper, process] {
             match fault {
@@ -245,37 +270,38 @@ impl Rounds {
                 Fault::Force | Fault::Renew | Fault::Clock => {}
             }
         }
-        let mut told = format!("{fault:?}");
+        let mut summary = format!("{fault:?}");
         if let Some(mut active) = node_fault {
             sleep(Duration::from_secs(2)).await;
-            nemesis::end(&mut active, &mut self.cluster, false).await?;
-            told = format!("{told}, {}", active.what);
+            nemesis::heal(&mut active, &mut self.cluster, false).await?;
+            summary = format!("{summary}, {}", active.what);
         }
         match fault {
-            Fault::Force => self.force_out(token).await?,
-            Fault::Renew => self.surroundings.renew_token().await?,
+            Fault::Force => self.force_release(token).await?,
+            Fault::Renew => self.environment.renew_token().await?,
             Fault::Clock => {
-                let hours = self.chance.below(2 * JUMP_HOURS.unsigned_abs());
-                self.surroundings.shift_clock(hours.cast_signed() - JUMP_HOURS)?;
+                let hours = self.rng.below(2 * JUMP_HOURS.unsigned_abs());
+                self.environment.shift_clock(hours.cast_signed() - JUMP_HOURS)?;
             }
             _ => {}
         }
-        let began = Instant::now();
+        let started = Instant::now();
         self.until_another_runs(token).await?;
         for program in [wrapper, process] {
             self.programs.signal(program, "CONT")?;
         }
         self.programs.heal();
         self.cluster.wait_ready().await?;
-        Ok(format!("{told}; another command ran after {:.1?}", began.elapsed()))
+        Ok(format!("{summary}; another command ran after {:.1?}", started.elapsed()))
     }
 
-    /// The token of the running command, and the number of its wrapper.
+    /// Waits until a command is running. Returns its token and the index of its `oarlock run`
+    /// process.
     async fn running(&mut self) -> Result<(u64, usize), String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while Instant::now() < until {
-            self.programs.tend()?;
-            let lock = self.client.inspect(TURNS, false).await;
+            self.programs.restart_exited()?;
+            let lock = self.client.inspect(COMMAND_LOCK, false).await;
             let holder = lock.ok().and_then(|lock| lock.holders.into_iter().next());
             if let Some(holder) = holder
                 && let Ok(wrapper) = holder.owner.parse()
@@ -283,51 +309,51 @@ impl Rounds {
             {
                 return Ok((holder.token, wrapper));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err("waited in vain for a command to run".to_owned())
     }
 
     async fn until_another_runs(&mut self, token: u64) -> Result<(), String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while last_token(&self.dir).is_none_or(|last| last <= token) {
             if Instant::now() > until {
-                let lock = self.client.inspect(TURNS, false).await;
+                let lock = self.client.inspect(COMMAND_LOCK, false).await;
                 return Err(format!("waited in vain for a command after token {token}: {lock:?}"));
             }
-            self.programs.tend()?;
-            sleep(LOOK_EVERY).await;
+            self.programs.restart_exited()?;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until a program in each language has held a lock.
-    async fn until_all_wrote(&mut self, foreign: &[Foreign]) -> Result<(), String> {
-        let until = Instant::now() + PATIENCE;
-        for Foreign { language, .. } in foreign {
+    async fn until_all_wrote(&mut self, foreign: &[ForeignClient]) -> Result<(), String> {
+        let until = Instant::now() + TIMEOUT;
+        for ForeignClient { language, .. } in foreign {
             while !counter_server::evidence(&self.dir, language).exists() {
                 if Instant::now() > until {
                     return Err(format!("waited in vain for a holder in {language}"));
                 }
-                self.programs.tend()?;
-                sleep(LOOK_EVERY).await;
+                self.programs.restart_exited()?;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    async fn force_out(&self, token: u64) -> Result<(), String> {
+    async fn force_release(&self, token: u64) -> Result<(), String> {
         let force = |name, token| self.client.force_release(name, token, "a round of faults", None);
-        let until = Instant::now() + PATIENCE;
-        // A force release by token is safe to repeat, because it spares later holders.
-        while let Err(error) = force(TURNS, Some(token)).await {
+        let until = Instant::now() + TIMEOUT;
+        // A force release by token is idempotent, because it does not affect later holders.
+        while let Err(error) = force(COMMAND_LOCK, Some(token)).await {
             if matches!(error, ClientError::Refused(_)) || Instant::now() > until {
-                return Err(format!("force {TURNS}: {error}"));
+                return Err(format!("force {COMMAND_LOCK}: {error}"));
             }
         }
         for name in ["sections/a", "sections/b"] {
-            // A force release of all holders is not safe to repeat, so it is sent once. Its reply
-            // may be lost with a leader.
+            // A force release of all holders is not idempotent, so send it only once. Its response
+            // may be lost in a leader change.
             let _may_be_lost = force(name, None).await;
         }
         Ok(())
@@ -345,8 +371,8 @@ fn last_token(dir: &Path) -> Option<u64> {
     whole.rsplit('\n').next()?.parse().ok()
 }
 
-/// Returns the number of commands. Fails if a command wrote its token after a later one had
-/// started.
+/// Checks that the tokens in the journal never decrease, and returns the number of commands. A
+/// decrease means that a command was still running after its successor had started.
 fn one_at_a_time(journal: &str) -> Result<usize, String> {
     let (mut last, mut commands) = (0, 0);
     for line in journal.lines() {
@@ -360,36 +386,36 @@ fn one_at_a_time(journal: &str) -> Result<usize, String> {
     Ok(commands)
 }
 
-async fn judge_commands(dir: &Path) -> Result<String, String> {
+async fn check_commands(dir: &Path) -> Result<String, String> {
     let journal = std::fs::read_to_string(dir.join(holders::JOURNAL));
     let journal = journal.map_err(|error| format!("read the journal: {error}"))?;
     let commands = one_at_a_time(&journal)?;
-    let (_, writes, refusals) = judge_counter(dir, holders::COMMANDS).await?;
-    Ok(format!("{commands} commands, one at a time, with {writes} writes and {refusals} refused"))
+    let (_, writes, rejections) = check_counter(dir, holders::COMMANDS).await?;
+    Ok(format!("{commands} commands, one at a time, with {writes} writes and {rejections} refused"))
 }
 
-async fn judge_clients(dir: &Path) -> Result<String, String> {
-    let (mut holders, mut writes, mut refusals) = (0, 0, 0);
+async fn check_clients(dir: &Path) -> Result<String, String> {
+    let (mut holders, mut writes, mut rejections) = (0, 0, 0);
     for name in holders::LOCKS {
-        let counted = judge_counter(dir, name).await?;
+        let counted = check_counter(dir, name).await?;
         holders += counted.0;
         writes += counted.1;
-        refusals += counted.2;
+        rejections += counted.2;
     }
     Ok(format!(
-        "{writes} critical sections of {holders} holders, no update lost, {refusals} refused"
+        "{writes} critical sections of {holders} holders, no update lost, {rejections} refused"
     ))
 }
 
 /// Returns the counts of holders, writes and rejections. Fails if an update was lost or no write
 /// was made.
-async fn judge_counter(dir: &Path, name: &str) -> Result<(u64, u64, u64), String> {
+async fn check_counter(dir: &Path, name: &str) -> Result<(u64, u64, u64), String> {
     let failed = |error: std::io::Error| format!("the counter {name}: {error}");
-    let record = Store::open(dir, name).map_err(failed)?.record().await.map_err(failed)?;
+    let record = FencedCounter::open(dir, name).map_err(failed)?.record().await.map_err(failed)?;
     if record.lost_updates > 0 || record.writes == 0 {
         return Err(format!("the counter {name}: {record:?}"));
     }
-    Ok((record.holders, record.writes, record.refusals))
+    Ok((record.holders, record.writes, record.rejections))
 }
 
 #[cfg(test)]
@@ -397,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_commands_that_note_their_tokens_in_turn_ran_side_by_side() {
+    fn decreasing_journal_tokens_reveal_overlapping_commands() {
         assert_eq!(one_at_a_time("3\n3\n7\n7\n9\n"), Ok(3));
         assert!(one_at_a_time("3\n7\n3\n").is_err());
         assert!(one_at_a_time("3\nx\n").is_err());

@@ -1,5 +1,5 @@
-//! Programs that run until they are stopped. They are restarted when they end, and each has its own
-//! proxies that can cut it off from the nodes.
+//! Supervises the client programs of the `hold` test. Each is restarted when it exits, and reaches
+//! the nodes through dedicated proxies so that it can be partitioned.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -9,20 +9,20 @@ use tokio::process::{Child, Command};
 use super::environment::Files;
 use crate::proxy::Proxies;
 
-/// How long programs may take to end after SIGTERM. Some commands ignore it and end when their work
-/// is done.
-const END_DEADLINE: Duration = Duration::from_secs(30);
+/// Maximum time for a program to exit after SIGTERM. Some commands ignore the signal and run to
+/// completion.
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A running program.
+/// A supervised child process, with its command line and its proxies to the nodes.
 struct Program {
     line: Vec<String>,
     proxies: Proxies,
-    /// Exit codes that faults explain.
+    /// Exit codes that an injected fault can cause.
     expected: &'static [i32],
     child: Child,
 }
 
-/// The programs, in the order in which they were added.
+/// The supervised client programs, indexed in the order in which they were added.
 pub(super) struct Programs {
     all: Vec<Program>,
     nodes: Vec<String>,
@@ -32,13 +32,13 @@ pub(super) struct Programs {
 fn start(line: &[String], files: &Files) -> Result<Child, String> {
     let (program, arguments) = line.split_first().ok_or("no program")?;
     let mut command = Command::new(program);
-    // The program inherits standard error, so that its reason for giving up is shown.
+    // Standard error is inherited, so that a program's fatal error is visible.
     command.args(arguments).envs(files.variables());
     command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
     command.spawn().map_err(|error| format!("start {program}: {error}"))
 }
 
-/// Runs a tool, and does not mind if it finds no process.
+/// Runs a signalling tool and ignores its exit code, because the target may have exited already.
 fn run(tool: &str, arguments: &[&str]) -> Result<(), String> {
     let mut command = std::process::Command::new(tool);
     let ran = command.args(arguments).stderr(Stdio::null()).status();
@@ -46,12 +46,12 @@ fn run(tool: &str, arguments: &[&str]) -> Result<(), String> {
 }
 
 impl Programs {
-    /// Makes an empty set, for a cluster with nodes at these addresses. All programs read the files.
+    /// Creates an empty set of programs for the nodes at these addresses.
     pub(super) fn new(nodes: Vec<String>, files: Files) -> Self {
         Self { all: Vec::new(), nodes, files }
     }
 
-    /// Starts one more program. `line` makes its command line from the addresses of the proxies.
+    /// Starts a program. `line` builds its command line from the comma-separated proxy addresses.
     pub(super) async fn add(
         &mut self,
         line: impl FnOnce(&str) -> Vec<String>,
@@ -64,32 +64,33 @@ impl Programs {
         Ok(())
     }
 
-    /// How many there are.
+    /// Number of programs.
     pub(super) fn count(&self) -> usize {
         self.all.len()
     }
 
-    /// Restarts programs that have ended. Fails if one ended for a reason that no fault explains.
-    pub(super) fn tend(&mut self) -> Result<(), String> {
+    /// Restarts the programs that have exited. Fails on an exit code that no fault explains.
+    pub(super) fn restart_exited(&mut self) -> Result<(), String> {
         for program in &mut self.all {
             let ended = program.child.try_wait();
             let Some(status) = ended.map_err(|error| format!("wait for a program: {error}"))?
             else {
                 continue;
             };
-            program.judge(status)?;
+            program.check_exit(status)?;
             program.child = start(&program.line, &self.files)?;
         }
         Ok(())
     }
 
-    /// Sends a signal to one of the programs, unless it has just ended.
+    /// Sends a signal to a program, unless it has already exited.
     pub(super) fn signal(&self, number: usize, signal: &str) -> Result<(), String> {
         let Some(pid) = self.all[number].child.id() else { return Ok(()) };
         run("kill", &[&format!("-{signal}"), &pid.to_string()])
     }
 
-    /// Kills the process that ends the command of an `oarlock run` if that is killed.
+    /// Kills the watchdog of an `oarlock run` process. The watchdog stops the command if
+    /// `oarlock run` itself is killed.
     pub(super) fn kill_guard(&self, number: usize) -> Result<(), String> {
         let Some(pid) = self.all[number].child.id() else { return Ok(()) };
         run("pkill", &["-KILL", "-P", &pid.to_string(), "run-guard"])
@@ -104,7 +105,7 @@ impl Programs {
         })
     }
 
-    /// Ends all cuts.
+    /// Heals all partitions.
     pub(super) fn heal(&self) {
         for program in &self.all {
             program.proxies.heal();
@@ -115,7 +116,7 @@ impl Programs {
     pub(super) async fn stop(mut self) -> Result<(), String> {
         (0..self.all.len()).try_for_each(|number| self.signal(number, "TERM"))?;
         for program in &mut self.all {
-            let ended = tokio::time::timeout(END_DEADLINE, program.child.wait()).await;
+            let ended = tokio::time::timeout(SHUTDOWN_DEADLINE, program.child.wait()).await;
             ended
                 .map_err(|_| format!("{:?} does not end on SIGTERM", program.line))?
                 .map_err(|error| format!("wait for a program: {error}"))?;
@@ -125,8 +126,8 @@ impl Programs {
 }
 
 impl Program {
-    fn judge(&self, status: ExitStatus) -> Result<(), String> {
-        // Without an exit code, a signal of this test ended it.
+    fn check_exit(&self, status: ExitStatus) -> Result<(), String> {
+        // No exit code means that a signal from this test killed the process.
         if status.code().is_none_or(|code| self.expected.contains(&code)) {
             return Ok(());
         }

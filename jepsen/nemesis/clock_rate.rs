@@ -1,29 +1,30 @@
-//! Monotonic clocks at other rates. Some nodes run 0.9 % fast or slow, which is within the promised
-//! difference of any two clocks. Or a clock stands still for a while, which may delay an expiry but
-//! never hasten it.
+//! Fault: changes the rate of the monotonic clock.
+//!
+//! The clock either runs 0.9 % fast or slow, which is within the drift that the guarantees allow,
+//! or it stops. A stopped clock may delay an expiry, but must never cause an early one.
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{order, someone};
+use super::{pick_targets, set_failpoint};
 use crate::cluster::Cluster;
 
-/// In millionths. Clients and the other nodes run at the true rate, so this is also the largest
-/// difference.
+/// Clock drift in parts per million. Clients and the other nodes run at the true rate, so this is
+/// also the maximum drift between any two clocks.
 const OFF_PPM: i64 = 9_000;
 const STILL_PPM: i64 = -1_000_000;
 
-pub(super) const ORDER: &str = "clock_ppm";
+pub(super) const FAILPOINT: &str = "clock_ppm";
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
-    let (how, ppm) = match chance.below(5) {
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
+    let (how, ppm) = match rng.below(5) {
         0 => ("stands still", STILL_PPM),
         1 | 2 => ("is 0.9 % fast", OFF_PPM),
         _ => ("is 0.9 % slow", -OFF_PPM),
     };
-    order(cluster, &targets, ORDER, &ppm)?;
+    set_failpoint(cluster, &targets, FAILPOINT, &ppm)?;
     Ok((format!("clock of {role} {how}"), targets))
 }

@@ -1,35 +1,36 @@
-//! Starts a copy of the disk of one node at another address, while the node itself runs on. One of the two has to end, and
-//! it has to be the copy: the node started first.
+//! Fault: starts a clone of a follower, from a copy of its disk and at another address, while the
+//! original is running. Two processes must not share a node id. The original started first, so the
+//! clone must detect the conflict and exit.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
 use super::disk_rollback::{copy, follower};
 use crate::cluster::Cluster;
 
-/// How long the copy may take to find out what it is.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum time for the clone to detect the conflict.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let node = follower(cluster, chance).await;
+    let node = follower(cluster, rng).await;
     let data = cluster.data(node);
     let copied = data.with_extension("copy");
     cluster.kill(node)?;
     copy(&data, &copied)?;
     cluster.launch_if_down(node)?;
     cluster.wait_ready().await?;
-    let mut twin = cluster.launch_copy(node, &copied)?;
-    let until = Instant::now() + PATIENCE;
-    while twin.runs() && Instant::now() < until {
+    let mut clone = cluster.launch_copy(node, &copied)?;
+    let until = Instant::now() + TIMEOUT;
+    while clone.runs() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let (ended, log) = (twin.exit(), twin.log_since(0));
-    twin.kill().and_then(|()| fs::remove_dir_all(&copied)).map_err(|error| error.to_string())?;
+    let (ended, log) = (clone.exit(), clone.log_since(0));
+    clone.kill().and_then(|()| fs::remove_dir_all(&copied)).map_err(|error| error.to_string())?;
     if ended.and_then(|status| status.code()) != Some(2) || !log.contains("it is a copy") {
         return Err(format!("a copy of node {node} ended with {ended:?}:\n{log}"));
     }

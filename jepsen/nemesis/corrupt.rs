@@ -1,51 +1,51 @@
-//! Flips a bit of a log segment that is no longer written. The node must refuse to start and give
-//! the reason. Restoring the byte brings it back.
+//! Fault: flips a bit in the oldest log segment while the node is down. The node must refuse to
+//! start, and report the corruption. Healing restores the bit.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{refuses_to_start, someone};
+use super::{expect_startup_failure, pick_targets};
 use crate::cluster::Cluster;
 
 const FLIPPED: u8 = 0x10;
 
-/// A flipped bit.
-pub(crate) struct Flip {
+/// The location of a flipped bit, and the length of the node's log output before the fault.
+pub(crate) struct BitFlip {
     segment: PathBuf,
     at: u64,
     logged: usize,
 }
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
-) -> Result<(String, usize, Flip), String> {
-    let (role, targets) = someone(cluster, chance, "leader", 1).await;
+    rng: &mut Rng,
+) -> Result<(String, usize, BitFlip), String> {
+    let (role, targets) = pick_targets(cluster, rng, "leader", 1).await;
     let node = targets[0];
     cluster.kill(node)?;
     let log = cluster.data(node).join("log");
     let segment = oldest_segment(&log).map_err(|error| format!("{}: {error}", log.display()))?;
     let at = used_bytes(&segment).map_err(|error| format!("{}: {error}", segment.display()))? / 2;
-    let flip = Flip { segment, at, logged: cluster.log_length(node) };
+    let flip = BitFlip { segment, at, logged: cluster.log_length(node) };
     flip.flip()?;
-    cluster.may_end(node, true);
+    cluster.may_exit(node, true);
     cluster.launch_if_down(node)?;
     Ok((format!("bit of the log of {role} flipped"), node, flip))
 }
 
-pub(super) async fn end(cluster: &mut Cluster, node: usize, flip: &Flip) -> Result<(), String> {
-    refuses_to_start(cluster, node, flip.logged, &["damaged", "new id"]).await?;
+pub(super) async fn heal(cluster: &mut Cluster, node: usize, flip: &BitFlip) -> Result<(), String> {
+    expect_startup_failure(cluster, node, flip.logged, &["damaged", "new id"]).await?;
     flip.flip()?;
     cluster.launch_if_down(node)?;
-    cluster.may_end(node, false);
+    cluster.may_exit(node, false);
     Ok(())
 }
 
-impl Flip {
+impl BitFlip {
     /// Flips the bit. A second call restores it.
     fn flip(&self) -> Result<(), String> {
         let flip = || {
@@ -61,7 +61,8 @@ impl Flip {
 fn oldest_segment(log: &Path) -> io::Result<PathBuf> {
     let entries: io::Result<Vec<_>> = fs::read_dir(log)?.collect();
     let segments = entries?.into_iter().map(|entry| entry.path());
-    let oldest = segments.filter(|path| path.extension().is_some_and(|end| end == "seg")).min();
+    let oldest =
+        segments.filter(|path| path.extension().is_some_and(|suffix| suffix == "seg")).min();
     oldest.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

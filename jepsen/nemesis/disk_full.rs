@@ -1,66 +1,68 @@
-//! A disk without free space. Below its reserve a node grants no new lock, and without any space
-//! its process ends. It recovers when there is space again.
+//! Fault: fills the disk. When free space falls below its reserve, a node grants no new locks. With
+//! no space at all, it exits. It must recover once there is free space again.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{LOOK_PAUSE, LOOKS_MAX, is_new, someone};
+use super::{POLL_INTERVAL, POLLS_MAX, is_new, pick_targets};
 use crate::cluster::Cluster;
 
-/// Free bytes with which the node keeps running. This is less than its reserve.
+/// Free space in the "nearly full" variant: below the reserve, but enough to keep running.
 const NEARLY_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Every second the node checks its disk. If it is full, the node frees its reserve, which has to
-/// be filled as well.
-const RESERVE_GIVEN_BACK: Duration = Duration::from_millis(1_500);
+/// A node checks its disk every second, and releases its reserve if the disk is full. After this
+/// delay, the fault fills that space too.
+const RESERVE_RELEASE_DELAY: Duration = Duration::from_millis(1_500);
 
-/// Log messages of a node that noticed too little space, or failed to write before it checked.
-const SAYS: [&str; 2] = ["the disk is nearly full", "No space left on device"];
+/// Log messages that prove the fault's effect: the node detected low space, or a write failed
+/// first.
+const LOG_MESSAGES: [&str; 2] = ["the disk is nearly full", "No space left on device"];
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
-    let (how, left) =
-        if chance.below(2) == 0 { ("nearly full", NEARLY_BYTES) } else { ("full", 0) };
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
+    let (how, left) = if rng.below(2) == 0 { ("nearly full", NEARLY_BYTES) } else { ("full", 0) };
     let logged = targets.iter().map(|&node| cluster.log_length(node)).collect();
     for &node in &targets {
-        cluster.may_end(node, true);
+        cluster.may_exit(node, true);
         fill(cluster, node, left)?;
     }
     if left == 0 {
-        tokio::time::sleep(RESERVE_GIVEN_BACK).await;
+        tokio::time::sleep(RESERVE_RELEASE_DELAY).await;
         targets.iter().try_for_each(|&node| fill(cluster, node, left))?;
     }
     Ok((format!("disk of {role} {how}"), targets, logged))
 }
 
-/// Fills the small disk of a node. A node without one is ordered to report a full disk.
+/// Fills the node's small disk. Without small disks, a failpoint simulates a full disk instead.
 fn fill(cluster: &mut Cluster, node: usize, left: u64) -> Result<(), String> {
     match cluster.disks() {
         Some(disks) => disks.fill(node, left),
-        None => cluster.orders(node)?.give("disk", "full"),
+        None => cluster.failpoints(node)?.set("disk", "full"),
     }
 }
 
-/// Frees the disks one after the other, each when its node has noticed. A leader whose followers
-/// have all ended writes nothing, so it notices its full disk only after some are back.
-pub(super) async fn end(
+/// Frees each disk as soon as its node has detected the fault.
+///
+/// Waiting for all nodes first could deadlock. A leader whose followers have all exited writes
+/// nothing, so it detects its full disk only after some of them are back.
+pub(super) async fn heal(
     cluster: &mut Cluster,
     targets: &[usize],
     logged: &[usize],
-    refused: &[i64],
+    rejected_writes: &[i64],
 ) -> Result<(), String> {
     let mut left: Vec<(usize, usize)> =
         targets.iter().copied().zip(logged.iter().copied()).collect();
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         for (node, logged) in std::mem::take(&mut left) {
-            // If another fault killed the node first, it notices its disk at the next start.
+            // If another fault killed the node, it detects the full disk when it restarts.
             cluster.launch_if_killed(node)?;
-            if has_noticed(cluster, node, logged, refused[node]) {
-                has_room_again(cluster, node)?;
+            if has_detected(cluster, node, logged, rejected_writes[node]) {
+                restore_space(cluster, node)?;
             } else {
                 left.push((node, logged));
             }
@@ -68,26 +70,26 @@ pub(super) async fn end(
         if left.is_empty() {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let (node, logged) = left[0];
     Err(format!("node {node} did not notice its full disk:\n{}", cluster.log_since(node, logged)))
 }
 
-fn has_noticed(cluster: &mut Cluster, node: usize, logged: usize, refused: i64) -> bool {
+fn has_detected(cluster: &mut Cluster, node: usize, logged: usize, rejected_writes: i64) -> bool {
     if cluster.disks().is_some() {
         let log = cluster.log_since(node, logged);
-        return SAYS.iter().any(|words| log.contains(words));
+        return LOG_MESSAGES.iter().any(|words| log.contains(words));
     }
-    is_new(cluster.said(node, "writes_refused"), refused)
+    is_new(cluster.reported(node, "writes_refused"), rejected_writes)
 }
 
-fn has_room_again(cluster: &mut Cluster, node: usize) -> Result<(), String> {
+fn restore_space(cluster: &mut Cluster, node: usize) -> Result<(), String> {
     match cluster.disks() {
         Some(disks) => disks.free(node)?,
-        None => cluster.orders(node)?.withdraw("disk")?,
+        None => cluster.failpoints(node)?.clear("disk")?,
     }
     cluster.launch_if_down(node)?;
-    cluster.may_end(node, false);
+    cluster.may_exit(node, false);
     Ok(())
 }

@@ -1,15 +1,15 @@
-//! SIGKILL: only synced data is sure to survive.
+//! Fault: kills nodes with SIGKILL. Only fsynced data is guaranteed to survive.
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::someone;
+use super::pick_targets;
 use crate::cluster::Cluster;
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
     for &node in &targets {
         cluster.kill(node)?;
     }

@@ -1,5 +1,25 @@
-//! Faults of a cluster, one file for each kind. Each begins and ends separately, so that faults can
-//! overlap. Each must leave evidence that it had an effect; otherwise the run fails.
+//! The nemesis, Jepsen's term for the component that injects faults. Each kind of fault has a
+//! module.
+//!
+//! A fault has two phases. [`inject`] picks the targets, starts the fault and returns an
+//! [`ActiveFault`]. [`heal`] undoes it. The phases are separate so that faults can overlap, for
+//! example a partition during a disk failure.
+//!
+//! [`FaultTraits`] describes how each [`Kind`] combines with others:
+//!
+//! - Two faults in the same [`Subsystem`] cannot overlap, because healing one would heal the other.
+//!   Process faults of different kinds are the exception.
+//! - Some faults need a healthy cluster, so they can only be the first of a round.
+//! - Healing some faults waits for a reaction from the node, which another fault could prevent.
+//!   [`HealOrder`] makes them heal after those other faults.
+//!
+//! A fault without an effect would make the test pass for the wrong reason. Each fault must
+//! therefore leave evidence, such as dropped packets, a failpoint counter, a log message or an exit
+//! code. Missing evidence fails the run, unless a concurrent fault explains it, for example by
+//! having killed the target. The fault is then not counted.
+//!
+//! Some faults search the node's log for phrases. Changing such a message in the node requires
+//! changing it here too.
 
 mod clock_rate;
 mod cloned_node;
@@ -25,16 +45,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 
-/// Pause between two checks for evidence, and the most checks.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
-const LOOKS_MAX: usize = 600;
+/// Interval between two checks for evidence.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLLS_MAX: usize = 600;
 
-/// The kinds of faults.
+/// A kind of fault that the nemesis can inject. The doc comments of the variants are the CLI help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// kill -9 of the leader, a follower, or all
@@ -81,10 +101,10 @@ pub(crate) enum Kind {
     Members,
 }
 
-/// What a fault affects. Two faults of the same part cannot overlap, because ending one would end
-/// the other.
+/// The subsystem that a fault affects. Faults in the same subsystem generally cannot overlap,
+/// because healing one would heal the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum Subsystem {
     Links,
     Process,
     Disk,
@@ -93,45 +113,51 @@ enum Part {
     Membership,
 }
 
-/// When a fault ends, relative to the others that are under way.
+/// The order in which concurrent faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum HealOrder {
     Soon,
-    /// After faults that may delay what its end waits for.
+    /// After faults that could delay the reaction for which healing waits.
     Late,
-    /// After faults that keep a node from running, because its end waits for what a running node reports.
+    /// After faults that keep a node down, because healing waits for evidence from a running node.
     Later,
     /// When no other fault is left.
     Last,
 }
 
-/// Properties of a kind of fault.
-struct Traits {
-    part: Part,
-    end: End,
+/// The requirements of a kind of fault, and how it combines with other faults.
+struct FaultTraits {
+    subsystem: Subsystem,
+    heal_order: HealOrder,
     /// Whether it needs a fault injection build.
-    by_order: bool,
-    /// The value that a node reports when the fault had an effect, if there is one.
+    uses_failpoint: bool,
+    /// Name of the failpoint counter that proves the fault's effect, if there is one.
     evidence: Option<&'static str>,
-    /// Whether the cluster must be healthy when it begins.
+    /// Whether the fault needs a healthy cluster, and so must be the first of its round.
     first: bool,
 }
 
-impl Traits {
-    const fn of(part: Part) -> Self {
-        Self { part, end: End::Soon, by_order: false, evidence: None, first: false }
+impl FaultTraits {
+    const fn of(subsystem: Subsystem) -> Self {
+        Self {
+            subsystem,
+            heal_order: HealOrder::Soon,
+            uses_failpoint: false,
+            evidence: None,
+            first: false,
+        }
     }
 
     const fn late(self) -> Self {
-        Self { end: End::Late, ..self }
+        Self { heal_order: HealOrder::Late, ..self }
     }
 
     const fn later(self) -> Self {
-        Self { end: End::Later, ..self }
+        Self { heal_order: HealOrder::Later, ..self }
     }
 
-    const fn by_order(self, evidence: Option<&'static str>) -> Self {
-        Self { by_order: true, evidence, ..self }
+    const fn uses_failpoint(self, evidence: Option<&'static str>) -> Self {
+        Self { uses_failpoint: true, evidence, ..self }
     }
 
     const fn first(self) -> Self {
@@ -140,40 +166,52 @@ impl Traits {
 }
 
 impl Kind {
-    fn traits(self) -> Traits {
+    fn traits(self) -> FaultTraits {
         match self {
-            Self::Kill | Self::Pause | Self::Restart => Traits::of(Part::Process),
-            Self::Transfer => Traits::of(Part::Process).first(),
+            Self::Kill | Self::Pause | Self::Restart => FaultTraits::of(Subsystem::Process),
+            Self::Transfer => FaultTraits::of(Subsystem::Process).first(),
             Self::Partition | Self::OneWay | Self::Ring | Self::Loss | Self::SlowLink => {
-                Traits::of(Part::Links)
+                FaultTraits::of(Subsystem::Links)
             }
-            Self::Rebuild => Traits::of(Part::Disk),
-            Self::Power => Traits::of(Part::Disk).by_order(Some("syncs_held")),
-            Self::SyncFails => Traits::of(Part::Disk).by_order(None).late(),
-            Self::SlowDisk => Traits::of(Part::Disk).by_order(Some("syncs_slowed")).late(),
-            Self::DiskFull => Traits::of(Part::Disk).by_order(Some("writes_refused")).late(),
-            Self::Corrupt | Self::Wipe => Traits::of(Part::Disk).late(),
-            // It ends before any fault whose end would start the node on the old image again.
-            Self::OldImage | Self::Copy => Traits::of(Part::Disk).first(),
-            Self::ClockRate => Traits::of(Part::Clock).by_order(Some("clock_gained_us")).later(),
-            Self::WallJump => Traits::of(Part::Wall).by_order(None).later(),
-            Self::Members => Traits { end: End::Last, ..Traits::of(Part::Membership).first() },
+            Self::Rebuild => FaultTraits::of(Subsystem::Disk),
+            Self::Power => FaultTraits::of(Subsystem::Disk).uses_failpoint(Some("syncs_held")),
+            Self::SyncFails => FaultTraits::of(Subsystem::Disk).uses_failpoint(None).late(),
+            Self::SlowDisk => {
+                FaultTraits::of(Subsystem::Disk).uses_failpoint(Some("syncs_slowed")).late()
+            }
+            Self::DiskFull => {
+                FaultTraits::of(Subsystem::Disk).uses_failpoint(Some("writes_refused")).late()
+            }
+            Self::Corrupt | Self::Wipe => FaultTraits::of(Subsystem::Disk).late(),
+            // These must heal before any fault whose healing would restart the node on the old
+            // image.
+            Self::OldImage | Self::Copy => FaultTraits::of(Subsystem::Disk).first(),
+            Self::ClockRate => {
+                FaultTraits::of(Subsystem::Clock).uses_failpoint(Some("clock_gained_us")).later()
+            }
+            Self::WallJump => FaultTraits::of(Subsystem::Wall).uses_failpoint(None).later(),
+            Self::Members => FaultTraits {
+                heal_order: HealOrder::Last,
+                ..FaultTraits::of(Subsystem::Membership).first()
+            },
         }
     }
 
-    /// Whether both may be under way at once.
+    /// Whether both kinds may be active at the same time.
     pub(crate) fn can_overlap(self, other: Self) -> bool {
-        match self.traits().part {
-            Part::Process => self != other,
-            Part::Links | Part::Disk | Part::Clock | Part::Wall | Part::Membership => {
-                self.traits().part != other.traits().part
-            }
+        match self.traits().subsystem {
+            Subsystem::Process => self != other,
+            Subsystem::Links
+            | Subsystem::Disk
+            | Subsystem::Clock
+            | Subsystem::Wall
+            | Subsystem::Membership => self.traits().subsystem != other.traits().subsystem,
         }
     }
 
     /// Whether it needs links that can be cut.
     pub(crate) fn needs_links(self) -> bool {
-        self.traits().part == Part::Links
+        self.traits().subsystem == Subsystem::Links
     }
 
     /// Whether it needs the proxies: namespaces can drop packets, but not delay them.
@@ -182,175 +220,183 @@ impl Kind {
     }
 
     /// Whether it needs a fault injection build.
-    pub(crate) fn needs_orders(self) -> bool {
-        self.traits().by_order
+    pub(crate) fn needs_failpoints(self) -> bool {
+        self.traits().uses_failpoint
     }
 
-    /// Whether the cluster must be healthy when it begins.
-    pub(crate) fn begins_first(self) -> bool {
+    /// Whether the fault needs a healthy cluster, and so must be the first of its round.
+    pub(crate) fn needs_healthy_cluster(self) -> bool {
         self.traits().first
     }
 }
 
-/// State that a fault needs for its end.
-enum Kept {
+/// Fault-specific state that is saved at injection and needed for healing.
+enum UndoState {
     Nothing,
-    /// Length of each target's log when the fault began.
+    /// Length of each target's log at injection.
     Logged(Vec<usize>),
-    Flip(corrupt::Flip),
-    Aside(wipe::Aside),
+    BitFlip(corrupt::BitFlip),
+    MovedDataDir(wipe::MovedDataDir),
     Newest(PathBuf),
     /// Unsynced bytes that the power cut destroyed.
     LostBytes(u64),
     /// How far the wall clock of each target jumped, in milliseconds.
     JumpedMs(Vec<i64>),
-    Change(members::Change),
+    Change(members::MembershipChange),
 }
 
-/// A fault under way.
-pub(crate) struct Active {
+/// A fault that has been injected and not yet healed.
+pub(crate) struct ActiveFault {
     kind: Kind,
-    /// The fault and its targets, for the report.
+    /// Description of the fault and its targets, for the report.
     pub(crate) what: String,
     targets: Vec<usize>,
-    kept: Kept,
-    /// The value that each node reported before the fault. Only a new one is evidence.
+    undo: UndoState,
+    /// Each node's evidence counter before the injection. Only a different value proves an effect.
     before: Vec<i64>,
-    /// Whether it had a target: a process that another fault had ended cannot be killed.
+    /// False if the fault found nothing to affect, for example because its targets were already
+    /// down.
     has_hit: bool,
-    began: Instant,
+    started: Instant,
 }
 
-impl Active {
+impl ActiveFault {
     pub(crate) fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// When the fault ends, relative to the others.
-    pub(crate) fn end(&self) -> End {
-        self.kind.traits().end
+    /// When the fault is healed, relative to concurrent faults.
+    pub(crate) fn heal_order(&self) -> HealOrder {
+        self.kind.traits().heal_order
     }
 }
 
-pub(crate) async fn begin(
+/// Injects a fault of this kind into randomly chosen targets.
+pub(crate) async fn inject(
     kind: Kind,
     cluster: &mut Cluster,
-    chance: &mut Chance,
-) -> Result<Active, String> {
-    let mut kept = Kept::Nothing;
-    let (began, before) = (Instant::now(), said(cluster, kind.traits().evidence));
+    rng: &mut Rng,
+) -> Result<ActiveFault, String> {
+    let mut undo = UndoState::Nothing;
+    let (started, before) = (Instant::now(), reported(cluster, kind.traits().evidence));
     let ran: Vec<bool> = (0..cluster.machines()).map(|node| cluster.runs(node)).collect();
     let (what, targets) = match kind {
-        Kind::Kill => kill::begin(cluster, chance).await?,
-        Kind::Pause => pause::begin(cluster, chance).await?,
-        Kind::Partition => partition::isolate(cluster, chance).await?,
-        Kind::OneWay => partition::one_way(cluster, chance).await?,
+        Kind::Kill => kill::inject(cluster, rng).await?,
+        Kind::Pause => pause::inject(cluster, rng).await?,
+        Kind::Partition => partition::isolate(cluster, rng).await?,
+        Kind::OneWay => partition::one_way(cluster, rng).await?,
         Kind::Ring => partition::ring(cluster).await?,
-        Kind::Loss => packet_loss::begin(cluster)?,
-        Kind::SlowLink => slow_link::begin(cluster, chance).await?,
-        Kind::Restart => restart::begin(cluster).await?,
-        Kind::Transfer => transfer::begin(cluster, chance).await?,
-        Kind::Rebuild => rebuild::begin(cluster, chance).await?,
+        Kind::Loss => packet_loss::inject(cluster)?,
+        Kind::SlowLink => slow_link::inject(cluster, rng).await?,
+        Kind::Restart => restart::inject(cluster).await?,
+        Kind::Transfer => transfer::inject(cluster, rng).await?,
+        Kind::Rebuild => rebuild::inject(cluster, rng).await?,
         Kind::Power => {
-            let (what, targets, lost) = power::begin(cluster, chance, &before).await?;
-            kept = Kept::LostBytes(lost);
+            let (what, targets, lost) = power::inject(cluster, rng, &before).await?;
+            undo = UndoState::LostBytes(lost);
             (what, targets)
         }
-        Kind::SyncFails => sync_fails::begin(cluster, chance).await?,
-        Kind::SlowDisk => slow_disk::begin(cluster, chance).await?,
+        Kind::SyncFails => sync_fails::inject(cluster, rng).await?,
+        Kind::SlowDisk => slow_disk::inject(cluster, rng).await?,
         Kind::DiskFull => {
-            let (what, targets, logged) = disk_full::begin(cluster, chance).await?;
-            kept = Kept::Logged(logged);
+            let (what, targets, logged) = disk_full::inject(cluster, rng).await?;
+            undo = UndoState::Logged(logged);
             (what, targets)
         }
         Kind::Corrupt => {
-            let (what, node, flip) = corrupt::begin(cluster, chance).await?;
-            kept = Kept::Flip(flip);
+            let (what, node, flip) = corrupt::inject(cluster, rng).await?;
+            undo = UndoState::BitFlip(flip);
             (what, vec![node])
         }
         Kind::Wipe => {
-            let (what, node, aside) = wipe::begin(cluster, chance).await?;
-            kept = Kept::Aside(aside);
+            let (what, node, aside) = wipe::inject(cluster, rng).await?;
+            undo = UndoState::MovedDataDir(aside);
             (what, vec![node])
         }
         Kind::OldImage => {
-            let (what, node, newest) = disk_rollback::begin(cluster, chance).await?;
-            kept = Kept::Newest(newest);
+            let (what, node, newest) = disk_rollback::inject(cluster, rng).await?;
+            undo = UndoState::Newest(newest);
             (what, vec![node])
         }
-        Kind::Copy => cloned_node::begin(cluster, chance).await?,
-        Kind::ClockRate => clock_rate::begin(cluster, chance).await?,
+        Kind::Copy => cloned_node::inject(cluster, rng).await?,
+        Kind::ClockRate => clock_rate::inject(cluster, rng).await?,
         Kind::WallJump => {
-            let (what, targets, jumped_ms) = wall_jump::begin(cluster, chance)?;
-            kept = Kept::JumpedMs(jumped_ms);
+            let (what, targets, jumped_ms) = wall_jump::inject(cluster, rng)?;
+            undo = UndoState::JumpedMs(jumped_ms);
             (what, targets)
         }
         Kind::Members => {
-            let (what, asked) = members::begin(cluster, chance).await?;
-            kept = Kept::Change(asked);
+            let (what, change) = members::inject(cluster, rng).await?;
+            undo = UndoState::Change(change);
             (what, Vec::new())
         }
     };
-    let has_hit = match (kind, &kept) {
-        (Kind::Power, Kept::LostBytes(0)) => false,
+    let has_hit = match (kind, &undo) {
+        (Kind::Power, UndoState::LostBytes(0)) => false,
         (Kind::Kill | Kind::Pause | Kind::Restart | Kind::Power, _) => {
             targets.iter().any(|&node| ran[node])
         }
         _ => true,
     };
-    Ok(Active { kind, what, targets, kept, before, has_hit, began })
+    Ok(ActiveFault { kind, what, targets, undo, before, has_hit, started })
 }
 
-/// The value that each node reports under this name.
-fn said(cluster: &mut Cluster, name: Option<&str>) -> Vec<i64> {
+/// Reads an evidence counter from every machine.
+fn reported(cluster: &mut Cluster, name: Option<&str>) -> Vec<i64> {
     let machines = 0..cluster.machines();
-    machines.map(|node| name.map_or(0, |name| cluster.said(node, name))).collect()
+    machines.map(|node| name.map_or(0, |name| cluster.reported(node, name))).collect()
 }
 
-/// Whether a reported value is evidence. It is not if it is the old value, or zero from a process
-/// that has just started.
+/// Whether an evidence counter proves an effect. Zero does not, because a restart resets the
+/// counter.
 fn is_new(now: i64, before: i64) -> bool {
     now != 0 && now != before
 }
 
-/// Ends a fault, restores what it took, and looks for its evidence. Returns false if there is none
-/// and could be none, because other faults had already ended the processes.
-pub(crate) async fn end(
-    active: &mut Active,
+/// Heals a fault and checks its evidence. `alone` means that no other fault was active.
+///
+/// Returns whether the fault had an effect. Missing evidence yields `Ok(false)` if concurrent
+/// faults can explain it, and an error otherwise.
+pub(crate) async fn heal(
+    active: &mut ActiveFault,
     cluster: &mut Cluster,
     alone: bool,
 ) -> Result<bool, String> {
-    let mut bit = active.has_hit;
+    let mut had_effect = active.has_hit;
     let (targets, before) = (&active.targets, &active.before);
-    let ended = match (active.kind, &mut active.kept) {
+    let ended = match (active.kind, &mut active.undo) {
         (Kind::Kill | Kind::Rebuild | Kind::Power, _) => {
             targets.iter().try_for_each(|&node| cluster.launch_if_down(node))
         }
-        (Kind::Pause, _) => pause::end(cluster, targets, active.began).await,
+        (Kind::Pause, _) => pause::heal(cluster, targets, active.started).await,
         (Kind::Partition | Kind::OneWay | Kind::Ring | Kind::Loss | Kind::SlowLink, _) => {
             match cluster.links().heal()? {
                 0 if alone => Err("it kept nothing from arriving: it was no fault".to_owned()),
-                kept => {
-                    bit = kept > 0;
+                dropped => {
+                    had_effect = dropped > 0;
                     Ok(())
                 }
             }
         }
-        (Kind::SyncFails, _) => sync_fails::end(cluster, targets).await,
+        (Kind::SyncFails, _) => sync_fails::heal(cluster, targets).await,
         (Kind::SlowDisk, _) => {
-            end_order(slow_disk::ORDER, active.kind, cluster, targets, before).await
+            clear_failpoint(slow_disk::FAILPOINT, active.kind, cluster, targets, before).await
         }
-        (Kind::DiskFull, Kept::Logged(logged)) => {
-            disk_full::end(cluster, targets, logged, before).await
+        (Kind::DiskFull, UndoState::Logged(logged)) => {
+            disk_full::heal(cluster, targets, logged, before).await
         }
-        (Kind::Corrupt, Kept::Flip(flip)) => corrupt::end(cluster, targets[0], flip).await,
-        (Kind::Wipe, Kept::Aside(aside)) => wipe::end(cluster, targets[0], aside).await,
-        (Kind::OldImage, Kept::Newest(newest)) => disk_rollback::end(cluster, targets[0], newest),
+        (Kind::Corrupt, UndoState::BitFlip(flip)) => corrupt::heal(cluster, targets[0], flip).await,
+        (Kind::Wipe, UndoState::MovedDataDir(aside)) => {
+            wipe::heal(cluster, targets[0], aside).await
+        }
+        (Kind::OldImage, UndoState::Newest(newest)) => {
+            disk_rollback::heal(cluster, targets[0], newest)
+        }
         (Kind::ClockRate, _) => {
-            end_order(clock_rate::ORDER, active.kind, cluster, targets, before).await
+            clear_failpoint(clock_rate::FAILPOINT, active.kind, cluster, targets, before).await
         }
-        (Kind::Members, Kept::Change(change)) => members::end(cluster, change).await,
-        (Kind::WallJump, Kept::JumpedMs(ms)) => wall_jump::end(cluster, targets, ms).await,
+        (Kind::Members, UndoState::Change(change)) => members::heal(cluster, change).await,
+        (Kind::WallJump, UndoState::JumpedMs(ms)) => wall_jump::heal(cluster, targets, ms).await,
         (
             Kind::Restart
             | Kind::Transfer
@@ -364,13 +410,14 @@ pub(crate) async fn end(
             _,
         ) => Ok(()),
     };
-    ended.map(|()| bit).map_err(|why| format!("{}: {why}", active.what))
+    ended.map(|()| had_effect).map_err(|why| format!("{}: {why}", active.what))
 }
 
-/// Picks the leader, a follower or a larger set at random. Returns its name and members.
-async fn someone(
+/// Randomly picks the leader, one follower, or a group of `count` members that includes the leader.
+/// Returns a description, which is `many` for the group, and the machines.
+async fn pick_targets(
     cluster: &Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
     many: &'static str,
     count: usize,
 ) -> (&'static str, Vec<usize>) {
@@ -378,26 +425,26 @@ async fn someone(
     let leader = cluster.leader_if_known().await;
     let at = members.iter().position(|node| Some(*node) == leader).unwrap_or(0);
     let nth = |n: usize| members[(at + n) % members.len()];
-    let shift = 1 + usize::try_from(chance.below(members.len() as u64 - 1)).unwrap_or(0);
-    match chance.below(3) {
+    let shift = 1 + usize::try_from(rng.below(members.len() as u64 - 1)).unwrap_or(0);
+    match rng.below(3) {
         0 => ("leader", vec![nth(0)]),
         1 => ("follower", vec![nth(shift)]),
         _ => (many, (0..count.min(members.len())).map(nth).collect()),
     }
 }
 
-/// Gives each target the same order.
-fn order(
+/// Sets a failpoint on each target.
+fn set_failpoint(
     cluster: &mut Cluster,
     targets: &[usize],
     name: &'static str,
     value: &impl ToString,
 ) -> Result<(), String> {
-    targets.iter().try_for_each(|&node| cluster.orders(node)?.give(name, value))
+    targets.iter().try_for_each(|&node| cluster.failpoints(node)?.set(name, value))
 }
 
-/// Withdraws an order when every target has reported its effect.
-async fn end_order(
+/// Waits until every target has reported evidence, then clears the failpoint.
+async fn clear_failpoint(
     name: &'static str,
     kind: Kind,
     cluster: &mut Cluster,
@@ -410,10 +457,10 @@ async fn end_order(
     if let Some(evidence) = kind.traits().evidence {
         wait_for_evidence(cluster, targets, before, evidence).await?;
     }
-    targets.iter().try_for_each(|&node| cluster.orders(node)?.withdraw(name))
+    targets.iter().try_for_each(|&node| cluster.failpoints(node)?.clear(name))
 }
 
-/// Waits until every target has reported an effect of its new orders.
+/// Waits until every target reports a new value of the evidence counter `name`.
 async fn wait_for_evidence(
     cluster: &mut Cluster,
     targets: &[usize],
@@ -421,28 +468,29 @@ async fn wait_for_evidence(
     name: &str,
 ) -> Result<(), String> {
     for &node in targets {
-        let mut looks = 0;
-        while !is_new(cluster.said(node, name), before[node]) {
-            looks += 1;
-            if looks > LOOKS_MAX {
+        let mut polls = 0;
+        while !is_new(cluster.reported(node, name), before[node]) {
+            polls += 1;
+            if polls > POLLS_MAX {
                 return Err(format!("node {node} left no evidence of {name}"));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-/// Waits until a node has refused to start with a message that contains these words.
-async fn refuses_to_start(
+/// Waits for a node to exit with an error, and checks that its log since offset `logged` contains
+/// all of `words`.
+async fn expect_startup_failure(
     cluster: &mut Cluster,
     node: usize,
     logged: usize,
     words: &[&str],
 ) -> Result<(), String> {
-    // Another fault may have killed the node before it could refuse.
+    // Another fault may have killed the node before it could fail on its own.
     cluster.launch_if_killed(node)?;
-    let code = cluster.wait_ended(node).await?;
+    let code = cluster.wait_for_exit(node).await?;
     let log = cluster.log_since(node, logged);
     if code == 0 || !words.iter().all(|word| log.contains(word)) {
         return Err(format!("node {node} ended with {code} and does not say {words:?}:\n{log}"));

@@ -1,11 +1,11 @@
-//! A bad network: packets between the nodes are lost at random, and TCP sends them again late.
+//! Fault: drops packets between all nodes at random, so that TCP retransmits them late.
 
 use crate::cluster::Cluster;
 
 const LOST_PERCENT: u64 = 33;
 
-pub(super) fn begin(cluster: &Cluster) -> Result<(String, Vec<usize>), String> {
-    let (nodes, network) = (cluster.talking(), cluster.links());
+pub(super) fn inject(cluster: &Cluster) -> Result<(String, Vec<usize>), String> {
+    let (nodes, network) = (cluster.connected(), cluster.links());
     for &one in &nodes {
         for &other in nodes.iter().filter(|node| **node != one) {
             network.lose(one, other, LOST_PERCENT)?;

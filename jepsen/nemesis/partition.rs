@@ -1,25 +1,25 @@
-//! Cut links: in both directions, in one direction, or all but a ring.
+//! Fault: network partitions, which may be symmetric, one-way or in the shape of a ring.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::someone;
+use super::pick_targets;
 use crate::cluster::Cluster;
 
-/// A few times the number of links between three nodes.
+/// Maximum number of links to try: a few times the number of links between three nodes.
 const LINKS_TRIED_MAX: usize = 10;
 
 /// Cuts some nodes off from all others in both directions.
 pub(super) async fn isolate(
     cluster: &Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
     let minority = (cluster.members().len() - 1) / 2;
-    let (role, targets) = someone(cluster, chance, "minority with leader", minority).await;
+    let (role, targets) = pick_targets(cluster, rng, "minority with leader", minority).await;
     let network = cluster.links();
     for inside in targets.iter().copied() {
-        for outside in cluster.talking().into_iter().filter(|node| !targets.contains(node)) {
+        for outside in cluster.connected().into_iter().filter(|node| !targets.contains(node)) {
             network.cut(inside, outside)?;
             network.cut(outside, inside)?;
         }
@@ -30,13 +30,13 @@ pub(super) async fn isolate(
 /// Cuts all links from one node, or all links to it.
 pub(super) async fn one_way(
     cluster: &Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "leader", 1).await;
-    let mute = chance.below(2) == 0;
+    let (role, targets) = pick_targets(cluster, rng, "leader", 1).await;
+    let mute = rng.below(2) == 0;
     let network = cluster.links();
     for one in targets.iter().copied() {
-        for other in cluster.talking().into_iter().filter(|&node| node != one) {
+        for other in cluster.connected().into_iter().filter(|&node| node != one) {
             if mute {
                 network.cut(one, other)?;
             } else {
@@ -48,16 +48,17 @@ pub(super) async fn one_way(
     Ok((format!("{role} {how}"), targets))
 }
 
-/// Cuts one link of the leader. Followers hardly talk to each other, and the leader may change at
-/// any time. So a link without traffic is probably not the leader's, and another one is tried. If
-/// another fault has silenced all nodes, the last cut stays, and the end of the fault shows whether
-/// it had an effect.
+/// Cuts one link of the leader.
+///
+/// Followers exchange almost no traffic, and the leader may change at any time. If the cut link
+/// carries no traffic, it is probably not the leader's, so another is tried. If a concurrent fault
+/// has stopped all traffic, the last cut stays, and healing determines whether it had an effect.
 async fn link_of_the_leader(cluster: &Cluster) -> Result<(String, Vec<usize>), String> {
     let network = cluster.links();
     let mut tries = 0;
     loop {
         tries += 1;
-        let nodes = cluster.talking();
+        let nodes = cluster.connected();
         let leader = cluster.leader_if_known().await.unwrap_or(nodes[0]);
         let at = nodes.iter().position(|node| *node == leader).unwrap_or(0);
         let other = nodes[(at + 1) % nodes.len()];
@@ -74,7 +75,7 @@ async fn link_of_the_leader(cluster: &Cluster) -> Result<(String, Vec<usize>), S
 /// Leaves each node only the links to its two neighbours. With three nodes, cuts one link of the
 /// leader.
 pub(super) async fn ring(cluster: &Cluster) -> Result<(String, Vec<usize>), String> {
-    let (nodes, network) = (cluster.talking(), cluster.links());
+    let (nodes, network) = (cluster.connected(), cluster.links());
     let count = nodes.len();
     if count == 3 {
         return link_of_the_leader(cluster).await;

@@ -1,23 +1,23 @@
-//! SIGSTOP: the process is alive but does not run, as on a suspended machine.
+//! Fault: pauses processes with SIGSTOP, as if their host were suspended.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::time::{Instant, sleep_until};
 
-use super::someone;
+use super::pick_targets;
 use crate::cluster::Cluster;
 use crate::wait_for;
 
-/// Longer than the longest silence before an election plus the election itself.
+/// Minimum duration of a pause: longer than the maximum election timeout plus the election itself.
 const LENGTH_MIN: Duration = Duration::from_millis(1_500);
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
     let majority = cluster.members().len() / 2 + 1;
-    let (role, targets) = someone(cluster, chance, "majority", majority).await;
+    let (role, targets) = pick_targets(cluster, rng, "majority", majority).await;
     for &node in &targets {
         cluster.signal(node, "STOP")?;
         wait_for(&format!("node {node} to stop"), || cluster.is_stopped(node)).await?;
@@ -25,11 +25,11 @@ pub(super) async fn begin(
     Ok((format!("pause {role}"), targets))
 }
 
-pub(super) async fn end(
+pub(super) async fn heal(
     cluster: &Cluster,
     targets: &[usize],
-    began: Instant,
+    started: Instant,
 ) -> Result<(), String> {
-    sleep_until(began + LENGTH_MIN).await;
+    sleep_until(started + LENGTH_MIN).await;
     targets.iter().try_for_each(|&node| cluster.signal(node, "CONT"))
 }

@@ -1,43 +1,43 @@
-//! A power cut: processes are killed during a sync. Their unsynced writes are lost, either all of
-//! them or torn at sector boundaries.
+//! Fault: simulates a power failure by killing nodes during an fsync. Their unsynced writes are
+//! either lost entirely or torn at sector boundaries.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{is_new, someone};
+use super::{is_new, pick_targets};
 use crate::cluster::Cluster;
 
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The most checks for unsynced data. Under another fault there may be no writes at all.
-const LOOKS_MAX: usize = 100;
+/// Maximum number of checks for unsynced data. A concurrent fault may prevent all writes.
+const POLLS_MAX: usize = 100;
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
     held_before: &[i64],
 ) -> Result<(String, Vec<usize>, u64), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
     for &node in &targets {
-        cluster.orders(node)?.give("sync", "holds")?;
+        cluster.failpoints(node)?.set("sync", "holds")?;
     }
     let mut lost = 0;
-    for _ in 0..LOOKS_MAX {
-        tokio::time::sleep(LOOK_PAUSE).await;
+    for _ in 0..POLLS_MAX {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let mut held = targets.iter().copied();
-        // Unsynced bytes count only once a sync is held, because the cut must hit a sync.
-        if !held.any(|node| is_new(cluster.said(node, "syncs_held"), held_before[node])) {
+        // Count unsynced bytes only once an fsync is blocked, because the kill must interrupt one.
+        if !held.any(|node| is_new(cluster.reported(node, "syncs_held"), held_before[node])) {
             continue;
         }
-        lost = targets.iter().map(|&node| cluster.said(node, "unsynced_bytes")).sum::<i64>();
+        lost = targets.iter().map(|&node| cluster.reported(node, "unsynced_bytes")).sum::<i64>();
         if lost > 0 {
             break;
         }
     }
     for &node in &targets {
         cluster.kill(node)?;
-        cluster.orders(node)?.withdraw("sync")?;
+        cluster.failpoints(node)?.clear("sync")?;
     }
     let lost = u64::try_from(lost).unwrap_or(0);
     cluster.lost_bytes += lost;

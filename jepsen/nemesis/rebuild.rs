@@ -1,17 +1,17 @@
-//! Deletes the state view of one node. The node rebuilds it from its log and snapshots.
+//! Fault: deletes the state store of one node, which must rebuild it from its snapshot and log.
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
 use std::fs;
 
-use super::someone;
+use super::pick_targets;
 use crate::cluster::Cluster;
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "leader", 1).await;
+    let (role, targets) = pick_targets(cluster, rng, "leader", 1).await;
     for &node in &targets {
         cluster.kill(node)?;
         let view = cluster.data(node).join("state");

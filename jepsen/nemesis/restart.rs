@@ -1,12 +1,12 @@
-//! A rolling restart: each node gets SIGTERM, ends, and starts again.
+//! Fault: a rolling restart. Each node in sequence is stopped with SIGTERM and started again.
 
 use crate::cluster::Cluster;
 
-pub(super) async fn begin(cluster: &mut Cluster) -> Result<(String, Vec<usize>), String> {
+pub(super) async fn inject(cluster: &mut Cluster) -> Result<(String, Vec<usize>), String> {
     let mut restarted = Vec::new();
     for node in cluster.members() {
-        // Skips nodes that another fault stops or ends: they cannot shut down in time.
-        if cluster.is_stopped(node) || cluster.is_ending(node) || !cluster.runs(node) {
+        // Skip nodes that another fault has paused or is stopping. They cannot shut down in time.
+        if cluster.is_stopped(node) || cluster.is_exit_allowed(node) || !cluster.runs(node) {
             continue;
         }
         cluster.terminate(node).await?;

@@ -1,20 +1,20 @@
-//! A disk with slow syncs, like one that is about to fail.
+//! Fault: delays every fsync, like a disk that is about to fail.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{order, someone};
+use super::{pick_targets, set_failpoint};
 use crate::cluster::Cluster;
 
-pub(super) const ORDER: &str = "sync";
+pub(super) const FAILPOINT: &str = "sync";
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
-    let takes = Duration::from_millis(50 + chance.below(1_450));
-    order(cluster, &targets, ORDER, &takes.as_millis())?;
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
+    let takes = Duration::from_millis(50 + rng.below(1_450));
+    set_failpoint(cluster, &targets, FAILPOINT, &takes.as_millis())?;
     Ok((format!("syncs of {role} take {takes:?}"), targets))
 }

@@ -1,21 +1,21 @@
-//! Slow links: between all nodes, or to and from one of them.
+//! Fault: adds latency to all links, or to the links of one node.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::someone;
+use super::pick_targets;
 use crate::cluster::Cluster;
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let (role, targets) = someone(cluster, chance, "all", cluster.machines()).await;
+    let (role, targets) = pick_targets(cluster, rng, "all", cluster.machines()).await;
     // The longest delays exceed the election timeout.
-    let delay = Duration::from_millis(20 + chance.below(1_200));
+    let delay = Duration::from_millis(20 + rng.below(1_200));
     for &one in &targets {
-        for other in cluster.talking().into_iter().filter(|&node| node != one) {
+        for other in cluster.connected().into_iter().filter(|&node| node != one) {
             cluster.links().slow(one, other, delay)?;
             cluster.links().slow(other, one, delay)?;
         }

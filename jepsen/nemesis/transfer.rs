@@ -1,33 +1,33 @@
-//! Transfers of leadership in quick succession: the first to a named node, the others to the
-//! follower with the most complete log.
+//! Fault: transfers leadership up to three times in quick succession. The first transfer targets a
+//! random member, and the others the follower with the most complete log.
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
 use crate::cluster::Cluster;
 
-/// A transfer may be rejected right after an election.
-const TRY_PAUSE: Duration = Duration::from_millis(200);
-const TRIES_MAX: usize = 25;
+/// Delay between attempts. A transfer may be rejected right after an election.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+const ATTEMPTS_MAX: usize = 25;
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &Cluster,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Result<(String, Vec<usize>), String> {
-    let times = 1 + chance.below(3);
+    let times = 1 + rng.below(3);
     for time in 0..times {
         let members = cluster.members();
-        let one = usize::try_from(chance.below(members.len() as u64)).unwrap_or(0);
+        let one = usize::try_from(rng.below(members.len() as u64)).unwrap_or(0);
         hand_over(cluster, (time == 0).then(|| members[one])).await?;
     }
     Ok((format!("leadership handed over {times} times"), Vec::new()))
 }
 
-/// Transfers leadership to this node, or to any. Done when another node leads.
+/// Transfers leadership to the machine `to`, or to any member. Returns once another node is leader.
 async fn hand_over(cluster: &Cluster, to: Option<usize>) -> Result<(), String> {
     let mut why = "no node leads".to_owned();
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         if let Some(leader) = cluster.leader_if_known().await {
             // A transfer from the leader to itself would be no fault.
             let to = to.filter(|to| *to != leader).map(|to| cluster.id(to));
@@ -37,7 +37,7 @@ async fn hand_over(cluster: &Cluster, to: Option<usize>) -> Result<(), String> {
                 Err(error) => why = error.to_string(),
             }
         }
-        tokio::time::sleep(TRY_PAUSE).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
     }
     Err(format!("leadership was not handed over: {why}"))
 }

@@ -1,44 +1,49 @@
-//! Restarts one node with an empty directory. It has lost its vote, so it must refuse to take part.
-//! The old directory brings it back.
+//! Fault: restarts one node with an empty data directory. The node has lost its Raft vote and could
+//! vote twice in a term, so it must refuse to start. Healing restores the directory.
 
 use std::fs;
 use std::path::PathBuf;
 
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 
-use super::{refuses_to_start, someone};
+use super::{expect_startup_failure, pick_targets};
 use crate::cluster::Cluster;
 
-/// The old directory, and the length of the node's log.
-pub(crate) struct Aside {
+/// The temporary path of a wiped node's data directory, and the length of its log output before the
+/// fault.
+pub(crate) struct MovedDataDir {
     kept: PathBuf,
     logged: usize,
 }
 
-pub(super) async fn begin(
+pub(super) async fn inject(
     cluster: &mut Cluster,
-    chance: &mut Chance,
-) -> Result<(String, usize, Aside), String> {
-    let (role, targets) = someone(cluster, chance, "leader", 1).await;
+    rng: &mut Rng,
+) -> Result<(String, usize, MovedDataDir), String> {
+    let (role, targets) = pick_targets(cluster, rng, "leader", 1).await;
     let node = targets[0];
     cluster.kill(node)?;
     let (data, logged) = (cluster.data(node), cluster.log_length(node));
-    let aside = Aside { kept: data.with_extension("kept"), logged };
+    let aside = MovedDataDir { kept: data.with_extension("kept"), logged };
     fs::rename(&data, &aside.kept)
         .and_then(|()| fs::create_dir(&data))
         .map_err(|error| format!("wipe {}: {error}", data.display()))?;
-    cluster.may_end(node, true);
+    cluster.may_exit(node, true);
     cluster.launch_if_down(node)?;
     Ok((format!("disk of {role} wiped"), node, aside))
 }
 
-pub(super) async fn end(cluster: &mut Cluster, node: usize, aside: &Aside) -> Result<(), String> {
-    refuses_to_start(cluster, node, aside.logged, &["must not vote", "new id"]).await?;
+pub(super) async fn heal(
+    cluster: &mut Cluster,
+    node: usize,
+    aside: &MovedDataDir,
+) -> Result<(), String> {
+    expect_startup_failure(cluster, node, aside.logged, &["must not vote", "new id"]).await?;
     let data = cluster.data(node);
     fs::remove_dir_all(&data)
         .and_then(|()| fs::rename(&aside.kept, &data))
         .map_err(|error| format!("restore {}: {error}", data.display()))?;
     cluster.launch_if_down(node)?;
-    cluster.may_end(node, false);
+    cluster.may_exit(node, false);
     Ok(())
 }

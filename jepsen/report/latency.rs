@@ -1,13 +1,13 @@
-//! Latencies over the whole run: a dot for each call, on a logarithmic scale.
+//! The report's latency chart: a scatter plot of the operations over time, on a logarithmic axis.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::history::{Operation, Outcome, Records};
 
-/// The most dots to draw. Beyond this, some fast calls are left out.
+/// Target number of dots. With more operations than this, the fast ones are sampled.
 const DOTS: usize = 6_000;
-/// Every call that took longer than this is drawn.
+/// Operations that take at least this long are always drawn.
 const SLOW: Duration = Duration::from_secs(1);
 const WIDTH: f64 = 1_200.0;
 const HEIGHT: f64 = 220.0;
@@ -20,7 +20,7 @@ pub(super) fn section(records: &Records) -> String {
     let x = |at: Duration| at.as_secs_f64() / end_s * WIDTH;
     let mut svg = format!("<svg width='{WIDTH}' height='{HEIGHT}'>\n");
     for fault in &records.faults {
-        let (from, upto) = (x(fault.began_at), x(fault.ended_at));
+        let (from, upto) = (x(fault.started_at), x(fault.ended_at));
         let _infallible = writeln!(
             svg,
             "<rect x='{from:.1}' y='0' width='{:.1}' height='{HEIGHT}' fill='#f3b6b0' \
@@ -64,7 +64,7 @@ fn height_of(seconds: f64) -> f64 {
     HEIGHT - 4.0 - decades / DECADES * (HEIGHT - 14.0)
 }
 
-/// Sorted latencies of the successful calls.
+/// Sorted latencies of the successful operations.
 pub(super) fn sorted<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<Duration> {
     let ok = operations.filter(|operation| matches!(operation.outcome, Outcome::Ok(_)));
     let mut took: Vec<Duration> =

@@ -1,5 +1,5 @@
-//! A report of a run as one HTML file: the verdict, counts, and charts of holders, faults and
-//! latencies over time. It needs no other file.
+//! Writes the report of a run as a self-contained HTML file: the verdict, statistics, and charts of
+//! holders, faults and latencies over time.
 
 mod latency;
 mod timeline;
@@ -11,9 +11,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::checker::{Found, Verdict};
+use crate::checker::{RuleResult, Verdict};
 use crate::edn;
-use crate::grant_facts::{self, Claims};
+use crate::grant_facts::{self, GrantMap};
 use crate::history::{Operation, Outcome, Records};
 
 const STYLE: &str = "\
@@ -26,42 +26,43 @@ pre{background:#f5f5f5;padding:.6em;white-space:pre-wrap;overflow-wrap:anywhere}
 svg{background:#fafafa;border:1px solid #ddd;display:block}
 svg text{font:11px system-ui,sans-serif;fill:#444}";
 
-/// The head of the report.
+/// The title, verdict and reproduction commands of an HTML report.
 #[derive(Debug)]
-pub struct Heading<'a> {
+pub struct ReportHeader<'a> {
     pub title: &'a str,
-    /// Commands that repeat the run or show more, one per line.
+    /// Commands that reproduce the run or give more detail, one per line.
     pub commands: &'a str,
     pub verdict: &'a Verdict,
-    /// A failure outside the rules, such as nodes that disagree.
+    /// A failure that the checker does not cover, such as replicas that diverged.
     pub problem: Option<&'a str>,
 }
 
-/// Number of grants that the cluster expired.
+/// The number of grants in a history that expired instead of being released.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Expiries {
     pub all: usize,
-    /// Grants that were due during a fault.
+    /// Grants whose expiry time fell within a fault.
     pub under_faults: usize,
 }
 
-pub fn write(dir: &Path, heading: &Heading<'_>, records: &Records) -> Result<(), String> {
+/// Writes `report.html` and `history.edn` into `dir`.
+pub fn write(dir: &Path, header: &ReportHeader<'_>, records: &Records) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("write the report to {}: {error}", dir.display());
     std::fs::create_dir_all(dir).map_err(failed)?;
     std::fs::write(dir.join("history.edn"), edn::history(records)).map_err(failed)?;
-    std::fs::write(dir.join("report.html"), page(heading, records)).map_err(failed)
+    std::fs::write(dir.join("report.html"), page(header, records)).map_err(failed)
 }
 
 /// Counts the grants that were never released.
 pub fn expiries(records: &Records) -> Expiries {
-    of_claims(&grant_facts::of(records), records)
+    count_expiries(&grant_facts::of(records), records)
 }
 
-fn of_claims(claims: &Claims<'_>, records: &Records) -> Expiries {
+fn count_expiries(grants: &GrantMap<'_>, records: &Records) -> Expiries {
     let mut expiries = Expiries::default();
-    for claim in claims.values().filter(|claim| claim.released_at.is_none()) {
-        let due = claim.expires_from;
-        let during = records.faults.iter().any(|it| it.began_at <= due && due <= it.ended_at);
+    for grant in grants.values().filter(|grant| grant.released_at.is_none()) {
+        let due = grant.expires_from;
+        let during = records.faults.iter().any(|it| it.started_at <= due && due <= it.ended_at);
         expiries.all += 1;
         expiries.under_faults += usize::from(during);
     }
@@ -72,17 +73,17 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&#39;")
 }
 
-fn page(heading: &Heading<'_>, records: &Records) -> String {
-    let claims = grant_facts::of(records);
-    let title = escaped(heading.title);
+fn page(header: &ReportHeader<'_>, records: &Records) -> String {
+    let grants = grant_facts::of(records);
+    let title = escaped(header.title);
     let sections = [
-        verdict(heading),
-        counts(&claims, records),
-        timeline::section(&claims, records),
+        verdict(header),
+        counts(&grants, records),
+        timeline::section(&grants, records),
         latency::section(records),
         operations(records),
         faults(records),
-        format!("<h2>Commands</h2><pre>{}</pre>", escaped(heading.commands)),
+        format!("<h2>Commands</h2><pre>{}</pre>", escaped(header.commands)),
     ];
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>{title}</title>\n\
@@ -91,11 +92,11 @@ fn page(heading: &Heading<'_>, records: &Records) -> String {
     )
 }
 
-fn verdict(heading: &Heading<'_>) -> String {
+fn verdict(header: &ReportHeader<'_>) -> String {
     let mut text = String::new();
-    let problem = heading.problem.map(|why| ("failed", why));
-    let problem = heading.verdict.violation().map(|why| ("violation", why)).or(problem);
-    let problem = problem.or(heading.verdict.unknown().map(|why| ("no verdict", why)));
+    let problem = header.problem.map(|why| ("failed", why));
+    let problem = header.verdict.violation().map(|why| ("violation", why)).or(problem);
+    let problem = problem.or(header.verdict.unknown().map(|why| ("no verdict", why)));
     let _infallible = match problem {
         None => writeln!(text, "<p class=ok><b>No violation found.</b></p>"),
         Some((what, why)) => {
@@ -103,11 +104,11 @@ fn verdict(heading: &Heading<'_>) -> String {
         }
     };
     text.push_str("<table><tr><th>rule<th>found<th>judged</tr>");
-    for (rule, found) in &heading.verdict.rules {
+    for (rule, found) in &header.verdict.rules {
         let (class, word, what) = match found {
-            Found::Nothing(what) => ("ok", "kept", what.as_str()),
-            Found::Violation(_) => ("bad", "broken", "see above"),
-            Found::Unknown(_) => ("bad", "unknown", "counts as a failure"),
+            RuleResult::Passed(what) => ("ok", "kept", what.as_str()),
+            RuleResult::Violation(_) => ("bad", "broken", "see above"),
+            RuleResult::Unknown(_) => ("bad", "unknown", "counts as a failure"),
         };
         let _infallible = write!(
             text,
@@ -119,14 +120,14 @@ fn verdict(heading: &Heading<'_>) -> String {
     text + "</table>"
 }
 
-fn counts(claims: &Claims<'_>, records: &Records) -> String {
-    let Expiries { all, under_faults } = of_claims(claims, records);
+fn counts(grants: &GrantMap<'_>, records: &Records) -> String {
+    let Expiries { all, under_faults } = count_expiries(grants, records);
     let took = records.operations.iter().map(|operation| operation.returned_at).max();
     let rows = [
         ("time", format!("{:.1} s", took.unwrap_or_default().as_secs_f64())),
         ("operations", records.operations.len().to_string()),
         ("of unknown outcome", records.unknown().to_string()),
-        ("grants", claims.len().to_string()),
+        ("grants", grants.len().to_string()),
         ("ended by expiry", format!("{all}, {under_faults} of them due during a fault")),
         ("longest time without a grant", format!("{:.2} s", records.longest_gap().as_secs_f64())),
         ("faults", records.faults.len().to_string()),
@@ -138,7 +139,7 @@ fn counts(claims: &Claims<'_>, records: &Records) -> String {
     text + "</table>"
 }
 
-/// A row for each kind of call.
+/// Renders a table with the outcomes and latencies of each kind of operation.
 fn operations(records: &Records) -> String {
     let mut kinds: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in &records.operations {
@@ -153,14 +154,14 @@ fn operations(records: &Records) -> String {
             operations.iter().filter(|operation| wanted(&operation.outcome)).count()
         };
         let ok = count(|outcome| matches!(outcome, Outcome::Ok(_)));
-        let refused = count(|outcome| matches!(outcome, Outcome::Failed(_)));
+        let rejected = count(|outcome| matches!(outcome, Outcome::Failed(_)));
         let latencies = latency::sorted(operations.iter().copied());
         let at = |percent: usize| percentile(&latencies, percent).as_secs_f64() * 1e3;
         let _infallible = write!(
             text,
-            "<tr><td>{kind}<td class=n>{ok}<td class=n>{refused}<td class=n>{}\
+            "<tr><td>{kind}<td class=n>{ok}<td class=n>{rejected}<td class=n>{}\
              <td class=n>{:.1}<td class=n>{:.1}<td class=n>{:.1}<td class=dim>{}</tr>",
-            operations.len() - ok - refused,
+            operations.len() - ok - rejected,
             at(50),
             at(99),
             at(100),
@@ -175,8 +176,8 @@ fn operations(records: &Records) -> String {
 fn reasons(operations: &[&Operation]) -> String {
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
     for operation in operations {
-        if let Outcome::Failed(refusal) = &operation.outcome {
-            *reasons.entry(&refusal.kind).or_default() += 1;
+        if let Outcome::Failed(rejection) = &operation.outcome {
+            *reasons.entry(&rejection.kind).or_default() += 1;
         }
     }
     let mut reasons: Vec<(usize, &str)> = reasons.into_iter().map(|(why, n)| (n, why)).collect();
@@ -196,7 +197,7 @@ fn faults(records: &Records) -> String {
             rows,
             "<tr><td>{}<td class=n>{:.1}<td class=n>{:.1}</tr>",
             escaped(&fault.what),
-            seconds(fault.began_at),
+            seconds(fault.started_at),
             seconds(fault.ended_at)
         );
     }

@@ -1,7 +1,7 @@
-//! Holders over time: a lane for each lock, bars for holders, bands for faults.
+//! The report's holder timeline: a lane per lock, a bar per grant and a band per fault.
 //!
-//! A long run does not fit on a screen. So the chart shows the period with the most faults,
-//! expiries and calls with an unknown outcome, and the text names it.
+//! A long run does not fit on a screen, so the chart shows the window with the most faults,
+//! expiries and unknown outcomes. The caption states which window that is.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,14 +9,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::escaped;
-use crate::grant_facts::{Claim, Claims};
+use crate::grant_facts::{GrantFacts, GrantMap};
 use crate::history::{Call, Mode, Outcome, Records};
 
-/// The longest period shown, in seconds. A bar of 0.1 s is then two pixels wide.
-const STRETCH_S: u64 = 60;
-/// The most lanes shown.
+/// Maximum length of the window, in seconds. A grant of 0.1 s is then two pixels wide.
+const WINDOW_S: u64 = 60;
+/// Maximum number of locks shown.
 const LANES: usize = 24;
-/// Rows of a lane, for holders that share a lock.
+/// Number of rows per lane, for concurrent holders of a lock.
 const ROWS: usize = 3;
 const ROW: usize = 7;
 const LANE: usize = ROWS * ROW + 5;
@@ -24,21 +24,21 @@ const LABEL: f64 = 140.0;
 const WIDTH: f64 = 1_200.0;
 const TOP: usize = 18;
 
-pub(super) fn section(claims: &Claims<'_>, records: &Records) -> String {
+pub(super) fn section(grants: &GrantMap<'_>, records: &Records) -> String {
     let end = records.operations.iter().map(|operation| operation.returned_at).max();
     let end_s = end.unwrap_or_default().as_secs() + 1;
-    let from_s = busiest(claims, records, end_s);
-    let upto_s = end_s.min(from_s + STRETCH_S);
-    let picture = Picture { from_s, upto_s };
-    let mut lanes: BTreeMap<&str, Vec<&Claim>> = BTreeMap::new();
-    for claim in claims.values() {
-        if picture.shows(claim.returned_at, claim.believed_until.max(claim.held_at)) {
-            lanes.entry(&claim.lock).or_default().push(claim);
+    let from_s = busiest(grants, records, end_s);
+    let upto_s = end_s.min(from_s + WINDOW_S);
+    let chart = Chart { from_s, upto_s };
+    let mut lanes: BTreeMap<&str, Vec<&GrantFacts>> = BTreeMap::new();
+    for grant in grants.values() {
+        if chart.shows(grant.returned_at, grant.local_deadline.max(grant.held_at)) {
+            lanes.entry(&grant.lock).or_default().push(grant);
         }
     }
     let count = lanes.len();
-    let mut lanes: Vec<(&str, Vec<&Claim>)> = lanes.into_iter().collect();
-    lanes.sort_by_key(|(_, claims)| Reverse(claims.len()));
+    let mut lanes: Vec<(&str, Vec<&GrantFacts>)> = lanes.into_iter().collect();
+    lanes.sort_by_key(|(_, grants)| Reverse(grants.len()));
     lanes.truncate(LANES);
     lanes.sort_by_key(|(name, _)| *name);
     let note = if upto_s - from_s < end_s || lanes.len() < count {
@@ -55,16 +55,16 @@ pub(super) fn section(claims: &Claims<'_>, records: &Records) -> String {
          <span style='color:#2e8b57'>together</span>, <span style='color:#7a5ab5'>permits</span>, from \
          the answer until the client stopped believing; a <span class=bad>red end</span> was never \
          released and ran out. Orange ticks: acquires of unknown outcome. Bands: faults.</p>\n{}",
-        picture.draw(&lanes, records)
+        chart.draw(&lanes, records)
     )
 }
 
 /// The start of the busiest period, in seconds.
-fn busiest(claims: &Claims<'_>, records: &Records, end_s: u64) -> u64 {
+fn busiest(grants: &GrantMap<'_>, records: &Records, end_s: u64) -> u64 {
     let mut weight: BTreeMap<u64, usize> = BTreeMap::new();
     let mut add = |at: Duration, much: usize| *weight.entry(at.as_secs()).or_default() += much;
-    for claim in claims.values().filter(|claim| claim.released_at.is_none()) {
-        add(claim.expires_from.min(Duration::from_secs(end_s)), 1);
+    for grant in grants.values().filter(|grant| grant.released_at.is_none()) {
+        add(grant.expires_from.min(Duration::from_secs(end_s)), 1);
     }
     for operation in &records.operations {
         if matches!(operation.outcome, Outcome::Unknown(_)) {
@@ -72,20 +72,21 @@ fn busiest(claims: &Claims<'_>, records: &Records, end_s: u64) -> u64 {
         }
     }
     for fault in &records.faults {
-        add(fault.began_at, 20);
+        add(fault.started_at, 20);
     }
     let within =
-        |from: u64| -> usize { weight.range(from..from + STRETCH_S).map(|(_, much)| much).sum() };
-    let starts = (0..end_s.saturating_sub(STRETCH_S).max(1)).step_by(5);
+        |from: u64| -> usize { weight.range(from..from + WINDOW_S).map(|(_, much)| much).sum() };
+    let starts = (0..end_s.saturating_sub(WINDOW_S).max(1)).step_by(5);
     starts.max_by_key(|from| (within(*from), Reverse(*from))).unwrap_or(0)
 }
 
-struct Picture {
+/// The time window of the holder timeline, which maps times to x coordinates.
+struct Chart {
     from_s: u64,
     upto_s: u64,
 }
 
-impl Picture {
+impl Chart {
     fn shows(&self, from: Duration, upto: Duration) -> bool {
         upto >= Duration::from_secs(self.from_s) && from <= Duration::from_secs(self.upto_s)
     }
@@ -96,12 +97,12 @@ impl Picture {
         LABEL + part.div_duration_f64(upto.saturating_sub(from)) * (WIDTH - LABEL)
     }
 
-    fn draw(&self, lanes: &[(&str, Vec<&Claim>)], records: &Records) -> String {
+    fn draw(&self, lanes: &[(&str, Vec<&GrantFacts>)], records: &Records) -> String {
         let height = TOP + LANE * lanes.len() + 4;
         let mut svg = format!("<svg width='{WIDTH}' height='{height}'>\n");
         self.draw_faults(&mut svg, records, height);
         self.draw_seconds(&mut svg, height);
-        for (lane, (name, claims)) in lanes.iter().enumerate() {
+        for (lane, (name, grants)) in lanes.iter().enumerate() {
             let top = TOP + lane * LANE;
             let label = top + LANE / 2 + 3;
             let _infallible = writeln!(
@@ -110,15 +111,15 @@ impl Picture {
                  <text x='4' y='{label}'>{}</text>",
                 escaped(name)
             );
-            self.draw_lane(&mut svg, claims, top);
+            self.draw_lane(&mut svg, grants, top);
             self.draw_unknown(&mut svg, records, (name, top));
         }
         svg + "</svg>"
     }
 
     fn draw_faults(&self, svg: &mut String, records: &Records, height: usize) {
-        for fault in records.faults.iter().filter(|it| self.shows(it.began_at, it.ended_at)) {
-            let (from, upto) = (self.x(fault.began_at), self.x(fault.ended_at));
+        for fault in records.faults.iter().filter(|it| self.shows(it.started_at, it.ended_at)) {
+            let (from, upto) = (self.x(fault.started_at), self.x(fault.ended_at));
             let (width, what) = ((upto - from).max(1.0), escaped(&fault.what));
             let _infallible = writeln!(
                 svg,
@@ -141,19 +142,19 @@ impl Picture {
         }
     }
 
-    fn draw_lane(&self, svg: &mut String, claims: &[&Claim], top: usize) {
-        let mut claims = claims.to_vec();
-        claims.sort_by_key(|claim| claim.returned_at);
+    fn draw_lane(&self, svg: &mut String, grants: &[&GrantFacts], top: usize) {
+        let mut grants = grants.to_vec();
+        grants.sort_by_key(|grant| grant.returned_at);
         let mut rows = [Duration::ZERO; ROWS];
-        for claim in claims {
-            let upto = claim.believed_until.max(claim.returned_at);
-            // Holders that share the lock get separate rows, as far as there are any.
-            let free = rows.iter().position(|taken| *taken <= claim.returned_at);
+        for grant in grants {
+            let upto = grant.local_deadline.max(grant.returned_at);
+            // Put concurrent holders in separate rows. If all rows are taken, overlap in the last.
+            let free = rows.iter().position(|taken| *taken <= grant.returned_at);
             let row = free.unwrap_or(ROWS - 1);
             rows[row] = rows[row].max(upto);
             let (x, width) =
-                (self.x(claim.returned_at), (self.x(upto) - self.x(claim.returned_at)).max(1.0));
-            let colour = match claim.mode {
+                (self.x(grant.returned_at), (self.x(upto) - self.x(grant.returned_at)).max(1.0));
+            let colour = match grant.mode {
                 Mode::Exclusive => "#2f6fb5",
                 Mode::Shared => "#2e8b57",
                 Mode::Permits { .. } => "#7a5ab5",
@@ -164,9 +165,9 @@ impl Picture {
                 svg,
                 "<rect x='{x:.1}' y='{y}' width='{width:.1}' height='{bar}' fill='{colour}'>\
                  <title>token {}, request {:x}, {:?} to {upto:?}</title></rect>",
-                claim.token, claim.request, claim.returned_at
+                grant.token, grant.request, grant.returned_at
             );
-            if claim.released_at.is_none() {
+            if grant.released_at.is_none() {
                 let _infallible = writeln!(
                     svg,
                     "<rect x='{:.1}' y='{y}' width='3' height='{bar}' fill='#c62828'/>",
@@ -179,8 +180,8 @@ impl Picture {
     fn draw_unknown(&self, svg: &mut String, records: &Records, (name, top): (&str, usize)) {
         let unknown = records.operations.iter().filter(|operation| {
             matches!(operation.outcome, Outcome::Unknown(_))
-                && matches!(&operation.call, Call::Acquire { asks, .. }
-                    if asks.iter().any(|ask| ask.lock == *name))
+                && matches!(&operation.call, Call::Acquire { lock_requests, .. }
+                    if lock_requests.iter().any(|lock_request| lock_request.lock == *name))
                 && self.shows(operation.returned_at, operation.returned_at)
         });
         for operation in unknown {

@@ -1,4 +1,4 @@
-//! After the run: checks that every lock can be acquired, and removes all values.
+//! Cleans up after a workload: checks that every lock can be acquired, and deletes all values.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use oarlock_client::{Client, ClientError, Options};
 
 use super::Plan;
 
-/// Longer than any lease of the clients, and than an election.
+/// Maximum wait for a lock. It exceeds every TTL of the workload and the duration of an election.
 const WAIT_MS: u64 = 30_000;
 const DEADLINE: Duration = Duration::from_secs(30);
-const TRIES: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
-/// Why a lock could not be acquired.
+/// A lock of the workload could not be acquired after all workers had stopped.
 #[derive(Debug)]
-pub enum Stuck {
-    /// The lock is still held, although all clients have stopped.
+pub enum CleanupError {
+    /// The lock is still held, although every lease should have expired. This is a violation.
     Held(String),
-    /// The cluster did not reply.
+    /// The cluster did not respond, so the result is inconclusive.
     Unreachable(String),
 }
 
-impl std::fmt::Display for Stuck {
+impl std::fmt::Display for CleanupError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (Self::Held(why) | Self::Unreachable(why)) = self;
         f.write_str(why)
@@ -29,7 +29,7 @@ impl std::fmt::Display for Stuck {
 }
 
 /// Acquires each lock, deletes its value, and releases it.
-pub async fn every_lock_is_acquirable(plan: &Plan) -> Result<(), Stuck> {
+pub async fn every_lock_is_acquirable(plan: &Plan) -> Result<(), CleanupError> {
     let options = Options {
         endpoints: plan.endpoints.clone(),
         deadline: DEADLINE,
@@ -42,22 +42,22 @@ pub async fn every_lock_is_acquirable(plan: &Plan) -> Result<(), Stuck> {
     Ok(())
 }
 
-/// Retries if the cluster was unavailable for so long that the lease expired.
-async fn clear(client: &Client, name: &str) -> Result<(), Stuck> {
+/// Cleans up one lock. Retries, because the cleanup's own lease may expire during an outage.
+async fn clear(client: &Client, name: &str) -> Result<(), CleanupError> {
     let mut why = String::new();
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         match take_and_release(client, name).await {
             Ok(()) => return Ok(()),
             Err(ClientError::Refused(problem)) if is_held(&problem.kind) => {
-                return Err(Stuck::Held(format!("{name} is stuck: {}", problem.detail)));
+                return Err(CleanupError::Held(format!("{name} is stuck: {}", problem.detail)));
             }
             Err(error) => why = format!("{name}: {error}"),
         }
     }
-    Err(Stuck::Unreachable(why))
+    Err(CleanupError::Unreachable(why))
 }
 
-/// Whether the rejection means that the lock is held. All clients have stopped, so no lock may be.
+/// Whether a rejection means that another client holds the lock.
 fn is_held(kind: &str) -> bool {
     kind == "wait-timeout" || kind == "lock-held"
 }

@@ -1,28 +1,28 @@
-//! One request sent to two nodes at once, as a proxy or an impatient client would do. It must have
-//! one effect (P7).
+//! Workload: duplicate requests. The same acquire is sent to two nodes concurrently, as a proxy or
+//! a hedging client would. It must be applied only once (P7).
 
 use super::{WAIT_MS, Worker};
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
-        let ask = match worker.chance.below(3) {
-            0 => worker.locks.permits(&mut worker.chance),
-            1 => worker.locks.shared(&mut worker.chance),
-            _ => worker.locks.exclusive(&mut worker.chance),
+    while worker.is_running() {
+        let lock_request = match worker.rng.below(3) {
+            0 => worker.locks.permits(&mut worker.rng),
+            1 => worker.locks.shared(&mut worker.rng),
+            _ => worker.locks.exclusive(&mut worker.rng),
         };
-        let mut wanted = worker.wants(vec![ask]);
-        wanted.names_request = true;
-        // The cluster remembers only a request that waited: else the second copy may be granted after the first
-        // one was refused.
-        wanted.wait_ms = WAIT_MS;
-        let answers = tokio::join!(worker.acquire(0, &wanted), worker.acquire(1, &wanted));
-        // Both replies name the same lease.
-        let Some(held) = answers.0.or(answers.1) else { continue };
+        let mut spec = worker.acquire_spec(vec![lock_request]);
+        spec.sets_request_id = true;
+        // The request must wait. An acquire that is rejected without waiting is not recorded for
+        // deduplication, so the second copy could be granted after the first was rejected.
+        spec.wait_ms = WAIT_MS;
+        let responses = tokio::join!(worker.acquire(0, &spec), worker.acquire(1, &spec));
+        // If both succeed, they return the same lease.
+        let Some(held) = responses.0.or(responses.1) else { continue };
         worker.sleep_below(40).await;
         if worker.once_in(4) {
-            // One more repeat while the lock is held.
-            worker.acquire(1, &wanted).await;
+            // Send another duplicate while the lock is held.
+            worker.acquire(1, &spec).await;
         }
-        worker.leaves(held).await;
+        worker.release_or_abandon(held).await;
     }
 }

@@ -1,43 +1,43 @@
-//! Exclusive locks. Holders write to the guarded resource while they trust their leases. Some
-//! renew, some abandon their leases, and some do not wait for a lock.
+//! Workload: exclusive locks. Holders write to the fenced resource until their local deadline. At
+//! random, they also renew or abandon a lease, or acquire without waiting.
 
-use super::operations::{Held, Term, Wanted};
+use super::operations::{AcquireSpec, HeldLeases, Lifetime};
 use super::{WAIT_MS, Worker};
-use crate::history::Ask;
+use crate::history::LockRequest;
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
-        let ask = worker.locks.exclusive(&mut worker.chance);
-        let wanted = worker.wants(vec![ask]);
-        let Some(mut held) = worker.acquire(0, &wanted).await else { continue };
-        for _ in 0..worker.chance.below(4) {
+    while worker.is_running() {
+        let lock_request = worker.locks.exclusive(&mut worker.rng);
+        let spec = worker.acquire_spec(vec![lock_request]);
+        let Some(mut held) = worker.acquire(0, &spec).await else { continue };
+        for _ in 0..worker.rng.below(4) {
             worker.sleep_below(60).await;
-            if held.believes() {
+            if held.is_valid() {
                 worker.write(&held);
             }
             if worker.once_in(3) {
                 worker.renew(&mut held).await;
             }
         }
-        worker.leaves(held).await;
+        worker.release_or_abandon(held).await;
     }
 }
 
 impl Worker {
     /// A request for these locks with a random TTL. Three of four requests wait.
-    pub(super) fn wants(&mut self, asks: Vec<Ask>) -> Wanted {
+    pub(super) fn acquire_spec(&mut self, lock_requests: Vec<LockRequest>) -> AcquireSpec {
         let wait_ms = if self.once_in(4) { 0 } else { WAIT_MS };
-        Wanted {
+        AcquireSpec {
             request: self.next_number(),
-            asks,
+            lock_requests,
             wait_ms,
-            term: Term::TtlMs(self.some_ttl_ms()),
-            names_request: false,
+            lifetime: Lifetime::TtlMs(self.some_ttl_ms()),
+            sets_request_id: false,
         }
     }
 
     /// Releases the leases, or abandons them so that they expire.
-    pub(super) async fn leaves(&mut self, held: Held) {
+    pub(super) async fn release_or_abandon(&mut self, held: HeldLeases) {
         if self.once_in(6) {
             self.history.left();
             return;

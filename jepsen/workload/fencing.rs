@@ -1,22 +1,24 @@
-//! A guarded resource and late clients. They pause for longer than their lease, as a suspended
-//! process would, and then write. The resource rejects their token, the fence reports it as stale,
-//! and their late release does not affect the new holder.
+//! Workload: fencing of late writers. A client sleeps past its lease, as a paused process would,
+//! and then writes anyway.
+//!
+//! If the lock has a new holder by then, the resource rejects the old token, the fence check
+//! reports it as stale, and the late release must not affect the new holder.
 
 use std::time::Duration;
 
 use super::Worker;
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
-        let ask = worker.locks.exclusive(&mut worker.chance);
-        let wanted = worker.wants(vec![ask]);
-        let Some(held) = worker.acquire(0, &wanted).await else { continue };
+    while worker.is_running() {
+        let lock_request = worker.locks.exclusive(&mut worker.rng);
+        let spec = worker.acquire_spec(vec![lock_request]);
+        let Some(held) = worker.acquire(0, &spec).await else { continue };
         let Some(lease) = held.leases.first().cloned() else { continue };
         worker.fence(&lease).await;
         worker.write(&held);
         if worker.once_in(3) {
             worker.history.left();
-            let late = Duration::from_millis(worker.chance.below(400));
+            let late = Duration::from_millis(worker.rng.below(400));
             tokio::time::sleep(held.trust.left().unwrap_or_default() + late).await;
             worker.fence(&lease).await;
             worker.write(&held);

@@ -1,23 +1,25 @@
-//! The locks that all clients use, with a common prefix.
+//! The set of locks for which the workers compete.
 
-use crate::history::{Ask, Mode};
-use crate::random::Chance;
+use crate::history::{LockRequest, Mode};
+use crate::random::Rng;
 
-/// Number of permits of each lock for permits.
+/// Number of permits of each semaphore.
 const PERMITS: u32 = 3;
 
-/// Locks of three kinds: exclusive or shared, with permits, and with long queues.
+/// The lock names of a workload, under a common prefix. There are three groups: plain locks,
+/// semaphores, and locks that are meant to have long queues.
 #[derive(Debug, Clone)]
 pub struct Locks {
     prefix: String,
-    /// Exclusive or shared locks.
+    /// Number of plain locks, which are acquired in exclusive or shared mode.
     plain: u64,
     permits: u64,
     queues: u64,
 }
 
 impl Locks {
-    /// Chooses the number of locks so that clients often compete but do not only wait.
+    /// Scales the number of locks with the number of clients, so that contention is frequent but
+    /// clients do not spend all their time waiting.
     pub fn new(prefix: &str, clients: u16) -> Self {
         let clients = u64::from(clients);
         Self {
@@ -43,27 +45,27 @@ impl Locks {
         format!("{}{kind}-{number}", self.prefix)
     }
 
-    pub(super) fn exclusive(&self, chance: &mut Chance) -> Ask {
-        Ask { lock: self.name("lock", chance.below(self.plain)), mode: Mode::Exclusive }
+    pub(super) fn exclusive(&self, rng: &mut Rng) -> LockRequest {
+        LockRequest { lock: self.name("lock", rng.below(self.plain)), mode: Mode::Exclusive }
     }
 
-    pub(super) fn shared(&self, chance: &mut Chance) -> Ask {
-        Ask { mode: Mode::Shared, ..self.exclusive(chance) }
+    pub(super) fn shared(&self, rng: &mut Rng) -> LockRequest {
+        LockRequest { mode: Mode::Shared, ..self.exclusive(rng) }
     }
 
-    pub(super) fn permits(&self, chance: &mut Chance) -> Ask {
-        let count = u32::try_from(1 + chance.below(u64::from(PERMITS))).unwrap_or(1);
+    pub(super) fn permits(&self, rng: &mut Rng) -> LockRequest {
+        let count = u32::try_from(1 + rng.below(u64::from(PERMITS))).unwrap_or(1);
         let mode = Mode::Permits { count, limit: PERMITS };
-        Ask { lock: self.name("permits", chance.below(self.permits)), mode }
+        LockRequest { lock: self.name("permits", rng.below(self.permits)), mode }
     }
 
-    pub(super) fn queue(&self, chance: &mut Chance) -> Ask {
-        Ask { lock: self.name("queue", chance.below(self.queues)), mode: Mode::Exclusive }
+    pub(super) fn queue(&self, rng: &mut Rng) -> LockRequest {
+        LockRequest { lock: self.name("queue", rng.below(self.queues)), mode: Mode::Exclusive }
     }
 
-    pub(super) fn any(&self, chance: &mut Chance) -> String {
+    pub(super) fn any(&self, rng: &mut Rng) -> String {
         let names = self.names();
-        let at = usize::try_from(chance.below(names.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(rng.below(names.len() as u64)).unwrap_or(0);
         names.into_iter().nth(at).unwrap_or_default()
     }
 }

@@ -1,6 +1,20 @@
-//! The clients, one file for each kind. All work at once on the same few locks, with leases of one
-//! to five seconds. Some abandon their leases or return too late, so that hundreds of leases
-//! expire.
+//! The workload: concurrent clients that compete for a few locks and record their operations.
+//!
+//! Each client is a `Worker` task that runs one kind of behaviour in a loop, and each behaviour has
+//! a module. Together they cover exclusive and shared locks, semaphores, multi-lock requests,
+//! sessions, values, queue order, duplicate requests, fencing and the Redis protocol. All
+//! behaviours draw from the same [`Locks`], so that features are also tested in combination.
+//!
+//! The workload provokes the cases in which a lock service is most likely to fail:
+//!
+//! - TTLs are one to five seconds, and some leases are abandoned, so that hundreds expire in a run,
+//!   many of them during a fault.
+//! - Some holders sleep past their lease and then write to a fenced resource.
+//! - Every third worker has a deadline shorter than most elections, which leaves operations with an
+//!   unknown outcome.
+//!
+//! Workers make no assertions. They record in the [`History`], which the checker evaluates
+//! afterwards.
 
 mod cleanup;
 mod duplicates;
@@ -27,78 +41,80 @@ use oarlock_client::{Client, Identity, Options};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::rate_limit::Pace;
+use self::rate_limit::RateLimiter;
 use self::resource::Resource;
 use crate::history::History;
-use crate::random::Chance;
+use crate::random::Rng;
 
-pub use self::cleanup::{Stuck, every_lock_is_acquirable};
+pub use self::cleanup::{CleanupError, every_lock_is_acquirable};
 pub use self::locks::Locks;
 
-/// Deadline of an impatient client's call, shorter than most elections.
-const IMPATIENT: Duration = Duration::from_millis(800);
+/// Request deadline of every third worker. It is shorter than most elections.
+const SHORT_DEADLINE: Duration = Duration::from_millis(800);
 
-/// How long a request waits for its locks, if it waits.
+/// Maximum wait for a lock, for requests that wait.
 const WAIT_MS: u64 = 5_000;
 
-/// The kinds of sixteen clients in a row. With fewer clients, only the first kinds run.
+/// The behaviour of worker `n` is `KINDS[n % 16]`. With fewer workers, only the first kinds run.
 const KINDS: [Kind; 16] = [
     Kind::Exclusive,
     Kind::Permits,
-    Kind::Order,
-    Kind::Looks,
-    Kind::Many,
+    Kind::QueueOrder,
+    Kind::Reads,
+    Kind::MultiLock,
     Kind::Sessions,
-    Kind::Guarded,
+    Kind::Fencing,
     Kind::Shared,
-    Kind::Repeats,
+    Kind::Duplicates,
     Kind::Values,
-    Kind::Order,
+    Kind::QueueOrder,
     Kind::Exclusive,
     Kind::Permits,
-    Kind::Many,
-    Kind::Order,
+    Kind::MultiLock,
+    Kind::QueueOrder,
     Kind::Exclusive,
 ];
 
-/// One of so many clients speaks the protocol of Redis, if the cluster serves it.
+/// One in this many workers uses the Redis protocol, if the plan has Redis addresses.
 const REDIS_EVERY: u64 = 6;
 
+/// The behaviour that a worker runs in a loop.
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Exclusive,
     Shared,
     Permits,
     Sessions,
-    Order,
-    Many,
-    Guarded,
+    QueueOrder,
+    MultiLock,
+    Fencing,
     Values,
-    Repeats,
-    Looks,
+    Duplicates,
+    Reads,
 }
 
-/// What the clients work on, and how.
+/// The parameters of a test workload: endpoints, credentials, locks, concurrency and seed.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub endpoints: Vec<String>,
-    /// Where the nodes serve clients of Redis; without addresses there are none.
+    /// Redis protocol addresses of the nodes. If it is empty, no worker uses that protocol.
     pub redis: Vec<String>,
     /// The credential of the clients.
     pub identity: Identity,
     pub locks: Locks,
     pub clients: u16,
-    /// The most calls per second of all clients together.
+    /// Maximum number of requests per second across all clients.
     pub rate: Option<u32>,
     /// Determines the clients' choices and request ids. Two runs on one cluster must have different
     /// seeds.
     pub seed: u64,
-    /// Deadline of each call, without its wait.
+    /// Deadline of each request, excluding its wait for a lock.
     pub deadline: Duration,
 }
 
 impl Plan {
-    /// Lets some of the clients speak the protocol of Redis.
+    /// Makes some of the workers use the Redis protocol. All locks move under the prefix of Redis
+    /// database 0, so that both protocols compete for them.
     #[must_use]
     pub fn with_redis(self, addresses: Vec<String>) -> Self {
         let prefix = [redis::PREFIX, self.locks.prefix()].concat();
@@ -120,6 +136,7 @@ impl Plan {
     }
 }
 
+/// A running workload: the handle with which its workers are stopped.
 pub struct Workload {
     stop: Arc<AtomicBool>,
     clients: JoinSet<()>,
@@ -127,20 +144,21 @@ pub struct Workload {
     history: Arc<History>,
 }
 
-/// The state of one worker.
+/// One task of the workload. It has two API clients that prefer different nodes, and shares the
+/// history and the fenced resource with all other workers.
 struct Worker {
     clients: Vec<Client>,
     locks: Locks,
-    chance: Chance,
+    rng: Rng,
     origin: Instant,
     history: Arc<History>,
     resource: Arc<Resource>,
-    pace: Option<Arc<Pace>>,
+    rate_limiter: Option<Arc<RateLimiter>>,
     stop: Arc<AtomicBool>,
     seed: u64,
     number: u64,
     /// Counter for the numbers of requests, sessions and values.
-    given: AtomicU64,
+    counter: AtomicU64,
 }
 
 impl Worker {
@@ -148,40 +166,40 @@ impl Worker {
         self.origin.elapsed()
     }
 
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
     /// A number that no other request, session or value has. It is never zero.
     fn next_number(&self) -> u64 {
-        (self.number + 1) << 32 | self.given.fetch_add(1, Ordering::Relaxed)
+        (self.number + 1) << 32 | self.counter.fetch_add(1, Ordering::Relaxed)
     }
 
     fn some_ttl_ms(&mut self) -> u64 {
-        1_000 + 500 * self.chance.below(9)
+        1_000 + 500 * self.rng.below(9)
     }
 
     /// True in one of `count` cases, at random.
     fn once_in(&mut self, count: u64) -> bool {
-        self.chance.below(count) == 0
+        self.rng.below(count) == 0
     }
 
     async fn sleep_below(&mut self, ms: u64) {
-        let pause = Duration::from_millis(self.chance.below(ms));
+        let pause = Duration::from_millis(self.rng.below(ms));
         tokio::time::sleep(pause).await;
     }
 
-    /// Waits for a slot if the rate of calls is limited.
-    async fn turn(&self) {
-        if let Some(pace) = &self.pace {
-            sleep_until(pace.slot()).await;
+    /// Waits until the rate limit allows the next request.
+    async fn throttle(&self) {
+        if let Some(rate_limiter) = &self.rate_limiter {
+            sleep_until(rate_limiter.slot()).await;
         }
     }
 
-    /// Counts a call that must not wait, such as a release.
+    /// Charges the rate limit for a request that must not be delayed, such as a release.
     fn count(&self) {
-        if let Some(pace) = &self.pace {
-            let _taken = pace.slot();
+        if let Some(rate_limiter) = &self.rate_limiter {
+            let _taken = rate_limiter.slot();
         }
     }
 }
@@ -190,22 +208,22 @@ impl Workload {
     pub fn start(plan: &Plan, history: &Arc<History>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let resource = Arc::new(Resource::default());
-        let pace = plan.rate.map(|rate| Arc::new(Pace::new(rate)));
+        let rate_limiter = plan.rate.map(|rate| Arc::new(RateLimiter::new(rate)));
         let origin = Instant::now();
         let mut clients = JoinSet::new();
         for number in 0..u64::from(plan.clients) {
             let worker = Worker {
                 clients: clients_of(plan, number),
                 locks: plan.locks.clone(),
-                chance: Chance::new(plan.seed ^ (number + 1) << 32),
+                rng: Rng::new(plan.seed ^ (number + 1) << 32),
                 origin,
                 history: Arc::clone(history),
                 resource: Arc::clone(&resource),
-                pace: pace.clone(),
+                rate_limiter: rate_limiter.clone(),
                 stop: Arc::clone(&stop),
                 seed: plan.seed,
                 number,
-                given: AtomicU64::new(1),
+                counter: AtomicU64::new(1),
             };
             let kind = KINDS[usize::try_from(number).unwrap_or(0) % KINDS.len()];
             if !plan.redis.is_empty() && number % REDIS_EVERY == REDIS_EVERY - 1 {
@@ -222,8 +240,9 @@ impl Workload {
         self.origin.elapsed()
     }
 
-    /// Lets every client finish its current work.
-    pub async fn stop(mut self, patience: Duration) -> Result<(), String> {
+    /// Signals the workers to stop, and waits up to `time_limit` for their current iterations to
+    /// finish.
+    pub async fn stop(mut self, time_limit: Duration) -> Result<(), String> {
         self.stop.store(true, Ordering::Relaxed);
         self.history.stops(self.now());
         let ends = async {
@@ -232,8 +251,8 @@ impl Workload {
             }
             Ok(())
         };
-        let late = |_| Err(format!("a client did not end within {patience:?}"));
-        timeout(patience, ends).await.unwrap_or_else(late)
+        let late = |_| Err(format!("a client did not end within {time_limit:?}"));
+        timeout(time_limit, ends).await.unwrap_or_else(late)
     }
 }
 
@@ -243,20 +262,21 @@ async fn work(kind: Kind, worker: Worker) {
         Kind::Shared => shared::run(worker).await,
         Kind::Permits => permits::run(worker).await,
         Kind::Sessions => sessions::run(worker).await,
-        Kind::Order => queue_order::run(worker).await,
-        Kind::Many => multi_lock::run(worker).await,
-        Kind::Guarded => fencing::run(worker).await,
+        Kind::QueueOrder => queue_order::run(worker).await,
+        Kind::MultiLock => multi_lock::run(worker).await,
+        Kind::Fencing => fencing::run(worker).await,
         Kind::Values => values::run(worker).await,
-        Kind::Repeats => duplicates::run(worker).await,
-        Kind::Looks => reads::run(worker).await,
+        Kind::Duplicates => duplicates::run(worker).await,
+        Kind::Reads => reads::run(worker).await,
     }
 }
 
-/// Two clients that start at different nodes. Every third pair has a short deadline: it gives up
-/// where the others retry until they have a result, and so leaves calls with an unknown outcome.
+/// Creates a worker's two clients, which prefer different nodes. Every third worker gets a short
+/// deadline. It gives up where the others retry, which produces operations with an unknown outcome.
 fn clients_of(plan: &Plan, number: u64) -> Vec<Client> {
-    let is_impatient = number % 3 == 2;
-    let deadline = if is_impatient { plan.deadline.min(IMPATIENT) } else { plan.deadline };
+    let has_short_deadline = number % 3 == 2;
+    let deadline =
+        if has_short_deadline { plan.deadline.min(SHORT_DEADLINE) } else { plan.deadline };
     let first = usize::try_from(number).unwrap_or(0);
     (first..first + 2)
         .map(|shift| {

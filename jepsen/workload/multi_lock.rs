@@ -1,28 +1,28 @@
-//! Several locks in one request, in any order. The service grants all or none, so no request blocks
-//! others by holding one lock while it waits for the next (P1, P8).
+//! Workload: multi-lock requests, with the locks in random order. The service grants all locks or
+//! none, so these requests cannot deadlock by holding one lock while waiting for another (P1, P8).
 
 use super::Worker;
-use crate::history::Ask;
+use crate::history::LockRequest;
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
-        let mut asks: Vec<Ask> = Vec::new();
-        for _ in 0..2 + worker.chance.below(2) {
-            let ask = match worker.chance.below(4) {
-                0 => worker.locks.permits(&mut worker.chance),
-                1 => worker.locks.shared(&mut worker.chance),
-                _ => worker.locks.exclusive(&mut worker.chance),
+    while worker.is_running() {
+        let mut lock_requests: Vec<LockRequest> = Vec::new();
+        for _ in 0..2 + worker.rng.below(2) {
+            let lock_request = match worker.rng.below(4) {
+                0 => worker.locks.permits(&mut worker.rng),
+                1 => worker.locks.shared(&mut worker.rng),
+                _ => worker.locks.exclusive(&mut worker.rng),
             };
-            if asks.iter().all(|other| other.lock != ask.lock) {
-                asks.push(ask);
+            if lock_requests.iter().all(|other| other.lock != lock_request.lock) {
+                lock_requests.push(lock_request);
             }
         }
-        let wanted = worker.wants(asks);
-        let Some(mut held) = worker.acquire(0, &wanted).await else { continue };
+        let spec = worker.acquire_spec(lock_requests);
+        let Some(mut held) = worker.acquire(0, &spec).await else { continue };
         worker.sleep_below(60).await;
         if worker.once_in(4) {
             worker.renew(&mut held).await;
         }
-        worker.leaves(held).await;
+        worker.release_or_abandon(held).await;
     }
 }

@@ -1,19 +1,20 @@
-//! A limit on the calls per second of all clients together.
+//! Limits the request rate of all workers together.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Slots at equal distances. An unused slot is lost, so there are no bursts.
-pub(super) struct Pace {
+/// Hands out evenly spaced time slots for requests. Unused slots do not accumulate, so there are no
+/// bursts.
+pub(super) struct RateLimiter {
     between: Duration,
     /// A standard mutex: held for an addition, never across an await.
     next: Mutex<Instant>,
 }
 
-impl Pace {
-    /// Allows at most this many calls per second.
+impl RateLimiter {
+    /// Allows at most `rate` requests per second.
     pub(super) fn new(rate: u32) -> Self {
         Self { between: Duration::from_secs(1) / rate.max(1), next: Mutex::new(Instant::now()) }
     }

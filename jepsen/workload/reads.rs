@@ -1,15 +1,15 @@
-//! Linearizable reads of locks and their values, at all nodes.
+//! Workload: linearizable reads of locks and their values, through different nodes.
 
 use super::Worker;
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
-        let lock = worker.locks.any(&mut worker.chance);
-        let which = usize::from(worker.once_in(2));
+    while worker.is_running() {
+        let lock = worker.locks.any(&mut worker.rng);
+        let client_index = usize::from(worker.once_in(2));
         if worker.once_in(4) {
-            worker.get_value(which, &lock).await;
+            worker.get_value(client_index, &lock).await;
         } else {
-            worker.look(which, &lock).await;
+            worker.read(client_index, &lock).await;
         }
         worker.sleep_below(25).await;
     }

@@ -1,9 +1,10 @@
-//! A resource that remembers the highest token and rejects lower ones, as every guarded resource
-//! should.
+//! An in-memory fenced resource. It tracks the highest token per lock and rejects lower ones, as
+//! any resource that is protected by a lock should.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+/// A fake resource that enforces fencing: it stores the highest token seen for each lock.
 #[derive(Default)]
 pub(super) struct Resource(Mutex<BTreeMap<String, u64>>);
 

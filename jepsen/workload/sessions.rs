@@ -1,19 +1,19 @@
-//! Sessions: a lease lives as long as its session. The client renews the session, sometimes while
-//! it holds a lock, and then closes or abandons it.
+//! Workload: sessions. A lease lives as long as its session. The worker renews the session,
+//! sometimes while it holds a lock, and finally closes or abandons it.
 
 use std::time::Duration;
 
 use oarlock_client::wire::SessionRequest;
 
 use super::Worker;
-use super::operations::{Term, outcome};
-use crate::history::{Answer, Call};
+use super::operations::{Lifetime, outcome};
+use crate::history::{Call, Response};
 
 pub(super) async fn run(mut worker: Worker) {
-    while worker.goes_on() {
+    while worker.is_running() {
         let (session, ttl_ms) = (worker.next_number(), worker.some_ttl_ms());
         let Some(session_id) = worker.open(session, ttl_ms).await else { continue };
-        for _ in 0..=worker.chance.below(3) {
+        for _ in 0..=worker.rng.below(3) {
             let is_clear = hold(&mut worker, session, ttl_ms, &session_id).await;
             // A session that still holds the lock would get it again with the old token.
             if !is_clear || !worker.renew_session(session, ttl_ms, &session_id).await {
@@ -26,20 +26,20 @@ pub(super) async fn run(mut worker: Worker) {
     }
 }
 
-/// Takes one lock under the session and releases it, or leaves it to the session. Returns whether
-/// it is certain that nothing is held any more.
+/// Acquires one lock in the session, and either releases it or leaves it held. Returns true if the
+/// session certainly holds no lock afterwards.
 async fn hold(worker: &mut Worker, session: u64, ttl_ms: u64, session_id: &str) -> bool {
-    let ask = worker.locks.exclusive(&mut worker.chance);
-    let mut wanted = worker.wants(vec![ask]);
-    wanted.wait_ms = 500;
-    wanted.term = Term::Session(session, session_id.to_owned());
-    let Some(held) = worker.acquire(0, &wanted).await else { return false };
+    let lock_request = worker.locks.exclusive(&mut worker.rng);
+    let mut spec = worker.acquire_spec(vec![lock_request]);
+    spec.wait_ms = 500;
+    spec.lifetime = Lifetime::Session(session, session_id.to_owned());
+    let Some(held) = worker.acquire(0, &spec).await else { return false };
     if worker.once_in(2) {
         worker.renew_session(session, ttl_ms, session_id).await;
     }
-    let pause = Duration::from_millis(worker.chance.below(80));
+    let pause = Duration::from_millis(worker.rng.below(80));
     tokio::time::sleep(pause.min(held.trust.left().unwrap_or_default())).await;
-    if held.believes() {
+    if held.is_valid() {
         worker.write(&held);
     }
     if worker.once_in(4) {
@@ -51,22 +51,22 @@ async fn hold(worker: &mut Worker, session: u64, ttl_ms: u64, session_id: &str) 
 
 impl Worker {
     async fn open(&self, session: u64, ttl_ms: u64) -> Option<String> {
-        self.turn().await;
+        self.throttle().await;
         let owner = format!("session of {}", self.number);
         let request = SessionRequest { owner, ttl_ms, request_id: None, metadata: None };
         let called_at = self.now();
         let result = self.clients[0].open_session(request).await;
         let call = Call::OpenSession { session, ttl_ms };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Answer::Done));
+        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
         result.ok().map(|session| session.session_id)
     }
 
     async fn renew_session(&self, session: u64, ttl_ms: u64, session_id: &str) -> bool {
-        self.turn().await;
+        self.throttle().await;
         let called_at = self.now();
         let result = self.clients[0].renew_session(session_id).await;
         let call = Call::RenewSession { session, ttl_ms };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Answer::Done));
+        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
         result.is_ok()
     }
 
@@ -75,6 +75,6 @@ impl Worker {
         let called_at = self.now();
         let result = self.clients[0].close_session(session_id).await;
         let call = Call::CloseSession { session };
-        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Answer::Done));
+        self.record(0, (called_at, self.now()), call, outcome(&result, |_| Response::Done));
     }
 }

@@ -1,4 +1,5 @@
-//! Draws the percentiles of each kind of request as lines (SVG). Latency is on a logarithmic scale.
+//! Renders a benchmark report as an SVG chart, with one line of latency percentiles per request
+//! kind on a logarithmic axis.
 
 use std::fmt::Write as _;
 
@@ -21,10 +22,10 @@ fn columns(latency: &Latency) -> [u64; 6] {
     [p50_us, p90_us, p99_us, p999_us, p9999_us, max_us]
 }
 
-/// Draws a report.
+/// Renders the latency percentiles of a report as an SVG document.
 pub fn draw(report: &BenchReport) -> String {
     let values = || report.latency.values().flat_map(columns);
-    // Powers of ten of microseconds at the lower and the upper edge.
+    // The axis runs from 10^low to 10^high microseconds.
     let low = values().min().unwrap_or(1).max(1).ilog10();
     let high = values().max().unwrap_or(1).max(1).ilog10() + 1;
     let x = |column: u32| LEFT + (RIGHT - LEFT) * f64::from(column) / 5.0;
@@ -83,7 +84,7 @@ fn text(svg: &mut String, x: f64, y: f64, colour: &str, words: &str) {
     let _ = writeln!(svg, r#"<text x="{x:.1}" y="{y:.1}" fill="{colour}">{words}</text>"#);
 }
 
-/// A latency in the unit that fits.
+/// Formats a latency in a suitable unit, such as `999 us`, `1.00 ms` or `1.23 s`.
 #[expect(clippy::cast_precision_loss, reason = "latencies are far below 2^52 us")]
 pub fn short(us: u64) -> String {
     match us {
@@ -99,7 +100,7 @@ mod tests {
     use crate::plan::tests::plan;
     use crate::report::tests::report;
 
-    /// Every element that is opened is closed in its turn, and nothing else is a bracket.
+    /// Asserts that tags are properly nested and that text contains no unescaped angle bracket.
     fn assert_is_well_formed(svg: &str) {
         let mut open = Vec::new();
         for part in svg.split('<').skip(1) {
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_picture_is_well_formed_and_shows_the_percentiles() {
+    fn chart_is_well_formed_and_shows_percentiles() {
         let report = report(&plan());
         let svg = draw(&report);
         assert_is_well_formed(&svg);
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_rise_to_the_right_and_stay_inside() {
+    fn chart_lines_rise_monotonically_within_bounds() {
         let svg = draw(&report(&plan()));
         for line in svg.lines().filter_map(|line| line.strip_prefix("<polyline points=\"")) {
             let points = line.split('"').next().expect("points");
@@ -143,15 +144,15 @@ mod tests {
     }
 
     #[test]
-    fn a_report_without_requests_has_a_picture() {
+    fn chart_of_empty_report_is_well_formed() {
         let mut report = report(&plan());
         report.latency.clear();
         assert_is_well_formed(&draw(&report));
     }
 
     #[test]
-    fn latencies_are_told_in_the_unit_that_fits() {
-        let told = [999, 1_000, 1_234_567].map(short);
-        assert_eq!(told, ["999 us", "1.00 ms", "1.23 s"]);
+    fn latency_is_formatted_in_suitable_unit() {
+        let formatted = [999, 1_000, 1_234_567].map(short);
+        assert_eq!(formatted, ["999 us", "1.00 ms", "1.23 s"]);
     }
 }

@@ -1,34 +1,37 @@
-//! The clients: what each client does in a turn, and the leases and sessions that it keeps.
+//! The simulated clients of a benchmark: the operation that each workload performs, and the leases
+//! and sessions that a client holds in order to renew them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::connection::{BenchConnection, Id, Keeper, Trouble};
-use crate::plan::{BenchPlan, KEPT_TTL, Workload};
+use crate::connection::{BenchConnection, Id, Lifetime, RequestError};
+use crate::plan::{BenchPlan, RENEWED_TTL, Workload};
 use crate::schedule::{Pacer, Schedule};
-use crate::stats::{Tally, Timed, micros};
+use crate::stats::{OpKind, RunStats, micros};
 
-/// Pause of a client after an error. A dead node refuses connections at once, so the client would spin.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Delay after a failed operation. A dead node refuses connections immediately, so a client without
+/// a backoff would spin.
+const ERROR_BACKOFF: Duration = Duration::from_millis(5);
 /// Number of lock names that each client cycles through.
 const NAMES_PER_CLIENT: u64 = 64;
 /// Number of clients that share one lock in the mixed workload.
 const CLIENTS_PER_SHARED_LOCK: usize = 8;
-/// Longest time that a client waits for a shared lock.
+/// Maximum time that a client waits for a contended lock.
 const WAIT: Duration = Duration::from_mins(1);
-/// TTL of a shared lock. If its release is lost, the other clients wait this long.
+/// TTL of a contended lock. It is short because a lost release blocks all other clients until the
+/// lease expires.
 const SHARED_TTL: Duration = Duration::from_secs(10);
 const PAIR_TTL: Duration = Duration::from_mins(1);
 /// Maximum number of locks in one acquire request.
 pub(crate) const LOCKS_PER_REQUEST: u64 = 64;
 
 /// State that all clients of a run share.
-pub(crate) struct Run {
+pub(crate) struct RunState {
     pub(crate) workload: Workload,
-    pub(crate) tally: Tally,
+    pub(crate) stats: RunStats,
     pub(crate) end: Option<Instant>,
-    /// Operations that may still begin, if the run ends after a number of them.
+    /// Number of operations that may still start, for a closed-loop run with `--operations`.
     left: Option<AtomicU64>,
     /// Time of the last release request, in microseconds since the start.
     released_us: AtomicU64,
@@ -36,8 +39,8 @@ pub(crate) struct Run {
     pub(crate) stop: Arc<AtomicBool>,
 }
 
-impl Run {
-    /// Starts the run now, with the warm-up.
+impl RunState {
+    /// Starts the clock of a run. The warm-up starts now, and the measurement follows it.
     pub(crate) fn new(plan: &BenchPlan, stop: &Arc<AtomicBool>) -> Self {
         let origin = Instant::now();
         let start = origin + plan.warmup;
@@ -47,7 +50,7 @@ impl Run {
             plan.rate_per_s.map(|per_s| Pacer::new(Schedule { origin, per_s }, operations, end));
         Self {
             workload: plan.workload,
-            tally: Tally::new(start),
+            stats: RunStats::new(start),
             end,
             left: if pacer.is_none() { operations.map(AtomicU64::new) } else { None },
             released_us: AtomicU64::new(0),
@@ -56,41 +59,45 @@ impl Run {
         }
     }
 
-    /// When the next operation is meant to begin, or `None` when the run is over.
-    async fn turn(&self) -> Option<Instant> {
+    /// Waits until the next operation may start, and returns its scheduled start time. Returns
+    /// `None` when the run is finished.
+    async fn next_start(&self) -> Option<Instant> {
         if let Some(pacer) = &self.pacer {
-            return pacer.turn().await;
+            return pacer.next_start().await;
         }
         let take = |left: &AtomicU64| {
             let one_less = |left: u64| left.checked_sub(1);
             left.fetch_update(Relaxed, Relaxed, one_less).is_ok()
         };
         let now = Instant::now();
-        let goes_on = !self.stop.load(Relaxed) && self.end.is_none_or(|end| now < end);
-        (goes_on && self.left.as_ref().is_none_or(take)).then_some(now)
+        let is_running = !self.stop.load(Relaxed) && self.end.is_none_or(|end| now < end);
+        (is_running && self.left.as_ref().is_none_or(take)).then_some(now)
     }
 
-    /// Whether an operation is part of the measurement. In a closed loop it has to be answered before the end. At a
-    /// fixed rate it counts if it was due before the end, however late the answer came.
-    fn counts(&self, meant: Instant, answered: Instant) -> bool {
-        let ended = self.pacer.is_none() && self.end.is_some_and(|end| answered >= end);
-        meant >= self.tally.start && !ended
+    /// Whether an operation is included in the measurement. Operations of the warm-up never are.
+    ///
+    /// In a closed loop, the operation must complete before the run finishes. At a fixed rate it is
+    /// included however late it completes, so that the slowest responses are not dropped.
+    fn counts(&self, scheduled_at: Instant, completed_at: Instant) -> bool {
+        let ended = self.pacer.is_none() && self.end.is_some_and(|end| completed_at >= end);
+        scheduled_at >= self.stats.start && !ended
     }
 }
 
-/// One client with its connection.
+/// One simulated client with a dedicated connection.
 pub(crate) struct Client {
     number: usize,
     connection: BenchConnection,
     /// Prefix of all lock names of this run.
     prefix: Arc<str>,
-    /// Part of the lock names. It changes after an error, because the client may still hold the old names.
+    /// Part of the client's lock names. It is incremented after an error, because the client may
+    /// still hold a lock under one of the previous names.
     generation: u64,
     round: u64,
     /// The lease that the client renews.
-    kept_lease: Option<Id>,
-    kept_sessions: Vec<Id>,
-    /// Measured operations.
+    renewed_lease: Option<Id>,
+    renewed_sessions: Vec<Id>,
+    /// Number of operations that were included in the measurement.
     pub(crate) operations: u64,
 }
 
@@ -102,14 +109,14 @@ impl Client {
             prefix: Arc::clone(prefix),
             generation: 0,
             round: 0,
-            kept_lease: None,
-            kept_sessions: Vec::new(),
+            renewed_lease: None,
+            renewed_sessions: Vec::new(),
             operations: 0,
         }
     }
 
     /// Acquires the leases and sessions that the client renews later.
-    pub(crate) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), Trouble> {
+    pub(crate) async fn prepare(&mut self, plan: &BenchPlan) -> Result<(), RequestError> {
         let clients = usize::from(plan.clients);
         let (sessions, leases) = match plan.workload {
             Workload::RenewSessions => {
@@ -120,161 +127,184 @@ impl Client {
             _ => (0, 0),
         };
         for session in 0..sessions {
-            let id = self.connection.open_session(KEPT_TTL).await?;
-            self.kept_sessions.push(id);
+            let id = self.connection.open_session(RENEWED_TTL).await?;
+            self.renewed_sessions.push(id);
             for first in (0..leases).step_by(usize::try_from(LOCKS_PER_REQUEST).unwrap_or(1)) {
                 let numbers = first..leases.min(first + LOCKS_PER_REQUEST);
                 let prefix = &self.prefix;
                 let client = self.number;
                 let names = numbers.map(|n| format!("{prefix}session/{client}/{session}/{n}"));
-                self.connection.acquire_many(names, Keeper::Session(id)).await?;
+                self.connection.acquire_many(names, Lifetime::Session(id)).await?;
             }
         }
         if matches!(plan.workload, Workload::Renew | Workload::Mixed) {
-            self.take_kept_lease().await?;
+            self.acquire_renewed_lease().await?;
         }
         // Opens the connection before the measurement.
         self.connection.read(&format!("{}none", self.prefix)).await
     }
 
-    /// Releases what the client renewed.
+    /// Releases the lease and closes the sessions that the client was renewing.
     pub(crate) async fn finish(mut self) {
-        if let Some(lease) = self.kept_lease {
-            // If this fails, its TTL ends it.
+        if let Some(lease) = self.renewed_lease {
+            // If the release fails, the lease expires after its TTL.
             let _ = self.connection.release(lease).await;
         }
-        for session in self.kept_sessions {
-            // If this fails, its TTL ends it.
+        for session in self.renewed_sessions {
+            // If the request fails, the session expires after its TTL.
             let _ = self.connection.close_session(session).await;
         }
     }
 
-    /// Works until the end of the run.
-    pub(crate) async fn work(mut self, run: Arc<Run>) -> Self {
-        while let Some(meant) = run.turn().await {
+    /// Performs operations until the run is finished.
+    pub(crate) async fn work(mut self, run: Arc<RunState>) -> Self {
+        while let Some(scheduled_at) = run.next_start().await {
             self.round += 1;
-            match self.operation(&run, meant).await {
+            match self.operation(&run, scheduled_at).await {
                 Ok(succeeded) => {
-                    self.operations += u64::from(run.counts(meant, succeeded));
-                    run.tally.done.fetch_add(1, Relaxed);
+                    self.operations += u64::from(run.counts(scheduled_at, succeeded));
+                    run.stats.done.fetch_add(1, Relaxed);
                 }
-                Err(trouble) => {
-                    run.tally.error(trouble.why());
+                Err(failure) => {
+                    run.stats.error(failure.why());
                     self.generation += 1;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             }
         }
         self
     }
 
-    /// Runs one operation and returns when it succeeded. A pair succeeds with its acquire.
-    async fn operation(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
+    /// Performs one operation and returns the time at which it succeeded. For an acquire-release
+    /// pair, that is the time of the acquire response.
+    async fn operation(
+        &mut self,
+        run: &RunState,
+        scheduled_at: Instant,
+    ) -> Result<Instant, RequestError> {
         match run.workload {
-            Workload::Pairs | Workload::Failover => self.pair_of_its_own(run, meant).await,
+            Workload::Pairs | Workload::Failover => self.uncontended_pair(run, scheduled_at).await,
             Workload::Names => {
                 let name = format!("{}new/{}/{}", self.prefix, self.number, self.round);
-                self.pair(run, meant, &name, Duration::ZERO).await
+                self.pair(run, scheduled_at, &name, Duration::ZERO).await
             }
             Workload::Contended => {
                 let name = format!("{}shared", self.prefix);
-                self.pair(run, meant, &name, WAIT).await
+                self.pair(run, scheduled_at, &name, WAIT).await
             }
-            Workload::Renew => self.renew(run, meant).await,
-            Workload::RenewSessions => self.renew_session(run, meant).await,
-            Workload::Mixed => self.mixed(run, meant).await,
-            Workload::Idle => Ok(meant),
+            Workload::Renew => self.renew(run, scheduled_at).await,
+            Workload::RenewSessions => self.renew_session(run, scheduled_at).await,
+            Workload::Mixed => self.mixed(run, scheduled_at).await,
+            Workload::Idle => Ok(scheduled_at),
         }
     }
 
-    /// Ten turns are five pairs, two renewals of a lease, one renewal of a session, one read, and one pair on a shared
-    /// lock. Each client starts at another turn.
-    async fn mixed(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
+    /// Performs the next step of the mixed workload. Ten steps consist of five uncontended pairs,
+    /// two lease renewals, one session renewal, one read and one contended pair. Each client starts
+    /// at a different offset in this cycle.
+    async fn mixed(
+        &mut self,
+        run: &RunState,
+        scheduled_at: Instant,
+    ) -> Result<Instant, RequestError> {
         match (self.round + self.number as u64) % 10 {
-            0 | 5 => self.renew(run, meant).await,
-            3 => self.renew_session(run, meant).await,
+            0 | 5 => self.renew(run, scheduled_at).await,
+            3 => self.renew_session(run, scheduled_at).await,
             7 => {
                 let name = format!("{}own/{}/0", self.prefix, self.number);
                 self.connection.read(&name).await?;
-                Ok(succeeded(run, meant, Timed::Read))
+                Ok(succeeded(run, scheduled_at, OpKind::Read))
             }
             9 => {
-                let place = self.number / CLIENTS_PER_SHARED_LOCK;
-                let name = format!("{}shared/{place}", self.prefix);
-                self.pair(run, meant, &name, WAIT).await
+                let index = self.number / CLIENTS_PER_SHARED_LOCK;
+                let name = format!("{}shared/{index}", self.prefix);
+                self.pair(run, scheduled_at, &name, WAIT).await
             }
-            _ => self.pair_of_its_own(run, meant).await,
+            _ => self.uncontended_pair(run, scheduled_at).await,
         }
     }
 
-    async fn pair_of_its_own(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
+    async fn uncontended_pair(
+        &mut self,
+        run: &RunState,
+        scheduled_at: Instant,
+    ) -> Result<Instant, RequestError> {
         let generation = self.generation;
         let number = self.round % NAMES_PER_CLIENT;
         let name = format!("{}own/{}/{generation}-{number}", self.prefix, self.number);
-        self.pair(run, meant, &name, Duration::ZERO).await
+        self.pair(run, scheduled_at, &name, Duration::ZERO).await
     }
 
-    /// Acquires a lock and releases it. Only a shared lock has to be waited for.
+    /// Acquires a lock and releases it. `wait` is zero unless the lock is contended.
     async fn pair(
         &mut self,
-        run: &Run,
-        meant: Instant,
+        run: &RunState,
+        scheduled_at: Instant,
         name: &str,
         wait: Duration,
-    ) -> Result<Instant, Trouble> {
+    ) -> Result<Instant, RequestError> {
         let ttl = if wait.is_zero() { PAIR_TTL } else { SHARED_TTL };
         let lease = self.connection.acquire(name, self.number, ttl, wait).await?;
-        let acquired = succeeded(run, meant, Timed::Acquire);
+        let acquired = succeeded(run, scheduled_at, OpKind::Acquire);
         if run.workload == Workload::Contended {
-            let since_start = |at: Instant| micros(at.saturating_duration_since(run.tally.start));
+            let since_start = |at: Instant| micros(at.saturating_duration_since(run.stats.start));
             let released_us = run.released_us.swap(since_start(Instant::now()), Relaxed);
-            if run.counts(meant, acquired) && released_us > 0 {
+            if run.counts(scheduled_at, acquired) && released_us > 0 {
                 let gap_us = since_start(acquired).saturating_sub(released_us);
-                run.tally.time(Timed::HandOver, Duration::from_micros(gap_us));
+                run.stats.time(OpKind::HandOver, Duration::from_micros(gap_us));
             }
         }
         let called = Instant::now();
         self.connection.release(lease).await?;
-        if run.counts(meant, acquired) {
-            run.tally.time(Timed::Release, called.elapsed());
+        if run.counts(scheduled_at, acquired) {
+            run.stats.time(OpKind::Release, called.elapsed());
         }
         Ok(acquired)
     }
 
-    async fn renew(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
-        let lease = match self.kept_lease {
+    async fn renew(
+        &mut self,
+        run: &RunState,
+        scheduled_at: Instant,
+    ) -> Result<Instant, RequestError> {
+        let lease = match self.renewed_lease {
             Some(lease) => lease,
-            None => self.take_kept_lease().await?,
+            None => self.acquire_renewed_lease().await?,
         };
         let renewed = self.connection.renew(lease).await;
-        if matches!(renewed, Err(Trouble::Refused(_))) {
-            // The lease has ended. The next turn acquires another one.
-            self.kept_lease = None;
+        if matches!(renewed, Err(RequestError::Rejected(_))) {
+            // The lease no longer exists. The next renewal acquires a new one first.
+            self.renewed_lease = None;
         }
-        renewed.map(|()| succeeded(run, meant, Timed::Renew))
+        renewed.map(|()| succeeded(run, scheduled_at, OpKind::Renew))
     }
 
-    async fn take_kept_lease(&mut self) -> Result<Id, Trouble> {
+    async fn acquire_renewed_lease(&mut self) -> Result<Id, RequestError> {
         let name = format!("{}kept/{}/{}", self.prefix, self.number, self.generation);
-        let lease = self.connection.acquire(&name, self.number, KEPT_TTL, Duration::ZERO).await?;
-        self.kept_lease = Some(lease);
+        let lease =
+            self.connection.acquire(&name, self.number, RENEWED_TTL, Duration::ZERO).await?;
+        self.renewed_lease = Some(lease);
         Ok(lease)
     }
 
-    async fn renew_session(&mut self, run: &Run, meant: Instant) -> Result<Instant, Trouble> {
-        let place = usize::try_from(self.round).unwrap_or(0) % self.kept_sessions.len().max(1);
-        let Some(session) = self.kept_sessions.get(place) else { return Ok(meant) };
+    async fn renew_session(
+        &mut self,
+        run: &RunState,
+        scheduled_at: Instant,
+    ) -> Result<Instant, RequestError> {
+        let index = usize::try_from(self.round).unwrap_or(0) % self.renewed_sessions.len().max(1);
+        let Some(session) = self.renewed_sessions.get(index) else { return Ok(scheduled_at) };
         self.connection.renew_session(*session).await?;
-        Ok(succeeded(run, meant, Timed::RenewSession))
+        Ok(succeeded(run, scheduled_at, OpKind::RenewSession))
     }
 }
 
-/// Records a success at this moment, and returns the moment.
-fn succeeded(run: &Run, meant: Instant, what: Timed) -> Instant {
+/// Records the latency of a request that has just succeeded, and returns the current time.
+fn succeeded(run: &RunState, scheduled_at: Instant, kind: OpKind) -> Instant {
     let now = Instant::now();
-    run.tally.success(now);
-    if run.counts(meant, now) {
-        run.tally.time(what, now.saturating_duration_since(meant));
+    run.stats.success(now);
+    if run.counts(scheduled_at, now) {
+        run.stats.time(kind, now.saturating_duration_since(scheduled_at));
     }
     now
 }

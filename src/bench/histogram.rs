@@ -1,18 +1,20 @@
-//! A latency histogram of fixed size, without a lock.
+//! A lock-free latency histogram of fixed size.
 //!
-//! Buckets are a microsecond wide up to 256 us and below one per cent of their value from there on,
-//! as those of `HdrHistogram`; every latency up to 71 minutes has one. Clients of all threads add to
-//! the same buckets, so that thousands of clients need no more memory than one.
+//! The bucket layout follows `HdrHistogram`: buckets are 1 µs wide up to 256 µs, and narrower than
+//! 1 % of their value above that. The largest value is 2^32 µs, about 71 minutes. All clients share
+//! one histogram per request kind, so memory use does not depend on their number.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Buckets for each doubling. More makes percentiles finer and the histogram larger.
+/// Number of buckets per power of two. More buckets make percentiles more precise and the histogram
+/// larger.
 const PER_DOUBLING: usize = 128;
-/// Doublings above the first buckets, up to 2^32 us.
+/// Number of powers of two that follow the first `PER_DOUBLING` buckets, up to 2^32 µs.
 const DOUBLINGS: usize = 25;
 const BUCKETS: usize = (DOUBLINGS + 1) * PER_DOUBLING;
 const VALUE_MAX_US: u64 = u32::MAX as u64;
 
+/// A latency histogram in microseconds that many threads can update concurrently.
 pub(crate) struct Histogram {
     buckets: Box<[AtomicU64]>,
     sum_us: AtomicU64,
@@ -32,7 +34,7 @@ fn bucket(value_us: u64) -> usize {
     (shift as usize * PER_DOUBLING).saturating_add(within).min(BUCKETS - 1)
 }
 
-/// The largest value of a bucket.
+/// The largest value that falls into a bucket.
 fn upper_us(bucket: usize) -> u64 {
     let shift = (bucket / PER_DOUBLING).saturating_sub(1);
     (((bucket - shift * PER_DOUBLING + 1) as u64) << shift) - 1
@@ -58,7 +60,8 @@ impl Histogram {
         self.sum_us.load(Relaxed).checked_div(self.count()).unwrap_or(0)
     }
 
-    /// Percentiles, given as ascending parts per million. The values are at most one per cent too high.
+    /// Computes percentiles, which must be given in ascending order and in parts per million
+    /// (990,000 for p99). Each result overestimates the exact value by at most 1 %.
     pub(crate) fn percentiles_us<const N: usize>(&self, per_million: [u64; N]) -> [u64; N] {
         let count = self.count();
         let max_us = self.max_us();
@@ -83,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_lies_in_a_bucket_that_is_at_most_one_per_cent_wide() {
+    fn bucket_width_is_at_most_one_percent() {
         let steps = (0..5_000).chain((13..32).flat_map(|n| [(1 << n) - 1, 1 << n, (1 << n) + 77]));
         let mut last = 0;
         for value in steps.chain([VALUE_MAX_US]) {
@@ -98,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_the_sorted_values() {
+    fn percentiles_match_sorted_values() {
         let histogram = Histogram::default();
         for value in 1..=1_000 {
             histogram.add(value * 10);
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_and_too_much_have_percentiles_too() {
+    fn percentiles_handle_empty_histogram_and_overflow() {
         let histogram = Histogram::default();
         assert_eq!(histogram.percentiles_us([500_000, 999_999]), [0, 0]);
         histogram.add(u64::MAX);

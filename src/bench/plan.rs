@@ -1,29 +1,30 @@
-//! What a benchmark runs, and its limits.
+//! The parameters of a benchmark run, and their limits.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use oarlock_client::Options;
 
-/// Longest measured time. Longer runs are soak tests, which this is not.
+/// Maximum duration of the measurement. The load generator is not meant for soak tests.
 pub const DURATION_MAX: Duration = Duration::from_mins(10);
-/// Maximum number of operations of a run that ends after a number of them: hours at any rate that a cluster reaches.
+/// Maximum value of `--operations`. It takes hours at any rate that a cluster reaches.
 pub const OPERATIONS_MAX: u64 = 1_000_000_000;
-/// Maximum number of live locks and leases of sessions together: half of what a cluster holds, because other
-/// clients may need the rest.
+/// Maximum number of preloaded locks and session leases combined. It is half of the cluster's
+/// capacity, which leaves the rest to other clients.
 pub const HELD_MAX: u64 = 5_000_000;
 /// Maximum number of clients. Each has a connection, and a process can usually open a few thousand.
 pub const CLIENTS_MAX: u16 = 8192;
-/// Highest rate. Above it the load generator is busier than the cluster.
+/// Maximum rate in operations per second. Above it, the load generator uses more CPU than the
+/// cluster.
 pub const RATE_MAX: u32 = 200_000;
 /// Maximum number of sessions of the session workload.
 pub const SESSIONS_MAX: u32 = 100_000;
-/// Longest time between two renewals of one kept lease or session, a quarter of its TTL.
+/// Maximum interval between two renewals of the same lease or session: 25 % of `RENEWED_TTL`.
 pub(crate) const RENEWAL_GAP_MAX: Duration = Duration::from_secs(150);
-/// TTL of leases and sessions that are renewed again and again.
-pub(crate) const KEPT_TTL: Duration = Duration::from_mins(10);
+/// TTL of the leases and sessions that the renewal workloads keep alive.
+pub(crate) const RENEWED_TTL: Duration = Duration::from_mins(10);
 
-/// What the clients do. The help of the command line shows the texts of the variants.
+/// The operation that benchmark clients perform. The doc comments of the variants are the CLI help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Workload {
     /// Each client acquires and releases locks of its own
@@ -51,39 +52,41 @@ impl Workload {
     }
 }
 
-/// What to run.
+/// The parameters of one benchmark run.
 #[derive(Debug, Clone)]
 pub struct BenchPlan {
-    /// Endpoints, to which the clients connect in turn, identity, and deadline of one request without the wait
-    /// that it asks for. With `leader_only` the first endpoint is the leader's.
+    /// Endpoints, credentials and request deadline. Clients are assigned to the endpoints
+    /// round-robin. The deadline excludes the time that a request may wait for a lock. With
+    /// `leader_only`, the first endpoint must be the leader's.
     pub options: Options,
-    /// All clients at the first endpoint while it answers.
+    /// Connects all clients to the first endpoint. They fail over to the others only after an
+    /// error.
     pub leader_only: bool,
     pub workload: Workload,
     pub clients: u16,
-    /// Operations that all clients together start in a second. Without it each client starts the next operation
-    /// after an answer.
+    /// Operations per second across all clients (open loop). With `None`, each client starts its
+    /// next operation when the previous one completes (closed loop).
     pub rate_per_s: Option<u32>,
     pub warmup: Duration,
-    /// Length of the measurement, unless the run ends after a number of operations.
+    /// Duration of the measurement. Ignored if `operations` is set.
     pub duration: Duration,
-    /// Number of operations of all clients together after which the run ends.
+    /// Stops the run after this many operations across all clients.
     pub operations: Option<u64>,
-    /// Number of locks that the cluster holds during the measurement.
+    /// Number of background locks to acquire before the measurement and hold throughout it.
     pub live_locks: u64,
     /// Whether sessions of 1,000 leases each hold the live locks, instead of leases with a TTL.
     pub live_in_sessions: bool,
     /// Number of sessions in the session workload, at least one for each client.
     pub sessions: u32,
     pub leases_per_session: u16,
-    /// Addresses of the members, for their metrics.
+    /// API addresses of the members, from which metrics are scraped.
     pub members: Vec<String>,
     /// Node processes whose CPU and memory are read from /proc.
     pub pids: Vec<u32>,
 }
 
 impl BenchPlan {
-    /// Rejects a plan that cannot run, and names the option to change.
+    /// Validates the plan. The error message names the flag to change.
     pub fn check(&self) -> Result<(), String> {
         let durations = Duration::from_millis(100)..=DURATION_MAX;
         if self.operations.is_none() && !durations.contains(&self.duration) {
@@ -106,22 +109,23 @@ impl BenchPlan {
             ));
         }
         let Some(rate) = self.rate_per_s else { return Ok(()) };
-        let kept = self.kept() / u64::from(rate.max(1));
+        let kept = self.renewed_count() / u64::from(rate.max(1));
         if kept > RENEWAL_GAP_MAX.as_secs() {
             return Err(format!(
                 "at --rate {rate} each of {} would be renewed every {kept} s and end before: a \
                  higher --rate, or fewer --clients or --sessions",
-                self.kept()
+                self.renewed_count()
             ));
         }
         Ok(())
     }
 
-    /// Number of leases or sessions that the clients renew in turn. They end if the next renewal comes too late.
-    fn kept(&self) -> u64 {
+    /// Number of leases or sessions that share the renewal rate. If the rate is too low for this
+    /// number, they expire between two renewals.
+    fn renewed_count(&self) -> u64 {
         match self.workload {
             Workload::RenewSessions => self.sessions.into(),
-            // Only some of the turns are renewals.
+            // Only some of the operations are renewals.
             Workload::Mixed => u64::from(self.clients) * 4,
             Workload::Renew => self.clients.into(),
             _ => 0,
@@ -157,25 +161,25 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_cannot_be_run_is_refused_with_the_option_to_change() {
-        let refused = |plan: BenchPlan, word: &str| {
+    fn invalid_plan_is_rejected_with_flag_name() {
+        let assert_rejected = |plan: BenchPlan, word: &str| {
             let why = plan.check().expect_err("it cannot be run");
             assert!(why.contains(word), "{word} is not in: {why}");
         };
         assert_eq!(plan().check(), Ok(()));
-        refused(BenchPlan { duration: Duration::from_hours(1), ..plan() }, "--duration");
-        refused(BenchPlan { duration: Duration::ZERO, ..plan() }, "--duration");
-        refused(BenchPlan { warmup: Duration::from_hours(1), ..plan() }, "--warmup");
-        refused(BenchPlan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
+        assert_rejected(BenchPlan { duration: Duration::from_hours(1), ..plan() }, "--duration");
+        assert_rejected(BenchPlan { duration: Duration::ZERO, ..plan() }, "--duration");
+        assert_rejected(BenchPlan { warmup: Duration::from_hours(1), ..plan() }, "--warmup");
+        assert_rejected(BenchPlan { live_locks: HELD_MAX + 1, ..plan() }, "--live");
         let workload = Workload::RenewSessions;
-        refused(
+        assert_rejected(
             BenchPlan { workload, leases_per_session: 1_000, sessions: 6_000, ..plan() },
             "leases",
         );
         let idle = BenchPlan { workload: Workload::Idle, ..plan() };
         assert_eq!(idle.check(), Ok(()));
-        refused(BenchPlan { operations: Some(1), ..idle }, "idle");
-        refused(
+        assert_rejected(BenchPlan { operations: Some(1), ..idle }, "idle");
+        assert_rejected(
             BenchPlan { workload: Workload::Renew, rate_per_s: Some(1), clients: 1_000, ..plan() },
             "--rate",
         );

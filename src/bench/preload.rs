@@ -1,4 +1,7 @@
-//! Creates the live locks that the cluster holds during a measurement, and removes them at the end.
+//! Preloads the cluster with background locks (`--live`), and removes them after the run.
+//!
+//! These "live locks" are held but not used during the measurement. They show how the size of the
+//! state affects latency and memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,25 +12,27 @@ use oarlock_client::{Client, ClientError};
 use tokio::task::JoinSet;
 
 use crate::clients::LOCKS_PER_REQUEST;
-use crate::connection::{BenchConnection, Id, Keeper, Trouble};
+use crate::connection::{BenchConnection, Id, Lifetime, RequestError};
 use crate::plan::BenchPlan;
 
 /// Number of requests in flight while live locks are created or removed.
 const WORKERS: usize = 16;
-/// Locks that a worker creates before it checks for a stop. A session holds as many.
-const PORTION: u64 = 1_000;
-/// TTL of live locks, longer than any run. If this process is killed, the locks expire after it.
+/// Number of locks that a worker takes from the shared counter at a time. With `live_in_sessions`,
+/// each chunk gets one session.
+const CHUNK_LOCKS: u64 = 1_000;
+/// TTL of the preloaded locks. It outlasts any run, and lets the locks expire if this process is
+/// killed.
 const TTL: Duration = Duration::from_hours(2);
-/// Tries of one request, so that creation survives a change of the leader.
-const TRIES: usize = 5;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Longest time for removing locks whose lease ids are unknown.
+/// Maximum number of attempts per request, so that preloading survives a leader change.
+const ATTEMPTS_MAX: usize = 5;
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// Time limit for [`sweep`].
 const SWEEP_DEADLINE: Duration = Duration::from_mins(1);
 
-/// Creates a part of the live locks.
+/// One of the concurrent tasks that preload locks.
 struct Worker {
     connection: BenchConnection,
-    /// What holds the locks that it created.
+    /// Ids of the leases that this worker acquired, or of the sessions that own them.
     live: Vec<Id>,
     prefix: Arc<str>,
     count: u64,
@@ -37,8 +42,9 @@ struct Worker {
     stop: Arc<AtomicBool>,
 }
 
-/// Creates the live locks of the plan, or fewer after a stop. Returns their leases, or the sessions that hold them,
-/// and the error that ended the creation.
+/// Acquires the plan's live locks, or fewer if `stop` is set meanwhile.
+///
+/// Returns the lease or session ids even if preloading fails, so that the caller can clean up.
 pub(crate) async fn create(
     plan: &BenchPlan,
     prefix: &Arc<str>,
@@ -62,43 +68,43 @@ pub(crate) async fn create(
     while let Some(worker) = workers.join_next().await {
         let (live, ended) = match worker {
             Ok(ended) => ended,
-            Err(error) => (Vec::new(), Err(Trouble::Lost(error.to_string()))),
+            Err(error) => (Vec::new(), Err(RequestError::Unknown(error.to_string()))),
         };
         all.extend(live);
-        if let Err(trouble) = ended {
-            // The others end before their next portion.
+        if let Err(failure) = ended {
+            // Exhaust the counter, so that the other workers stop after their current chunk.
             next.store(plan.live_locks, Relaxed);
-            result = Err(format!("create live locks: {}", trouble.why()));
+            result = Err(format!("create live locks: {}", failure.why()));
         }
     }
     (all, result)
 }
 
 impl Worker {
-    async fn work(mut self) -> (Vec<Id>, Result<(), Trouble>) {
+    async fn work(mut self) -> (Vec<Id>, Result<(), RequestError>) {
         loop {
-            let first = self.next.fetch_add(PORTION, Relaxed);
+            let first = self.next.fetch_add(CHUNK_LOCKS, Relaxed);
             if first >= self.count || self.stop.load(Relaxed) {
                 return (self.live, Ok(()));
             }
-            let end = self.count.min(first + PORTION);
-            if let Err(trouble) = self.portion(first..end).await {
-                return (self.live, Err(trouble));
+            let end = self.count.min(first + CHUNK_LOCKS);
+            if let Err(failure) = self.create_chunk(first..end).await {
+                return (self.live, Err(failure));
             }
         }
     }
 
-    async fn portion(&mut self, numbers: Range<u64>) -> Result<(), Trouble> {
-        let mut keeper = Keeper::Ttl(TTL);
+    async fn create_chunk(&mut self, numbers: Range<u64>) -> Result<(), RequestError> {
+        let mut lifetime = Lifetime::Ttl(TTL);
         if self.in_sessions {
             let session = self.connection.open_session(TTL).await?;
             self.live.push(session);
-            keeper = Keeper::Session(session);
+            lifetime = Lifetime::Session(session);
         }
         let mut first = numbers.start;
         while first < numbers.end && !self.stop.load(Relaxed) {
             let end = numbers.end.min(first + LOCKS_PER_REQUEST);
-            let leases = self.request(keeper, first..end).await?;
+            let leases = self.request(lifetime, first..end).await?;
             if !self.in_sessions {
                 self.live.extend(leases);
             }
@@ -108,23 +114,27 @@ impl Worker {
         Ok(())
     }
 
-    async fn request(&mut self, keeper: Keeper, numbers: Range<u64>) -> Result<Vec<Id>, Trouble> {
-        let mut last = Trouble::Lost("no try".to_owned());
-        for attempt in 0..TRIES {
-            // After a lost answer the locks may be held. The last cleanup finds them by their
-            // names.
+    async fn request(
+        &mut self,
+        lifetime: Lifetime,
+        numbers: Range<u64>,
+    ) -> Result<Vec<Id>, RequestError> {
+        let mut last = RequestError::Unknown("no try".to_owned());
+        for attempt in 0..ATTEMPTS_MAX {
+            // If a response was lost, the locks may be held already, so each attempt uses new
+            // names. `sweep` releases the orphaned locks by prefix.
             let name = |number| format!("{}live/{number:07}-{attempt}", self.prefix);
-            match self.connection.acquire_many(numbers.clone().map(name), keeper).await {
-                Err(Trouble::Lost(why)) => last = Trouble::Lost(why),
+            match self.connection.acquire_many(numbers.clone().map(name), lifetime).await {
+                Err(RequestError::Unknown(why)) => last = RequestError::Unknown(why),
                 other => return other,
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
         Err(last)
     }
 }
 
-/// Ends the leases or sessions that [`create`] returned. The last cleanup removes what fails here.
+/// Releases the leases or closes the sessions that [`create`] returned.
 pub(crate) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64>) {
     let live = Arc::new(live);
     let in_sessions = plan.live_in_sessions;
@@ -135,7 +145,7 @@ pub(crate) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64
         let done = Arc::clone(done);
         workers.spawn(async move {
             for id in live.iter().skip(number).step_by(WORKERS) {
-                // The last cleanup removes what fails here.
+                // `sweep` releases any lock for which this fails.
                 let _ = if in_sessions {
                     connection.close_session(*id).await
                 } else {
@@ -148,25 +158,25 @@ pub(crate) async fn remove(plan: &BenchPlan, live: Vec<Id>, done: &Arc<AtomicU64
     while workers.join_next().await.is_some() {}
 }
 
-/// Releases all locks that are still held below the prefix: their lease ids were lost with the
-/// answers. Returns what it could not release.
+/// Force-releases all locks that are still held under `prefix`. These are locks whose lease id was
+/// lost with a response, or whose release failed. Fails if locks remain after `SWEEP_DEADLINE`.
 pub(crate) async fn sweep(client: &Client, prefix: &str) -> Result<(), String> {
-    let began = Instant::now();
+    let started = Instant::now();
     let failed = |error: ClientError| format!("clean up below {prefix}: {error}");
     loop {
         let page = client.list(prefix, 1_000, None).await.map_err(failed)?;
         let Some(first) = page.locks.first() else { return Ok(()) };
-        if began.elapsed() > SWEEP_DEADLINE {
+        if started.elapsed() > SWEEP_DEADLINE {
             return Err(format!("{} is still there", first.lock));
         }
         for lock in page.locks.iter().filter(|lock| lock.held) {
-            // No other client knows the prefix, so these are locks of this run.
+            // The prefix is random, so these locks all belong to this run.
             let swept = client.force_release(&lock.lock, None, "bench cleans up", Some(0)).await;
             swept.map_err(failed)?;
         }
         if page.locks.iter().all(|lock| !lock.held) {
-            // Waiters whose connection is gone leave by themselves.
-            tokio::time::sleep(RETRY_PAUSE).await;
+            // Only waiters remain. The cluster removes them once it detects the disconnect.
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 }

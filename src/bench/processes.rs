@@ -8,22 +8,24 @@ use tokio::net::TcpStream;
 /// Clock ticks per second in /proc/<pid>/stat, the same on every Linux machine.
 const TICKS_PER_S: f64 = 100.0;
 
-/// Name of a node's process. Another process, such as a proxy, may listen at the address of a node.
+/// Process name of a node. It is checked because another process, such as a proxy, may listen at a
+/// node's address.
 const PROGRAM: &str = "oarlock";
 
 /// State of a listening socket in /proc/net/tcp.
-const LISTENS: &str = "0A";
+const LISTEN_STATE: &str = "0A";
 
-/// CPU time and memory of some processes together.
+/// Total CPU time and resident memory of one or more processes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProcessSample {
     pub(crate) cpu_s: f64,
     pub(crate) memory_bytes: u64,
 }
 
-/// Samples these processes together. `None` if there are none, or if one has ended.
+/// Sums the usage of these processes. Returns `None` if `pids` is empty or a process has exited.
 pub(crate) fn sample(pids: &[u32]) -> Option<ProcessSample> {
-    let samples = pids.iter().map(|pid| one(&pid.to_string())).collect::<Option<Vec<_>>>()?;
+    let samples =
+        pids.iter().map(|pid| sample_process(&pid.to_string())).collect::<Option<Vec<_>>>()?;
     let sum = |a: ProcessSample, b: ProcessSample| ProcessSample {
         cpu_s: a.cpu_s + b.cpu_s,
         memory_bytes: a.memory_bytes + b.memory_bytes,
@@ -33,10 +35,10 @@ pub(crate) fn sample(pids: &[u32]) -> Option<ProcessSample> {
 
 /// Samples the load generator itself.
 pub(crate) fn sample_self() -> Option<ProcessSample> {
-    one("self")
+    sample_process("self")
 }
 
-fn one(pid: &str) -> Option<ProcessSample> {
+fn sample_process(pid: &str) -> Option<ProcessSample> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     Some(ProcessSample { cpu_s: cpu_s(&stat)?, memory_bytes: resident_bytes(&status)? })
@@ -55,7 +57,8 @@ fn resident_bytes(status: &str) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// The process ids of the nodes, if all nodes run on this machine and this user may inspect them.
+/// Finds the process ids of the nodes that listen at these addresses. Returns `None` unless all
+/// nodes run on this host and the current user may inspect them.
 pub async fn of_nodes(addresses: &[String]) -> Option<Vec<u32>> {
     let mut pids = Vec::new();
     for address in addresses {
@@ -91,7 +94,7 @@ fn listening_on(table: &str, port: u16) -> impl Iterator<Item = &str> {
     let ending = format!(":{port:04X}");
     table.lines().skip(1).filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let listens = fields.get(1)?.ends_with(&ending) && *fields.get(3)? == LISTENS;
+        let listens = fields.get(1)?.ends_with(&ending) && *fields.get(3)? == LISTEN_STATE;
         listens.then_some(*fields.get(9)?)
     })
 }
@@ -101,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fields_are_found_behind_any_name() {
+    fn proc_stat_is_parsed_despite_brackets_in_process_name() {
         let stat = "7 (a ) b) S 1 1 1 0 -1 4194560 80 0 0 0 250 50 0 0 20 0 9";
         assert_eq!(cpu_s(stat), Some(3.0));
         assert_eq!(cpu_s("7 (short) S 1"), None);
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listening_socket_is_told_from_connections_to_the_same_port() {
+    fn socket_table_lookup_matches_only_listeners() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
             0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1\n\
             1: 0100007F:1CE8 0100007F:C001 01 00000000:00000000 00:00000000 00000000     0        0 4712 1\n\
@@ -119,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_of_another_name_is_no_node() {
+    async fn listener_with_other_process_name_is_not_a_node() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         assert_eq!(of_nodes(&[address]).await, None, "the test does not pass for a node");

@@ -1,4 +1,4 @@
-//! The result of a benchmark.
+//! The result of a benchmark run. The field names are the released JSON output of `oarlock bench`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use serde::Serialize;
 use crate::histogram::Histogram;
 use crate::plan::{BenchPlan, Workload};
 use crate::processes::ProcessSample;
-use crate::stats::{Tally, Timed};
+use crate::stats::{OpKind, RunStats};
 
-/// Fewest live locks for which the report shows the memory per lock. With fewer, the log entries that nodes cache
-/// outweigh the locks.
+/// Minimum number of live locks for reporting the memory per lock. With fewer locks, the log
+/// entries that nodes cache dominate the figure.
 const LOCKS_FOR_MEMORY: u64 = 100_000;
 
-/// Percentiles of one kind of request, in microseconds, at most one per cent too high.
+/// Latency distribution of one request kind, in microseconds. Percentiles overestimate the exact
+/// value by at most 1 %.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Latency {
     pub count: u64,
@@ -46,23 +47,24 @@ impl Latency {
     }
 }
 
-/// CPU time and memory of all nodes together.
+/// CPU and memory usage, summed over all node processes.
 #[derive(Debug, Clone, Serialize)]
 pub struct Nodes {
     pub processes: usize,
-    /// CPU seconds for 10,000 operations. Absent without operations.
+    /// CPU seconds per 10,000 operations. Absent if there were no operations.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_s_per_10000: Option<f64>,
-    /// Number of busy cores on average.
+    /// Average number of busy cores.
     pub cpu_cores: f64,
     /// Resident memory at the end.
     pub memory_mib: f64,
-    /// Memory that each node needed for one live lock. Absent with few live locks.
+    /// Memory per live lock on one node. Absent if there were too few live locks for a useful
+    /// figure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_live_lock: Option<f64>,
 }
 
-/// The report of a run.
+/// Throughput, latency and resource usage of one benchmark run.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
     pub workload: String,
@@ -80,8 +82,8 @@ pub struct BenchReport {
     /// Leases that the clients renewed per second through their sessions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leases_renewed_per_s: Option<f64>,
-    /// Latency of each kind of request. At a fixed rate the latency of the first request of an operation counts from
-    /// the time at which the operation was due.
+    /// Latency by request kind. At a fixed rate, the first request of an operation is timed from
+    /// its scheduled start, not from when it was sent.
     pub latency: BTreeMap<&'static str, Latency>,
     /// Operations of the slowest client, divided by those of the fastest.
     pub fairness: f64,
@@ -91,38 +93,39 @@ pub struct BenchReport {
     pub errors: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_error: Option<String>,
-    /// Operations that were due and had not begun by the end. The latencies include the time for which they waited.
+    /// Operations that were scheduled but had not started when the run finished. `latency` includes
+    /// the time that they had waited by then. Absent in a closed loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed: Option<u64>,
-    /// Syncs of the logs of all nodes to disk, from the metrics of the nodes.
+    /// Log fsyncs per second, summed over all nodes and taken from their metrics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syncs_per_s: Option<f64>,
-    /// Absent if the processes of the nodes are not known.
+    /// Absent if the node processes could not be identified.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<Nodes>,
     /// CPU seconds of the load generator for 10,000 operations.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generator_cpu_s_per_10000: Option<f64>,
-    /// Why locks of the run remain, if the cleanup failed.
+    /// The error of the cleanup, if it failed and left locks behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
 }
 
-/// Values from the processes and metrics of the nodes at one moment.
+/// A snapshot of process usage and node metrics, taken before and after the measurement.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub(crate) nodes: Option<ProcessSample>,
     pub(crate) own: Option<ProcessSample>,
-    /// Syncs of all nodes since they started.
+    /// Log fsyncs of all nodes since they started.
     pub(crate) syncs: Option<u64>,
 }
 
-/// The data of a report.
-pub(crate) struct Measured<'a> {
+/// The raw measurements of a run, from which the [`BenchReport`] is computed.
+pub(crate) struct RunData<'a> {
     pub(crate) plan: &'a BenchPlan,
-    pub(crate) tally: &'a Tally,
+    pub(crate) stats: &'a RunStats,
     /// Length of the measurement.
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Number of measured operations of each client.
     pub(crate) by_client: Vec<u64>,
     pub(crate) missed: Option<u64>,
@@ -134,18 +137,18 @@ pub(crate) struct Measured<'a> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts and sizes are far below 2^52")]
-impl Measured<'_> {
+impl RunData<'_> {
     pub(crate) fn report(self) -> BenchReport {
         let operations: u64 = self.by_client.iter().sum();
         let most = self.by_client.iter().max().copied().unwrap_or(0).max(1);
         let fewest = self.by_client.iter().min().copied().unwrap_or(0);
-        let seconds = self.took.as_secs_f64().max(0.001);
-        let gap = self.tally.longest_gap(self.tally.start + self.took);
-        let measured = |(what, name)| {
-            let latency = Latency::of(self.tally.latency(what));
+        let seconds = self.elapsed.as_secs_f64().max(0.001);
+        let gap = self.stats.longest_gap(self.stats.start + self.elapsed);
+        let measured = |(kind, name)| {
+            let latency = Latency::of(self.stats.latency(kind));
             (latency.count > 0).then_some((name, latency))
         };
-        let renewed = self.tally.latency(Timed::RenewSession).count();
+        let renewed = self.stats.latency(OpKind::RenewSession).count();
         let leases = renewed * u64::from(self.plan.leases_per_session);
         let is_sessions = self.plan.workload == Workload::RenewSessions;
         let syncs = self.before.syncs.zip(self.after.syncs);
@@ -160,12 +163,12 @@ impl Measured<'_> {
             operations,
             operations_per_s: operations as f64 / seconds,
             leases_renewed_per_s: is_sessions.then(|| leases as f64 / seconds),
-            latency: Timed::ALL.into_iter().filter_map(measured).collect(),
+            latency: OpKind::ALL.into_iter().filter_map(measured).collect(),
             fairness: fewest as f64 / most as f64,
             longest_gap_ms: gap.us as f64 / 1_000.0,
-            longest_gap_began_s: gap.began_us as f64 / 1e6,
-            errors: self.tally.errors.load(std::sync::atomic::Ordering::Relaxed),
-            first_error: self.tally.first_error.get().cloned(),
+            longest_gap_began_s: gap.started_us as f64 / 1e6,
+            errors: self.stats.errors.load(std::sync::atomic::Ordering::Relaxed),
+            first_error: self.stats.first_error.get().cloned(),
             missed: self.missed,
             syncs_per_s: syncs.map(|(from, to)| to.saturating_sub(from) as f64 / seconds),
             nodes: self.nodes(operations, seconds),
@@ -207,23 +210,23 @@ pub(crate) mod tests {
     use crate::plan::tests::plan;
 
     pub(crate) fn report(plan: &BenchPlan) -> BenchReport {
-        let tally = Tally::new(Instant::now());
+        let stats = RunStats::new(Instant::now());
         for ms in 1..=1_000 {
-            tally.time(Timed::Acquire, Duration::from_millis(ms));
-            tally.time(Timed::Release, Duration::from_micros(ms * 10));
+            stats.time(OpKind::Acquire, Duration::from_millis(ms));
+            stats.time(OpKind::Release, Duration::from_micros(ms * 10));
         }
-        tally.time(Timed::RenewSession, Duration::from_millis(1));
-        tally.error("none shall see <this> & that");
+        stats.time(OpKind::RenewSession, Duration::from_millis(1));
+        stats.error("none shall see <this> & that");
         let sample = |cpu_s, mib: u64, syncs| {
             let process = ProcessSample { cpu_s, memory_bytes: mib << 20 };
             Sample { nodes: Some(process), own: Some(process), syncs: Some(syncs) }
         };
         let before = sample(1.0, 100, 50);
         let after = sample(3.0, 160, 450);
-        let measured = Measured {
+        let measured = RunData {
             plan,
-            tally: &tally,
-            took: Duration::from_secs(2),
+            stats: &stats,
+            elapsed: Duration::from_secs(2),
             by_client: vec![600, 400],
             missed: None,
             before,
@@ -235,7 +238,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn costs_stand_beside_the_throughput() {
+    fn report_computes_throughput_and_resource_usage() {
         let plan = BenchPlan { pids: vec![1, 2, 3], live_locks: 204_800, ..plan() };
         let report = report(&plan);
         let near = |found: f64, expected: f64| (found - expected).abs() < 0.01;
@@ -252,7 +255,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_renewed_session_counts_with_all_its_leases() {
+    fn session_renewal_counts_all_its_leases() {
         let plan =
             BenchPlan { workload: Workload::RenewSessions, leases_per_session: 300, ..plan() };
         assert_eq!(report(&plan).leases_renewed_per_s, Some(150.0));
@@ -263,7 +266,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_json_names_each_kind_and_its_percentiles() {
+    fn json_report_has_percentiles_per_request_kind() {
         let json = serde_json::to_value(report(&plan())).expect("it is a value");
         assert_eq!(json["latency"]["acquire"]["count"], 1_000);
         let p99 = json["latency"]["acquire"]["p99_us"].as_u64().expect("a number");

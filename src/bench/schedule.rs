@@ -1,13 +1,14 @@
-//! When operations begin: at once (closed loop), or at a fixed rate (open loop).
+//! Starts operations at a fixed rate (open loop).
 //!
-//! At a fixed rate operation `k` is *meant* to begin `k / rate` after the start, whatever happened
-//! to the operations before it. Its latency counts from that moment. So a stall of a second shows
-//! in all the operations that had to wait. A closed loop would show one slow answer for each
-//! client, and fast ones otherwise (coordinated omission).
+//! A closed loop understates latency. During a stall of one second, each client records one slow
+//! response and sends nothing else, so the percentiles are dominated by the fast responses before
+//! and after. This is known as coordinated omission. In the open loop, operation `k` is scheduled
+//! at `k / rate` seconds regardless of earlier operations, and its latency is measured from that
+//! time. A stall then shows in every operation that it delayed.
 //!
-//! One thread admits operations when they are due, and any free client takes the next one. A kernel
-//! timer wakes the thread, because the timers of tokio have a resolution of a millisecond.
-//! Operations that no client took by the end are reported as missed.
+//! A dedicated thread admits operations as they become due, and any idle client takes the next one.
+//! The thread sleeps on a `timerfd`, because tokio's timers have a resolution of 1 ms. Operations
+//! that no client has taken when the run finishes are reported as missed.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -20,13 +21,13 @@ use rustix::time::{
 };
 use tokio::sync::Semaphore;
 
-/// Shortest sleep. Operations that become due during it are admitted together. With less, a high
-/// rate would spend more time on waking up than on requests.
+/// Minimum sleep of the pacer. Operations that become due meanwhile are admitted as a batch.
+/// Without a minimum, wake-ups would cost more than requests at high rates.
 const SLEEP_MIN: Duration = Duration::from_micros(50);
-/// Longest sleep, so that a stop is noticed.
+/// Maximum sleep of the pacer, so that it checks the stop flag regularly.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
-/// The times at which the operations of a fixed rate are due.
+/// The start times of operations at a fixed rate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schedule {
     /// The time of the first operation.
@@ -35,21 +36,22 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    pub(crate) fn intended(&self, number: u64) -> Instant {
+    pub(crate) fn scheduled_at(&self, number: u64) -> Instant {
         let nanos = u128::from(number) * 1_000_000_000 / u128::from(self.per_s.max(1));
         self.origin + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Number of operations that are due by a moment.
+    /// Number of operations whose scheduled time is at or before `moment`.
     pub(crate) fn due_by(&self, moment: Instant) -> u64 {
         let Some(since) = moment.checked_duration_since(self.origin) else { return 0 };
-        // Rounded up to the nanosecond that `intended` rounds down to.
+        // `scheduled_at` rounds down to whole nanoseconds, so add one to be its exact inverse.
         let due = (since.as_nanos() + 1) * u128::from(self.per_s);
         u64::try_from(due.div_ceil(1_000_000_000)).unwrap_or(u64::MAX)
     }
 }
 
-/// Admits operations when they are due.
+/// Hands out operations to clients according to a [`Schedule`], through a semaphore with one permit
+/// per due operation.
 pub(crate) struct Pacer {
     pub(crate) schedule: Schedule,
     admitted: Semaphore,
@@ -64,16 +66,16 @@ impl Pacer {
         Self { schedule, admitted: Semaphore::new(0), taken: AtomicU64::new(0), total, end }
     }
 
-    /// Waits for the next due operation. Returns when it was meant to begin, or `None` at the end
-    /// of the run.
-    pub(crate) async fn turn(&self) -> Option<Instant> {
+    /// Waits until the next operation is due, and returns its scheduled time. Returns `None` when
+    /// the run is finished.
+    pub(crate) async fn next_start(&self) -> Option<Instant> {
         self.admitted.acquire().await.ok()?.forget();
         let number = self.taken.fetch_add(1, Relaxed);
-        let is_one = self.total.is_none_or(|total| number < total);
-        is_one.then(|| self.schedule.intended(number))
+        let is_within_total = self.total.is_none_or(|total| number < total);
+        is_within_total.then(|| self.schedule.scheduled_at(number))
     }
 
-    /// Admits operations that are due, until the end of the run. Blocks its thread.
+    /// Admits due operations until the run is finished. Blocks the calling thread.
     pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
         let mut timer =
             File::from(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?);
@@ -90,23 +92,24 @@ impl Pacer {
             if self.total.is_some_and(|total| self.taken.load(Relaxed) >= total) {
                 break;
             }
-            let next = self.schedule.intended(due).saturating_duration_since(now);
+            let next = self.schedule.scheduled_at(due).saturating_duration_since(now);
             wait(&mut timer, next.clamp(SLEEP_MIN, SLEEP_MAX))?;
         }
-        // Wakes the waiting clients. Admitted operations that no client took are never begun.
+        // Wake all waiting clients. Operations that were admitted but not taken never start.
         self.admitted.close();
         Ok(())
     }
 
-    /// The intended times of operations that were due before the end and never began.
+    /// The scheduled times of the operations that were due before `end` but never started.
     pub(crate) fn missed(&self, end: Instant) -> impl Iterator<Item = Instant> {
         let due = self.schedule.due_by(end).min(self.total.unwrap_or(u64::MAX));
-        let begins = (self.taken.load(Relaxed)..due).map(|number| self.schedule.intended(number));
-        begins.take_while(move |intended| *intended < end)
+        let starts =
+            (self.taken.load(Relaxed)..due).map(|number| self.schedule.scheduled_at(number));
+        starts.take_while(move |scheduled_at| *scheduled_at < end)
     }
 }
 
-/// Blocks its thread until a timer of the kernel expires.
+/// Blocks the calling thread for `time`, using the kernel timer.
 fn wait(timer: &mut File, time: Duration) -> io::Result<()> {
     let after = Timespec::try_from(time).map_err(io::Error::other)?;
     let once = Itimerspec { it_interval: Timespec::default(), it_value: after };
@@ -126,53 +129,58 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_by_a_moment_are_those_that_were_meant_to_begin_by_then() {
+    fn due_count_is_inverse_of_scheduled_time() {
         for per_s in [1, 3, 7, 1_000, 199_999] {
             let schedule = schedule(per_s);
             for number in [0, 1, 2, 1_000, 123_457] {
-                let intended = schedule.intended(number);
-                assert_eq!(schedule.due_by(intended), number + 1, "at {per_s} a second");
-                let before = intended.checked_sub(Duration::from_nanos(1)).expect("earlier");
+                let scheduled_at = schedule.scheduled_at(number);
+                assert_eq!(schedule.due_by(scheduled_at), number + 1, "at {per_s} a second");
+                let before = scheduled_at.checked_sub(Duration::from_nanos(1)).expect("earlier");
                 assert_eq!(schedule.due_by(before), number, "just before, at {per_s} a second");
             }
         }
     }
 
     #[test]
-    fn the_schedule_keeps_its_rate_for_ever() {
+    fn schedule_does_not_drift_over_an_hour() {
         let schedule = schedule(30_000);
-        let hour = schedule.intended(30_000 * 3_600) - schedule.origin;
+        let hour = schedule.scheduled_at(30_000 * 3_600) - schedule.origin;
         assert_eq!(hour, Duration::from_hours(1));
     }
 
     #[tokio::test]
-    async fn a_stall_delays_nothing_but_the_answers() {
+    async fn stall_does_not_shift_scheduled_times() {
         let pacer = Pacer::new(schedule(1_000), None, None);
         pacer.admitted.add_permits(3);
-        let turns = [pacer.turn().await, pacer.turn().await, pacer.turn().await];
-        let meant = turns.map(|turn| turn.expect("it is due") - pacer.schedule.origin);
-        assert_eq!(meant, [0, 1, 2].map(Duration::from_millis), "taken at once, meant apart");
+        let starts = [pacer.next_start().await, pacer.next_start().await, pacer.next_start().await];
+        let scheduled_at =
+            starts.map(|next_start| next_start.expect("it is due") - pacer.schedule.origin);
+        assert_eq!(
+            scheduled_at,
+            [0, 1, 2].map(Duration::from_millis),
+            "taken at once, meant apart"
+        );
     }
 
     #[tokio::test]
-    async fn what_nobody_took_is_told_with_its_time() {
+    async fn untaken_operations_are_reported_as_missed() {
         let pacer = Pacer::new(schedule(10), None, None);
         pacer.admitted.add_permits(1);
-        assert!(pacer.turn().await.is_some());
+        assert!(pacer.next_start().await.is_some());
         let end = pacer.schedule.origin + Duration::from_millis(350);
         let missed: Vec<Instant> = pacer.missed(end).collect();
-        assert_eq!(missed, [1, 2, 3].map(|number| pacer.schedule.intended(number)));
+        assert_eq!(missed, [1, 2, 3].map(|number| pacer.schedule.scheduled_at(number)));
     }
 
     #[tokio::test]
-    async fn a_bounded_run_admits_its_number_and_ends_everybody() {
+    async fn bounded_pacer_admits_exact_count_and_stops_clients() {
         let pacer = Arc::new(Pacer::new(schedule(100_000), Some(50), None));
         let clients: Vec<_> = (0..4)
             .map(|_| {
                 let pacer = Arc::clone(&pacer);
                 tokio::spawn(async move {
                     let mut count = 0;
-                    while pacer.turn().await.is_some() {
+                    while pacer.next_start().await.is_some() {
                         count += 1;
                     }
                     count

@@ -1,4 +1,5 @@
-//! Counts latencies, errors and the longest time without success for all clients of a run.
+//! Statistics that all clients of a run update concurrently: latencies, errors and the longest gap
+//! between successes.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::histogram::Histogram;
 
-/// A kind of request with a latency of its own.
+/// A kind of request that has its own latency histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Timed {
+pub(crate) enum OpKind {
     Acquire,
     Release,
     Renew,
@@ -18,7 +19,7 @@ pub(crate) enum Timed {
     HandOver,
 }
 
-impl Timed {
+impl OpKind {
     /// All kinds, with their names in the JSON report.
     pub(crate) const ALL: [(Self, &'static str); 6] = [
         (Self::Acquire, "acquire"),
@@ -30,16 +31,18 @@ impl Timed {
     ];
 }
 
-pub(crate) struct Tally {
-    /// Start of the measurement. Operations that begin earlier do not count.
+/// The latencies, error counts and availability gaps that the clients of a run record.
+pub(crate) struct RunStats {
+    /// Start of the measurement. Operations that start earlier are part of the warm-up.
     pub(crate) start: Instant,
-    latencies: [Histogram; Timed::ALL.len()],
-    /// Number of all operations, for the progress. Includes those of the warm-up.
+    latencies: [Histogram; OpKind::ALL.len()],
+    /// Number of successful operations including the warm-up, for progress messages.
     pub(crate) done: AtomicU64,
     pub(crate) errors: AtomicU64,
     pub(crate) first_error: OnceLock<String>,
     last_success_us: AtomicU64,
-    /// The upper 32 bits hold the length, the lower 32 bits the start, both in microseconds.
+    /// Length in the upper 32 bits and start in the lower 32 bits, both in microseconds. This
+    /// packing lets `fetch_max` keep the longest gap together with its start.
     longest_gap: AtomicU64,
 }
 
@@ -48,10 +51,10 @@ pub(crate) struct Tally {
 pub(crate) struct Gap {
     pub(crate) us: u64,
     /// Start of the gap, in microseconds since the start of the measurement.
-    pub(crate) began_us: u64,
+    pub(crate) started_us: u64,
 }
 
-impl Tally {
+impl RunStats {
     pub(crate) fn new(start: Instant) -> Self {
         Self {
             start,
@@ -64,12 +67,12 @@ impl Tally {
         }
     }
 
-    pub(crate) fn latency(&self, what: Timed) -> &Histogram {
-        &self.latencies[what as usize]
+    pub(crate) fn latency(&self, kind: OpKind) -> &Histogram {
+        &self.latencies[kind as usize]
     }
 
-    pub(crate) fn time(&self, what: Timed, took: Duration) {
-        self.latency(what).add(micros(took));
+    pub(crate) fn time(&self, kind: OpKind, elapsed: Duration) {
+        self.latency(kind).add(micros(elapsed));
     }
 
     pub(crate) fn error(&self, why: &str) {
@@ -77,7 +80,7 @@ impl Tally {
         self.first_error.get_or_init(|| why.to_owned());
     }
 
-    /// Records a success.
+    /// Records the time of a success, which closes the current gap.
     pub(crate) fn success(&self, at: Instant) {
         let Some(since) = at.checked_duration_since(self.start) else { return };
         let at_us = micros(since);
@@ -86,15 +89,15 @@ impl Tally {
         self.longest_gap.fetch_max(gap_us << 32 | before_us, Relaxed);
     }
 
-    /// The longest time without success up to this moment.
+    /// The longest gap between successes, including the one that is still open at `end`.
     pub(crate) fn longest_gap(&self, end: Instant) -> Gap {
         self.success(end);
         let packed = self.longest_gap.load(Relaxed);
-        Gap { us: packed >> 32, began_us: packed & u64::from(u32::MAX) }
+        Gap { us: packed >> 32, started_us: packed & u64::from(u32::MAX) }
     }
 }
 
-/// Microseconds, at most 71 minutes. A run is shorter.
+/// Converts to microseconds, capped at `u32::MAX` (71 minutes), which is longer than a run.
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX).min(u32::MAX.into())
 }
@@ -104,16 +107,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gap_may_lie_before_the_first_success_between_two_or_at_the_end() {
+    fn longest_gap_includes_leading_and_trailing_intervals() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let gap = |successes: &[u64], end| {
-            let tally = Tally::new(start);
+            let stats = RunStats::new(start);
             for ms in successes {
-                tally.success(at(*ms));
+                stats.success(at(*ms));
             }
-            let Gap { us, began_us } = tally.longest_gap(at(end));
-            (began_us / 1_000, us / 1_000)
+            let Gap { us, started_us } = stats.longest_gap(at(end));
+            (started_us / 1_000, us / 1_000)
         };
         assert_eq!(gap(&[700, 900], 1_000), (0, 700));
         assert_eq!(gap(&[100, 600, 700], 1_000), (100, 500));
@@ -122,21 +125,21 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_error_is_kept_and_all_are_counted() {
-        let tally = Tally::new(Instant::now());
-        tally.error("one");
-        tally.error("two");
-        assert_eq!(tally.errors.load(Relaxed), 2);
-        assert_eq!(tally.first_error.get().map(String::as_str), Some("one"));
+    fn stats_count_all_errors_and_retain_the_first() {
+        let stats = RunStats::new(Instant::now());
+        stats.error("one");
+        stats.error("two");
+        assert_eq!(stats.errors.load(Relaxed), 2);
+        assert_eq!(stats.first_error.get().map(String::as_str), Some("one"));
     }
 
     #[test]
-    fn each_kind_has_a_histogram_of_its_own() {
-        let tally = Tally::new(Instant::now());
-        for (place, (what, _)) in Timed::ALL.into_iter().enumerate() {
-            assert_eq!(what as usize, place);
-            tally.time(what, Duration::from_micros(place as u64));
-            assert_eq!(tally.latency(what).max_us(), place as u64);
+    fn each_request_kind_has_separate_histogram() {
+        let stats = RunStats::new(Instant::now());
+        for (index, (kind, _)) in OpKind::ALL.into_iter().enumerate() {
+            assert_eq!(kind as usize, index);
+            stats.time(kind, Duration::from_micros(index as u64));
+            assert_eq!(stats.latency(kind).max_us(), index as u64);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
-use oarlock_text::text::{self, Unreadable};
+use oarlock_text::text::{self, DecodeError};
 use rustls::ClientConfig;
 
 use crate::error::BadIdentity;
@@ -53,7 +53,7 @@ impl Identity {
     /// other lines around it are ignored; an empty text is no token.
     pub fn with_token(mut self, token: &str) -> Result<Self, BadIdentity> {
         if token.contains('\0') {
-            return Err(BadIdentity(format!("the access token: {}", Unreadable::Utf16)));
+            return Err(BadIdentity(format!("the access token: {}", DecodeError::Utf16)));
         }
         let bad = || {
             let text = "this is not one access token: that is a word that begins with `oarkey1-`";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use oarlock_observe::metrics::Metrics;
-use oarlock_tls::cert_store::{Material, Renewed};
+use oarlock_tls::cert_store::{CertStore, ReloadChanges};
 use oarlock_tls::validity::now_s;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -21,7 +21,7 @@ pub(super) const PEERS: Labels = ["peers", "peers-authority", "peers-revocation-
 /// The certificate of a listener, and the last warnings about it.
 pub(super) struct Watched {
     labels: Labels,
-    material: Arc<Material>,
+    material: Arc<CertStore>,
     /// Why the newest files cannot be used.
     complaint: String,
     /// The days that were left at the last warning.
@@ -29,12 +29,12 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    pub(super) fn new(labels: Labels, material: &Arc<Material>) -> Self {
+    pub(super) fn new(labels: Labels, material: &Arc<CertStore>) -> Self {
         Self { labels, material: Arc::clone(material), complaint: String::new(), warned_days: None }
     }
 
     /// Reads the files, and returns which new ones are in use.
-    async fn look(&mut self) -> Renewed {
+    async fn look(&mut self) -> ReloadChanges {
         let reading = Arc::clone(&self.material);
         let read = tokio::task::spawn_blocking(move || reading.refresh()).await;
         let certificate = self.material.path().display();
@@ -53,7 +53,7 @@ impl Watched {
             Ok(Err(_)) => {}
             Err(error) => tracing::error!(%error, "reading certificates panicked"),
         }
-        Renewed::default()
+        ReloadChanges::default()
     }
 
     fn measure(&self, now_s: i64, metrics: &Metrics) {

@@ -21,9 +21,9 @@ use oarlock_surfaces::http;
 use oarlock_surfaces::net::csrf::TrustedHosts;
 use oarlock_surfaces::net::listener::{self, Limits};
 use oarlock_surfaces::redis::Redis;
-use oarlock_tls::cert_store::{Callers, Material, TlsPaths};
+use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
 use oarlock_tls::name;
-use oarlock_tls::pem::Unusable;
+use oarlock_tls::pem::TlsFileError;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +55,7 @@ pub fn peer_files(config: &Config) -> Option<TlsPaths> {
 
 /// The certificates of the listeners, if they are configured.
 pub(super) struct Secure {
-    pub(super) api: Option<Arc<Material>>,
+    pub(super) api: Option<Arc<CertStore>>,
     peers: Option<Secured>,
     /// Whether only processes of the same user may be nodes.
     admits_own_nodes: bool,
@@ -65,16 +65,17 @@ impl Secure {
     /// Reads the configured certificates, and warns of listeners that are not protected.
     pub(super) fn read(config: &Config) -> Result<Self, NodeError> {
         let unusable =
-            |error: Unusable| NodeError::Failed(format!("use the certificates: {error}"));
+            |error: TlsFileError| NodeError::Failed(format!("use the certificates: {error}"));
         // Clients that speak both get HTTP/1.1, which has the fast path.
         let protocols: &'static [&'static [u8]] = if config.surfaces.contains(&Protocol::Tracker) {
             &[b"http/1.1", b"h2"]
         } else {
             &[b"http/1.1"]
         };
-        let api = api_files(config).map(|files| Material::read(files, Callers::Known, protocols));
+        let api =
+            api_files(config).map(|files| CertStore::read(files, ClientAuth::Optional, protocols));
         let peers = peer_files(config)
-            .map(|files| Material::read(files, Callers::Certified, &[b"oarlock/1"]));
+            .map(|files| CertStore::read(files, ClientAuth::Required, &[b"oarlock/1"]));
         let cluster_name = config.cluster_name.as_str().into();
         let peer_material = peers.transpose().map_err(unusable)?;
         let peers = peer_material.map(|material| Secured { material, cluster_name });
@@ -225,7 +226,7 @@ pub(super) struct Backend<'a> {
 /// Serves clients until the node stops. Then hands over leadership while open calls are answered.
 pub(super) async fn serve_clients(
     Listeners { api, admin, redis }: Listeners,
-    tls: Option<Arc<Material>>,
+    tls: Option<Arc<CertStore>>,
     config: &Config,
     Backend { service, replicator, metrics, traces }: Backend<'_>,
     stop: &CancellationToken,
@@ -262,7 +263,7 @@ pub(super) async fn serve_clients(
         listener::serve(listener, surface, limits, tls.clone(), drained.cancelled())
     });
     let app = if for_admins.is_some() { app.for_clients() } else { app };
-    let surface = http::Api::new(app).beside(surfaces::open(config, service));
+    let surface = http::Api::new(app).mount(surfaces::open(config, service));
     let for_clients = listener::serve(api, surface, limits, tls.clone(), drained.cancelled());
     tokio::join!(
         draining,

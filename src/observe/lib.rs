@@ -1,4 +1,16 @@
-//! What operators see of a node: its metrics and its audit log.
+//! Observability of an oarlock node: Prometheus metrics and the audit log.
+//!
+//! This crate is internal to oarlock. Its API may change in any release. Metric names and the
+//! format of audit lines are released.
+//!
+//! - [`metrics`] implements the service's `Observer` and renders `/metrics`.
+//! - [`audit`] writes a hash-chained record of lock operations and administrative changes.
+//! - [`socket_owner`] identifies the Unix user behind a local TCP connection.
+//! - [`stopwatch`] and [`date`] provide time for metrics and HTTP headers. Protocol adapters use
+//!   them instead of reading a clock themselves.
+//!
+//! The crate has no global state. Each node owns its registry and audit log, so tests can run
+//! multiple nodes in one process.
 
 pub mod audit;
 pub mod date;

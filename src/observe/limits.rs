@@ -1,4 +1,7 @@
-//! The metrics of what ends on a date or at a limit. Series come and go with what they describe, and their number is bounded.
+//! Metrics that warn before the cluster stops serving: alarms (`oarlock_stoppage`), utilization of
+//! shared limits, and the remaining lifetime of access tokens and certificates.
+//!
+//! A series exists only while its subject does, and the number of series is bounded.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,21 +11,23 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::register::{Label, Number, zero};
+use crate::register::{Label, U64Gauge, zero};
 
-/// Seconds by the name of an identity, which needs no escaping.
+/// Gauges of remaining seconds, labelled by identity name. Valid names need no escaping.
 type ByName = Family<[(&'static str, String); 1], Gauge>;
 
+/// The gauges for alarms, shared limits and credential expiry.
 pub(crate) struct LimitMetrics {
-    stoppages: Family<Label, Number>,
-    used: Family<Label, Number>,
-    max: Family<Label, Number>,
+    stoppages: Family<Label, U64Gauge>,
+    used: Family<Label, U64Gauge>,
+    max: Family<Label, U64Gauge>,
     tokens: ByName,
-    short_lived: Number,
+    short_lived: U64Gauge,
     clients: ByName,
     pub(crate) certificates_left: Family<Label, Gauge>,
     pub(crate) certificates_life: Family<Label, Gauge>,
-    /// The certificates of clients, for the next page.
+    /// Remaining lifetime of each client certificate, for the next scrape. The mutex also
+    /// serializes concurrent scrapes.
     clients_left_s: Mutex<Vec<(String, i64)>>,
 }
 
@@ -61,8 +66,9 @@ impl LimitMetrics {
         *self.clients_left_s.lock().unwrap_or_else(PoisonError::into_inner) = left_s;
     }
 
-    /// Sets all series, and calls `encode` while no other page changes them.
-    pub(crate) fn show<T>(&self, state: &NodeState, encode: impl FnOnce() -> T) -> T {
+    /// Updates all series from `state`, then calls `encode`. The mutex is held throughout, so that
+    /// a concurrent scrape cannot clear a series while it is being encoded.
+    pub(crate) fn update_and_encode<T>(&self, state: &NodeState, encode: impl FnOnce() -> T) -> T {
         let clients = self.clients_left_s.lock().unwrap_or_else(PoisonError::into_inner);
         self.stoppages.clear();
         for stoppage in &state.stoppages {
@@ -81,7 +87,8 @@ impl LimitMetrics {
 
 fn replace(family: &ByName, left_s: &[(String, i64)]) {
     family.clear();
-    // Another authority may write anything into a certificate. Such a name can have no rights.
+    // An external CA can put any string into a certificate. Skip invalid identity names: they could
+    // break the exposition format, and cannot have permissions anyway.
     for (name, left_s) in left_s.iter().filter(|(name, _)| is_name(name)) {
         family.get_or_create(&[("name", name.clone())]).set(*left_s);
     }

@@ -1,7 +1,8 @@
-//! The metrics of one node, in the Prometheus text form.
+//! The metrics of one node, in the Prometheus text format. Metric and label names are released.
 //!
-//! Events and outcomes increase counters; gauges are read when the page is requested. No label has a
-//! lock name, an owner or an id: their number is not bounded.
+//! Counters and histograms are updated as events occur. Most gauges are read from the node's state
+//! at scrape time. No label contains a lock name, an owner or an id, because their cardinality is
+//! unbounded.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, OnceLock};
@@ -21,8 +22,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::limits::LimitMetrics;
-use crate::process::Process;
-use crate::register::{Label, Number, keep, zero};
+use crate::process::ProcessMetrics;
+use crate::register::{Label, U64Gauge, add, zero};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ResponseLabels {
@@ -31,18 +32,18 @@ struct ResponseLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Build {
+struct BuildLabels {
     version: &'static str,
     protocol: u16,
     level: u16,
 }
 
-/// All metrics of one node.
+/// The Prometheus registry of one node, with a handle to each metric.
 pub struct Metrics {
     registry: Registry,
     /// One for each row of `GAUGES`.
-    gauges: [Number; GAUGES.len()],
-    /// Without an audit file, its counters stay at zero.
+    gauges: [U64Gauge; GAUGES.len()],
+    /// The audit counters stay at zero if auditing is disabled.
     pub(super) audit_lines: Counter,
     pub(super) audit_entries_missing: Counter,
     pub(super) audit_errors: Counter,
@@ -57,26 +58,27 @@ pub struct Metrics {
     requests: Family<ResponseLabels, Counter>,
     request_seconds: Histogram,
     redis_replies: Family<Label, Counter>,
-    /// The counter of `redis_replies` that most replies increase, so that it is looked up once.
+    /// Caches the `error="none"` series of `redis_replies`, which saves a label lookup for most
+    /// replies.
     redis_successes: OnceLock<Counter>,
     redis_command_seconds: Histogram,
     grants_unheard: Counter,
     commit_seconds: Histogram,
     commands_per_entry: Histogram,
     fsync_seconds: Histogram,
-    disk_low: Number,
-    log_bytes: Number,
-    snapshot_bytes: Number,
-    build: Family<Build, Number>,
+    disk_low: U64Gauge,
+    log_bytes: U64Gauge,
+    snapshot_bytes: U64Gauge,
+    build: Family<BuildLabels, U64Gauge>,
     limits: LimitMetrics,
-    process: Process,
+    process: ProcessMetrics,
 }
 
-/// A gauge that is read from the node when the page is requested: name, help and value.
-type Reading = (&'static str, &'static str, fn(&NodeState) -> u64);
+/// Name, help text and accessor of a gauge that is read from the node's state at scrape time.
+type GaugeSpec = (&'static str, &'static str, fn(&NodeState) -> u64);
 
 #[rustfmt::skip]
-const GAUGES: [Reading; 18] = [
+const GAUGES: [GaugeSpec; 18] = [
     ("locks", "Locks held or waited for", |node| node.totals.locks),
     ("leases_held", "Leases held", |node| node.totals.leases_held),
     ("leases_waiting", "Requests that wait in a queue", |node| node.totals.leases_waiting),
@@ -97,22 +99,22 @@ const GAUGES: [Reading; 18] = [
     ("staleness_ms", "How old this node's state may be, in milliseconds; 2^64-1 if unknown", |node| node.staleness.map_or(u64::MAX, ms)),
 ];
 
-/// From 100 microseconds to 26 seconds.
+/// A histogram for latencies from 100 µs to 26 s.
 fn latency() -> Histogram {
     Histogram::new(exponential_buckets(0.0001, 2.0, 19))
 }
 
-/// From a millisecond to 4.6 hours.
+/// A histogram for wait and hold times from 1 ms to 4.6 h.
 fn duration() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 4.0, 13))
 }
 
 impl Metrics {
-    /// All metrics at zero.
+    /// Registers all metrics with their initial values.
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::with_prefix("oarlock");
         let r = &mut registry;
-        // The page has them in this order.
+        // Metrics are rendered in the order of registration.
         Arc::new(Self {
             gauges: GAUGES.map(|(name, help, _)| zero(r, name, help)),
             audit_lines: zero(r, "audit_lines", "Lines written to the audit file"),
@@ -126,9 +128,9 @@ impl Metrics {
             refusals: zero(r, "refusals", "Commands refused, by reason"),
             ended: zero(r, "leases_ended", "Held leases that ended, by how"),
             left_queue: zero(r, "waiters_left", "Waiters not granted, by how"),
-            wait_seconds: keep(r, "wait_seconds", "Time from acquire to grant", duration()),
-            hold_seconds: keep(r, "hold_seconds", "Time from grant to end", duration()),
-            estimate_ratio: keep(
+            wait_seconds: add(r, "wait_seconds", "Time from acquire to grant", duration()),
+            hold_seconds: add(r, "hold_seconds", "Time from grant to end", duration()),
+            estimate_ratio: add(
                 r,
                 "wait_estimate_ratio",
                 "Estimated over actual wait of granted waiters; 1 is exact",
@@ -140,7 +142,7 @@ impl Metrics {
                 "Times this node began to serve as leader; their sum is the elections",
             ),
             requests: zero(r, "http_requests", "Answers by route and status"),
-            request_seconds: keep(
+            request_seconds: add(
                 r,
                 "http_request_seconds",
                 "Time to answer, waits in a queue included",
@@ -152,46 +154,48 @@ impl Metrics {
                 "Replies to Redis clients, by the code of the error",
             ),
             redis_successes: OnceLock::new(),
-            redis_command_seconds: keep(
+            redis_command_seconds: add(
                 r,
                 "redis_command_seconds",
                 "Time to answer a Redis client",
                 latency(),
             ),
             grants_unheard: zero(r, "grants_unheard", "Locks perhaps held for clients that left"),
-            commit_seconds: keep(r, "commit_seconds", "Proposal to applied, per entry", latency()),
-            commands_per_entry: keep(
+            commit_seconds: add(r, "commit_seconds", "Proposal to applied, per entry", latency()),
+            commands_per_entry: add(
                 r,
                 "commands_per_entry",
                 "Commands that shared one log entry",
                 Histogram::new(exponential_buckets(1.0, 2.0, 13)),
             ),
-            fsync_seconds: keep(r, "fsync_seconds", "Time of one fsync of the log", latency()),
+            fsync_seconds: add(r, "fsync_seconds", "Time of one fsync of the log", latency()),
             disk_low: zero(r, "disk_low", "1 while the disk is nearly full"),
             log_bytes: zero(r, "log_bytes", "Size of the log on disk"),
             snapshot_bytes: zero(r, "snapshot_bytes", "Size of the snapshot"),
             build: zero(r, "build", "1, with what this node is and speaks"),
             limits: LimitMetrics::new(r),
-            process: Process::started_now(),
+            process: ProcessMetrics::started_now(),
             registry,
         })
     }
 
-    /// Sets the version of the protocol between peers.
+    /// Publishes `oarlock_build`, with the release, the peer protocol version and the supported
+    /// feature level.
     pub fn speaks(&self, protocol: u16) {
         let version = env!("CARGO_PKG_VERSION");
-        self.build.get_or_create(&Build { version, protocol, level: LEVEL }).set(1);
+        self.build.get_or_create(&BuildLabels { version, protocol, level: LEVEL }).set(1);
     }
 
-    /// The page of `/metrics`.
+    /// Renders the response body of `/metrics`.
     pub fn render(&self, state: &NodeState) -> String {
         for ((_, _, read), gauge) in GAUGES.iter().zip(&self.gauges) {
             gauge.set(read(state));
         }
         let mut page = String::with_capacity(8 * 1024);
         self.process.write_to(&mut page);
-        if self.limits.show(state, || text::encode(&mut page, &self.registry)).is_err() {
-            // Writing to a string does not fail; a page that says so beats a silent half.
+        if self.limits.update_and_encode(state, || text::encode(&mut page, &self.registry)).is_err()
+        {
+            // Writing to a string cannot fail. If it ever does, mark the output as incomplete.
             let _ = writeln!(page, "# the metrics could not be written");
         }
         page
@@ -219,13 +223,13 @@ impl Metrics {
         self.log_bytes.set(bytes);
     }
 
-    /// Sets the remaining and the whole lifetime of a certificate, authority or list of a listener.
+    /// Sets the remaining and the total lifetime of a listener's certificate, CA or CRL.
     pub fn certificate(&self, of: &'static str, left_s: i64, life_s: i64) {
         self.limits.certificates_left.get_or_create(&[("of", of)]).set(left_s);
         self.limits.certificates_life.get_or_create(&[("of", of)]).set(life_s);
     }
 
-    /// Removes the lifetime of an authority or list that is no longer in use.
+    /// Removes the series of a CA or CRL that is no longer configured.
     pub fn no_certificate(&self, of: &'static str) {
         self.limits.certificates_left.remove(&[("of", of)]);
         self.limits.certificates_life.remove(&[("of", of)]);
@@ -277,7 +281,7 @@ impl Observer for Metrics {
     }
 
     fn estimated(&self, estimated_ms: u64, waited_ms: u64) {
-        // A millisecond more on both sides, so that a wait of zero has a ratio too.
+        // Add 1 ms to both values to avoid dividing by a wait of zero.
         let ratio = seconds(estimated_ms.saturating_add(1)) / seconds(waited_ms.saturating_add(1));
         self.estimate_ratio.observe(ratio);
     }

@@ -1,4 +1,4 @@
-//! The metrics of this process, under the names that all clients of Prometheus use.
+//! The standard `process_*` metrics, under the names that all Prometheus client libraries use.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -7,19 +7,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// What stays the same while the process runs.
-pub(crate) struct Process {
-    /// Since 1970. The kernel counts from the boot, whose time a hardened service cannot read.
+/// Collects CPU, memory, thread and file descriptor metrics of the current process.
+pub(crate) struct ProcessMetrics {
+    /// Start time since the Unix epoch. It is recorded here because the kernel reports it relative
+    /// to the boot time, which a hardened service cannot read.
     started: Duration,
 }
 
-impl Process {
+impl ProcessMetrics {
     #[expect(clippy::disallowed_methods, reason = "a date for display")]
     pub(crate) fn started_now() -> Self {
         Self { started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() }
     }
 
-    /// Appends the metrics. Leaves out those that the system does not show.
+    /// Appends the metrics in text format, omitting those that the system does not provide.
     pub(crate) fn write_to(&self, page: &mut String) {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let number = |name: &str| {
@@ -57,9 +58,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_metric_of_the_process_has_a_value() {
+    fn every_process_metric_is_positive() {
         let mut page = String::new();
-        Process::started_now().write_to(&mut page);
+        ProcessMetrics::started_now().write_to(&mut page);
         let samples = page.lines().filter_map(|it| it.strip_prefix("process_")?.split_once(' '));
         let values: Vec<f64> = samples.map(|(_, it)| it.parse().expect("a number")).collect();
         assert!(values.len() == 7 && values.iter().all(|it| *it > 0.0), "{page}");

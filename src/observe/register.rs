@@ -1,16 +1,17 @@
-//! The kinds of metrics that a node has most of, and how one is registered.
+//! Type aliases and helpers for registering metrics.
 
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
-pub(crate) type Number = Gauge<u64, AtomicU64>;
+pub(crate) type U64Gauge = Gauge<u64, AtomicU64>;
 
-/// A label with its value.
+/// A label set with a single name-value pair.
 pub(crate) type Label = [(&'static str, &'static str); 1];
 
-pub(crate) fn keep<M: Metric + Clone>(
+/// Registers a metric, and returns a handle to it.
+pub(crate) fn add<M: Metric + Clone>(
     registry: &mut Registry,
     name: &str,
     help: &str,
@@ -20,11 +21,11 @@ pub(crate) fn keep<M: Metric + Clone>(
     metric
 }
 
-/// Registers a metric that begins at zero.
+/// Registers a metric that starts at zero, and returns a handle to it.
 pub(crate) fn zero<M: Metric + Clone + Default>(
     registry: &mut Registry,
     name: &str,
     help: &str,
 ) -> M {
-    keep(registry, name, help, M::default())
+    add(registry, name, help, M::default())
 }

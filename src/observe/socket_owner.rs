@@ -1,5 +1,9 @@
-//! Finds the user whose process is at the other end of a connection within this machine, from the
-//! kernel's tables. This tells a proxy that runs as a user of its own from the user of the node.
+//! Identifies the Unix user that owns the client side of a local TCP connection, from the kernel's
+//! socket tables in `/proc`.
+//!
+//! A loopback address does not prove that the caller is trusted: it may be a proxy that forwards
+//! remote requests. The socket owner distinguishes a proxy that runs as a separate user from the
+//! node's own user.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -7,8 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 const TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 const ROOT: u32 = 0;
 
-/// Whether the socket at `from` that is connected to `at` belongs to the user of this process, or
-/// to root. Blocks: it reads a kernel table with a line for each connection.
+/// Whether the client socket `from`, which is connected to `at`, belongs to this process's user or
+/// to root. Blocks while it scans a kernel table with one line per connection.
 pub fn is_own(from: SocketAddr, at: SocketAddr) -> bool {
     let own = rustix::process::geteuid().as_raw();
     let user = TABLES.iter().find_map(|path| {
@@ -22,15 +26,17 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// The state of an open connection. Closed sockets show user 0, whichever user had them.
+/// The TCP state `ESTABLISHED`. Other states are ignored, because the kernel reports closed sockets
+/// as owned by root.
 const ESTABLISHED: &str = "01";
 
-/// Columns: number, local address, remote address, state, two queues, timer, retransmits, user.
+/// Finds the uid of a socket in a table. The columns are: slot, local address, remote address,
+/// state, queue sizes, timer, retransmits and uid.
 fn owner(table: &str, from: SocketAddr, at: SocketAddr) -> Option<u32> {
     table.lines().skip(1).find_map(|line| {
         let mut columns = line.split_ascii_whitespace().skip(1);
-        let own = end(columns.next()?)?;
-        let other = end(columns.next()?)?;
+        let own = parse_address(columns.next()?)?;
+        let other = parse_address(columns.next()?)?;
         if (own, other) != (from, at) || columns.next()? != ESTABLISHED {
             return None;
         }
@@ -38,8 +44,8 @@ fn owner(table: &str, from: SocketAddr, at: SocketAddr) -> Option<u32> {
     })
 }
 
-/// Reads an address: words of four bytes in the byte order of this machine, then the port.
-fn end(text: &str) -> Option<SocketAddr> {
+/// Parses `ADDRESS:PORT` in hex. The address consists of 32-bit words in host byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| {
         let digits = address.get(8 * at..8 * (at + 1))?;
@@ -64,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_owner_of_the_other_end_is_found_in_the_table() {
+    fn socket_owner_is_found_for_established_connection() {
         let word = |text: &str| {
             let ip: Ipv4Addr = text.parse().expect("an address");
             format!("{:08X}", u32::from_ne_bytes(ip.octets()))
@@ -97,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_of_our_own_is_our_own() {
+    fn connection_from_same_user_is_recognized() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = listener.local_addr().expect("an address");
         let client = TcpStream::connect(at).expect("a connection");

@@ -1,20 +1,20 @@
-//! Measures how long something took, for metrics; nothing is decided by it.
+//! Measures elapsed time for metrics. No decision may depend on it.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A moment from which time is measured.
+/// Measures the time since its creation, for latency metrics.
 #[derive(Debug, Clone, Copy)]
 pub struct Stopwatch(Instant);
 
 impl Stopwatch {
-    /// Begins now.
+    /// Starts measuring now.
     pub fn start() -> Self {
         Self(Instant::now())
     }
 
-    /// The time since the start.
+    /// The time elapsed since the start.
     pub fn time(self) -> Duration {
         self.0.elapsed()
     }

@@ -1,5 +1,6 @@
-//! Writes a span of time as people do: `3 min`, `1 h 30 min`, `2 days`. The sentences of a node and of the command line
-//! share it, and every flag for a duration reads what it writes.
+//! Formats durations for people, such as `3 min`, `1 h 30 min` or `2 days`.
+//!
+//! Node messages and CLI output share these formats, and every duration flag can parse them.
 
 use std::time::Duration;
 
@@ -15,43 +16,48 @@ const HOUR: Unit = Unit { ms: 60 * MINUTE.ms, name: "h" };
 const DAY: Unit = Unit { ms: 24 * HOUR.ms, name: "days" };
 const YEAR: Unit = Unit { ms: 1_461 * DAY.ms / 4, name: "years" };
 
-/// The span in at most two units. It is rounded to the larger unit if that changes it by at most 1 %, so a freeze of 2 h
-/// that is some seconds old still has `2 h` left.
+/// Formats a duration with at most two units.
+///
+/// The smaller unit is omitted if that changes the value by at most 1 %. For example, a two-hour
+/// freeze that started a few seconds ago still has `2 h` left.
 pub fn span(duration: Duration) -> String {
     let ms = duration.as_millis();
     if (1..990).contains(&ms) {
         return format!("{ms} ms");
     }
-    let tenths = rounded(ms, 100);
+    let tenths = div_round(ms, 100);
     if tenths < 30 && !tenths.is_multiple_of(10) {
         return format!("{}.{} s", tenths / 10, tenths % 10);
     }
-    // The smaller unit decides, so that 59.7 s becomes `1 min` and not `60 s`.
-    let is_below = |count: u128, unit: Unit| rounded(ms, unit.ms) < count;
+    // Choose the format after rounding, so that 59.7 s becomes `1 min` rather than `60 s`.
+    let is_below = |count: u128, unit: Unit| div_round(ms, unit.ms) < count;
     if is_below(60, SECOND) {
-        whole(ms, SECOND)
+        in_one_unit(ms, SECOND)
     } else if is_below(600, SECOND) {
         in_two_units(ms, MINUTE, SECOND)
     } else if is_below(60, MINUTE) {
-        whole(ms, MINUTE)
+        in_one_unit(ms, MINUTE)
     } else if is_below(48, HOUR) {
         in_two_units(ms, HOUR, MINUTE)
     } else if is_below(10, DAY) {
         in_two_units(ms, DAY, HOUR)
     } else if is_below(730, DAY) {
-        whole(ms, DAY)
+        in_one_unit(ms, DAY)
     } else {
-        whole(ms, YEAR)
+        in_one_unit(ms, YEAR)
     }
 }
 
-/// [`span`] of a number of milliseconds, as the API has them.
+/// Like [`span`], for a duration in milliseconds as used by the API.
 pub fn span_ms(ms: u64) -> String {
     span(Duration::from_millis(ms))
 }
 
-/// A span for the columns that scripts read from a pipe, and for advice that quotes a flag: `5m`, `1h 30m`. The form is
-/// fixed: at most two units, and whole seconds from 2 s on.
+/// Formats a duration compactly, such as `5m` or `1h 30m`, for piped output and suggested flag
+/// values.
+///
+/// Scripts parse this format, so it must not change: at most two units, rounded to whole seconds
+/// from 2 s upwards.
 pub fn compact(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] =
         [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
@@ -66,21 +72,21 @@ pub fn compact(ms: u64) -> String {
     }
 }
 
-fn rounded(ms: u128, size: u128) -> u128 {
+fn div_round(ms: u128, size: u128) -> u128 {
     (ms + size / 2) / size
 }
 
-fn whole(ms: u128, unit: Unit) -> String {
-    format!("{} {}", rounded(ms, unit.ms), unit.name)
+fn in_one_unit(ms: u128, unit: Unit) -> String {
+    format!("{} {}", div_round(ms, unit.ms), unit.name)
 }
 
 fn in_two_units(ms: u128, large: Unit, small: Unit) -> String {
-    let nearest = rounded(ms, large.ms) * large.ms;
-    let near = rounded(ms, small.ms) * small.ms;
+    let nearest = div_round(ms, large.ms) * large.ms;
+    let near = div_round(ms, small.ms) * small.ms;
     if near == nearest || ms.abs_diff(nearest) * 100 <= nearest {
-        return whole(ms, large);
+        return in_one_unit(ms, large);
     }
-    format!("{} {} {}", near / large.ms, large.name, whole(near % large.ms, small))
+    format!("{} {} {}", near / large.ms, large.name, in_one_unit(near % large.ms, small))
 }
 
 #[cfg(test)]
@@ -88,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_is_written_as_people_do() {
+    fn duration_is_formatted_in_at_most_two_units() {
         for (ms, text) in [
             (0, "0 s"),
             (12, "12 ms"),
@@ -115,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_just_begun_has_all_its_time_left() {
+    fn duration_just_below_round_value_rounds_up() {
         assert_eq!(span_ms(7_200_000 - 1), "2 h");
         assert_eq!(span_ms(7_200_000 - 60_000), "2 h");
         assert_eq!(span_ms(7_200_000 - 120_000), "1 h 58 min");
@@ -123,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_that_scripts_read_is_fixed() {
+    fn compact_duration_format_is_stable() {
         for (ms, text) in [
             (0, "0s"),
             (950, "950ms"),

@@ -1,6 +1,12 @@
-//! Reads text as editors, shells and CI systems leave it, and writes spans of time for people. The node, the command
-//! line and the Rust client share this package, so they accept the same input and use the same words. It reads no files
-//! and no variables: callers pass the bytes.
+//! Lenient parsing of user-supplied text, and formatting of durations.
+//!
+//! This crate is internal to oarlock. Its API may change in any release; applications should depend
+//! on `oarlock-client` instead.
+//!
+//! Settings, access tokens and certificates pass through editors, shells and CI systems, which add
+//! byte order marks and quotes or mangle line endings. The node, the CLI and the Rust client all
+//! use this crate, so they accept the same input and format durations the same way. It performs no
+//! I/O: callers read files and environment variables, and pass the bytes.
 
 #![warn(missing_docs)]
 

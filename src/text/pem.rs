@@ -1,27 +1,27 @@
-//! Reads PEM as people save it: certificates, revocation lists and private keys.
+//! Normalizes PEM certificates, CRLs and private keys that were mangled in transit.
 //!
-//! Readers of PEM want each marker on a line of its own, and some quote a line that they cannot read in their error,
-//! which may be a whole private key. [`clean`] writes the sections anew, so that a text whose line ends were lost or
-//! became the two characters `\n` is read as well, and what it cannot repair is refused without a quotation.
+//! PEM parsers require each marker on its own line, but CI variables and JSON often drop newlines
+//! or replace them with a literal `\n`. Some parsers also quote the offending line in their error,
+//! which may be an entire private key. [`clean`] repairs such input, and its errors never quote it.
 
-use crate::text::Unreadable;
+use crate::text::DecodeError;
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
 
-/// The sections of a PEM text, each marker and each content on a line of its own. What stands between the sections is
-/// left out, and so are spaces, line ends and byte order marks in them.
-pub fn clean(bytes: &[u8]) -> Result<Vec<u8>, Unreadable> {
-    // UTF-16 puts a zero byte beside each of these characters.
+/// Rewrites each PEM section as three lines: start marker, content and end marker. Text between
+/// sections is dropped, as are whitespace and byte order marks within the content.
+pub fn clean(bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    // Dropping zero bytes converts UTF-16 to ASCII, which is all that PEM needs.
     let narrow: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
-    let text = with_line_ends(&narrow);
+    let text = unescape_newlines(&narrow);
     let mut clean = Vec::with_capacity(text.len());
     let mut rest = text.as_slice();
     while let Some((_, after)) = split(rest, BEGIN) {
-        let (label, after) = split(after, DASHES).ok_or(Unreadable::Cut)?;
+        let (label, after) = split(after, DASHES).ok_or(DecodeError::TruncatedPem)?;
         let end = [END, label, DASHES].concat();
-        let (content, after) = split(after, &end).ok_or(Unreadable::Cut)?;
+        let (content, after) = split(after, &end).ok_or(DecodeError::TruncatedPem)?;
         clean.extend([BEGIN, label, DASHES, b"\n"].concat());
         push_visible(&mut clean, content);
         clean.push(b'\n');
@@ -32,7 +32,7 @@ pub fn clean(bytes: &[u8]) -> Result<Vec<u8>, Unreadable> {
     Ok(clean)
 }
 
-/// Why a clean PEM text holds no private key that can be used.
+/// Explains why the output of [`clean`] contains no usable private key, without quoting it.
 pub fn why_no_key(clean: &[u8]) -> &'static str {
     let has = |words: &[u8]| split(clean, words).is_some();
     if has(b"ENCRYPTED") {
@@ -47,9 +47,9 @@ pub fn why_no_key(clean: &[u8]) -> &'static str {
     }
 }
 
-/// Replaces `\n` and `\r`, each written as two characters, by line ends. JSON and variables of CI systems hold such
-/// texts, also with several backslashes.
-fn with_line_ends(bytes: &[u8]) -> Vec<u8> {
+/// Replaces the escape sequences `\n` and `\r` with newlines. Any number of backslashes is
+/// accepted, because JSON and CI variables may be escaped more than once.
+fn unescape_newlines(bytes: &[u8]) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes.len());
     let mut rest = bytes;
     while !rest.is_empty() {
@@ -63,7 +63,7 @@ fn with_line_ends(bytes: &[u8]) -> Vec<u8> {
     text
 }
 
-/// What stands before and after the first occurrence of `mark`.
+/// Splits `bytes` around the first occurrence of `mark`.
 fn split<'a>(bytes: &'a [u8], mark: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let at = bytes.windows(mark.len()).position(|window| window == mark)?;
     Some((bytes.get(..at)?, bytes.get(at.saturating_add(mark.len())..)?))
@@ -93,12 +93,12 @@ mod tests {
     const KEY: &str = "-----BEGIN PRIVATE KEY-----\nQUJD\nREVG\n-----END PRIVATE KEY-----\n";
     const CLEAN: &str = "-----BEGIN PRIVATE KEY-----\nQUJDREVG\n-----END PRIVATE KEY-----\n";
 
-    fn cleaned(text: &str) -> Result<String, Unreadable> {
+    fn cleaned(text: &str) -> Result<String, DecodeError> {
         clean(text.as_bytes()).map(|bytes| String::from_utf8(bytes).expect("UTF-8"))
     }
 
     #[test]
-    fn a_section_is_read_whatever_became_of_its_line_ends() {
+    fn pem_with_mangled_newlines_is_repaired() {
         for ends in
             ["\n", "\r\n", "\r", "\\n", "\\r\\n", "\\\\n", " ", "", "\n\n", "\u{a0}\n\u{feff} "]
         {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn each_section_is_kept_and_what_stands_between_them_is_not() {
+    fn pem_cleaning_keeps_sections_and_drops_other_text() {
         let text = b"subject \xe9\n-----BEGIN A-----\r\nQQ==\r\n-----END A----------BEGIN B-----\nQg==\n-----END B-----";
         let both =
             b"-----BEGIN A-----\nQQ==\n-----END A-----\n-----BEGIN B-----\nQg==\n-----END B-----\n";
@@ -127,18 +127,20 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_repaired_is_refused_without_a_quotation() {
-        for cut in ["-----BEGIN PRIVATE KEY", "-----BEGIN PRIVATE KEY-----\nQUJD\n", &KEY[..50]] {
-            let refused = cleaned(cut).expect_err(cut);
+    fn truncated_pem_is_rejected_without_quoting_it() {
+        for truncated in
+            ["-----BEGIN PRIVATE KEY", "-----BEGIN PRIVATE KEY-----\nQUJD\n", &KEY[..50]]
+        {
+            let error = cleaned(truncated).expect_err(truncated);
             assert!(
-                refused == Unreadable::Cut && !refused.to_string().contains("QUJD"),
-                "{refused}"
+                error == DecodeError::TruncatedPem && !error.to_string().contains("QUJD"),
+                "{error}"
             );
         }
     }
 
     #[test]
-    fn a_text_without_a_usable_key_says_why() {
+    fn unusable_private_key_is_diagnosed() {
         let why = |label: &str, content: &str| {
             let text = KEY.replace("PRIVATE KEY", label).replace("QUJD", content);
             why_no_key(&clean(text.as_bytes()).expect("a section"))

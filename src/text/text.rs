@@ -1,17 +1,18 @@
-//! Reads text that comes from outside: variables, flags, files, headers, JSON bodies.
+//! Lenient parsing of environment variables, flags, files, headers and JSON bodies.
 //!
-//! Editors, shells and CI systems add byte order marks, line ends, spaces and quotes that their users do
-//! not see. [`decode`], [`value`], [`list`], [`truth`], [`access_token`] and [`pem::clean`](crate::pem::clean) remove
-//! these in one place, and name an encoding that they cannot read.
+//! Editors, shells and CI systems add byte order marks, newlines, spaces and quotes that the user
+//! cannot see. [`decode`], [`value`], [`list`], [`truth`], [`access_token`] and
+//! [`pem::clean`](crate::pem::clean) strip them consistently. An unsupported encoding is reported
+//! by name.
 
 use std::fmt;
 
 /// The byte order mark as Windows tools write it at the start of a UTF-8 file.
-const MARK: char = '\u{feff}';
+const BOM: char = '\u{feff}';
 
-/// Why bytes are not readable as text.
+/// The input is not valid UTF-8 text or PEM. The message never quotes the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unreadable {
+pub enum DecodeError {
     /// The text is UTF-16, the default of older PowerShell versions.
     Utf16,
     /// The byte at this offset is not UTF-8.
@@ -19,54 +20,56 @@ pub enum Unreadable {
         /// Offset from the start of the input.
         at: usize,
     },
-    /// A section of a PEM text has no end.
-    Cut,
+    /// A PEM section has no end marker.
+    TruncatedPem,
 }
 
-impl fmt::Display for Unreadable {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Utf16 => f.write_str("the text is UTF-16; save or send it as UTF-8"),
             Self::NotUtf8 { at } => {
                 write!(f, "byte {} is not UTF-8; save or send the text as UTF-8", at + 1)
             }
-            Self::Cut => {
+            Self::TruncatedPem => {
                 f.write_str("a section of it has no end, so a part of the text is missing")
             }
         }
     }
 }
 
-impl std::error::Error for Unreadable {}
+impl std::error::Error for DecodeError {}
 
-/// Decodes UTF-8, with or without a byte order mark. White space stays.
-pub fn decode(bytes: &[u8]) -> Result<&str, Unreadable> {
+/// Decodes UTF-8 and strips a leading byte order mark. Whitespace is preserved.
+pub fn decode(bytes: &[u8]) -> Result<&str, DecodeError> {
     if is_utf16(bytes) {
-        return Err(Unreadable::Utf16);
+        return Err(DecodeError::Utf16);
     }
     let text = std::str::from_utf8(bytes)
-        .map_err(|error| Unreadable::NotUtf8 { at: error.valid_up_to() })?;
-    Ok(text.strip_prefix(MARK).unwrap_or(text))
+        .map_err(|error| DecodeError::NotUtf8 { at: error.valid_up_to() })?;
+    Ok(text.strip_prefix(BOM).unwrap_or(text))
 }
 
-/// The value that a person meant by a line of text: without a byte order mark, white space or line ends
-/// around it, and without a pair of quotes, which `docker --env-file` passes on.
+/// Strips byte order marks, whitespace and one pair of quotes around a value. Quotes are common
+/// because `docker --env-file` does not remove them.
 pub fn value(text: &str) -> &str {
-    let trim = |text| str::trim_matches(text, |c: char| c == MARK || c.is_whitespace());
+    let trim = |text| str::trim_matches(text, |c: char| c == BOM || c.is_whitespace());
     let text = trim(text);
     let in_quotes =
         |quote| text.strip_prefix(quote).and_then(|text| str::strip_suffix(text, quote));
     in_quotes('"').or_else(|| in_quotes('\'')).map_or(text, trim)
 }
 
-/// How every access token begins.
+/// The prefix of every access token.
 const ACCESS_TOKEN: &str = "oarkey1-";
 
-/// How a PEM text begins. A setting that names a file may hold the text itself by mistake.
+/// The start of a PEM section. It identifies a setting that contains PEM data instead of a path.
 pub const PEM_MARKER: &str = "-----BEGIN ";
 
-/// The access token in a text: a single word, or the one token among other words and lines, in quotes of any kind.
-/// Empty if the text is. `None` if there is no token, or more than one.
+/// Extracts an access token from input that may also contain quotes, comments or other lines.
+///
+/// Input without the token prefix is returned if it is a single ASCII word or empty. Returns `None`
+/// for any other input, and if there are multiple different tokens.
 pub fn access_token(text: &str) -> Option<&str> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '-';
     let mut tokens = text.match_indices(ACCESS_TOKEN).map(|(at, _)| {
@@ -74,14 +77,14 @@ pub fn access_token(text: &str) -> Option<&str> {
         rest.split(|c| !is_part(c)).next().unwrap_or_default()
     });
     let Some(token) = tokens.next() else {
-        // The nodes judge a word that looks like no token.
+        // Leave it to the server to reject a word that is not a valid token.
         return Some(value(text)).filter(|word| word.chars().all(|c| c.is_ascii_graphic()));
     };
     tokens.all(|other| other == token).then_some(token)
 }
 
-/// The text of a file that holds an access token. UTF-16, as older versions of PowerShell write it, puts a zero byte
-/// beside each plain character.
+/// Decodes a token file. It may be UTF-16, as written by older PowerShell versions, which is
+/// converted by dropping the byte order mark and all zero bytes.
 pub fn of_token_file(bytes: &[u8]) -> String {
     let marks = [[0xff, 0xfe], [0xfe, 0xff]];
     let bytes = marks.iter().find_map(|mark| bytes.strip_prefix(mark)).unwrap_or(bytes);
@@ -89,14 +92,14 @@ pub fn of_token_file(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-/// Whether a text that should name a file or an address holds an access token or a private key by mistake, so that no
-/// message may quote it.
+/// Whether a string contains an access token or PEM data. Users sometimes paste a secret where a
+/// path or address belongs, and error messages must not quote it.
 pub fn is_secret(text: &str) -> bool {
     text.contains(ACCESS_TOKEN) || text.contains(PEM_MARKER)
 }
 
-/// The part of an address that a message may quote: without the user name and password before an `@`, and without a
-/// query, which may hold a key. Empty if the text is a secret and no address.
+/// Returns the part of an address that is safe to quote in a message. It omits credentials before
+/// an `@`, and the query string, which may contain a key. Returns an empty string if [`is_secret`].
 pub fn quotable(address: &str) -> &str {
     if is_secret(address) {
         return "";
@@ -111,15 +114,16 @@ pub fn host(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// The entries of a list such as `a:1, b:2`: separated by commas or white space, without quotes around them
-/// or around the list.
+/// The entries of a list such as `a:1, b:2`: separated by commas or white space, without quotes
+/// around them or around the list.
 pub fn list(text: &str) -> impl Iterator<Item = &str> {
-    let is_around = |c: char| matches!(c, MARK | '"' | '\'');
+    let is_around = |c: char| matches!(c, BOM | '"' | '\'');
     let entries = text.split(|c: char| c == ',' || c.is_whitespace());
     entries.map(move |entry| entry.trim_matches(is_around)).filter(|entry| !entry.is_empty())
 }
 
-/// A truth value as people and CI systems write it, in any case; `None` for every other word.
+/// Parses a boolean such as `true`, `1`, `yes` or `off`, ignoring case. Returns `None` for an
+/// unrecognized word.
 pub fn truth(text: &str) -> Option<bool> {
     let text = value(text);
     let is_one_of = |words: [&str; 6]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
@@ -132,7 +136,7 @@ pub fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// Whether the bytes begin with a mark of UTF-16, or with an ASCII character in that encoding.
+/// Whether the bytes start with a UTF-16 byte order mark or a UTF-16 encoded ASCII character.
 fn is_utf16(bytes: &[u8]) -> bool {
     matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=0x7f, 0, ..] | [0, 1..=0x7f, ..])
 }
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_of_an_address_has_neither_port_nor_brackets() {
+    fn host_strips_port_and_brackets() {
         for (address, expected) in [("a:1", "a"), ("[::1]:7400", "::1"), ("10.0.0.1", "10.0.0.1")] {
             assert_eq!(host(address), expected);
         }
@@ -153,18 +157,18 @@ mod tests {
         assert_eq!(decode(b"\xef\xbb\xbf{}\r\n"), Ok("{}\r\n"));
         assert_eq!(decode("größe".as_bytes()), Ok("größe"));
         assert_eq!(decode(b""), Ok(""));
-        assert_eq!(decode(b"a\xe9"), Err(Unreadable::NotUtf8 { at: 1 }));
+        assert_eq!(decode(b"a\xe9"), Err(DecodeError::NotUtf8 { at: 1 }));
     }
 
     #[test]
-    fn utf16_is_named_with_and_without_a_byte_order_mark() {
+    fn utf16_is_detected_with_and_without_a_byte_order_mark() {
         for bytes in [b"\xff\xfea\0".as_slice(), b"\xfe\xff\0a", b"a\0b\0", b"\0a\0b"] {
-            assert_eq!(decode(bytes), Err(Unreadable::Utf16), "{bytes:?}");
+            assert_eq!(decode(bytes), Err(DecodeError::Utf16), "{bytes:?}");
         }
     }
 
     #[test]
-    fn a_value_has_no_marks_spaces_line_ends_or_quotes_around_it() {
+    fn value_strips_bom_whitespace_and_quotes() {
         for text in ["a b", "\u{feff}a b\r\n", " \ta b ", "\"a b\"", "'a b'\n", "\u{a0}a b\u{a0}"] {
             assert_eq!(value(text), "a b", "{text:?}");
         }
@@ -174,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_access_token_is_found_as_people_save_it() {
+    fn access_token_is_extracted_from_surrounding_text() {
         let token = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef";
         for (before, after) in [
             ("", "\n"),
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn no_password_of_an_address_is_quoted() {
+    fn quotable_address_omits_secrets() {
         for (address, shown) in [
             ("https://me:secret@a:1/b", "a:1/b"),
             ("http://a:1/b?key=secret", "http://a:1/b"),
@@ -217,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_separated_by_commas_or_spaces_and_may_be_quoted() {
+    fn list_accepts_commas_spaces_and_quotes() {
         for text in ["a:1,b:2", " a:1, b:2\r\n", "\"a:1,b:2\"", "'a:1','b:2',", "\u{feff}a:1\nb:2"]
         {
             assert_eq!(list(text).collect::<Vec<_>>(), ["a:1", "b:2"], "{text:?}");
@@ -226,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn truth_values_are_read_in_any_case_and_other_words_are_not() {
+    fn boolean_parsing_ignores_case_and_rejects_other_words() {
         for word in ["true", "True", "TRUE", "1", "yes", "on", "\"true\"", " Y\n"] {
             assert_eq!(truth(word), Some(true), "{word:?}");
         }

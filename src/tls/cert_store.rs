@@ -1,4 +1,5 @@
-//! Reads certificates and keys from files for rustls, and reads them again when the files change.
+//! Loads a listener's certificate, key, CA and CRLs into rustls configurations, and reloads them
+//! when the files change.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -15,35 +16,35 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
-use crate::crl::{self, Over};
+use crate::crl::{self, CertInvalid};
 use crate::expiry::{self, SeenClients};
-use crate::pem::{Unusable, certificates, private_key};
-use crate::rejection_log::{Naming, Refusals};
+use crate::pem::{TlsFileError, certificates, private_key};
+use crate::rejection_log::{NameRecordingVerifier, RejectionLog};
 use crate::validity::Validity;
 
-/// Which callers a listener accepts if it has an authority for callers.
+/// Whether a listener with a client CA requires a client certificate (mutual TLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Callers {
-    /// Callers with a certificate of the authority, and callers without a certificate.
-    Known,
-    /// Only callers with a certificate of the authority.
-    Certified,
+pub enum ClientAuth {
+    /// A client may connect without a certificate. If it presents one, the CA must have signed it.
+    Optional,
+    /// Every client must present a certificate that the CA has signed.
+    Required,
 }
 
-/// The paths of the files.
+/// Paths of the PEM files that configure TLS for one listener.
 #[derive(Debug, Clone)]
 pub struct TlsPaths {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// The authority that signed the certificates of the other end.
+    /// The CA bundle against which remote certificates are result.
     pub authority: Option<PathBuf>,
-    /// The certificates that this authority revoked.
+    /// The certificate revocation lists (CRLs) of these CAs.
     pub revoked: Option<PathBuf>,
 }
 
 impl TlsPaths {
-    /// The configured paths; `None` without a certificate. An empty path of an authority or a list means that there
-    /// is none.
+    /// Builds the paths from settings, where an empty string means "not set". Returns `None` if
+    /// there is no certificate, which disables TLS.
     pub fn of(certificate: &str, key: &str, authority: &str, revoked: &str) -> Option<Self> {
         let some = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
         let authority = some(authority);
@@ -52,24 +53,24 @@ impl TlsPaths {
     }
 }
 
-/// What changed in the files.
+/// Reports which TLS files had changed when a [`CertStore`] was refreshed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Renewed {
-    /// The certificate, its key or the authority.
+pub struct ReloadChanges {
+    /// The certificate, its key or the CA bundle changed.
     pub certificates: bool,
-    /// The list of revoked certificates.
+    /// The CRL file changed.
     pub list: bool,
 }
 
-/// The bytes of the files, so that every change is noticed.
+/// Raw contents of the certificate, key, CA and CRL files. Comparing bytes detects every change.
 type Contents = [Vec<u8>; 4];
 
-/// The configuration of new handshakes.
-struct Current {
+/// The rustls configurations and certificate details from one successful load of the files.
+struct LoadedConfig {
     contents: Contents,
     server: Arc<ServerConfig>,
     client: Option<Arc<ClientConfig>>,
-    /// Verifies the certificates of callers.
+    /// Verifies client certificates. `None` without a CA.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     chain: Vec<CertificateDer<'static>>,
     validity: Validity,
@@ -77,48 +78,49 @@ struct Current {
     list_validity: Option<Validity>,
 }
 
-/// The certificates of one listener. Its lock is the standard one, which is never held across an
-/// await.
-pub struct Material {
+/// The reloadable TLS certificates and rustls configurations of one listener.
+///
+/// The internal lock is a standard `RwLock`, which is never held across an await.
+pub struct CertStore {
     files: TlsPaths,
-    callers: Callers,
+    client_auth: ClientAuth,
     protocols: &'static [&'static [u8]],
-    current: RwLock<Current>,
+    current: RwLock<LoadedConfig>,
     /// Notifies connections of a change.
     changed: watch::Sender<()>,
-    /// The clients that were refused lately.
-    pub refusals: Refusals,
-    /// The clients that were accepted.
+    /// Rate-limits log lines about rejected client certificates.
+    pub rejections: RejectionLog,
+    /// Tracks the expiry of accepted client certificates.
     pub clients: SeenClients,
 }
 
-impl fmt::Debug for Material {
+impl fmt::Debug for CertStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Material").field("files", &self.files).finish_non_exhaustive()
     }
 }
 
-impl Material {
-    /// Reads the files. `protocols` are the ALPN names of which both ends choose the first that they share.
+impl CertStore {
+    /// Loads and validates the files. `protocols` lists the ALPN protocols in order of preference.
     pub fn read(
         files: TlsPaths,
-        callers: Callers,
+        client_auth: ClientAuth,
         protocols: &'static [&'static [u8]],
-    ) -> Result<Arc<Self>, Unusable> {
-        let current = RwLock::new(current(&files, contents(&files)?, callers, protocols)?);
-        let refusals = Refusals::default();
+    ) -> Result<Arc<Self>, TlsFileError> {
+        let current = RwLock::new(current(&files, contents(&files)?, client_auth, protocols)?);
+        let rejections = RejectionLog::default();
         Ok(Arc::new(Self {
             files,
-            callers,
+            client_auth,
             protocols,
             current,
             changed: watch::Sender::new(()),
-            refusals,
+            rejections,
             clients: SeenClients::default(),
         }))
     }
 
-    fn current(&self) -> RwLockReadGuard<'_, Current> {
+    fn current(&self) -> RwLockReadGuard<'_, LoadedConfig> {
         self.current.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -127,46 +129,49 @@ impl Material {
         Arc::clone(&self.current().server)
     }
 
-    /// The configuration for the next outgoing connection; `None` without an authority for the
-    /// other end.
+    /// The configuration for the next outgoing connection. Returns `None` without a CA to verify
+    /// the server against.
     pub fn client(&self) -> Option<Arc<ClientConfig>> {
         self.current().client.clone()
     }
 
-    /// Reads the files again, and returns which of them had changed. If the new ones cannot be used,
-    /// the old ones stay in use. Blocks while it reads a few small files.
-    pub fn refresh(&self) -> Result<Renewed, Unusable> {
+    /// Reloads the files and reports which of them changed. On error, the previous configuration
+    /// stays in use. Blocks while it reads a few small files.
+    pub fn refresh(&self) -> Result<ReloadChanges, TlsFileError> {
         let contents = contents(&self.files)?;
         let [certificate @ .., list] = &contents;
         let [certificate_before @ .., list_before] = &self.current().contents.clone();
-        let renewed =
-            Renewed { certificates: certificate != certificate_before, list: list != list_before };
-        if renewed == Renewed::default() {
-            return Ok(renewed);
+        let changes = ReloadChanges {
+            certificates: certificate != certificate_before,
+            list: list != list_before,
+        };
+        if changes == ReloadChanges::default() {
+            return Ok(changes);
         }
-        let fresh = current(&self.files, contents, self.callers, self.protocols)?;
+        let fresh = current(&self.files, contents, self.client_auth, self.protocols)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = fresh;
         self.changed.send_replace(());
-        self.clients.forget(|chain| self.has_revoked(chain));
-        Ok(renewed)
+        self.clients.evict(|chain| self.has_revoked(chain));
+        Ok(changes)
     }
 
-    /// Notifies a connection of changes from now on. Call it before the handshake.
+    /// Subscribes a connection to reloads. Call it before the handshake, so that a revocation
+    /// during the handshake is not missed.
     pub fn changes(self: &Arc<Self>) -> Changes {
-        Changes { material: Arc::clone(self), reloads: self.changed.subscribe() }
+        Changes { store: Arc::clone(self), reloads: self.changed.subscribe() }
     }
 
-    /// Whether the first certificate of a chain that was accepted before is revoked now.
+    /// Whether the current CRLs revoke the leaf certificate of a previously accepted chain.
     pub fn has_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
         if self.files.revoked.is_none() {
             return false;
         }
         let verifier = self.current().verifier.clone();
-        let Some((verifier, (leaf, between))) = verifier.zip(chain.split_first()) else {
+        let Some((verifier, (leaf, intermediates))) = verifier.zip(chain.split_first()) else {
             return false;
         };
-        let judged = verifier.verify_client_cert(leaf, between, UnixTime::now());
-        matches!(judged, Err(Error::InvalidCertificate(CertificateError::Revoked)))
+        let result = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
+        matches!(result, Err(Error::InvalidCertificate(CertificateError::Revoked)))
     }
 
     /// The period in which the listener's own certificate is valid.
@@ -174,17 +179,17 @@ impl Material {
         self.current().validity
     }
 
-    /// The period in which the authority is valid, if there is one.
+    /// The validity of the CA that expires first, if there is one.
     pub fn authority_validity(&self) -> Option<Validity> {
         self.current().authority_validity
     }
 
-    /// The period in which the lists of revoked certificates are current, if there are some.
+    /// The validity of the CRL whose next update is due first, if there is one.
     pub fn list_validity(&self) -> Option<Validity> {
         self.current().list_validity
     }
 
-    /// The listener's own certificate, followed by those of intermediate authorities.
+    /// The listener's own certificate, followed by those of intermediate CAs.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
         self.current().chain.clone()
     }
@@ -195,21 +200,24 @@ impl Material {
     }
 }
 
-/// Learns of changes of the certificate files during a connection. Created before the handshake, so
-/// that it misses none.
+/// A connection's subscription to reloads of a [`CertStore`]. It lets the connection detect that
+/// the remote certificate was revoked after the handshake.
 pub struct Changes {
-    material: Arc<Material>,
+    store: Arc<CertStore>,
     reloads: watch::Receiver<()>,
 }
 
 impl Changes {
-    /// Completes when the certificate of the other end expires or is revoked. `None` if the
-    /// certificate has no readable validity.
-    pub fn over(mut self, chain: Vec<CertificateDer<'static>>) -> Option<BoxFuture<'static, Over>> {
+    /// Returns a future that completes when the leaf certificate of `chain` expires or is revoked.
+    /// Returns `None` if its validity cannot be parsed.
+    pub fn over(
+        mut self,
+        chain: Vec<CertificateDer<'static>>,
+    ) -> Option<BoxFuture<'static, CertInvalid>> {
         let validity = Validity::of_chain(&chain)?;
         let revoked = async move {
             while self.reloads.changed().await.is_ok() {
-                if self.material.has_revoked(&chain) {
+                if self.store.has_revoked(&chain) {
                     return;
                 }
             }
@@ -218,15 +226,16 @@ impl Changes {
         Some(Box::pin(async move {
             tokio::select! {
                 biased;
-                () = validity.over() => Over::RanOut,
-                () = revoked => Over::Revoked,
+                () = validity.expired() => CertInvalid::Expired,
+                () = revoked => CertInvalid::Revoked,
             }
         }))
     }
 }
 
-/// Reads a file of the configuration. The most frequent fault is a file that root copied and the service cannot read.
-fn read(path: &Path) -> Result<Vec<u8>, Unusable> {
+/// Reads a TLS file. The most common mistake is a file that root copied and the service user cannot
+/// read, so that error includes the fix.
+fn read(path: &Path) -> Result<Vec<u8>, TlsFileError> {
     std::fs::read(path).map_err(|error| {
         let path = path.display();
         let advice = if error.kind() == ErrorKind::PermissionDenied {
@@ -234,102 +243,105 @@ fn read(path: &Path) -> Result<Vec<u8>, Unusable> {
         } else {
             ""
         };
-        Unusable(format!("read {path}: {error}{advice}"))
+        TlsFileError(format!("read {path}: {error}{advice}"))
     })
 }
 
-fn contents(files: &TlsPaths) -> Result<Contents, Unusable> {
+fn contents(files: &TlsPaths) -> Result<Contents, TlsFileError> {
     let some = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(Vec::new()), read);
     let authority = some(&files.authority)?;
     let revoked = some(&files.revoked)?;
     Ok([read(&files.certificate)?, read(&files.key)?, authority, revoked])
 }
 
-/// The authority in a PEM text.
-pub fn authority(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, Unusable> {
+/// Parses a PEM CA bundle into a root store. `path` is used only in errors.
+pub fn authority(path: &Path, text: &[u8]) -> Result<Arc<RootCertStore>, TlsFileError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path, text)? {
-        roots.add(certificate).map_err(|error| Unusable::of(path, error))?;
+        roots.add(certificate).map_err(|error| TlsFileError::of(path, error))?;
     }
     Ok(Arc::new(roots))
 }
 
-/// Why [`judge`] does not accept a certificate.
+/// The error of [`verify_chain`].
 #[derive(Debug)]
-pub enum NotAccepted {
-    /// The file holds no usable authority.
-    Authority(Unusable),
-    /// A node that trusts the authority refuses the certificate.
+pub enum ChainError {
+    /// The CA file contains no usable CA.
+    Authority(TlsFileError),
+    /// The certificate is not valid under this CA.
     Certificate(Error),
 }
 
-/// Whether a node that trusts only this authority (path and text of a file) accepts a client's or
-/// peer's certificate at that time. The chain begins with the certificate, followed by those of
-/// intermediate authorities.
-pub fn judge(
+/// Verifies a client or peer certificate at time `at`, as a node that trusts only the given CA
+/// would. `path` and `text` are those of the CA file. `chain` is the leaf certificate followed by
+/// any intermediates.
+pub fn verify_chain(
     path: &Path,
     text: &[u8],
     chain: &[CertificateDer<'_>],
     at: UnixTime,
-) -> Result<(), NotAccepted> {
-    let roots = authority(path, text).map_err(NotAccepted::Authority)?;
+) -> Result<(), ChainError> {
+    let roots = authority(path, text).map_err(ChainError::Authority)?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .build()
-        .map_err(|error| NotAccepted::Authority(Unusable::of(path, error)))?;
-    let Some((leaf, between)) = chain.split_first() else {
-        return Err(NotAccepted::Certificate(Error::NoCertificatesPresented));
+        .map_err(|error| ChainError::Authority(TlsFileError::of(path, error)))?;
+    let Some((leaf, intermediates)) = chain.split_first() else {
+        return Err(ChainError::Certificate(Error::NoCertificatesPresented));
     };
-    verifier.verify_client_cert(leaf, between, at).map(drop).map_err(NotAccepted::Certificate)
+    verifier.verify_client_cert(leaf, intermediates, at).map(drop).map_err(ChainError::Certificate)
 }
 
 fn current(
     files: &TlsPaths,
     contents: Contents,
-    callers: Callers,
+    client_auth: ClientAuth,
     protocols: &[&[u8]],
-) -> Result<Current, Unusable> {
+) -> Result<LoadedConfig, TlsFileError> {
     let [certificate, key, roots, lists] = &contents;
     let chain = certificates(&files.certificate, certificate)?;
-    let validity = Validity::of_chain(&chain)
-        .ok_or_else(|| Unusable::of(&files.certificate, "it does not say how long it is good"))?;
+    let validity = Validity::of_chain(&chain).ok_or_else(|| {
+        TlsFileError::of(&files.certificate, "it does not say how long it is good")
+    })?;
     let key = private_key(&files.key, key)?;
     let trusted = files.authority.as_ref().map(|path| certificates(path, roots)).transpose()?;
     let authority_validity = expiry::of_authority(&chain, &trusted.unwrap_or_default());
     let roots = files.authority.as_ref().map(|path| authority(path, roots)).transpose()?;
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| Unusable(error.to_string()))?;
+        .map_err(|error| TlsFileError(error.to_string()))?;
     let lists =
         files.revoked.as_ref().map(|path| crl::lists(path, lists)).transpose()?.unwrap_or_default();
     let list_validity = expiry::of_lists(&lists);
-    let verifier = verifier(files, roots.as_ref(), &lists, callers)?;
+    let verifier = verifier(files, roots.as_ref(), &lists, client_auth)?;
     if let Some(verifier) = &verifier
-        && callers == Callers::Certified
+        && client_auth == ClientAuth::Required
     {
-        fits(files, verifier.as_ref(), &chain)?;
+        check_crl_covers_issuer(files, verifier.as_ref(), &chain)?;
     }
     let builder = match &verifier {
-        Some(verifier) => builder.with_client_cert_verifier(Arc::new(Naming(Arc::clone(verifier)))),
+        Some(verifier) => {
+            builder.with_client_cert_verifier(Arc::new(NameRecordingVerifier(Arc::clone(verifier))))
+        }
         None => builder.with_no_client_auth(),
     };
     let certified = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(|error| {
-        Unusable(format!("{} and its key: {error}", files.certificate.display()))
+        TlsFileError(format!("{} and its key: {error}", files.certificate.display()))
     })?;
     let own = Arc::new(SingleCertAndKey::from(certified));
     let mut server = builder.with_cert_resolver(own.clone());
     server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-    // Disables session resumption: a returning client shows its certificate again, because it may
-    // have expired.
+    // Disable session resumption. A reconnecting client must present its certificate again, because
+    // it may have expired in the meantime.
     server.send_tls13_tickets = 0;
     let client = roots.map(|roots| {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| Unusable(error.to_string()))?;
+            .map_err(|error| TlsFileError(error.to_string()))?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
             .with_crls(lists)
             .only_check_end_entity_revocation()
             .build()
-            .map_err(|error| unfit(files, error))?;
+            .map_err(|error| crl_error(files, error))?;
         let mut client = builder.with_webpki_verifier(servers).with_client_cert_resolver(own);
         client.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         client.resumption = Resumption::disabled();
@@ -337,7 +349,7 @@ fn current(
     });
     let server = Arc::new(server);
     let client = client.transpose()?;
-    Ok(Current {
+    Ok(LoadedConfig {
         contents,
         server,
         client,
@@ -353,42 +365,43 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The verifier of callers' certificates; `None` without an authority.
+/// Builds the verifier for client certificates. Returns `None` without a CA.
 fn verifier(
     files: &TlsPaths,
     roots: Option<&Arc<RootCertStore>>,
     lists: &[CertificateRevocationListDer<'static>],
-    callers: Callers,
-) -> Result<Option<Arc<dyn ClientCertVerifier>>, Unusable> {
+    client_auth: ClientAuth,
+) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsFileError> {
     let Some(roots) = roots else { return Ok(None) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
         .with_crls(lists.iter().cloned())
         .only_check_end_entity_revocation();
-    if callers == Callers::Known {
+    if client_auth == ClientAuth::Optional {
         builder = builder.allow_unauthenticated();
     }
-    builder.build().map(Some).map_err(|error| unfit(files, error))
+    builder.build().map(Some).map_err(|error| crl_error(files, error))
 }
 
-/// The error of an authority and a list that do not work together.
-fn unfit(files: &TlsPaths, error: impl fmt::Display) -> Unusable {
+/// Creates the error for a CA and CRL that do not work together, attributed to the CRL file if
+/// there is one.
+fn crl_error(files: &TlsPaths, error: impl fmt::Display) -> TlsFileError {
     let path = files.revoked.as_ref().or(files.authority.as_ref()).unwrap_or(&files.certificate);
-    Unusable::of(path, error)
+    TlsFileError::of(path, error)
 }
 
-/// Rejects lists that do not cover the authority that signed this node's certificate: the node
-/// would accept no peer.
-fn fits(
+/// Rejects CRLs that do not cover the issuer of this node's own certificate. Peer certificates have
+/// the same issuer, so the node would reject every peer.
+fn check_crl_covers_issuer(
     files: &TlsPaths,
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
-) -> Result<(), Unusable> {
-    let Some((leaf, between)) = chain.split_first() else { return Ok(()) };
-    match verifier.verify_client_cert(leaf, between, UnixTime::now()) {
-        Err(Error::InvalidCertificate(CertificateError::UnknownRevocationStatus)) => {
-            Err(unfit(files, "it has no list of the authority that signed this node's certificate"))
-        }
-        Err(Error::InvalidCertRevocationList(error)) => Err(unfit(
+) -> Result<(), TlsFileError> {
+    let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
+    match verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
+        Err(Error::InvalidCertificate(CertificateError::UnknownRevocationStatus)) => Err(
+            crl_error(files, "it has no list of the authority that signed this node's certificate"),
+        ),
+        Err(Error::InvalidCertRevocationList(error)) => Err(crl_error(
             files,
             format!(
                 "its list is not of the authority that signed this node's certificate ({error:?})"

@@ -1,11 +1,13 @@
-//! Lists of revoked certificates (CRLs): one or more in a PEM file, each signed by the authority
-//! whose certificates it lists. Also reads fields of lists and certificates that rustls does not
-//! expose.
+//! Parses certificate revocation lists (CRLs), including fields that rustls does not expose.
 //!
-//! Only the certificate of the other end is looked up, not those of intermediate authorities. A
-//! certificate whose authority has no list in the file is rejected, so that a list of the wrong
-//! authority does not count as an empty one. An outdated list stays in force: its certificates stay
-//! revoked, and rejecting all callers would be worse.
+//! A PEM file holds one or more CRLs, each signed by the CA whose certificates it lists. The
+//! revocation policy is:
+//!
+//! - Only the leaf certificate is checked, not intermediate CAs.
+//! - A certificate is rejected if the file has no CRL from its issuer. Otherwise a CRL from the
+//!   wrong CA would act like an empty one.
+//! - A CRL remains in effect after its `nextUpdate` time. Its certificates stay revoked, and
+//!   rejecting all clients would be worse than using an outdated list.
 //!
 //! ```text
 //!  CertificateList { tbs { version?, algorithm, issuer, this update, next update?, … }, … }
@@ -15,21 +17,21 @@ use std::path::Path;
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
-use crate::pem::{Unusable, items};
+use crate::pem::{TlsFileError, items};
 use crate::validity::{VERSION, Validity, fields};
 
 const INTEGER: u8 = 0x02;
 
-/// The lists in a PEM text. There is at least one.
+/// Parses all CRLs in a PEM file. Fails if there is none.
 pub fn lists(
     path: &Path,
     text: &[u8],
-) -> Result<Vec<CertificateRevocationListDer<'static>>, Unusable> {
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsFileError> {
     items(path, text, "list of revoked certificates (BEGIN X509 CRL)", "list")
 }
 
-/// The period in which a list is current, by its own dates. `None` if the bytes are no list or have
-/// no end date.
+/// Returns the period from a CRL's `thisUpdate` to its `nextUpdate`, or `None` if the CRL is
+/// malformed or has no `nextUpdate`.
 pub fn current(list: &CertificateRevocationListDer<'_>) -> Option<Validity> {
     // Algorithm and issuer come before the dates.
     Validity::between(fields(list, INTEGER)?.skip(2))
@@ -40,10 +42,10 @@ pub fn serial(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     fields(certificate, VERSION)?.next().map(|(_, number)| number.to_vec())
 }
 
-/// Why a connection has to end because of its certificate.
+/// The reason why the remote certificate of an open connection is no longer valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Over {
-    RanOut,
+pub enum CertInvalid {
+    Expired,
     Revoked,
 }
 
@@ -57,12 +59,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_dates_of_a_list_and_the_number_of_a_certificate_are_read() {
+    fn crl_dates_and_certificate_serial_are_parsed() {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec!["a".to_owned()]).expect("a name");
         params.serial_number = Some(SerialNumber::from_slice(&[0x81, 2, 3]));
         let signed = params.self_signed(&key).expect("signed");
-        // A leading zero says that the number is not negative.
+        // DER prepends a zero byte to keep the number positive.
         assert_eq!(serial(signed.der()), Some(vec![0, 0x81, 2, 3]));
         let list = CertificateRevocationListParams {
             this_update: rcgen::date_time_ymd(2024, 1, 1),

@@ -1,4 +1,5 @@
-//! When the certificates end that a listener depends on, besides its own: the authority, its lists, and those of clients.
+//! Tracks the expiry of the certificates that a listener depends on besides its own: the CA, its
+//! CRLs and the client certificates. The node exports these times as metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,18 +12,23 @@ use crate::validity::{VERSION, Validity, fields};
 
 const DAY_S: i64 = 86_400;
 
-/// A program renews a certificate of a client that is made for less than this, so its end is no news.
-const LASTING_S: i64 = 9 * DAY_S;
+/// Client certificates with a shorter lifetime are not tracked. They are assumed to be renewed
+/// automatically, so their imminent expiry is no cause for an alert.
+const LIFETIME_MIN_S: i64 = 9 * DAY_S;
 
-/// Maximum number of clients that are remembered. Those whose certificates end first count.
+/// Maximum number of tracked clients. Those whose certificates expire first are retained.
 const CLIENTS_MAX: usize = 100;
 
-/// The positions of two names among the fields of a certificate.
+/// Positions of the issuer and subject among the fields of a certificate.
 const ISSUER: usize = 2;
 const SUBJECT: usize = 4;
 
-/// The authority that ends first among those that vouch for this chain. Of the `trusted` ones the newest counts that
-/// signed the chain, or else the newest of all: an older one stays in the file while it is replaced.
+/// Returns the validity of the CA that expires first, among the intermediates in `chain` and its
+/// root.
+///
+/// The root is the certificate in `trusted` that issued the chain, or any of them if none did. If
+/// there are multiple candidates, the one that expires last is used, because the old CA stays in
+/// the file during a rotation.
 pub(crate) fn of_authority(
     chain: &[CertificateDer<'_>],
     trusted: &[CertificateDer<'_>],
@@ -35,23 +41,24 @@ pub(crate) fn of_authority(
     chain.iter().skip(1).filter_map(Validity::of).chain(root).min_by_key(|it| it.to_s)
 }
 
-/// The list that has to be renewed first.
+/// Returns the validity of the CRL whose next update is due first.
 pub(crate) fn of_lists(lists: &[CertificateRevocationListDer<'_>]) -> Option<Validity> {
     lists.iter().filter_map(crl::current).min_by_key(|it| it.to_s)
 }
 
-type Remembered = BTreeMap<String, (Validity, Vec<CertificateDer<'static>>)>;
+type ClientCerts = BTreeMap<String, (Validity, Vec<CertificateDer<'static>>)>;
 
-/// The newest certificate that each client has shown since this process started.
+/// Tracks the latest-expiring certificate that each client has presented since the node started, so
+/// that operators can be warned before it expires.
 #[derive(Default)]
-pub struct SeenClients(Mutex<Remembered>);
+pub struct SeenClients(Mutex<ClientCerts>);
 
 impl SeenClients {
-    fn all(&self) -> MutexGuard<'_, Remembered> {
+    fn all(&self) -> MutexGuard<'_, ClientCerts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a chain that was accepted.
+    /// Records the certificate chain of an accepted client.
     pub fn note(&self, chain: &[CertificateDer<'static>]) {
         let Some((name, validity)) =
             chain.first().and_then(client_in).zip(Validity::of_chain(chain))
@@ -63,7 +70,7 @@ impl SeenClients {
             return;
         }
         all.remove(&name);
-        if validity.to_s.saturating_sub(validity.from_s) >= LASTING_S {
+        if validity.to_s.saturating_sub(validity.from_s) >= LIFETIME_MIN_S {
             all.insert(name, (validity, chain.to_vec()));
         }
         if all.len() > CLIENTS_MAX {
@@ -72,12 +79,13 @@ impl SeenClients {
         }
     }
 
-    /// Forgets the clients with such a chain.
-    pub(crate) fn forget(&self, is_gone: impl Fn(&[CertificateDer<'_>]) -> bool) {
-        self.all().retain(|_, (_, chain)| !is_gone(chain));
+    /// Removes the clients whose chain matches the predicate.
+    pub(crate) fn evict(&self, should_evict: impl Fn(&[CertificateDer<'_>]) -> bool) {
+        self.all().retain(|_, (_, chain)| !should_evict(chain));
     }
 
-    /// Names with the seconds until their certificate ends; negative for a day after that.
+    /// Returns each client's name and the seconds until its certificate expires. An expired
+    /// certificate is reported with a negative value for one day, and then evicted.
     pub fn left_s(&self, now_s: i64) -> Vec<(String, i64)> {
         let mut all = self.all();
         all.retain(|_, (validity, _)| validity.left_s(now_s) > -DAY_S);
@@ -93,8 +101,8 @@ mod tests {
     use super::*;
     use crate::name::of_client;
 
-    /// A certificate that signs itself, valid from 1970 on.
-    fn made(name: &str, days: i64) -> CertificateDer<'static> {
+    /// Creates a self-signed client certificate that is valid for `days` from the Unix epoch.
+    fn self_signed_cert(name: &str, days: i64) -> CertificateDer<'static> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names.push(SanType::URI(of_client(name).try_into().expect("a name")));
@@ -104,30 +112,34 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_that_signed_counts_while_a_newer_one_is_trusted_as_well() {
-        let trusted = [made("old", 10), made("new", 900)];
+    fn ca_expiry_follows_issuer_when_newer_ca_is_also_trusted() {
+        let trusted = [self_signed_cert("old", 10), self_signed_cert("new", 900)];
         let days = |chain: &[_]| of_authority(chain, &trusted).map(|it| it.to_s / DAY_S);
-        assert_eq!(days(&[made("old", 5)]), Some(10));
-        assert_eq!(days(&[made("new", 5)]), Some(900));
-        assert_eq!(days(&[made("public", 5)]), Some(900));
-        assert_eq!(days(&[made("leaf", 5), made("new", 7)]), Some(7), "an intermediate one");
+        assert_eq!(days(&[self_signed_cert("old", 5)]), Some(10));
+        assert_eq!(days(&[self_signed_cert("new", 5)]), Some(900));
+        assert_eq!(days(&[self_signed_cert("public", 5)]), Some(900));
+        assert_eq!(
+            days(&[self_signed_cert("leaf", 5), self_signed_cert("new", 7)]),
+            Some(7),
+            "an intermediate one"
+        );
     }
 
     #[test]
-    fn the_newest_lasting_certificate_of_each_client_is_remembered() {
+    fn latest_long_lived_certificate_is_tracked_per_client() {
         let seen = SeenClients::default();
         for (name, days) in [("ci", 20), ("ci", 90), ("ci", 20), ("job", 1)] {
-            seen.note(&[made(name, days)]);
+            seen.note(&[self_signed_cert(name, days)]);
         }
         assert_eq!(seen.left_s(1), [("ci".to_owned(), 90 * DAY_S)]);
         assert_eq!(seen.left_s(92 * DAY_S), []);
-        (0..120).for_each(|n| seen.note(&[made(&format!("c{n}"), 200 - n)]));
+        (0..120).for_each(|n| seen.note(&[self_signed_cert(&format!("c{n}"), 200 - n)]));
         let left = seen.left_s(1);
         assert_eq!(
             (left.len(), left.iter().map(|it| it.1).max()),
             (CLIENTS_MAX, Some(180 * DAY_S))
         );
-        seen.forget(|_| true);
+        seen.evict(|_| true);
         assert_eq!(seen.left_s(1), []);
     }
 }

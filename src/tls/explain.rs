@@ -1,4 +1,4 @@
-//! What a failed handshake means, for the person who reads the log.
+//! Translates TLS handshake errors into messages that an operator can act on.
 
 use std::io;
 
@@ -6,35 +6,37 @@ use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error};
 use time::OffsetDateTime;
 
-/// A sentence with what to do, for an error of a connection that speaks TLS. It stays the same at each attempt,
-/// so that logs can leave out repetitions.
+/// Describes an error of a TLS connection and how to fix it.
+///
+/// Unlike the rustls message, the result does not contain the current time. It is the same for
+/// every attempt, so callers can use it to suppress duplicate log lines.
 pub fn explain(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(problem)) => of_certificate(problem),
+        Some(Error::InvalidCertificate(problem)) => explain_certificate_error(problem),
         Some(Error::NoCertificatesPresented) => {
             "it showed no certificate, and one is needed here".to_owned()
         }
-        Some(Error::AlertReceived(alert)) => of_alert(*alert),
+        Some(Error::AlertReceived(alert)) => explain_alert(*alert),
         Some(Error::InvalidMessage(_)) => "what it says is not TLS".to_owned(),
         Some(other) => other.to_string(),
         None => error.to_string(),
     }
 }
 
-fn of_certificate(problem: &CertificateError) -> String {
+fn explain_certificate_error(problem: &CertificateError) -> String {
     match problem {
         CertificateError::Expired => "its certificate has expired: give it a new one",
         CertificateError::ExpiredContext { not_after, .. } => {
-            let ended = moment(*not_after);
-            return format!("its certificate has expired ({ended}): give it a new one");
+            let expired_at = format_time(*not_after);
+            return format!("its certificate has expired ({expired_at}): give it a new one");
         }
         CertificateError::NotValidYet => {
             "its certificate is not valid yet: compare the clocks of both machines"
         }
         CertificateError::NotValidYetContext { not_before, .. } => {
-            let begins = moment(*not_before);
+            let valid_from = format_time(*not_before);
             return format!(
-                "its certificate is not valid yet, but from {begins} on: compare the clocks of both machines"
+                "its certificate is not valid yet, but from {valid_from} on: compare the clocks of both machines"
             );
         }
         CertificateError::Revoked => {
@@ -43,7 +45,7 @@ fn of_certificate(problem: &CertificateError) -> String {
         CertificateError::UnknownRevocationStatus => {
             "its authority has no list among the revoked certificates that are configured here"
         }
-        // An authority of the same name did not sign it.
+        // `BadSignature` means that the issuer is a different CA with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "its certificate is of another authority than the one configured here"
         }
@@ -55,7 +57,7 @@ fn of_certificate(problem: &CertificateError) -> String {
     .to_owned()
 }
 
-fn of_alert(alert: AlertDescription) -> String {
+fn explain_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => {
             "it says that our certificate is not valid now: compare the clocks of both machines, or renew it"
@@ -71,7 +73,7 @@ fn of_alert(alert: AlertDescription) -> String {
     .to_owned()
 }
 
-fn moment(at: UnixTime) -> String {
+fn format_time(at: UnixTime) -> String {
     let seconds = i64::try_from(at.as_secs()).ok();
     let at = seconds.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     at.map(|at| format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute()))
@@ -85,18 +87,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_stays_the_same_while_time_passes() {
+    fn handshake_error_message_is_independent_of_current_time() {
         let at = |s| UnixTime::since_unix_epoch(Duration::from_secs(s));
-        let told = |problem| {
+        let message = |problem| {
             let error = Error::InvalidCertificate(problem);
             explain(&io::Error::new(io::ErrorKind::InvalidData, error))
         };
-        let over =
-            |now| told(CertificateError::ExpiredContext { time: at(now), not_after: at(90) });
-        assert_eq!(over(100), over(101));
-        assert!(over(100).contains("expired (1970-01-01 00:01 UTC)"), "{}", over(100));
-        let early =
-            |now| told(CertificateError::NotValidYetContext { time: at(now), not_before: at(90) });
+        let expired =
+            |now| message(CertificateError::ExpiredContext { time: at(now), not_after: at(90) });
+        assert_eq!(expired(100), expired(101));
+        assert!(expired(100).contains("expired (1970-01-01 00:01 UTC)"), "{}", expired(100));
+        let early = |now| {
+            message(CertificateError::NotValidYetContext { time: at(now), not_before: at(90) })
+        };
         assert_eq!(early(10), early(11));
     }
 }

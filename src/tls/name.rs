@@ -1,8 +1,8 @@
-//! The names in certificates, and which of them means what.
+//! Builds and parses the subject alternative names that identify nodes and clients.
 //!
 //! ```text
-//!  peer    DNS  node-<id>.<cluster name>.oarlock     one node of one cluster
-//!  client  URI  oarlock:client/<name>                one identity, whose rights the cluster keeps
+//! peer    DNS  node-<id>.<cluster name>.oarlock     one node of one cluster
+//! client  URI  oarlock:client/<name>                one client identity
 //! ```
 
 use std::net::IpAddr;
@@ -13,14 +13,15 @@ use crate::validity::{VERSION, elements, fields};
 
 const CLIENT: &str = "oarlock:client/";
 
-/// DER of a certificate: the tag of its extensions, and the extension with its names (2.5.29.17).
+/// DER tag of a certificate's extensions. The next constant is the OID of the subject alternative
+/// name extension, 2.5.29.17.
 const EXTENSIONS: u8 = 0xa3;
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
 const OCTET_STRING: u8 = 0x04;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// The DNS name of a node among its peers.
+/// The DNS name in a node's peer certificate.
 pub fn of_node(node_id: u64, cluster_name: &str) -> String {
     format!("node-{node_id}.{cluster_name}.oarlock")
 }
@@ -30,20 +31,20 @@ pub fn of_client(name: &str) -> String {
     format!("{CLIENT}{name}")
 }
 
-/// The identity that a verified client certificate names.
+/// Extracts the client identity from a certificate. The caller must have verified the certificate.
 pub fn client_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
     let mut names = parsed.valid_uri_names();
     names.find_map(|uri| uri.strip_prefix(CLIENT)).map(str::to_owned)
 }
 
-/// The name in a certificate that nothing was verified of, for logs.
+/// Extracts a client identity or DNS name from an unverified certificate. Use it only for logging.
 pub(super) fn any_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
     client_in(certificate).or_else(|| parsed.valid_dns_names().next().map(str::to_owned))
 }
 
-/// The node that a verified certificate names, if it is one of this cluster.
+/// Extracts the node id from a verified certificate, if it was issued for this cluster.
 pub fn node_in(certificate: &CertificateDer<'_>, cluster_name: &str) -> Option<u64> {
     let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
     let suffix = format!(".{cluster_name}.oarlock");
@@ -51,7 +52,7 @@ pub fn node_in(certificate: &CertificateDer<'_>, cluster_name: &str) -> Option<u
     names.find_map(|name| name.strip_prefix("node-")?.strip_suffix(&suffix)?.parse().ok())
 }
 
-/// The name of the authority that signed a certificate.
+/// The first attribute of the issuer's distinguished name.
 pub fn issuer_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, attributes) = fields(certificate, VERSION)?.nth(2)?;
     let (_, first) = elements(attributes).next()?;
@@ -75,7 +76,7 @@ fn ip(octets: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
 }
 
-/// The content of the extension with the names of a certificate.
+/// The DER content of the subject alternative name extension.
 fn alternative_names<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
     let (_, extensions) = fields(certificate, VERSION)?.find(|(tag, _)| *tag == EXTENSIONS)?;
     let (_, extensions) = elements(extensions).next()?;
@@ -83,7 +84,7 @@ fn alternative_names<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]
         let mut parts = elements(extension);
         (parts.next()?.1 == SUBJECT_ALT_NAME).then_some(parts)
     })?;
-    // The value may follow a flag that says how important the extension is.
+    // Skip the optional `critical` flag that precedes the value.
     let (_, names) = parts.find(|(tag, _)| *tag == OCTET_STRING)?;
     elements(names).next().map(|(_, names)| names)
 }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_of_a_certificate_are_read_in_order() {
+    fn certificate_hosts_are_parsed_in_order() {
         let key = KeyPair::generate().expect("a key");
         let hosts = ["node-1.locks.oarlock", "10.0.0.1", "2001:db8::1", "locks-1.example.com"];
         let params = CertificateParams::new(hosts.map(str::to_owned)).expect("names");

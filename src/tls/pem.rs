@@ -1,4 +1,5 @@
-//! Certificates, lists and keys in the PEM text of a file. No error quotes the text, which may hold a key.
+//! Parses certificates, CRLs and private keys from PEM. Errors never quote the input, which may
+//! contain a private key.
 
 use std::fmt;
 use std::path::Path;
@@ -7,55 +8,60 @@ use oarlock_text::pem;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Why files cannot be used; the text says which, and what is wrong with it.
+/// A certificate, key or CRL file cannot be read or used. The message includes the path and the
+/// problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unusable(pub String);
+pub struct TlsFileError(pub String);
 
-impl fmt::Display for Unusable {
+impl fmt::Display for TlsFileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Unusable {}
+impl std::error::Error for TlsFileError {}
 
-impl Unusable {
+impl TlsFileError {
     pub(super) fn of(path: &Path, why: impl fmt::Display) -> Self {
         Self(format!("{}: {why}", path.display()))
     }
 }
 
-/// The certificates in a PEM text. There is at least one.
-pub fn certificates(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, Unusable> {
+/// Parses all certificates in a PEM file. Fails if there is none. `path` is used only in errors.
+pub fn certificates(
+    path: &Path,
+    text: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
     items(path, text, "certificate (BEGIN CERTIFICATE)", "certificate")
 }
 
-/// The items of one kind in a PEM text. There is at least one.
+/// Parses all PEM sections of type `T`. Fails if there is none. `kind` and `name` describe the type
+/// in error messages.
 pub(super) fn items<T: PemObject>(
     path: &Path,
     text: &[u8],
     kind: &str,
     name: &str,
-) -> Result<Vec<T>, Unusable> {
+) -> Result<Vec<T>, TlsFileError> {
     let all: Result<Vec<_>, _> = T::pem_slice_iter(&clean(path, text)?).collect();
     match all {
-        Ok(all) if all.is_empty() => Err(Unusable::of(path, format!("it holds no {kind}"))),
+        Ok(all) if all.is_empty() => Err(TlsFileError::of(path, format!("it holds no {kind}"))),
         Ok(all) => Ok(all),
-        // The error of the library may quote the text, and the file may hold a private key as well.
-        Err(_) => Err(Unusable::of(path, format!("its {name} is damaged"))),
+        // Discard the parser's error. It may quote the file, which may also contain a private key.
+        Err(_) => Err(TlsFileError::of(path, format!("its {name} is damaged"))),
     }
 }
 
-/// The private key in a PEM text. No error says what the text holds.
-pub fn private_key(path: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, Unusable> {
+/// Parses the private key in a PEM file. Errors never quote the input.
+pub fn private_key(path: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, TlsFileError> {
     let text = clean(path, text)?;
     let key = PrivateKeyDer::from_pem_slice(&text);
-    key.map_err(|_| Unusable::of(path, pem::why_no_key(&text)))
+    key.map_err(|_| TlsFileError::of(path, pem::why_no_key(&text)))
 }
 
-/// The text of a PEM file as rustls reads it, without what editors add.
-fn clean(path: &Path, text: &[u8]) -> Result<Vec<u8>, Unusable> {
-    pem::clean(text).map_err(|error| Unusable::of(path, error))
+/// Normalizes a PEM file so that rustls can parse it.
+fn clean(path: &Path, text: &[u8]) -> Result<Vec<u8>, TlsFileError> {
+    pem::clean(text).map_err(|error| TlsFileError::of(path, error))
 }
 
 #[cfg(test)]
@@ -65,18 +71,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_certificate_of_a_file_is_read_also_behind_byte_order_marks() {
-        let made = |name: &str| {
+    fn certificate_bundle_is_parsed_despite_byte_order_marks() {
+        let self_signed_cert = |name: &str| {
             let params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
             params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").pem()
         };
-        let joined = format!("\u{feff}{}\u{feff}{}", made("a"), made("b").replace('\n', "\r\n"));
+        let joined = format!(
+            "\u{feff}{}\u{feff}{}",
+            self_signed_cert("a"),
+            self_signed_cert("b").replace('\n', "\r\n")
+        );
         let read = certificates(Path::new("ca.crt"), joined.as_bytes()).expect("two certificates");
         assert_eq!(read.len(), 2);
     }
 
     #[test]
-    fn no_error_about_a_key_quotes_it() {
+    fn private_key_errors_never_quote_the_key() {
         let good = KeyPair::generate().expect("a key").serialize_pem();
         let secret = good.lines().nth(1).expect("its content").to_owned();
         let path = Path::new("node-1.key");
@@ -92,9 +102,9 @@ mod tests {
             good.replace("PRIVATE KEY", "CERTIFICATE"),
             secret.clone(),
         ] {
-            let told = private_key(path, bad.as_bytes()).expect_err(&bad).to_string();
-            assert!(told.starts_with("node-1.key: "), "{told}");
-            assert!(!told.contains(&secret) && !told.contains(&bytes), "{told}");
+            let message = private_key(path, bad.as_bytes()).expect_err(&bad).to_string();
+            assert!(message.starts_with("node-1.key: "), "{message}");
+            assert!(!message.contains(&secret) && !message.contains(&bytes), "{message}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Clients that are refused at the TLS handshake: the names in their certificates, and how often a
-//! log mentions them.
+//! Logging support for clients whose certificate is rejected during the TLS handshake.
 //!
-//! rustls drops a certificate with the connection that it refuses, so the verifier notes the name.
+//! An operator needs the client's name to fix the problem, but rustls discards the certificate when
+//! the handshake fails. A wrapper around the verifier therefore saves the name in a task-local
+//! variable. Rejected clients usually retry, so [`RejectionLog`] limits the rate of log lines.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,31 +16,32 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::name::any_in;
 
-/// A client that tries again and again gets one line in this time for each reason.
-const LINE_EVERY_S: i64 = 60;
-/// Maximum number of refusals that are remembered. Strangers choose their names, so that there may be
-/// more.
-const REMEMBERED_MAX: usize = 256;
+/// Minimum interval between two log lines for the same name and reason.
+const LOG_INTERVAL_S: i64 = 60;
+/// Maximum number of tracked name-reason pairs. An unauthenticated client can present any number of
+/// names, so the table is cleared when it is full.
+const ENTRIES_MAX: usize = 256;
 
 tokio::task_local! {
-    /// The name in the certificate that this task's handshake refused.
-    static NAME: RefCell<Option<String>>;
+    /// The name in the certificate that the current task's handshake rejected.
+    static REJECTED_NAME: RefCell<Option<String>>;
 }
 
-/// Awaits a handshake. Also returns the name in the certificate that it refused, if there is one.
-pub async fn named<T>(handshake: impl Future<Output = T>) -> (T, Option<String>) {
-    let noting = async {
+/// Awaits a server-side handshake. Returns its result, and the name in the client certificate if
+/// that was rejected.
+pub async fn with_rejected_name<T>(handshake: impl Future<Output = T>) -> (T, Option<String>) {
+    let recording = async {
         let done = handshake.await;
-        (done, NAME.with(RefCell::take))
+        (done, REJECTED_NAME.with(RefCell::take))
     };
-    NAME.scope(RefCell::default(), noting).await
+    REJECTED_NAME.scope(RefCell::default(), recording).await
 }
 
-/// Notes the name in each certificate that another verifier refuses.
+/// Wraps a client certificate verifier, and records the name in each certificate that it rejects.
 #[derive(Debug)]
-pub(super) struct Naming(pub(super) Arc<dyn ClientCertVerifier>);
+pub(super) struct NameRecordingVerifier(pub(super) Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for Naming {
+impl ClientCertVerifier for NameRecordingVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }
@@ -51,12 +53,12 @@ impl ClientCertVerifier for Naming {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.0.verify_client_cert(leaf, between, now).inspect_err(|_| {
-            // The variable exists only during a handshake.
-            let _ = NAME.try_with(|name| name.replace(any_in(leaf)));
+        self.0.verify_client_cert(leaf, intermediates, now).inspect_err(|_| {
+            // The task-local variable is set only within `with_rejected_name`.
+            let _ = REJECTED_NAME.try_with(|name| name.replace(any_in(leaf)));
         })
     }
 
@@ -83,31 +85,32 @@ impl ClientCertVerifier for Naming {
     }
 }
 
-/// The refusals of the last minute, by name and reason.
+/// Rate-limits log lines about rejected TLS clients to one per minute for each name and reason.
 #[derive(Default)]
-pub struct Refusals(Mutex<BTreeMap<(String, String), LastLine>>);
+pub struct RejectionLog(Mutex<BTreeMap<(String, String), LogState>>);
 
-/// The last line about a refusal, and what came after it.
-struct LastLine {
+/// The time of the last log line for one name and reason, and the number of rejections since.
+struct LogState {
     at_s: i64,
-    since: u64,
+    suppressed: u64,
 }
 
-impl Refusals {
-    /// Notes a refusal. If a line is due, returns how many refusals there were since the last one.
+impl RejectionLog {
+    /// Records a rejection. If it should be logged, returns the number of rejections that were
+    /// suppressed since the previous line.
     pub fn note(&self, name: &str, why: &str, now_s: i64) -> Option<u64> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (name.to_owned(), why.to_owned());
-        if all.len() >= REMEMBERED_MAX && !all.contains_key(&key) {
+        if all.len() >= ENTRIES_MAX && !all.contains_key(&key) {
             all.clear();
         }
-        let last = all.entry(key).or_insert(LastLine { at_s: i64::MIN, since: 0 });
-        // A wall clock may go back.
-        if (last.at_s..last.at_s.saturating_add(LINE_EVERY_S)).contains(&now_s) {
-            last.since += 1;
+        let last = all.entry(key).or_insert(LogState { at_s: i64::MIN, suppressed: 0 });
+        // Check a range rather than a deadline, because the wall clock may be set back.
+        if (last.at_s..last.at_s.saturating_add(LOG_INTERVAL_S)).contains(&now_s) {
+            last.suppressed += 1;
             return None;
         }
-        Some(std::mem::replace(last, LastLine { at_s: now_s, since: 0 }).since)
+        Some(std::mem::replace(last, LogState { at_s: now_s, suppressed: 0 }).suppressed)
     }
 }
 
@@ -116,22 +119,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_one_line_a_minute_for_each_reason() {
-        let refusals = Refusals::default();
+    fn rejections_are_logged_once_per_minute_per_name_and_reason() {
+        let rejections = RejectionLog::default();
         let last: Vec<_> =
-            (0..130).filter_map(|s| Some((s, refusals.note("ci", "old", s)?))).collect();
+            (0..130).filter_map(|s| Some((s, rejections.note("ci", "old", s)?))).collect();
         assert_eq!(last, [(0, 0), (60, 59), (120, 59)]);
-        assert_eq!(refusals.note("ci", "revoked", 125), Some(0));
-        assert_eq!(refusals.note("cd", "old", 125), Some(0));
-        assert_eq!(refusals.note("ci", "old", 5), Some(9), "the clock was set back");
+        assert_eq!(rejections.note("ci", "revoked", 125), Some(0));
+        assert_eq!(rejections.note("cd", "old", 125), Some(0));
+        assert_eq!(rejections.note("ci", "old", 5), Some(9), "the clock was set back");
     }
 
     #[test]
-    fn strangers_that_change_their_names_take_no_memory() {
-        let refusals = Refusals::default();
-        for n in 0..10 * REMEMBERED_MAX {
-            assert_eq!(refusals.note(&n.to_string(), "unknown", 0), Some(0));
+    fn rejection_log_is_bounded_with_many_names() {
+        let rejections = RejectionLog::default();
+        for n in 0..10 * ENTRIES_MAX {
+            assert_eq!(rejections.note(&n.to_string(), "unknown", 0), Some(0));
         }
-        assert!(refusals.0.lock().expect("lock").len() <= REMEMBERED_MAX);
+        assert!(rejections.0.lock().expect("lock").len() <= ENTRIES_MAX);
     }
 }

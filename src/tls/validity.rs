@@ -1,6 +1,8 @@
-//! The validity period of a certificate, read from its DER. rustls checks it at the handshake and
-//! does not expose it. Certificates refer to wall-clock time, so this module uses the machine's
-//! wall clock.
+//! Parses the validity period of a certificate from DER.
+//!
+//! rustls checks the period during the handshake but does not expose it. It is needed for expiry
+//! warnings, and to close connections that outlive their certificate. Validity is defined in
+//! wall-clock time, so this module reads the host's wall clock.
 //!
 //! ```text
 //!  Certificate { tbs { [0] version?, serial, algorithm, issuer, validity { from, to }, … }, … }
@@ -11,21 +13,21 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use time::{Date, Month, Time};
 
-/// Longest sleep while waiting for a certificate to expire. The clock may be set, and the machine
-/// may be suspended.
-const LOOK_EVERY: Duration = Duration::from_hours(1);
+/// Maximum sleep while waiting for a certificate to expire. The wall clock is read again after each
+/// sleep, because it may have been set, or the host suspended.
+const POLL_INTERVAL: Duration = Duration::from_hours(1);
 
-/// A certificate counts as nearly expired at most this many days before its end.
+/// Expiry warnings start at most this many days in advance.
 const WARN_DAYS: i64 = 30;
 
-/// A period in seconds since 1970, the last second included.
+/// The validity period of a certificate or CRL, in Unix seconds. Both bounds are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     pub from_s: i64,
     pub to_s: i64,
 }
 
-/// The tag of the version in a certificate.
+/// DER tag of the optional version field of a certificate.
 pub(super) const VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
@@ -36,7 +38,7 @@ pub fn now_s() -> i64 {
 }
 
 impl Validity {
-    /// The validity of a certificate; `None` if the bytes are no certificate.
+    /// Parses the validity of a certificate. Returns `None` if the DER is malformed.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, validity) = fields(certificate, VERSION)?.nth(3)?;
         Self::between(elements(validity))
@@ -48,8 +50,8 @@ impl Validity {
         Some(Self { from_s: ends.next()??, to_s: ends.next()?? })
     }
 
-    /// The validity of the first certificate of a chain, which names the owner. The others need not
-    /// be part of the path that was verified.
+    /// The validity of the leaf certificate. The other certificates are ignored, because they need
+    /// not be part of the path that was verified.
     pub fn of_chain(chain: &[CertificateDer<'_>]) -> Option<Self> {
         chain.first().and_then(Self::of)
     }
@@ -59,26 +61,26 @@ impl Validity {
         self.to_s.saturating_sub(now_s).saturating_add(1)
     }
 
-    /// Whether it should have been renewed: less than a third of its period and less than
-    /// `WARN_DAYS` days are left. Automatic renewals usually happen at a third.
+    /// Whether renewal is overdue: less than a third of the period and fewer than `WARN_DAYS` days
+    /// remain. Automatic renewal usually happens when a third remains.
     pub fn is_nearly_over(self, now_s: i64) -> bool {
         let life_s = self.to_s.saturating_sub(self.from_s);
         self.left_s(now_s) < (life_s / 3).min(WARN_DAYS * 86_400)
     }
 
-    /// Completes when it has expired.
-    pub async fn over(self) {
+    /// Completes when the period has expired.
+    pub async fn expired(self) {
         loop {
             let left = Duration::from_secs(u64::try_from(self.left_s(now_s())).unwrap_or(0));
             if left.is_zero() {
                 return;
             }
-            tokio::time::sleep(left.min(LOOK_EVERY)).await;
+            tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
     }
 }
 
-/// Tag and content of each DER element, up to one that is damaged.
+/// Iterates over the tag and content of consecutive DER elements. Stops at the first malformed one.
 pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let (tag, rest) = bytes.split_first()?;
@@ -97,14 +99,15 @@ pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     })
 }
 
-/// The fields of a certificate or a list behind its version, which has this tag and may be absent.
+/// Iterates over the signed fields of a certificate or CRL, skipping the optional version field,
+/// whose tag is `version`.
 pub(super) fn fields(signed: &[u8], version: u8) -> Option<impl Iterator<Item = (u8, &[u8])>> {
     let (_, whole) = elements(signed).next()?;
     let (_, tbs) = elements(whole).next()?;
     Some(elements(tbs).skip_while(move |(tag, _)| *tag == version))
 }
 
-/// Reads `YYMMDDHHMMSSZ`, from 1950 to 2049, or `YYYYMMDDHHMMSSZ`.
+/// Converts `YYMMDDHHMMSSZ` (years 1950 to 2049) or `YYYYMMDDHHMMSSZ` to Unix seconds.
 fn seconds(tag: u8, text: &[u8]) -> Option<i64> {
     let digits = std::str::from_utf8(text.strip_suffix(b"Z")?).ok()?;
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
@@ -132,20 +135,20 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn the_validity_of_a_certificate_is_read() {
+    fn certificate_validity_is_parsed_in_both_year_formats() {
         let key = KeyPair::generate().expect("a key");
         let at = |year| rcgen::date_time_ymd(year, 2, 28) + Duration::from_secs(3_661);
-        // Two digits of a year until 2049, four from 2050 on.
+        // Years up to 2049 are encoded with two digits, later years with four.
         for (from, to) in [(1999, 2024), (2049, 2050), (1950, 4000)] {
             let mut params = CertificateParams::new(vec!["a".to_owned()]).expect("a name");
             (params.not_before, params.not_after) = (at(from), at(to));
             let signed = params.self_signed(&key).expect("signed");
             let der: &CertificateDer<'_> = signed.der();
             let read = Validity::of(der).expect("it is one");
-            let as_told = |it: CertificateParams| {
+            let expected = |it: CertificateParams| {
                 (it.not_before.unix_timestamp(), it.not_after.unix_timestamp())
             };
-            assert_eq!((read.from_s, read.to_s), as_told(params), "{from} to {to}");
+            assert_eq!((read.from_s, read.to_s), expected(params), "{from} to {to}");
             for end in 0..der.len().min(200) {
                 assert_eq!(Validity::of(&CertificateDer::from(&der[..end])), None, "cut at {end}");
             }
@@ -153,7 +156,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn dates_are_counted_as_the_calendar_does() {
+    fn der_dates_convert_to_unix_time() {
         assert_eq!(seconds(GENERALIZED_TIME, b"20000229000000Z"), Some(11_016 * 86_400));
         assert_eq!(seconds(GENERALIZED_TIME, b"20000301000000Z"), Some(11_017 * 86_400));
         assert_eq!(seconds(UTC_TIME, b"700101000000Z"), Some(0));
@@ -164,14 +167,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_chain_is_good_while_all_of_it_is() {
+    fn validity_includes_its_last_second() {
         let one = Validity { from_s: 5, to_s: 9 };
         assert_eq!((one.left_s(9), one.left_s(10), one.left_s(2)), (1, 0, 8));
         assert_eq!(Validity::of_chain(&[]), None);
     }
 
     #[test]
-    fn a_certificate_is_nearly_over_in_the_last_third_of_its_life_or_the_last_days() {
+    fn renewal_is_overdue_within_last_third_and_last_30_days() {
         let day = 86_400;
         let nearly =
             |life: i64, left: i64| Validity { from_s: 0, to_s: life }.is_nearly_over(life - left);

@@ -1,131 +1,138 @@
-//! One lock as a sequential object with a clock, for the search.
+//! The sequential model of one lock, against which the search replays operations.
 //!
-//! A lease may expire by itself from some moment on. So the state has a clock: the earliest moment
-//! at which all calls so far can have taken effect. A grant that needs room moves the clock on to
-//! when the leases in its way may have ended. A call that returned before the clock can no longer
-//! take effect. An earlier clock allows every order that a later one does, so always taking the
-//! earliest loses no order.
+//! A plain register model is not enough, because a lease can expire without any operation. The
+//! state therefore includes a clock: the earliest time by which all steps so far can have taken
+//! effect. A grant that conflicts with current holders advances the clock to the time when their
+//! leases may have expired. An operation that returned before the clock can no longer take effect.
+//!
+//! An earlier clock permits every order that a later one does, so always choosing the earliest time
+//! loses no valid order.
 
 use std::time::Duration;
 
-use super::steps::{History, Step, Timed};
-use crate::checker::fits;
+use super::steps::{LockHistory, Step, TimedStep};
+use crate::checker::is_compatible;
 
-/// The state of one lock.
+/// The state of the modelled lock after a sequence of steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct State {
+pub(super) struct ModelState {
     clock: Duration,
-    /// Sorted by claim.
+    /// Sorted by grant index, so that equal states hash equally.
     holders: Vec<Holder>,
     last_token: u64,
     value: Option<u64>,
 }
 
+/// A lease that is held in the model.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Holder {
-    /// Index in the history's claims.
-    claim: usize,
+    /// Index into `LockHistory::grants`.
+    grant: usize,
     expires_from: Duration,
-    /// Number of later calls that need this holder. While there are any, it has not left.
+    /// Number of remaining steps that require this lease to be held. It cannot expire until they
+    /// have all taken effect.
     needed: usize,
 }
 
-impl State {
-    /// Whether holders, newest token and value are equal. A call that changes none of them gains
-    /// nothing by taking effect later, so the search need not try that. This holds for a renewal
-    /// too, since its holder stays until the renewal has taken effect.
-    pub(super) fn is_as(&self, other: &Self) -> bool {
-        let claims = |state: &Self| state.holders.iter().map(|it| it.claim).collect::<Vec<_>>();
-        claims(self) == claims(other)
+impl ModelState {
+    /// Whether both states have the same holders, last token and value.
+    ///
+    /// A step that changes none of these gains nothing by taking effect later, so the search does
+    /// not retry it. That includes a renewal, because its holder cannot expire before the renewal
+    /// has taken effect.
+    pub(super) fn is_equivalent(&self, other: &Self) -> bool {
+        let grants = |state: &Self| state.holders.iter().map(|it| it.grant).collect::<Vec<_>>();
+        grants(self) == grants(other)
             && self.last_token == other.last_token
             && self.value == other.value
     }
 
-    /// Returns the state after the call, or `None` if the call cannot take effect.
-    pub(super) fn after(&self, timed: &Timed, history: &History<'_>) -> Option<Self> {
+    /// Applies a step and returns the new state, or `None` if the step is not possible here.
+    pub(super) fn after(&self, timed: &TimedStep, history: &LockHistory<'_>) -> Option<Self> {
         let mut after = self.clone();
         after.clock = after.clock.max(timed.called_at);
         let possible = match &timed.step {
-            Step::Grant { claim } => after.grant(*claim, history),
-            Step::Hold { claim, lives_until } => after.hold(*claim, *lives_until),
-            Step::End { claim, is_first } => after.end(*claim, *is_first),
-            Step::Gone { claim } => after.leave(history, |holder| holder.claim == *claim),
+            Step::Grant { grant } => after.grant(*grant, history),
+            Step::Hold { grant, lives_until } => after.hold(*grant, *lives_until),
+            Step::End { grant, is_first } => after.end(*grant, *is_first),
+            Step::Gone { grant } => after.leave(history, |holder| holder.grant == *grant),
             Step::See { holders, complete } => after.see(holders, *complete, history),
-            Step::Set { claim, value, needed } => after.set(*claim, *value, *needed),
+            Step::Set { grant, value, needed } => after.set(*grant, *value, *needed),
             Step::Get { value } => after.value == *value,
         };
-        let in_time = timed.returned_at.is_none_or(|returned_at| after.clock <= returned_at);
-        (possible && in_time).then_some(after)
+        let is_in_time = timed.returned_at.is_none_or(|returned_at| after.clock <= returned_at);
+        (possible && is_in_time).then_some(after)
     }
 
-    fn grant(&mut self, claim: usize, history: &History<'_>) -> bool {
-        let asked = &history.claims[claim];
-        if asked.token <= self.last_token {
+    fn grant(&mut self, grant: usize, history: &LockHistory<'_>) -> bool {
+        let requested = &history.grants[grant];
+        if requested.token <= self.last_token {
             return false;
         }
-        // Removes all holders that may have left by now and that no later call needs. If there is
-        // still no room, removes those that may leave first.
+        // Remove the holders that may have expired by now and that no later step requires. While
+        // the grant still conflicts, advance the clock to the next possible expiry.
         let clock = self.clock;
         let may_leave = |holder: &Holder| {
-            (holder.needed == 0).then(|| history.leaves_from(holder.claim, holder.expires_from))
+            (holder.needed == 0).then(|| history.earliest_end(holder.grant, holder.expires_from))
         };
         self.holders.retain(|holder| may_leave(holder).is_none_or(|from| from > clock));
         let modes = |holders: &[Holder]| -> Vec<_> {
-            holders.iter().map(|holder| history.claims[holder.claim].mode).collect()
+            holders.iter().map(|holder| history.grants[holder.grant].mode).collect()
         };
-        while !fits(asked.mode, modes(&self.holders).into_iter()) {
+        while !is_compatible(requested.mode, modes(&self.holders).into_iter()) {
             let leaving = self.holders.iter().enumerate();
             let leaving = leaving.filter_map(|(at, holder)| Some((may_leave(holder)?, at)));
             let Some((from, at)) = leaving.min() else { return false };
             self.clock = self.clock.max(from);
             self.holders.remove(at);
         }
-        self.last_token = asked.token;
+        self.last_token = requested.token;
         let holder =
-            Holder { claim, expires_from: asked.granted_until, needed: history.needed[claim] };
-        let at = self.holders.partition_point(|other| other.claim < claim);
+            Holder { grant, expires_from: requested.initial_expiry, needed: history.needed[grant] };
+        let at = self.holders.partition_point(|other| other.grant < grant);
         self.holders.insert(at, holder);
         true
     }
 
-    fn hold(&mut self, claim: usize, lives_until: Option<Duration>) -> bool {
-        let Some(holder) = self.needs(claim) else { return false };
+    fn hold(&mut self, grant: usize, lives_until: Option<Duration>) -> bool {
+        let Some(holder) = self.needs(grant) else { return false };
         holder.expires_from = holder.expires_from.max(lives_until.unwrap_or_default());
         true
     }
 
-    fn end(&mut self, claim: usize, is_first: bool) -> bool {
-        if is_first && self.needs(claim).is_none() {
+    fn end(&mut self, grant: usize, is_first: bool) -> bool {
+        if is_first && self.needs(grant).is_none() {
             return false;
         }
-        self.holders.retain(|holder| holder.claim != claim);
+        self.holders.retain(|holder| holder.grant != grant);
         true
     }
 
-    fn see(&mut self, seen: &[usize], complete: bool, history: &History<'_>) -> bool {
-        seen.iter().all(|claim| self.needs(*claim).is_some())
-            && (!complete || self.leave(history, |holder| !seen.contains(&holder.claim)))
+    fn see(&mut self, seen: &[usize], complete: bool, history: &LockHistory<'_>) -> bool {
+        seen.iter().all(|grant| self.needs(*grant).is_some())
+            && (!complete || self.leave(history, |holder| !seen.contains(&holder.grant)))
     }
 
-    fn set(&mut self, claim: usize, value: u64, needed: bool) -> bool {
+    fn set(&mut self, grant: usize, value: u64, needed: bool) -> bool {
         let holds = if needed {
-            self.needs(claim).is_some()
+            self.needs(grant).is_some()
         } else {
-            self.holders.iter().any(|holder| holder.claim == claim)
+            self.holders.iter().any(|holder| holder.grant == grant)
         };
         self.value = Some(value);
         holds
     }
 
-    /// Finds a holder for a call that was counted in `needed`.
-    fn needs(&mut self, claim: usize) -> Option<&mut Holder> {
-        let holder = self.holders.iter_mut().find(|holder| holder.claim == claim)?;
+    /// Finds the holder that a step requires, and decrements its `needed` count.
+    fn needs(&mut self, grant: usize) -> Option<&mut Holder> {
+        let holder = self.holders.iter_mut().find(|holder| holder.grant == grant)?;
         holder.needed = holder.needed.saturating_sub(1);
         Some(holder)
     }
 
-    /// Removes holders that must have expired by themselves, which moves the clock on.
-    fn leave(&mut self, history: &History<'_>, is_leaving: impl Fn(&Holder) -> bool) -> bool {
+    /// Expires the matching holders and advances the clock accordingly. Returns false if a later
+    /// step still requires one of them.
+    fn leave(&mut self, history: &LockHistory<'_>, is_leaving: impl Fn(&Holder) -> bool) -> bool {
         let mut clock = self.clock;
         let mut needed = false;
         self.holders.retain(|holder| {
@@ -133,7 +140,7 @@ impl State {
                 return true;
             }
             needed |= holder.needed > 0;
-            clock = clock.max(history.leaves_from(holder.claim, holder.expires_from));
+            clock = clock.max(history.earliest_end(holder.grant, holder.expires_from));
             false
         });
         self.clock = clock;

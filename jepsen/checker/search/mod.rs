@@ -1,10 +1,12 @@
-//! The general search for a linearization, as a cross-check of the fast rules.
+//! A general linearizability search, which cross-checks the fast rules.
 //!
-//! It searches each lock on its own, by the method of Wing and Gong with Lowe's cache. Each call
-//! that began before the first open return is tried as the next to take effect; a set of calls that
-//! led to the same state before is not tried again. `lock.rs` says what a call does to a lock, and
-//! `steps.rs` what a history contains for one lock. The search fails if no order exists, and also
-//! if it runs out of tries.
+//! Each lock is searched separately, using the algorithm of Wing and Gong with Lowe's memoization.
+//! The invocations and returns of all remaining steps form a linked list in time order. Any step
+//! that was invoked before the first return in the list may be linearized next. If none can, the
+//! search backtracks. A combination of linearized steps and model state is never visited twice.
+//!
+//! `steps.rs` extracts the steps of one lock from the history, and `lock.rs` is the model. The
+//! search fails if no valid order exists, and is inconclusive if it exhausts its budget.
 
 mod lock;
 mod steps;
@@ -12,41 +14,46 @@ mod steps;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use self::lock::State;
-use self::steps::{History, Timed};
-use crate::grant_facts::Claims;
+use self::lock::ModelState;
+use self::steps::{LockHistory, TimedStep};
+use crate::grant_facts::GrantMap;
 use crate::history::Records;
 
-/// Tries for each call. Legal histories need one to three.
-const TRIES_PER_CALL: usize = 200;
-/// The least number of tries, for short histories.
-const TRIES_MIN: usize = 500_000;
+/// Search budget per step. Valid histories need one to three attempts per step.
+const ATTEMPTS_PER_CALL: usize = 200;
+/// Minimum search budget, for short histories.
+const ATTEMPTS_MIN: usize = 500_000;
 
-/// How many locks and calls were searched.
+/// The number of locks and steps that a successful search covered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Searched {
+pub(super) struct SearchStats {
     pub(super) locks: usize,
     pub(super) calls: usize,
 }
 
-/// Why no order was found.
+/// The linearizability search did not find a valid order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unexplained {
-    /// No order exists.
-    Never(String),
-    /// The search ran out of tries.
+pub(super) enum SearchError {
+    /// No valid order exists.
+    NoLinearization(String),
+    /// The search exhausted its budget.
     Unknown(String),
 }
 
-/// Searches the history of each lock.
-pub(super) fn explains(records: &Records, claims: &Claims<'_>) -> Result<Searched, Unexplained> {
-    let histories: BTreeMap<&str, History<'_>> = steps::by_lock(records, claims);
-    let mut searched = Searched::default();
+/// Searches for a linearization of each lock's history.
+pub(super) fn linearize(
+    records: &Records,
+    grants: &GrantMap<'_>,
+) -> Result<SearchStats, SearchError> {
+    let histories: BTreeMap<&str, LockHistory<'_>> = steps::by_lock(records, grants);
+    let mut searched = SearchStats::default();
     for (lock, history) in &histories {
-        let tries = TRIES_MIN.max(history.timed.len().saturating_mul(TRIES_PER_CALL));
-        Search::new(history).run(tries).map_err(|why| match why {
-            Unexplained::Never(why) => Unexplained::Never(format!("{lock}: {why}")),
-            Unexplained::Unknown(why) => Unexplained::Unknown(format!("{lock}: {why}")),
+        let attempts = ATTEMPTS_MIN.max(history.timed.len().saturating_mul(ATTEMPTS_PER_CALL));
+        Search::new(history).run(attempts).map_err(|why| match why {
+            SearchError::NoLinearization(why) => {
+                SearchError::NoLinearization(format!("{lock}: {why}"))
+            }
+            SearchError::Unknown(why) => SearchError::Unknown(format!("{lock}: {why}")),
         })?;
         searched.locks += 1;
         searched.calls += history.timed.len();
@@ -54,102 +61,107 @@ pub(super) fn explains(records: &Records, claims: &Claims<'_>) -> Result<Searche
     Ok(searched)
 }
 
-/// The start or return of a call, in the list of those that have not taken effect.
+/// The invocation or return of a step, as an element of the search's linked list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum Boundary {
     Call(usize),
     Return(usize),
 }
 
-/// A call that took effect, with what is needed to undo it.
-struct Taken {
+/// A step on the search stack, with the model state to restore when backtracking.
+struct LinearizedStep {
     call: usize,
-    before: State,
-    /// The call changed nothing, so trying it later gains nothing.
-    for_good: bool,
+    before: ModelState,
+    /// The step did not change the state, so there is no need to retry it at a later position.
+    is_read_only: bool,
 }
 
+/// The state of the backtracking search for a linearization of one lock's history.
 struct Search<'a> {
-    history: &'a History<'a>,
-    ends: Vec<End>,
-    /// Links of the list. The head is at 0, and `ends[at - 1]` is at `at`.
+    history: &'a LockHistory<'a>,
+    boundaries: Vec<Boundary>,
+    /// Links of the doubly linked list. Position 0 is the head, and position `at` holds
+    /// `boundaries[at - 1]`.
     next: Vec<usize>,
     previous: Vec<usize>,
     call_at: Vec<usize>,
     return_at: Vec<usize>,
-    taken: Vec<Taken>,
-    done: Done,
-    seen: HashSet<(Box<[u64]>, State)>,
+    taken: Vec<LinearizedStep>,
+    done: StepSet,
+    seen: HashSet<(Box<[u64]>, ModelState)>,
 }
 
 impl<'a> Search<'a> {
-    fn new(history: &'a History<'a>) -> Self {
-        let mut ends: Vec<(Duration, End)> = Vec::new();
-        for (call, Timed { called_at, returned_at, .. }) in history.timed.iter().enumerate() {
-            ends.push((*called_at, End::Call(call)));
-            // A call without a reply may have taken effect at any time after its start, or never.
-            ends.extend(returned_at.map(|at| (at, End::Return(call))));
+    fn new(history: &'a LockHistory<'a>) -> Self {
+        let mut boundaries: Vec<(Duration, Boundary)> = Vec::new();
+        for (call, TimedStep { called_at, returned_at, .. }) in history.timed.iter().enumerate() {
+            boundaries.push((*called_at, Boundary::Call(call)));
+            // A step with an unknown outcome has no return: it may take effect at any time, or
+            // never.
+            boundaries.extend(returned_at.map(|at| (at, Boundary::Return(call))));
         }
-        // At equal moments calls sort before returns. Then they overlap, and either order is legal.
-        ends.sort_by_key(|(at, end)| (*at, matches!(end, End::Return(_))));
-        let ends: Vec<End> = ends.into_iter().map(|(_, end)| end).collect();
+        // At equal times, invocations sort first. The steps then overlap, and either order is
+        // valid.
+        boundaries.sort_by_key(|(at, boundary)| (*at, matches!(boundary, Boundary::Return(_))));
+        let boundaries: Vec<Boundary> =
+            boundaries.into_iter().map(|(_, boundary)| boundary).collect();
         let calls = history.timed.len();
         let (mut call_at, mut return_at) = (vec![0; calls], vec![0; calls]);
-        for (at, end) in ends.iter().enumerate() {
-            match end {
-                End::Call(call) => call_at[*call] = at + 1,
-                End::Return(call) => return_at[*call] = at + 1,
+        for (at, boundary) in boundaries.iter().enumerate() {
+            match boundary {
+                Boundary::Call(call) => call_at[*call] = at + 1,
+                Boundary::Return(call) => return_at[*call] = at + 1,
             }
         }
-        let count = ends.len();
+        let count = boundaries.len();
         Self {
             history,
             next: (1..=count).chain([0]).collect(),
             previous: [count].into_iter().chain(0..count).collect(),
-            ends,
+            boundaries,
             call_at,
             return_at,
             taken: Vec::new(),
-            done: Done::new(calls),
+            done: StepSet::new(calls),
             seen: HashSet::new(),
         }
     }
 
-    fn run(mut self, most: usize) -> Result<(), Unexplained> {
+    fn run(mut self, most: usize) -> Result<(), SearchError> {
         let mut open = self.return_at.iter().filter(|at| **at > 0).count();
-        let mut state = State::default();
+        let mut state = ModelState::default();
         let mut at = self.next[0];
         let mut count = 0;
         // The return that blocked the longest order so far, for the error message.
         let mut stuck: (usize, Option<usize>) = (0, None);
         while open > 0 {
-            let end = at.checked_sub(1).map(|at| self.ends[at]);
-            match end {
-                Some(End::Call(call)) => {
+            let boundary = at.checked_sub(1).map(|at| self.boundaries[at]);
+            match boundary {
+                Some(Boundary::Call(call)) => {
                     count += 1;
                     if count > most {
                         let why = format!("no verdict after {most} tries");
-                        return Err(Unexplained::Unknown(why));
+                        return Err(SearchError::Unknown(why));
                     }
                     let Some(after) = self.step(&state, call) else {
                         at = self.next[at];
                         continue;
                     };
-                    let for_good = state.is_as(&after);
-                    self.taken.push(Taken { call, before: state, for_good });
+                    let is_read_only = state.is_equivalent(&after);
+                    self.taken.push(LinearizedStep { call, before: state, is_read_only });
                     self.lift(call);
                     open -= usize::from(self.return_at[call] > 0);
                     state = after;
                     at = self.next[0];
                 }
-                Some(End::Return(_)) | None => {
-                    if let Some(End::Return(call)) = end
+                Some(Boundary::Return(_)) | None => {
+                    if let Some(Boundary::Return(call)) = boundary
                         && self.taken.len() >= stuck.0
                     {
                         stuck = (self.taken.len(), Some(call));
                     }
-                    let Some(taken) = self.take_back(&mut open) else {
-                        return Err(Unexplained::Never(self.unexplained(stuck.1)));
+                    let Some(taken) = self.backtrack(&mut open) else {
+                        return Err(SearchError::NoLinearization(self.unexplained(stuck.1)));
                     };
                     at = self.next[self.call_at[taken.call]];
                     state = taken.before;
@@ -159,9 +171,9 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// The state after the call, if the call can take effect now and did not lead to this state
-    /// before.
-    fn step(&mut self, state: &State, call: usize) -> Option<State> {
+    /// Applies a step and marks it as linearized. Returns `None` if the model rejects the step, or
+    /// if the resulting configuration was already visited.
+    fn step(&mut self, state: &ModelState, call: usize) -> Option<ModelState> {
         let after = state.after(&self.history.timed[call], self.history)?;
         self.done.set(call);
         let is_new = self.seen.insert((self.done.key(), after.clone()));
@@ -171,13 +183,13 @@ impl<'a> Search<'a> {
         is_new.then_some(after)
     }
 
-    /// Undoes calls back to the last one that is worth trying later.
-    fn take_back(&mut self, open: &mut usize) -> Option<Taken> {
+    /// Undoes steps up to and including the last one that changed the state, and returns that step.
+    fn backtrack(&mut self, open: &mut usize) -> Option<LinearizedStep> {
         while let Some(taken) = self.taken.pop() {
             self.unlift(taken.call);
             self.done.clear(taken.call);
             *open += usize::from(self.return_at[taken.call] > 0);
-            if !taken.for_good {
+            if !taken.is_read_only {
                 return Some(taken);
             }
         }
@@ -194,8 +206,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Reverses [`Search::lift`]. It runs in the opposite order, because each entry still has the
-    /// links to its old neighbours.
+    /// Reinserts a step that [`Search::lift`] unlinked. The order must be reversed, because each
+    /// element still has the links to its former neighbours.
     fn unlift(&mut self, call: usize) {
         for at in [self.return_at[call], self.call_at[call]] {
             if at > 0 {
@@ -210,22 +222,22 @@ impl<'a> Search<'a> {
         let Some(timed) = call.map(|call| &self.history.timed[call]) else {
             return "no order of calls explains it".to_owned();
         };
-        let about = timed.step.claim().map(|claim| &self.history.claims[claim]);
+        let about = timed.step.grant().map(|grant| &self.history.grants[grant]);
         format!("no order explains {timed:?}; it is about {about:?}")
     }
 }
 
-/// The set of calls that took effect. Nearly all calls before some point are in it and few after,
-/// which keeps its key short.
-struct Done {
+/// A bit set of the linearized steps. It contains nearly all steps before some point and few after
+/// it, which allows a short memoization key.
+struct StepSet {
     words: Vec<u64>,
     /// All words before this one are full.
     full: usize,
-    /// No word from this one on was ever changed.
+    /// All words from this index on have always been zero.
     top: usize,
 }
 
-impl Done {
+impl StepSet {
     fn new(calls: usize) -> Self {
         Self { words: vec![0; calls / 64 + 1], full: 0, top: 0 }
     }
@@ -243,8 +255,8 @@ impl Done {
         self.full = self.full.min(call / 64);
     }
 
-    /// A key that is unique for the set: the number of full words, then the words up to the last
-    /// that is not empty.
+    /// A compact key that identifies the set: the number of leading full words, followed by the
+    /// remaining words up to the last non-zero one.
     fn key(&self) -> Box<[u64]> {
         let rest = &self.words[self.full..self.top.max(self.full)];
         let length = rest.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);

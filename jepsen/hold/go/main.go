@@ -1,6 +1,6 @@
-// The clients of `oarlock-jepsen hold` in Go: they take the same few locks in turn, and count under
-// them. Its arguments are the program that keeps the counters, with its own arguments, and the
-// addresses of the nodes.
+// Command holder runs the Go clients of `oarlock-jepsen hold`. They contend for a few locks, and
+// increment a fenced counter while they hold one. The arguments are the command line of the counter
+// server, followed by the node addresses.
 package main
 
 import (
@@ -22,12 +22,12 @@ import (
 
 const (
 	clients = 4
-	// ttl is short, so that faults last longer.
+	// ttl is short, so that faults outlast a lease.
 	ttl = 2 * time.Second
 	// pause is the time between two critical sections.
 	pause = 2 * time.Millisecond
-	// sectionsMost are the most critical sections in one grant.
-	sectionsMost = 50
+	// sectionsMax is the maximum number of critical sections per grant.
+	sectionsMax = 50
 )
 
 var locks = []string{"a", "b", "c", "d"}
@@ -40,7 +40,7 @@ func main() {
 		log.Fatal(err)
 	}
 	client, err := oarlock.New(oarlock.Options{
-		// Losses are what the faults are for.
+		// Faults are expected to cause lost locks, so do not log them.
 		Endpoints: strings.Split(os.Args[last], ","), ErrorLog: log.New(io.Discard, "", 0),
 	})
 	if err != nil {
@@ -48,18 +48,18 @@ func main() {
 	}
 	failed := make(chan error)
 	for i := 0; i < clients; i++ {
-		go func() { failed <- takeTurns(client, counters) }()
+		go func() { failed <- runClient(client, counters) }()
 	}
 	log.Fatal(<-failed)
 }
 
-// takeTurns works until something fails for a reason that no fault explains.
-func takeTurns(client *oarlock.Client, counters *counters) error {
+// runClient acquires locks in a loop, until an error occurs that no fault explains.
+func runClient(client *oarlock.Client, counters *counters) error {
 	for {
 		name := locks[rand.Intn(len(locks))]
 		var broken error
 		err := client.Do(context.Background(), "sections/"+name, func(lock *oarlock.Lock) error {
-			for left := 1 + rand.Intn(sectionsMost); left > 0 && lock.Err() == nil && broken == nil; left-- {
+			for left := 1 + rand.Intn(sectionsMax); left > 0 && lock.Err() == nil && broken == nil; left-- {
 				broken = counters.count(name, lock.Token())
 				time.Sleep(pause)
 			}
@@ -75,11 +75,11 @@ func takeTurns(client *oarlock.Client, counters *counters) error {
 	}
 }
 
-// counters answers each line with a line.
+// counters is a connection to the counter server, which responds to each line with one line.
 type counters struct {
-	mutex   sync.Mutex
-	steps   io.Writer
-	answers *bufio.Scanner
+	mutex     sync.Mutex
+	steps     io.Writer
+	responses *bufio.Scanner
 }
 
 func startCounters(line []string) (*counters, error) {
@@ -89,14 +89,14 @@ func startCounters(line []string) (*counters, error) {
 	if err != nil {
 		return nil, err
 	}
-	answers, err := program.StdoutPipe()
+	responses, err := program.StdoutPipe()
 	if err != nil {
 		return nil, err
 	}
-	return &counters{steps: steps, answers: bufio.NewScanner(answers)}, program.Start()
+	return &counters{steps: steps, responses: bufio.NewScanner(responses)}, program.Start()
 }
 
-// count adds one in two steps. Only the lock keeps other clients from writing in between.
+// count increments a counter with a read and a write. Only the distributed lock makes this atomic.
 func (c *counters) count(name string, token uint64) error {
 	value, err := c.step("read", name, token)
 	if err == nil && value != "refused" {
@@ -111,8 +111,8 @@ func (c *counters) step(words ...any) (string, error) {
 	if _, err := fmt.Fprintln(c.steps, words...); err != nil {
 		return "", err
 	}
-	if !c.answers.Scan() {
+	if !c.responses.Scan() {
 		return "", errors.New("the counters have ended")
 	}
-	return c.answers.Text(), nil
+	return c.responses.Text(), nil
 }

@@ -1,7 +1,7 @@
-"""The clients of `oarlock-jepsen hold` in Python.
+"""The Python clients of `oarlock-jepsen hold`.
 
-They take the same few locks in turn, and count under them. The arguments are the program that keeps the counters, with its own
-arguments, and the addresses of the nodes.
+They contend for a few locks, and increment a fenced counter while they hold one. The arguments are
+the command line of the counter server, followed by the node addresses.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from oarlock import Client, Lock, LockLost, OarlockError, Refused, WaitTimeout
 
 CLIENTS = 4
 LOCKS = ["a", "b", "c", "d"]
-#: Short, so that faults last longer.
+#: In seconds. It is short, so that faults outlast a lease.
 TTL = 2
 #: Seconds between two critical sections.
 PAUSE = 0.002
-#: The most critical sections in one grant.
+#: Maximum number of critical sections per grant.
 SECTIONS_MAX = 50
 
 
 class Counters:
-    """The program that keeps the counters. It answers each line with a line."""
+    """A connection to the counter server, which responds to each line with one line."""
 
     def __init__(self, command: list[str]) -> None:
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
         )
-        self._turn = threading.Lock()
+        self._mutex = threading.Lock()
 
     def count(self, name: str, token: int) -> None:
-        """Adds one in two steps. Only the lock keeps other clients from writing in between."""
+        """Increments with a read and a write. Only the distributed lock makes this atomic."""
         value = self._step(f"read {name} {token}")
         if value != "refused":
             self._step(f"write {name} {token} {value}")
@@ -44,16 +44,16 @@ class Counters:
     def _step(self, words: str) -> str:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        with self._turn:
+        with self._mutex:
             self._process.stdin.write(f"{words}\n")
-            answer = self._process.stdout.readline().strip()
-        if not answer:
+            response = self._process.stdout.readline().strip()
+        if not response:
             raise RuntimeError("the counters have ended")
-        return answer
+        return response
 
 
 def hold(lock: Lock, counters: Counters, name: str) -> None:
-    """Counts a few times, as long as the lock is held."""
+    """Increments the counter a few times, as long as the lock is held."""
     for _ in range(random.randint(1, SECTIONS_MAX)):
         if lock.lost:
             break
@@ -61,8 +61,8 @@ def hold(lock: Lock, counters: Counters, name: str) -> None:
         time.sleep(PAUSE)
 
 
-def take_turns(client: Client, counters: Counters) -> None:
-    """Works until something fails for a reason that no fault explains."""
+def run_client(client: Client, counters: Counters) -> None:
+    """Acquires locks in a loop, until an error occurs that no fault explains."""
     while True:
         name = random.choice(LOCKS)
         try:
@@ -77,20 +77,20 @@ def take_turns(client: Client, counters: Counters) -> None:
 
 
 def fail(why: threading.ExceptHookArgs) -> None:
-    """Ends the whole program when one client fails."""
+    """Exits the process when one client fails."""
     threading.__excepthook__(why)
     os._exit(1)
 
 
 def main() -> None:
     """Starts the clients."""
-    # Losses are what the faults are for.
+    # Faults are expected to cause lost locks, so do not log them.
     logging.disable()
     *command, endpoints = sys.argv[1:]
     client, counters = Client(endpoints), Counters(command)
     threading.excepthook = fail
     for _ in range(CLIENTS):
-        threading.Thread(target=take_turns, args=(client, counters)).start()
+        threading.Thread(target=run_client, args=(client, counters)).start()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-// The clients of `oarlock-jepsen hold` in TypeScript: they take the same few locks in turn, and
-// count under them. The arguments are the program that keeps the counters, with its own arguments,
-// and the addresses of the nodes.
+// The TypeScript clients of `oarlock-jepsen hold`. They contend for a few locks, and increment a
+// fenced counter while they hold one. The arguments are the command line of the counter server,
+// followed by the node addresses.
 
 import { spawn } from "node:child_process";
 import { createInterface } from "node:readline";
@@ -10,22 +10,22 @@ import { Client, Refused, WaitTimeout } from "../../../clients/typescript/src/in
 
 const CLIENTS = 4;
 const LOCKS = ["a", "b", "c", "d"];
-/** Short, so that faults last longer. */
+/** In seconds. It is short, so that faults outlast a lease. */
 const TTL = 2;
-/** Between two critical sections, in milliseconds. */
+/** Delay between two critical sections, in milliseconds. */
 const PAUSE = 2;
-/** The most critical sections in one grant. */
-const SECTIONS_MOST = 50;
+/** Maximum number of critical sections per grant. */
+const SECTIONS_MAX = 50;
 
 const [program, ...rest] = process.argv.slice(2);
 const endpoints = rest.pop();
 const client = new Client({ endpoints });
-// Losses are what the faults are for.
+// Faults are expected to cause lost locks, so do not print warnings about them.
 process.removeAllListeners("warning");
 
 const counters = spawn(program, rest, { stdio: ["pipe", "pipe", "inherit"] });
 counters.on("exit", () => fail("the counters have ended"));
-/** Those who wait for an answer. Each line gets a line, in turn. */
+/** Callbacks of the pending requests. The counter server responds in order, one line each. */
 const waiting = [];
 createInterface({ input: counters.stdout }).on("line", (line) => waiting.shift()(line));
 
@@ -41,7 +41,7 @@ function step(...words) {
   });
 }
 
-/** Adds one in two steps. Only the lock keeps other clients from writing in between. */
+/** Increments a counter with a read and a write. Only the distributed lock makes this atomic. */
 async function count(name, token) {
   const value = await step("read", name, token);
   if (value !== "refused") {
@@ -51,12 +51,12 @@ async function count(name, token) {
 
 const below = (bound) => Math.floor(Math.random() * bound);
 
-async function takeTurns() {
+async function runClient() {
   for (;;) {
     const name = LOCKS[below(LOCKS.length)];
     try {
       await client.lock(`sections/${name}`, { ttl: TTL, wait: 60 }, async (lock) => {
-        for (let left = 1 + below(SECTIONS_MOST); left > 0 && !lock.lost; left--) {
+        for (let left = 1 + below(SECTIONS_MAX); left > 0 && !lock.lost; left--) {
           await count(name, lock.token);
           await sleep(PAUSE);
         }
@@ -71,5 +71,5 @@ async function takeTurns() {
 }
 
 for (let number = 0; number < CLIENTS; number++) {
-  takeTurns();
+  runClient();
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use oarlock_observe::audit::chain::{self, Broken, Head, VerifyError};
+use oarlock_observe::audit::chain::{self, ChainBreak, Head, VerifyError};
 use oarlock_observe::audit::rotation::{folder_of, rotated};
 use serde::Serialize;
 
@@ -99,7 +99,7 @@ pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
         let file = BufReader::new(file);
         let verified = chain::verify(file, before.as_ref()).map_err(|error| match error {
             VerifyError::Unreadable(error) => unreadable(&path, &error),
-            VerifyError::Broken(Broken { line_in_file: line, why }) => {
+            VerifyError::Broken(ChainBreak { line_in_file: line, why }) => {
                 Failure::refused(format!("{name}: line {line} is the first that is broken: {why}"))
             }
         })?;

@@ -15,7 +15,7 @@ use crate::cli::{Failure, note, stop_signal};
 use oarlock_bench::plan::{
     BenchPlan, CLIENTS_MAX, OPERATIONS_MAX, RATE_MAX, SESSIONS_MAX, Workload,
 };
-use oarlock_bench::{BenchReport, Latency, Outside, draw, of_nodes, run as measure, short};
+use oarlock_bench::{BenchReport, Latency, RunControl, draw, of_nodes, run as measure, short};
 
 const EXAMPLES: &str = "\
 Without --rate each client sends its next request once the last one is answered (closed loop). That finds
@@ -98,7 +98,7 @@ pub(crate) async fn run(target: &Target, bench: Bench) -> Result<(), Failure> {
     }
     let cluster = target.client().cluster().await?;
     let plan = bench.in_cluster(target, &cluster).await?;
-    let outside = Outside { stop: stopped_by_signal(), on_progress: &note };
+    let outside = RunControl { stop: stopped_by_signal(), on_progress: &note };
     let report = tokio::select! {
         report = measure(&plan, &outside) => report.map_err(Failure::unreachable)?,
         () = second_signal() => {

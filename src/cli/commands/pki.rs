@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_service::auth::credential::{bytes_of, hex, is_name};
-use oarlock_tls::cert_store::{NotAccepted, judge};
-use oarlock_tls::pem::{Unusable, certificates};
+use oarlock_tls::cert_store::{ChainError, verify_chain};
+use oarlock_tls::pem::{TlsFileError, certificates};
 use oarlock_tls::validity::Validity;
 use oarlock_tls::{crl, name};
 use rcgen::{
@@ -282,7 +282,7 @@ fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
 /// The serial number of a certificate, in hexadecimal digits. Rejects a certificate of another
 /// authority: its number on this list would revoke nothing, or a certificate that is still needed.
 fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
-    let unusable = |Unusable(why)| Failure::usage(why);
+    let unusable = |TlsFileError(why)| Failure::usage(why);
     let text = fs::read(path).map_err(at(path))?;
     let chain = certificates(path, &text).map_err(unusable)?;
     let ca = dir.join("ca.crt");
@@ -291,9 +291,9 @@ fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
     // revoked.
     let from_s = chain.first().and_then(Validity::of).map(|it| it.from_s);
     let from = Duration::from_secs(from_s.and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
-    judge(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
-        NotAccepted::Authority(error) => unusable(error),
-        NotAccepted::Certificate(error) => Failure::usage(format!(
+    verify_chain(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
+        ChainError::Authority(error) => unusable(error),
+        ChainError::Certificate(error) => Failure::usage(format!(
             "{} was not signed by the authority in {} for a node or a client ({error}): revoke it \
              where it was made (--dir)",
             path.display(),

@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 use oarlock_client::{Client, ClientError};
 use oarlock_jepsen::checker::{self, Verdict};
 use oarlock_jepsen::history::{History, Records};
-use oarlock_jepsen::report::{self, Heading};
-use oarlock_jepsen::workload::{self, Locks, Plan, Stuck, Workload};
+use oarlock_jepsen::report::{self, ReportHeader};
+use oarlock_jepsen::workload::{self, CleanupError, Locks, Plan, Workload};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -208,7 +208,7 @@ async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>
 }
 
 /// Says whether locks remain below the prefix after the clients have ended.
-fn left_behind(problem: Option<&Stuck>, prefix: &str) -> String {
+fn left_behind(problem: Option<&CleanupError>, prefix: &str) -> String {
     match problem {
         None => format!("and nothing is left below {prefix}"),
         Some(stuck) => format!("and not all below {prefix} is cleaned up: {stuck}"),
@@ -216,34 +216,34 @@ fn left_behind(problem: Option<&Stuck>, prefix: &str) -> String {
 }
 
 /// Ends the clients and checks that no lock remains.
-async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), Stuck> {
-    workload.stop(END_DEADLINE).await.map_err(Stuck::Unreachable)?;
+async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), CleanupError> {
+    workload.stop(END_DEADLINE).await.map_err(CleanupError::Unreachable)?;
     note("every lock is taken once more and released");
     let free = timeout(FREE_DEADLINE, workload::every_lock_is_acquirable(plan)).await;
     free.unwrap_or_else(|_| {
         let why = format!("the locks could not all be taken within {FREE_DEADLINE:?}");
-        Err(Stuck::Unreachable(why))
+        Err(CleanupError::Unreachable(why))
     })?;
     let page = client
         .list(plan.locks.prefix(), 1, None)
         .await
-        .map_err(|error| Stuck::Unreachable(error.to_string()))?;
+        .map_err(|error| CleanupError::Unreachable(error.to_string()))?;
     page.locks.first().map_or(Ok(()), |lock| {
         let why = format!("{} is still there, though everything was released", lock.lock);
-        Err(Stuck::Held(why))
+        Err(CleanupError::Held(why))
     })
 }
 
 fn judge(
     records: &Records,
-    problem: Option<Stuck>,
+    problem: Option<CleanupError>,
     out: &std::path::Path,
     commands: &str,
 ) -> Result<Summary, Failure> {
     let verdict = checker::check(records);
     let stuck = problem.as_ref().map(ToString::to_string);
     let title = "oarlock prove";
-    let heading = Heading { title, commands, verdict: &verdict, problem: stuck.as_deref() };
+    let heading = ReportHeader { title, commands, verdict: &verdict, problem: stuck.as_deref() };
     report::write(out, &heading, records).map_err(Failure::usage)?;
     let (word, why) = outcome(&verdict, problem);
     let took = records.operations.iter().map(|operation| operation.returned_at).max();
@@ -263,12 +263,12 @@ fn judge(
 }
 
 /// Reports a violation before anything that could not be checked.
-fn outcome(verdict: &Verdict, problem: Option<Stuck>) -> (&'static str, Option<String>) {
+fn outcome(verdict: &Verdict, problem: Option<CleanupError>) -> (&'static str, Option<String>) {
     let violation = verdict.violation().map(str::to_owned);
     let unknown = verdict.unknown().map(str::to_owned);
     match (violation, problem, unknown) {
-        (Some(why), ..) | (None, Some(Stuck::Held(why)), _) => ("violation", Some(why)),
-        (None, Some(Stuck::Unreachable(why)), _) | (None, None, Some(why)) => {
+        (Some(why), ..) | (None, Some(CleanupError::Held(why)), _) => ("violation", Some(why)),
+        (None, Some(CleanupError::Unreachable(why)), _) | (None, None, Some(why)) => {
             ("unknown", Some(why))
         }
         (None, None, None) => ("ok", None),
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn whoever_interrupts_learns_what_is_left() {
         assert!(left_behind(None, "scratch/").contains("nothing is left below scratch/"));
-        let stuck = Stuck::Unreachable("no leader".to_owned());
+        let stuck = CleanupError::Unreachable("no leader".to_owned());
         let left = left_behind(Some(&stuck), "scratch/");
         assert!(left.contains("scratch/") && left.contains("no leader"), "{left}");
     }

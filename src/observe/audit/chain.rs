@@ -1,12 +1,18 @@
-//! The lines of an audit file, each bound to the one before it, and how a chain is verified.
+//! The hash chain that makes an audit file tamper-evident, and its verification.
+//!
+//! Each line is a JSON object that includes the hash of the previous line:
 //!
 //! ```text
 //!  {"line":7,"previous":"<hash of line 6>","cluster":…,"index":…,"more":1,"action":…,…,"hash":"<of all up to here>"}
 //! ```
-//! `index` is the entry of that cluster's log, and `more` how many lines of the same entry follow.
-//! The hash is SHA-256 over the bytes of the line before `,"hash"`, in hexadecimal digits. A chain
-//! shows that a line was changed, removed or inserted. An attacker who can write the file can compute
-//! the later hashes again, but cannot change the files of other nodes, or a copy of the last hash.
+//!
+//! `index` is the Raft log index of the entry that the line describes, and `more` is the number of
+//! further lines for the same entry. `hash` is the hex SHA-256 of the line's bytes before
+//! `,"hash"`. This format is released.
+//!
+//! Verification detects a modified, removed or inserted line. The hash has no secret key, so an
+//! attacker who can write the file can recompute all later hashes. Detecting that requires the
+//! audit files of other nodes, or a copy of the last hash that is stored elsewhere.
 
 use std::io::{self, BufRead};
 
@@ -15,12 +21,13 @@ use sha2::{Digest, Sha256};
 
 use crate::audit::record::AuditRecord;
 
-/// Longest line. Names, owners and reasons are bounded, and a line names at most 256 locks.
+/// Maximum length of a line. It suffices because names, owners and reasons are bounded, and a line
+/// lists at most 256 locks.
 pub(super) const LINE_BYTES_MAX: usize = 512 * 1024;
 
 const HASH: &str = ",\"hash\":\"";
 
-/// A range of log entries, both ends included.
+/// An inclusive range of log indexes whose audit lines may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gap {
     pub(super) from: u64,
@@ -41,16 +48,17 @@ impl Gap {
     }
 }
 
-/// The end of a chain, which the next line continues.
+/// The last line of an audit hash chain: all the state that is needed to append or verify the next
+/// line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// Lines so far.
+    /// Number of the last line, counted from 1 across rotated files.
     pub line: u64,
-    /// The cluster whose log the lines describe; empty before the first line.
+    /// Id of the cluster that the last line belongs to. Empty before the first line.
     pub cluster: String,
     /// Index of the log entry of the last line.
     pub index: u64,
-    /// Lines of that entry that are still to come.
+    /// Number of lines of that entry that have not been written yet.
     pub more: u64,
     /// The hash of the last line.
     pub hash: String,
@@ -58,29 +66,30 @@ pub struct Head {
 
 impl Default for Head {
     fn default() -> Self {
-        // The first line of a chain has this instead of the hash of a line before it.
+        // The first line of a chain has all zeros as its `previous` hash.
         let hash = "0".repeat(64);
         Self { line: 0, cluster: String::new(), index: 0, more: 0, hash }
     }
 }
 
+/// The part of an audit line that its hash covers.
 #[derive(Serialize)]
-struct Body<'a> {
+struct LineBody<'a> {
     line: u64,
     previous: &'a str,
     #[serde(flatten)]
-    place: LinePosition<'a>,
+    position: LinePosition<'a>,
     #[serde(flatten)]
     record: &'a AuditRecord,
 }
 
-/// The fields of a line that matter to its chain.
+/// The fields of an audit line that verification needs.
 #[derive(Deserialize)]
-struct Read {
+struct ChainFields {
     line: u64,
     previous: String,
-    /// Lines of early builds have no cluster. The line after them then counts as a change of
-    /// cluster.
+    /// Early builds did not write this field. The next line that has it is then treated as a change
+    /// of cluster.
     #[serde(default)]
     cluster: String,
     index: u64,
@@ -95,7 +104,7 @@ fn is_zero(more: &u64) -> bool {
     *more == 0
 }
 
-/// The fields of a line that come neither from its record nor from the line before it.
+/// Locates an audit line in the Raft log: cluster, log index and time.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct LinePosition<'a> {
     pub(super) cluster: &'a str,
@@ -112,19 +121,20 @@ fn hash(text: &str) -> String {
 }
 
 impl Head {
-    /// Appends a line to the text and moves the head behind it.
+    /// Serializes `record` as the next line of the chain, appends it to `text`, and advances the
+    /// head.
     pub(super) fn append(
         &mut self,
         text: &mut String,
-        place: LinePosition<'_>,
+        position: LinePosition<'_>,
         record: &AuditRecord,
     ) {
         let number = self.line.saturating_add(1);
-        let line = Body { line: number, previous: &self.hash, place, record };
-        // A structure of texts and numbers always has a form in JSON.
+        let line = LineBody { line: number, previous: &self.hash, position, record };
+        // Serializing strings and numbers cannot fail.
         let mut body = serde_json::to_string(&line).unwrap_or_default();
         body.pop();
-        let LinePosition { cluster, index, more, .. } = place;
+        let LinePosition { cluster, index, more, .. } = position;
         *self = Self { line: number, cluster: cluster.to_owned(), index, more, hash: hash(&body) };
         text.push_str(&body);
         text.push_str(HASH);
@@ -132,64 +142,67 @@ impl Head {
         text.push_str("\"}\n");
     }
 
-    /// The last entry of that cluster whose lines are complete.
-    pub(super) fn whole(&self, cluster: &str) -> u64 {
+    /// Index of the last log entry whose lines are all written, or 0 if the last line belongs to
+    /// another cluster.
+    pub(super) fn last_complete_index(&self, cluster: &str) -> u64 {
         if self.cluster != cluster {
             return 0;
         }
         self.index.saturating_sub(u64::from(self.more > 0))
     }
 
-    /// The head after a line, without checking the lines before it. The error says what is wrong
-    /// with the line.
-    pub(super) fn behind(line: &str) -> Result<(Self, String, String), String> {
-        let read: Read = serde_json::from_str(line)
+    /// Parses one line and checks its own hash, but not its link to the previous line. Returns the
+    /// head at this line, its `previous` hash and its action.
+    pub(super) fn parse_line(line: &str) -> Result<(Self, String, String), String> {
+        let read: ChainFields = serde_json::from_str(line)
             .map_err(|error| format!("it is not a line of an audit file: {error}"))?;
         let body = line.rsplit_once(HASH).map_or("", |(body, _)| body);
         if hash(body) != read.hash {
             return Err("it was changed: its hash is not that of its text".to_owned());
         }
-        let Read { line, previous, cluster, index, more, action, hash } = read;
+        let ChainFields { line, previous, cluster, index, more, action, hash } = read;
         Ok((Self { line, cluster, index, more, hash }, previous, action))
     }
 }
 
-/// The result for a valid file.
+/// Summary of an audit file whose hash chain is intact.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Number of its first line; 0 for an empty file.
     pub first_line: u64,
-    /// Where its chain ends.
+    /// The last line, against which the next file in the rotation can be verified.
     pub head: Head,
-    /// Lines that say that something is missing.
+    /// Number of `gap` lines, each of which reports missing records.
     pub gaps: u64,
     /// Lines that belong to another cluster than the line before.
     pub changes_of_cluster: u64,
 }
 
-/// The first line that was changed, or does not follow the line before it.
+/// The first line of an audit file that was modified or does not continue the hash chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct ChainBreak {
     /// Counted from 1 within the file.
     pub line_in_file: u64,
-    /// What is wrong with it.
+    /// Describes the problem, for display.
     pub why: String,
 }
 
-/// Why a file is not verified.
+/// The error of [`verify`].
 #[derive(Debug)]
 pub enum VerifyError {
-    /// Reading the file failed, so nothing is known about its lines.
+    /// The file could not be read, so its integrity is undetermined.
     Unreadable(io::Error),
-    /// The file was changed.
-    Broken(Broken),
+    /// The hash chain is broken.
+    Broken(ChainBreak),
 }
 
-/// Verifies a file line by line. `before` is the end of the file that was rotated away before it;
-/// without it the first line may follow any.
-pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<Verified, VerifyError> {
+/// Verifies the hash chain of an audit file.
+///
+/// `before` is the head of the previous file in the rotation. Without it, the link of the first
+/// line is not checked, unless that line starts a chain.
+pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<VerifyReport, VerifyError> {
     let mut head = before.cloned();
-    let mut verified = Verified::default();
+    let mut verified = VerifyReport::default();
     let mut line_in_file = 0;
     let mut line = String::new();
     loop {
@@ -198,7 +211,10 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<Verified,
         let read = match bounded.read_line(&mut line) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let why = "it is not text".to_owned();
-                return Err(VerifyError::Broken(Broken { line_in_file: line_in_file + 1, why }));
+                return Err(VerifyError::Broken(ChainBreak {
+                    line_in_file: line_in_file + 1,
+                    why,
+                }));
             }
             read => read.map_err(VerifyError::Unreadable)?,
         };
@@ -207,7 +223,7 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<Verified,
             return Ok(verified);
         }
         line_in_file += 1;
-        match follow(head.as_ref(), &line) {
+        match verify_line(head.as_ref(), &line) {
             Ok((next, action)) => {
                 if line_in_file == 1 {
                     verified.first_line = next.line;
@@ -217,16 +233,16 @@ pub fn verify(mut file: impl BufRead, before: Option<&Head>) -> Result<Verified,
                 verified.changes_of_cluster += u64::from(changed);
                 head = Some(next);
             }
-            Err(why) => return Err(VerifyError::Broken(Broken { line_in_file, why })),
+            Err(why) => return Err(VerifyError::Broken(ChainBreak { line_in_file, why })),
         }
     }
 }
 
-fn follow(head: Option<&Head>, line: &str) -> Result<(Head, String), String> {
+fn verify_line(head: Option<&Head>, line: &str) -> Result<(Head, String), String> {
     let line = line.strip_suffix('\n').ok_or("it is cut off")?;
-    let (next, previous, action) = Head::behind(line)?;
-    let begins = Head::default();
-    let expected = head.or((next.line == 1).then_some(&begins));
+    let (next, previous, action) = Head::parse_line(line)?;
+    let start = Head::default();
+    let expected = head.or((next.line == 1).then_some(&start));
     if let Some(head) = expected {
         if next.line != head.line.saturating_add(1) {
             return Err(format!("it is number {}, and {} was due", next.line, head.line + 1));

@@ -1,13 +1,16 @@
-//! The audit file: opened at its end, followed through rotations, and continued after an error.
+//! Appends to the audit file, and continues its hash chain after a restart, a rotation or a write
+//! error.
 //!
-//! A line is passed to the operating system before the next one, so it survives the end of the
-//! process. The file is not synced, because that would slow down the log on the same disk. After a
-//! power failure the index of the last line shows which lines are missing, and a `gap` line names
-//! them. If an entry has only some of its lines, it is written again or becomes part of the gap.
+//! Lines are written to the operating system without buffering, so they survive a process crash.
+//! The file is not fsynced, because that would slow down the Raft log on the same disk. A power
+//! failure can therefore lose the tail. On startup, the log index in the last line shows which
+//! entries are missing, and a `gap` line reports them. An entry with only some of its lines is
+//! either written again or included in the gap.
 //!
-//! A small file beside the audit file has a copy of the last line. If the audit file is empty
-//! because it was rotated just before the last run ended, the next run continues from the copy. If
-//! the file has fewer lines than the copy says, a `gap` line says which are missing.
+//! The sidecar file `<audit file>.last` holds a copy of the last line, for two cases. If the audit
+//! file is empty because it was rotated just before the node stopped, the chain continues from the
+//! copy. If the audit file has fewer lines than the copy indicates, a `gap` line reports the lost
+//! line numbers.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -18,10 +21,12 @@ use crate::audit::chain::{Gap, Head, LINE_BYTES_MAX, LinePosition};
 use crate::audit::record::AuditRecord;
 use crate::audit::rotation::{Retention, Rotation};
 
-/// Stands for the index of the previous line, for lines that belong to no entry.
-pub(super) const AS_BEFORE: u64 = u64::MAX;
+/// Sentinel index for lines that describe no log entry, such as client requests. They are written
+/// with the index of the previous line.
+pub(super) const PREVIOUS_INDEX: u64 = u64::MAX;
 
-/// The lines of one entry, and the gap before it.
+/// The unit of the writer's queue: the audit records of one log entry or request, and any gap that
+/// precedes them.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) index: u64,
@@ -30,16 +35,16 @@ pub(super) struct Batch {
     pub(super) records: Vec<AuditRecord>,
 }
 
-/// An audit file and the chain in it.
+/// An open audit file and the head of its hash chain.
 pub(super) struct AuditFile {
     path: PathBuf,
     cluster: String,
-    /// `None` after an error, until the next write.
+    /// `None` after a write error. The next write reopens the file.
     file: Option<File>,
-    /// The copy of the last line. Bytes after its end come from longer lines before it.
+    /// The sidecar file. It is overwritten without truncation, so only its first line is valid.
     last: File,
     head: Head,
-    /// The first and last line that an earlier run wrote and that are missing from the file.
+    /// Inclusive range of line numbers that a previous process wrote but the file no longer has.
     lost: Option<(u64, u64)>,
     /// Entries whose lines could not be written.
     missing: Option<Gap>,
@@ -47,7 +52,7 @@ pub(super) struct AuditFile {
 }
 
 impl AuditFile {
-    /// Opens the file, creates it if need be, and finds the end of its chain.
+    /// Opens or creates the file, and recovers the head of its chain.
     pub(super) fn open(path: &Path, cluster_id: u128) -> io::Result<Self> {
         let path = path.to_owned();
         let cluster = format!("{cluster_id:032x}");
@@ -58,7 +63,7 @@ impl AuditFile {
             .truncate(false)
             .mode(0o600)
             .open(path.with_added_extension("last"))?;
-        let kept = kept(&mut last)?;
+        let copied = read_last_line_copy(&mut last)?;
         let head = Head::default();
         let mut it = Self {
             path,
@@ -71,17 +76,17 @@ impl AuditFile {
             rotation: None,
         };
         it.reopen()?;
-        match kept {
-            Some(kept) if it.head.line == 0 => it.head = kept,
-            Some(kept) if it.head.line < kept.line => {
-                it.lost = Some((it.head.line + 1, kept.line));
+        match copied {
+            Some(copied) if it.head.line == 0 => it.head = copied,
+            Some(copied) if it.head.line < copied.line => {
+                it.lost = Some((it.head.line + 1, copied.line));
             }
             Some(_) | None => {}
         }
         Ok(it)
     }
 
-    /// Lets this node rotate the file, as far as the configuration allows. Call it before the first write.
+    /// Enables rotation according to `retention`. Must be called before the first write.
     pub(super) fn retain(&mut self, retention: Retention) -> io::Result<()> {
         self.rotation = Rotation::begin(&self.path, retention)?;
         Ok(())
@@ -90,20 +95,22 @@ impl AuditFile {
     /// The last entry of this cluster's log that has all its lines; 0 if the last line belongs to
     /// another cluster.
     pub(super) fn index(&self) -> u64 {
-        self.head.whole(&self.cluster)
+        self.head.last_complete_index(&self.cluster)
     }
 
-    /// Writes the line that begins a run, with the log applied up to `applied`. Returns the gap
-    /// before it.
+    /// Writes the `began` line for a node that has applied the log up to `applied`. If the file
+    /// stops at an earlier entry, a `gap` line is written first, and that gap is returned.
     pub(super) fn begin(&mut self, applied: u64) -> io::Result<Option<Gap>> {
-        let begun = self.head.cluster == self.cluster;
+        let is_same_cluster = self.head.cluster == self.cluster;
         let last = self.index();
-        let missing = (begun && applied > last).then_some(Gap { from: last + 1, to: applied });
+        let missing =
+            (is_same_cluster && applied > last).then_some(Gap { from: last + 1, to: applied });
         let records = vec![AuditRecord::began()];
         let index = applied.max(last);
         match self.write(&[Batch { index, wall_ms: None, missing, records }]) {
-            // As with a disk that fills up later: the file says what it lacks once there is room.
-            Err(error) if is_out_of_room(&error) => {
+            // A full disk must not prevent startup. As with any later write error, a `gap` line is
+            // added once there is free space.
+            Err(error) if is_out_of_space(&error) => {
                 tracing::error!(%error, "the audit file cannot be written; the node goes on");
             }
             written => drop(written?),
@@ -111,14 +118,15 @@ impl AuditFile {
         Ok(missing)
     }
 
-    /// Writes all lines. After an error the next write adds a line for the gap.
+    /// Writes the batches and returns the number of lines. After an error, the next successful
+    /// write starts with a `gap` line for these batches.
     pub(super) fn write(&mut self, batches: &[Batch]) -> io::Result<u64> {
         let written = self.try_write(batches);
         if written.is_err() {
-            // The next `reopen` finds out which lines reached the file.
+            // The write may have been partial. `reopen` determines which lines reached the file.
             self.file = None;
             for batch in batches {
-                let index = if batch.index == AS_BEFORE { self.index() } else { batch.index };
+                let index = if batch.index == PREVIOUS_INDEX { self.index() } else { batch.index };
                 let gap = Gap { from: index, to: index }.with(batch.missing);
                 self.missing = Some(gap.with(self.missing));
             }
@@ -129,7 +137,7 @@ impl AuditFile {
     fn try_write(&mut self, batches: &[Batch]) -> io::Result<u64> {
         if let Some(rotation) = &mut self.rotation
             && let Ok(found) = std::fs::metadata(&self.path)
-            // After an error the file may end with half a line, which `reopen` cuts off.
+            // After an error the last line may be incomplete. `reopen` must truncate it first.
             && self.file.is_some()
         {
             rotation.rotate_if_due(found.len());
@@ -151,12 +159,12 @@ impl AuditFile {
                 head.append(&mut text, at(gap.to), &AuditRecord::gap(gap.from, gap.to));
             }
             let index = match batch.index {
-                AS_BEFORE => head.whole(&self.cluster),
+                PREVIOUS_INDEX => head.last_complete_index(&self.cluster),
                 index => index,
             };
             for (more, record) in (0..records.len() as u64).rev().zip(&records) {
-                let place = LinePosition { more, wall_ms: batch.wall_ms, ..at(index) };
-                head.append(&mut text, place, record);
+                let position = LinePosition { more, wall_ms: batch.wall_ms, ..at(index) };
+                head.append(&mut text, position, record);
             }
         }
         let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
@@ -168,7 +176,8 @@ impl AuditFile {
         Ok(lines)
     }
 
-    /// Whether the path now names another file, or none.
+    /// Whether the file must be reopened, because it is closed or its path now refers to another
+    /// file or none.
     fn is_rotated(&self) -> io::Result<bool> {
         let Some(file) = &self.file else { return Ok(true) };
         let ours = file.metadata()?;
@@ -179,12 +188,12 @@ impl AuditFile {
         }
     }
 
-    /// Opens the file. Continues the chain from its last line, or from the present head if the file
-    /// is empty.
+    /// Opens the file and continues the chain from its last line. If the file is empty, as after a
+    /// rotation, the current head is kept.
     fn reopen(&mut self) -> io::Result<()> {
         let mut file =
             OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&self.path)?;
-        if let Some(head) = end_of(&mut file, &self.path)? {
+        if let Some(head) = recover_head(&mut file, &self.path)? {
             self.head = head;
         }
         self.file = Some(file);
@@ -192,20 +201,21 @@ impl AuditFile {
     }
 }
 
-fn is_out_of_room(error: &io::Error) -> bool {
+fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The head after the copied line; `None` if the copy is incomplete.
-fn kept(last: &mut File) -> io::Result<Option<Head>> {
+/// Reads the head from the sidecar file. Returns `None` if the file is empty or its line is
+/// invalid.
+fn read_last_line_copy(last: &mut File) -> io::Result<Option<Head>> {
     let mut text = Vec::new();
     last.take(LINE_BYTES_MAX as u64).read_to_end(&mut text)?;
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    Ok(Head::behind(&String::from_utf8_lossy(line)).ok().map(|(head, _, _)| head))
+    Ok(Head::parse_line(&String::from_utf8_lossy(line)).ok().map(|(head, _, _)| head))
 }
 
-/// The head after the last complete line. Cuts off an incomplete line after it.
-fn end_of(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
+/// Reads the head from the last complete line, and truncates any incomplete line after it.
+fn recover_head(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
     let length = file.metadata()?.len();
     let from = length.saturating_sub(2 * LINE_BYTES_MAX as u64);
     file.seek(SeekFrom::Start(from))?;
@@ -213,15 +223,15 @@ fn end_of(file: &mut File, path: &Path) -> io::Result<Option<Head>> {
     file.read_to_end(&mut tail)?;
     let whole = tail.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
     if whole < tail.len() {
-        // Each write to a full disk leaves one.
+        // Logged at debug level, because every write to a full disk leaves an incomplete line.
         tracing::debug!(path = %path.display(), bytes = tail.len() - whole,
             "cutting off a line of the audit file that was not finished");
         file.set_len(from + whole as u64)?;
     }
     let Some(lines) = tail[..whole].strip_suffix(b"\n") else { return Ok(None) };
-    let begins = lines.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-    let line = String::from_utf8_lossy(&lines[begins..]);
-    let (head, _, _) = Head::behind(&line).map_err(|why| {
+    let start = lines.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+    let line = String::from_utf8_lossy(&lines[start..]);
+    let (head, _, _) = Head::parse_line(&line).map_err(|why| {
         io::Error::other(format!(
             "the last line of {} cannot be gone on from: {why}; move the file away to begin another",
             path.display()

@@ -1,17 +1,28 @@
-//! The audit file records which client got, was refused or lost a lock, which operator forced one
-//! out, and every change of the members and of the cluster's own records. It is off unless
-//! `audit_file` names a file.
+//! The audit log: a tamper-evident file that records who acquired, was denied or lost a lock, who
+//! force-released one, and every change to the membership and the system records. It is disabled
+//! unless `audit_file` is set.
 //!
 //! ```text
-//!  apply -> Audit::tell (never waits) -> a bounded queue -> one blocking task -> file, line by line
+//! applied entry  -> Audit::record_entry ─┐
+//!                                        ├─> bounded queue -> writer task -> file
+//! client request -> Audit::called ───────┘
 //! ```
-//! Every node writes what it applies, so each has the whole story in the same order, and losing a
-//! node or a leader loses no record (docs/design.md). Each line carries the hash of the line before
-//! it. The log has no identities, so the node that received a call adds the caller's identity
-//! (docs/design.md). Calls use the same queue with a limit of their own, so that they cannot crowd
-//! out the entries. Entries that a node could not write (a full queue, a failed write, a snapshot
-//! in place of the entries, a crash before the write) become a line `gap` that names them. No lock
-//! waits for the audit. The file has no lease id, session id, request id, value or metadata.
+//!
+//! Every node writes lines for the entries that it applies. All nodes therefore have the same
+//! records in the same order, and losing a node or the leader loses none. The Raft log does not
+//! contain the caller's identity, so the gateway node, which received the request, adds a `called`
+//! or `denied` line with it. Each line includes the hash of the previous one (see [`chain`]), and
+//! [`rotation`] bounds the disk usage.
+//!
+//! Auditing never delays a lock operation. Recording only enqueues, and drops the records if the
+//! queue is full. Requests have a separate limit within the queue, so a flood of them cannot
+//! displace log entries.
+//!
+//! If the lines of a log entry are missing, the file reports it. A `gap` line lists the affected
+//! log indexes if the queue was full, a write failed, the node crashed before writing, or it
+//! received a snapshot instead of the entries.
+//!
+//! The file never contains lease ids, session ids, request ids, values or metadata.
 
 pub mod chain;
 mod file;
@@ -31,64 +42,66 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::audit::chain::Gap;
-use crate::audit::file::{AS_BEFORE, AuditFile, Batch};
+use crate::audit::file::{AuditFile, Batch, PREVIOUS_INDEX};
 use crate::audit::record::AuditRecord;
 use crate::audit::rotation::Retention;
 use crate::metrics::Metrics;
 
-/// Entries that may wait for the disk. More than these are dropped, and a `gap` line names them.
+/// Maximum number of queued log entries. Further entries are dropped and reported in a `gap` line.
 const QUEUE_ENTRIES_MAX: usize = 4_096;
 
-/// Lines that may wait for the disk, usually some tens of megabytes. A single entry with more lines
+/// Maximum number of queued lines, usually some tens of megabytes. A single entry with more lines
 /// is accepted if the queue is empty.
 const QUEUE_LINES_MAX: usize = 65_536;
 
-/// Calls that may wait for the disk, in addition to the entries.
-const QUEUE_CALLS_MAX: usize = 1_024;
+/// Maximum number of queued client requests, in addition to the entries.
+const QUEUE_REQUESTS_MAX: usize = 1_024;
 
-/// Lines per second about unauthenticated callers. They can cause rejections without limit, and
-/// must not fill the disk.
-const STRANGERS_PER_SECOND: u32 = 10;
+/// Maximum number of lines per second for unauthenticated clients. Anyone can send such requests,
+/// so without a limit anyone could fill the disk.
+const UNAUTHENTICATED_LINES_PER_S: u32 = 10;
 
 /// Maximum number of entries in one write.
 const ENTRIES_PER_WRITE: usize = 256;
 
-/// The audit of one node.
+/// A node's handle to its audit log. It enqueues records for a background writer without blocking.
 pub struct Audit {
-    entries: Mutex<Entries>,
-    calls: Mutex<Calls>,
+    entries: Mutex<EntryQueue>,
+    calls: Mutex<RequestQueue>,
     metrics: Arc<Metrics>,
 }
 
-/// The state for calls. It has its own lock, so that a call does not wait while an entry is
-/// processed.
+/// The sending side of the audit queue for client requests. It has its own mutex, so that a request
+/// does not wait while a log entry is converted to records.
 #[derive(Default)]
-struct Calls {
+struct RequestQueue {
     queue: Option<mpsc::Sender<Batch>>,
     waiting: Arc<AtomicUsize>,
-    /// Calls dropped since the last written line.
+    /// Number of requests dropped since the last one that was enqueued.
     dropped: u64,
-    /// The last second with an unauthenticated caller, and the number of such calls in it.
-    strangers: (u64, u32),
+    /// The current rate-limit window as a Unix time in seconds, and the number of unauthenticated
+    /// requests in it.
+    unauthenticated: (u64, u32),
 }
 
-/// The state for applied entries.
+/// The sending side of the audit queue for applied log entries.
 #[derive(Default)]
-struct Entries {
+struct EntryQueue {
     queue: Option<mpsc::Sender<Batch>>,
-    /// Lines that wait in the queue.
+    /// Number of queued lines. The writer decrements it.
     waiting: Arc<AtomicUsize>,
     writer: Option<JoinHandle<()>>,
-    /// The last entry whose lines an earlier run wrote.
+    /// Index of the last entry that was already in the file at startup. Entries up to it may be
+    /// applied again after a restart, and are skipped.
     written: u64,
-    /// The index of the next entry. If a later one comes, a snapshot replaced the entries between.
+    /// The log index that is expected next. A higher one means that the node installed a snapshot.
     next: u64,
     missing: Option<Gap>,
 }
 
 impl Audit {
-    /// Opens the file, or continues it, for a node that has applied the log up to `applied`. Fails
-    /// if the file cannot be written or does not end with an audit line.
+    /// Opens or creates the audit file and starts the writer task. `applied` is the node's applied
+    /// index. Fails if the file cannot be written, or if its last line is not a valid audit line.
     pub fn start(
         path: &Path,
         retention: Retention,
@@ -101,16 +114,16 @@ impl Audit {
         let written = file.index();
         let missing = file.begin(applied)?;
         metrics.audit_entries_missing.inc_by(missing.map_or(0, Gap::entries));
-        let (queue, batches) = mpsc::channel(QUEUE_ENTRIES_MAX + QUEUE_CALLS_MAX);
+        let (queue, batches) = mpsc::channel(QUEUE_ENTRIES_MAX + QUEUE_REQUESTS_MAX);
         let waiting: Arc<AtomicUsize> = Arc::default();
-        let calls = Calls { queue: Some(queue.clone()), ..Calls::default() };
+        let calls = RequestQueue { queue: Some(queue.clone()), ..RequestQueue::default() };
         let writer = tokio::task::spawn_blocking({
             let metrics = Arc::clone(&metrics);
             let waiting = Arc::clone(&waiting);
             let calls = Arc::clone(&calls.waiting);
             move || write(file, batches, &waiting, &calls, &metrics)
         });
-        let entries = Entries {
+        let entries = EntryQueue {
             queue: Some(queue),
             waiting,
             writer: Some(writer),
@@ -121,12 +134,12 @@ impl Audit {
         Ok(Arc::new(Self { entries: Mutex::new(entries), calls: Mutex::new(calls), metrics }))
     }
 
-    /// For a node without an audit file.
+    /// Creates a disabled audit log, which discards all records.
     pub fn off(metrics: Arc<Metrics>) -> Arc<Self> {
         Arc::new(Self { entries: Mutex::default(), calls: Mutex::default(), metrics })
     }
 
-    /// Whether there is a file.
+    /// Whether auditing is enabled.
     pub fn is_on(&self) -> bool {
         self.calls().queue.is_some()
     }
@@ -136,7 +149,8 @@ impl Audit {
         let mut entries = self.entries();
         if entries.next < index {
             let skipped = Gap { from: entries.next, to: index - 1 };
-            // No fault: a node that joins or was away gets a snapshot, and the other nodes have these lines.
+            // This is not an error. A new or lagging node receives a snapshot, and the other nodes
+            // have the lines for these entries.
             if entries.queue.is_some() {
                 tracing::info!(
                     from = skipped.from,
@@ -152,28 +166,29 @@ impl Audit {
         }
         let (wall_ms, records) = record::of(entry);
         if !records.is_empty() {
-            entries.pass_on(index, wall_ms, records, &self.metrics);
+            entries.enqueue(index, wall_ms, records, &self.metrics);
         }
     }
 
     /// Records a request with the break-glass key of this node's configuration. Never blocks.
-    pub fn break_glass(&self, asked: &str) {
+    pub fn break_glass(&self, request: &str) {
         let mut entries = self.entries();
         let last = entries.next.saturating_sub(1).max(entries.written);
-        entries.pass_on(last, None, vec![AuditRecord::break_glass(asked)], &self.metrics);
+        entries.enqueue(last, None, vec![AuditRecord::break_glass(request)], &self.metrics);
     }
 
-    /// Records a call to this node, with the time of its own clock. Never blocks.
+    /// Records a client request that this node received. `wall_ms` is this node's wall clock. Never
+    /// blocks.
     pub fn called(&self, called: &AuditedCall<'_>, wall_ms: u64) {
         let mut calls = self.calls();
-        if called.is_known || calls.admits_stranger(wall_ms / 1_000) {
-            calls.pass_on(Some(AuditRecord::called(called)), wall_ms);
+        if called.is_known || calls.admits_unauthenticated(wall_ms / 1_000) {
+            calls.enqueue(Some(AuditRecord::called(called)), wall_ms);
         } else {
             calls.dropped += 1;
         }
     }
 
-    fn calls(&self) -> MutexGuard<'_, Calls> {
+    fn calls(&self) -> MutexGuard<'_, RequestQueue> {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -181,13 +196,13 @@ impl Audit {
     pub async fn finish(&self) {
         {
             let mut calls = self.calls();
-            calls.pass_on(None, 0);
+            calls.enqueue(None, 0);
             calls.queue = None;
         }
         let writer = {
             let mut entries = self.entries();
             let last = entries.next.saturating_sub(1).max(entries.written);
-            entries.pass_on(last, None, vec![AuditRecord::stopped()], &self.metrics);
+            entries.enqueue(last, None, vec![AuditRecord::stopped()], &self.metrics);
             entries.queue = None;
             entries.writer.take()
         };
@@ -198,21 +213,21 @@ impl Audit {
         }
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries> {
+    fn entries(&self) -> MutexGuard<'_, EntryQueue> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Calls {
-    /// Whether the limit for unauthenticated callers still allows a line in this second.
-    fn admits_stranger(&mut self, now_s: u64) -> bool {
-        let (second, count) = self.strangers;
+impl RequestQueue {
+    /// Counts an unauthenticated request, and returns whether it is within the rate limit.
+    fn admits_unauthenticated(&mut self, now_s: u64) -> bool {
+        let (second, count) = self.unauthenticated;
         let count = if second == now_s { count.saturating_add(1) } else { 1 };
-        self.strangers = (now_s, count);
-        count <= STRANGERS_PER_SECOND
+        self.unauthenticated = (now_s, count);
+        count <= UNAUTHENTICATED_LINES_PER_S
     }
 
-    fn pass_on(&mut self, record: Option<AuditRecord>, wall_ms: u64) {
+    fn enqueue(&mut self, record: Option<AuditRecord>, wall_ms: u64) {
         let Some(queue) = &self.queue else { return };
         let is_call = record.is_some();
         let dropped = (self.dropped > 0).then(|| AuditRecord::dropped(self.dropped));
@@ -221,9 +236,9 @@ impl Calls {
             return;
         }
         let wall_ms = is_call.then_some(wall_ms);
-        let batch = Batch { index: AS_BEFORE, wall_ms, missing: None, records };
-        // Only this function adds to the count, under the lock, so the limit holds.
-        let fits = self.waiting.load(Ordering::Acquire) < QUEUE_CALLS_MAX;
+        let batch = Batch { index: PREVIOUS_INDEX, wall_ms, missing: None, records };
+        // Only this function increments the counter, under the mutex, so the check cannot race.
+        let fits = self.waiting.load(Ordering::Acquire) < QUEUE_REQUESTS_MAX;
         self.waiting.fetch_add(1, Ordering::AcqRel);
         if fits && queue.try_send(batch).is_ok() {
             self.dropped = 0;
@@ -234,8 +249,8 @@ impl Calls {
     }
 }
 
-impl Entries {
-    fn pass_on(
+impl EntryQueue {
+    fn enqueue(
         &mut self,
         index: u64,
         wall_ms: Option<u64>,
@@ -243,7 +258,7 @@ impl Entries {
         metrics: &Metrics,
     ) {
         let Some(queue) = &self.queue else { return };
-        // Only this function adds to the count, so the real value can only be lower.
+        // Only this function increments the counter, so the value read here is an upper bound.
         let lines = records.len();
         let waiting = self.waiting.load(Ordering::Acquire);
         let fits = waiting == 0 || waiting.saturating_add(lines) <= QUEUE_LINES_MAX;
@@ -253,11 +268,11 @@ impl Entries {
             self.missing = None;
         } else {
             self.waiting.fetch_sub(lines, Ordering::AcqRel);
-            self.lacks(Gap { from: index, to: index }, metrics);
+            self.record_gap(Gap { from: index, to: index }, metrics);
         }
     }
 
-    fn lacks(&mut self, gap: Gap, metrics: &Metrics) {
+    fn record_gap(&mut self, gap: Gap, metrics: &Metrics) {
         if self.missing.is_none() {
             tracing::error!(from = gap.from, "the audit file of this node will lack lines");
         }
@@ -273,7 +288,7 @@ fn write(
     calls: &AtomicUsize,
     metrics: &Metrics,
 ) {
-    let mut fails = false;
+    let mut is_failing = false;
     while let Some(first) = queue.blocking_recv() {
         let mut batches = vec![first];
         while batches.len() < ENTRIES_PER_WRITE
@@ -282,26 +297,26 @@ fn write(
             batches.push(next);
         }
         let written = file.write(&batches);
-        // The batches use memory until here, so they count as waiting.
+        // Decrement the counters only now, because the batches occupied memory during the write.
         let (of_calls, of_entries): (Vec<_>, Vec<_>) =
-            batches.iter().partition(|batch| batch.index == AS_BEFORE);
+            batches.iter().partition(|batch| batch.index == PREVIOUS_INDEX);
         let lines = of_entries.iter().map(|batch| batch.records.len()).sum();
         waiting.fetch_sub(lines, Ordering::AcqRel);
         calls.fetch_sub(of_calls.len(), Ordering::AcqRel);
         match written {
             Ok(lines) => {
-                if fails {
+                if is_failing {
                     tracing::warn!("the audit file is written again; it says what it lacks");
                 }
-                fails = false;
+                is_failing = false;
                 metrics.audit_lines.inc_by(lines);
             }
             Err(error) => {
-                // Logged only once: with a full disk each write fails.
-                if !fails {
+                // Log only the first failure, because every write to a full disk fails.
+                if !is_failing {
                     tracing::error!(%error, "the audit file cannot be written; the node goes on");
                 }
-                fails = true;
+                is_failing = true;
                 metrics.audit_errors.inc();
                 metrics.audit_entries_missing.inc_by(batches.len() as u64);
             }

@@ -1,6 +1,5 @@
-//! Turns a log entry into audit lines: one for each client that got, was refused or lost a lock,
-//! for each lock that was forced out, and for every change of the members and of the cluster's own
-//! records.
+//! Converts applied log entries and client requests into audit records. The action names, field
+//! names and details are a released format.
 
 use oarlock_core::command::{Command, ForceTarget, Mode};
 use oarlock_core::event::{Event, EventKind};
@@ -14,24 +13,25 @@ use oarlock_service::labels;
 use oarlock_service::observer::{AppliedEntry, AuditedCall, CallEnd};
 use serde::Serialize;
 
-/// One line, without its place in the chain. Fields that do not apply are left out.
+/// The content of one audit line, without the hash chain fields. Fields that do not apply are
+/// omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(super) struct AuditRecord {
     action: &'static str,
-    /// The owner of the lock, as far as the log knows who acted.
+    /// The lock owner, if the log entry identifies one.
     #[serde(skip_serializing_if = "Option::is_none")]
     actor: Option<String>,
-    /// The name of the holder, if the actor used one.
+    /// The holder's name, if the actor is a named holder.
     #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
-    /// Name and id of the caller's credential. Only the node that received the call knows it.
+    /// Name and id of the caller's credential. Only the gateway node has this information.
     #[serde(skip_serializing_if = "Option::is_none")]
     identity: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lock: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<u64>,
-    /// Details: the mode, how the lease ended, why a request was refused.
+    /// Depends on the action: for example the lock mode, or the reason for a rejection.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
     /// The reason that an operator gave.
@@ -54,64 +54,68 @@ impl AuditRecord {
         Self { holder: name, ..self }
     }
 
-    /// Names the locks, with a space between them.
+    /// Sets the `lock` field to the space-separated lock names.
     fn on<'a>(self, locks: impl IntoIterator<Item = &'a LockName>) -> Self {
         let mut names = locks.into_iter().map(LockName::shown);
         let first = names.next().map(str::to_owned);
         Self { lock: first.map(|first| names.fold(first, |all, name| all + " " + name)), ..self }
     }
 
-    fn saying(self, detail: impl Into<String>) -> Self {
+    fn with_detail(self, detail: impl Into<String>) -> Self {
         Self { detail: Some(detail.into()), ..self }
     }
 
-    /// A run of the node begins.
+    /// The node has started.
     pub(super) fn began() -> Self {
-        Self::new("began").saying(concat!("oarlock ", env!("CARGO_PKG_VERSION")))
+        Self::new("began").with_detail(concat!("oarlock ", env!("CARGO_PKG_VERSION")))
     }
 
-    /// The node stopped in order, with nothing left to write.
+    /// The node has shut down cleanly, and all queued records precede this line.
     pub(super) fn stopped() -> Self {
         Self::new("stopped")
     }
 
     /// The break-glass key of the node's configuration was used.
-    pub(super) fn break_glass(asked: &str) -> Self {
-        Self { actor: Some("break-glass".to_owned()), ..Self::new("break-glass").saying(asked) }
+    pub(super) fn break_glass(request: &str) -> Self {
+        Self {
+            actor: Some("break-glass".to_owned()),
+            ..Self::new("break-glass").with_detail(request)
+        }
     }
 
-    /// An earlier run wrote these lines, and they are missing from the file.
+    /// Reports lines that a previous process wrote but the file no longer has.
     pub(super) fn lost(from: u64, to: u64) -> Self {
-        Self::new("gap").saying(format!("lines {from} to {to} were written and are gone"))
+        Self::new("gap").with_detail(format!("lines {from} to {to} were written and are gone"))
     }
 
-    /// This many calls to this node have no line.
+    /// Reports the number of client requests that were dropped by the queue or the rate limit.
     pub(super) fn dropped(calls: u64) -> Self {
-        Self::new("gap").saying(format!("{calls} calls to this node have no line"))
+        Self::new("gap").with_detail(format!("{calls} calls to this node have no line"))
     }
 
-    /// A call to this node: the caller, the request and its result.
+    /// Describes a client request to this node: the caller, the action and the result.
     pub(super) fn called(called: &AuditedCall<'_>) -> Self {
         let is_denied = matches!(called.end, CallEnd::Failed(error) if error.is_denial());
         let action = if is_denied { "denied" } else { "called" };
         let (end, locks, token) = match called.end {
-            CallEnd::Answered(reply) => answered(reply),
+            CallEnd::Answered(reply) => summarize_reply(reply),
             CallEnd::Failed(error) => (failed(error), Vec::new(), None),
             CallEnd::Abandoned => ("unheard", Vec::new(), None),
         };
         let locks = if called.locks.is_empty() { locks } else { called.locks.iter().collect() };
-        let record = Self::new(action).on(locks).saying(format!("{}: {end}", called.action));
+        let record = Self::new(action).on(locks).with_detail(format!("{}: {end}", called.action));
         Self { identity: Some(called.identity.clone()), token, ..record }
     }
 
-    /// Some or all lines of these entries are missing.
+    /// Reports log entries whose lines are missing or incomplete.
     pub(super) fn gap(from: u64, to: u64) -> Self {
-        Self::new("gap").saying(format!("entries {from} to {to} may lack lines"))
+        Self::new("gap").with_detail(format!("entries {from} to {to} may lack lines"))
     }
 }
 
-/// An answer in one word, with the locks that only the answer names, and the token of a grant.
-fn answered(reply: &Reply) -> (&'static str, Vec<&LockName>, Option<u64>) {
+/// Summarizes a reply as a one-word result, the locks that it lists, and the fencing token if it is
+/// a grant. The locks are needed for requests that specify only a lease id.
+fn summarize_reply(reply: &Reply) -> (&'static str, Vec<&LockName>, Option<u64>) {
     let word = |word| (word, Vec::new(), None);
     let granted = |grant: &Grant| Some(grant.token.0);
     match &reply.body {
@@ -152,19 +156,21 @@ fn failed(error: &ServiceError) -> &'static str {
     }
 }
 
-/// The lines of an entry, and the wall clock of the leader that wrote it, for display.
+/// Returns the audit records of a log entry, and the leader's wall clock when it proposed the
+/// entry. That time is for display only.
 pub(super) fn of(entry: &AppliedEntry<'_>) -> (Option<u64>, Vec<AuditRecord>) {
     match entry {
         AppliedEntry::Blank => (None, Vec::new()),
         AppliedEntry::Members { voters, learners } => {
             let detail = format!("voters {voters:?}, learners {learners:?}");
-            (None, vec![AuditRecord::new("members").saying(detail)])
+            (None, vec![AuditRecord::new("members").with_detail(detail)])
         }
         AppliedEntry::Commands(entry, applied) => {
             let commands = entry.commands.iter().map(|(_, command)| command);
-            let answered = commands.zip(&applied.outcomes);
-            let mut records: Vec<AuditRecord> =
-                answered.filter_map(|(command, outcome)| of_command(command, outcome)).collect();
+            let with_outcomes = commands.zip(&applied.outcomes);
+            let mut records: Vec<AuditRecord> = with_outcomes
+                .filter_map(|(command, outcome)| of_command(command, outcome))
+                .collect();
             records.extend(applied.events.iter().filter_map(of_event));
             (Some(entry.wall_ms), records)
         }
@@ -184,12 +190,12 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             let ended = if let Outcome::ForceReleased(ended) = outcome { ended.len() } else { 0 };
             let record = AuditRecord::new("forced")
                 .on([name])
-                .saying(format!("{taken}; taken from {ended}"));
+                .with_detail(format!("{taken}; taken from {ended}"));
             Some(AuditRecord { reason: Some(reason.as_str().to_owned()), ..record })
         }
         Command::PutRecord { key, value, .. } => {
             let what = if value.is_some() { "written" } else { "deleted" };
-            Some(AuditRecord::new("record").saying(format!("{} {what}", key.as_str())))
+            Some(AuditRecord::new("record").with_detail(format!("{} {what}", key.as_str())))
         }
         Command::AcquireAs(_) | Command::AcquireWith(_) | Command::Charged(_) => {
             let descriptor = Descriptor::of(command);
@@ -199,7 +205,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             };
             let mut record = AuditRecord::new(action).by(descriptor.owner?).on(descriptor.locks());
             if let Some(passed) = descriptor.takes_over.and(descriptor.overrides) {
-                record = record.saying(format!("override: {passed}"));
+                record = record.with_detail(format!("override: {passed}"));
             }
             let reason = Some(reason.as_str().to_owned());
             Some(AuditRecord { reason, ..record.of_holder(descriptor.metadata) })
@@ -216,16 +222,17 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
                 NewEnd::After(left) => format!("ends in {} ms", left.ms()),
             };
             let record =
-                AuditRecord::new("edited").on([&grant.name]).saying(format!("{by}; {end}"));
+                AuditRecord::new("edited").on([&grant.name]).with_detail(format!("{by}; {end}"));
             let reason = edit.reason.as_ref().map(|reason| reason.as_str().to_owned());
             Some(AuditRecord { token: Some(grant.token.0), reason, ..record })
         }
-        // The events report every grant and its end, whatever command caused them.
+        // Grants and lease endings are recorded from events, whichever command caused them.
         _ => None,
     }
 }
 
-/// A rejected command. `None` if the command names only an id, which the audit never shows.
+/// Describes a rejected command. Returns `None` for a command that specifies only a lease or
+/// session id, because the audit log must not contain those.
 fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
     let descriptor = Descriptor::of(command);
     let what = match command {
@@ -233,7 +240,7 @@ fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
         _ => descriptor.rejected_action?,
     };
     let record =
-        AuditRecord::new("refused").on(descriptor.locks()).saying(format!("{what}: {reason}"));
+        AuditRecord::new("refused").on(descriptor.locks()).with_detail(format!("{what}: {reason}"));
     let actor = descriptor.owner.map(|owner| owner.as_str().to_owned());
     Some(AuditRecord { actor, ..record.of_holder(descriptor.metadata) })
 }
@@ -247,7 +254,8 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
                 Mode::Permits(permits) => format!("{} of {}", permits.count(), permits.limit()),
             };
             let event = if grant.name.frozen().is_some() { "frozen" } else { "granted" };
-            let record = AuditRecord::new(event).by(&grant.owner).on([&grant.name]).saying(mode);
+            let record =
+                AuditRecord::new(event).by(&grant.owner).on([&grant.name]).with_detail(mode);
             Some(AuditRecord {
                 token: Some(grant.token.0),
                 ..record.of_holder(Some(&grant.metadata))
@@ -260,7 +268,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             let record = AuditRecord::new(event)
                 .by(owner)
                 .on([&ended.name])
-                .saying(labels::lease_end(ended.how));
+                .with_detail(labels::lease_end(ended.how));
             Some(AuditRecord { token, reason, ..record })
         }
         EventKind::Queued { .. }

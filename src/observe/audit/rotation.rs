@@ -1,36 +1,40 @@
-//! Rotation of the audit file by the node itself, with a bound on all files together.
+//! Size-based rotation of the audit file, with a limit on the total size of all files.
 //!
 //! ```text
-//!  audit.log               the lines since the last rotation
-//!  audit.log.d/00000007    earlier lines; a higher number is newer
+//! audit.log               the current file
+//! audit.log.d/00000007    rotated files; a higher number is newer
 //! ```
-//! The folder keeps these files away from patterns of logrotate. It is made when a chain begins, and so marks the chains
-//! whose old lines the node may delete without being told to.
+//!
+//! Rotated files are in a subdirectory so that logrotate patterns do not match them.
+//!
+//! The directory also serves as a marker. An upgrade must not start deleting audit records that an
+//! operator expects to keep. The directory is created when a new chain starts or a limit is
+//! configured, and the default limit applies only to chains that have it.
 
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Bytes of all files without a setting, unless the disk is small.
+/// Default limit on the total size of the audit files.
 const BYTES_MAX_DEFAULT: u64 = 1 << 30;
-/// Without a setting the files take at most this part of their file system, as a divisor.
+/// On a small disk, the default limit is the file system size divided by this number.
 const DISK_SHARE: u64 = 4;
-/// The file is rotated at this part of the bound, as a divisor.
+/// The current file is rotated when it reaches the total limit divided by this number.
 const PARTS: u64 = 10;
 
-/// What the configuration says about rotation.
+/// The configured rotation policy of the audit file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
-    /// The node leaves the file to another program.
+    /// Another program, such as logrotate, rotates the file.
     External,
-    /// The node keeps to the default bound, unless the chain began without one.
+    /// The node applies the default size limit, unless the chain was started without rotation.
     Default,
-    /// The node keeps this many bytes.
+    /// The node limits all audit files to this many bytes in total.
     Bytes(u64),
 }
 
-/// The folder with the rotated files.
+/// The directory that holds the rotated files of this audit file.
 pub fn folder_of(file: &Path) -> PathBuf {
     file.with_added_extension("d")
 }
@@ -39,12 +43,14 @@ fn name_of(number: u64) -> String {
     format!("{number:08}")
 }
 
-/// The number of a rotated file. `None` for a name that the node would not give, such as `2026`.
+/// Parses the name of a rotated file. Returns `None` for a name that this module would not
+/// generate, such as `2026`.
 fn number_of(name: &str) -> Option<u64> {
     name.parse().ok().filter(|number| name_of(*number) == name)
 }
 
-/// The rotated files with their numbers, the oldest first. Other files in the folder are left alone.
+/// Lists the rotated files with their numbers, oldest first. Other files in the directory are
+/// ignored.
 pub fn rotated(file: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let entries = match fs::read_dir(folder_of(file)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -60,29 +66,31 @@ pub fn rotated(file: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// What to do about a file that grows without a bound.
+/// Advice for the operator if no rotation policy applies to the audit file.
 pub const UNBOUNDED_ADVICE: &str = "set audit_bytes_max, and the node rotates the file and deletes its oldest lines \
      beyond that size (copy a larger file away first); or set audit_rotation = \"external\" if logrotate does it";
 
 impl Retention {
-    /// Whether the configuration leaves it open who rotates this file: an earlier release began it.
+    /// Whether the operator still has to choose a policy: none is configured, and the chain was
+    /// started without rotation, for example by an earlier release.
     pub fn is_undecided(self, file: &Path) -> bool {
         let has_lines = |path: &Path| fs::metadata(path).is_ok_and(|it| it.len() > 0);
-        let is_begun = has_lines(file) || has_lines(&file.with_added_extension("last"));
-        self == Self::Default && is_begun && !folder_of(file).is_dir()
+        let has_chain = has_lines(file) || has_lines(&file.with_added_extension("last"));
+        self == Self::Default && has_chain && !folder_of(file).is_dir()
     }
 }
 
-/// Rotates one audit file.
+/// Rotates one audit file and deletes its oldest rotated files.
 pub(super) struct Rotation {
     file: PathBuf,
     bytes_max: u64,
     /// Whether the last attempt failed, so that a failure is logged once.
-    fails: bool,
+    is_failing: bool,
 }
 
 impl Rotation {
-    /// Returns `None` if the node does not rotate this file. Call it before the first line is written.
+    /// Returns `None` if the node does not rotate this file. Call it before the first line is
+    /// written.
     pub(super) fn begin(file: &Path, retention: Retention) -> io::Result<Option<Self>> {
         if retention.is_undecided(file) {
             tracing::warn!(file = %file.display(), "this node does not rotate its audit file: {UNBOUNDED_ADVICE}");
@@ -94,26 +102,27 @@ impl Rotation {
             Retention::Default => {
                 let disk = rustix::fs::statvfs(file)?;
                 let share = disk.f_blocks.saturating_mul(disk.f_frsize) / DISK_SHARE;
-                // Some file systems do not say how large they are.
+                // Some file systems report a size of zero.
                 if share == 0 { BYTES_MAX_DEFAULT } else { share.min(BYTES_MAX_DEFAULT) }
             }
         };
-        let mut rotation = Self { file: file.to_owned(), bytes_max, fails: false };
-        let made = rotation.make_folder();
-        rotation.note(made);
+        let mut rotation = Self { file: file.to_owned(), bytes_max, is_failing: false };
+        let made = rotation.create_directory();
+        rotation.log_first_failure(made);
         Ok(Some(rotation))
     }
 
-    /// Moves a file of this length away if it is due. The writer then finds that it was rotated.
+    /// Rotates the file if `length` has reached the threshold. The writer detects the rename and
+    /// opens a new file.
     pub(super) fn rotate_if_due(&mut self, length: u64) {
         if length >= self.bytes_max / PARTS {
             let rotated = self.rotate();
-            self.note(rotated);
+            self.log_first_failure(rotated);
         }
     }
 
-    fn note(&mut self, result: io::Result<()>) {
-        let failed_before = std::mem::replace(&mut self.fails, result.is_err());
+    fn log_first_failure(&mut self, result: io::Result<()>) {
+        let failed_before = std::mem::replace(&mut self.is_failing, result.is_err());
         if let Err(error) = result
             && !failed_before
         {
@@ -121,13 +130,14 @@ impl Rotation {
         }
     }
 
-    fn make_folder(&self) -> io::Result<()> {
+    fn create_directory(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(folder_of(&self.file))
     }
 
-    /// Deletes first, because a full disk may have no room for another name.
+    /// Deletes the oldest files beyond the limit, then renames the current file. Deletion comes
+    /// first, because a full disk may have no space for another directory entry.
     fn rotate(&self) -> io::Result<()> {
-        self.make_folder()?;
+        self.create_directory()?;
         let earlier = rotated(&self.file)?;
         let mut bytes = fs::metadata(&self.file)?.len() + self.bytes_max / PARTS;
         for (_, path) in earlier.iter().rev() {
@@ -141,7 +151,8 @@ impl Rotation {
             }
         }
         let number = earlier.last().map_or(1, |(last, _)| last.saturating_add(1));
-        // After a power loss the next file must not continue a chain whose end is missing.
+        // Fsync first. Otherwise a power failure could lose the tail of this file while the next
+        // file already continues its chain.
         fs::File::open(&self.file)?.sync_data()?;
         fs::rename(&self.file, folder_of(&self.file).join(name_of(number)))
     }
@@ -152,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_that_the_node_gives_are_rotated_files() {
+    fn rotation_ignores_foreign_file_names() {
         assert_eq!(number_of("00000007"), Some(7));
         for foreign in ["2026", "+0000007", "000000007", "00000007.gz"] {
             assert_eq!(number_of(foreign), None, "{foreign}");

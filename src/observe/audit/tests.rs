@@ -1,4 +1,4 @@
-//! The chain, restarts, rotation, and what happens when lines cannot be written.
+//! Tests of the audit log: the hash chain, restarts, rotation and write failures.
 
 use std::fs;
 use std::io::BufReader;
@@ -13,7 +13,7 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::observer::{AppliedEntry, AuditedCall, CallEnd};
 
 use super::Audit;
-use super::chain::{Broken, Head, Verified, VerifyError, verify};
+use super::chain::{ChainBreak, Head, VerifyError, VerifyReport, verify};
 use super::rotation::{Retention, folder_of, rotated};
 use crate::metrics::Metrics;
 
@@ -31,7 +31,7 @@ fn forced(name: &str) -> (Entry, Applied) {
     (entry, applied)
 }
 
-fn tell(audit: &Audit, indices: impl IntoIterator<Item = u64>) {
+fn record_entries(audit: &Audit, indices: impl IntoIterator<Item = u64>) {
     for index in indices {
         let (entry, applied) = forced(&format!("lock/{index}"));
         audit.record_entry(index, &AppliedEntry::Commands(&entry, &applied));
@@ -46,7 +46,7 @@ fn start_in(cluster_id: u128, path: &Path, applied: u64) -> Arc<Audit> {
     Audit::start(path, Retention::Default, cluster_id, applied, Metrics::new()).expect("it starts")
 }
 
-fn judge(path: &Path, before: Option<&Head>) -> Result<Verified, Broken> {
+fn verify_file(path: &Path, before: Option<&Head>) -> Result<VerifyReport, ChainBreak> {
     let file = fs::File::open(path).expect("it is there");
     verify(BufReader::new(file), before).map_err(|error| match error {
         VerifyError::Broken(broken) => broken,
@@ -64,19 +64,19 @@ fn actions(path: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_chain_goes_on_over_restarts_and_skips_what_it_has() {
+async fn audit_chain_continues_after_restart_without_duplicates() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, 1..=3);
+    record_entries(&audit, 1..=3);
     audit.finish().await;
     // Entries 2 and 3 are applied again, because the state on disk was behind.
     let audit = start(&path, 1);
-    tell(&audit, 2..=4);
+    record_entries(&audit, 2..=4);
     audit.finish().await;
     let expected = ["began", "forced", "forced", "forced", "stopped", "began", "forced", "stopped"];
     assert_eq!(actions(&path), expected);
-    let verified = judge(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("it is whole");
     assert_eq!((verified.first_line, verified.head.line, verified.head.index), (1, 8, 4));
     assert_eq!(verified.gaps, 0);
     let line = &lines(&path)[1];
@@ -84,18 +84,18 @@ async fn the_chain_goes_on_over_restarts_and_skips_what_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_missing_or_added_line_is_the_first_broken_one() {
+async fn verify_reports_first_modified_missing_or_added_line() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, 1..=4);
+    record_entries(&audit, 1..=4);
     audit.finish().await;
     let text = fs::read_to_string(&path).expect("it is there");
     let all: Vec<&str> = text.lines().collect();
     let broken_at = |text: String| {
         let other = dir.path().join("other");
         fs::write(&other, text).expect("written");
-        judge(&other, None).expect_err("it is broken").line_in_file
+        verify_file(&other, None).expect_err("it is broken").line_in_file
     };
     for (at, byte) in text.bytes().enumerate() {
         let other = if byte == b'1' { b'2' } else { b'1' };
@@ -112,94 +112,94 @@ async fn a_changed_missing_or_added_line_is_the_first_broken_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_rotated_by_rename_is_followed_by_one_that_goes_on() {
+async fn audit_chain_continues_after_rotation_by_rename() {
     let dir = tempfile::tempdir().expect("a directory");
     let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let audit = start(&path, 0);
-    tell(&audit, 1..=2);
+    record_entries(&audit, 1..=2);
     // `finish` waits until the queued lines are in the file, which is rotated next.
     audit.finish().await;
     let audit = start(&path, 2);
     fs::rename(&path, &old).expect("rotated");
-    tell(&audit, 3..=4);
+    record_entries(&audit, 3..=4);
     audit.finish().await;
-    let first = judge(&old, None).expect("it is whole");
-    let second = judge(&path, Some(&first.head)).expect("it goes on");
+    let first = verify_file(&old, None).expect("it is whole");
+    let second = verify_file(&path, Some(&first.head)).expect("it goes on");
     assert_eq!(second.first_line, first.head.line + 1);
     let wrong = Head { hash: "0".repeat(64), ..first.head };
-    assert_eq!(judge(&path, Some(&wrong)).expect_err("another chain").line_in_file, 1);
+    assert_eq!(verify_file(&path, Some(&wrong)).expect_err("another chain").line_in_file, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_before_a_crash_hides_no_missing_tail() {
+async fn rotation_before_crash_does_not_hide_missing_tail() {
     let dir = tempfile::tempdir().expect("a directory");
     let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let audit = start(&path, 0);
-    tell(&audit, 1..=2);
+    record_entries(&audit, 1..=2);
     audit.finish().await;
     fs::rename(&path, &old).expect("rotated");
-    // The log was applied up to 9 when the process ended, before the first line of the next file.
+    // The node crashed after applying entry 9, before it wrote any line to the new file.
     let audit = start(&path, 9);
-    tell(&audit, [10]);
+    record_entries(&audit, [10]);
     audit.finish().await;
-    let first = judge(&old, None).expect("it is whole");
-    let second = judge(&path, Some(&first.head)).expect("it goes on");
+    let first = verify_file(&old, None).expect("it is whole");
+    let second = verify_file(&path, Some(&first.head)).expect("it goes on");
     assert_eq!((second.first_line, second.gaps), (first.head.line + 1, 1));
     assert_eq!(lines(&path)[0]["detail"], "entries 3 to 9 may lack lines");
 
-    // Without its tail the first file does not lead to the second.
+    // If the first file loses its last line, the second no longer continues its chain.
     let text = fs::read_to_string(&old).expect("it is there");
     let cut = text.trim_end().rfind('\n').expect("two lines") + 1;
     fs::write(&old, &text[..cut]).expect("written");
-    let cut = judge(&old, None).expect("it is whole in itself");
-    let broken = judge(&path, Some(&cut.head)).expect_err("something is between them");
+    let cut = verify_file(&old, None).expect("it is whole in itself");
+    let broken = verify_file(&path, Some(&cut.head)).expect_err("something is between them");
     assert!(broken.line_in_file == 1 && broken.why.contains("was due"), "{broken:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lines_that_were_written_and_are_gone_are_told_by_the_next_run() {
+async fn truncated_audit_lines_are_reported_after_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, 1..=3);
+    record_entries(&audit, 1..=3);
     audit.finish().await;
     let text = fs::read_to_string(&path).expect("it is there");
     let two: Vec<&str> = text.lines().take(2).collect();
     fs::write(&path, two.join("\n") + "\n").expect("written");
-    // The log is where that tail would have it, so that no index shows it.
+    // The applied index matches the truncated file, so only the sidecar reveals the loss.
     start(&path, 1).finish().await;
-    let verified = judge(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("it is whole");
     assert_eq!(verified.gaps, 1);
     assert_eq!(lines(&path)[2]["detail"], "lines 3 to 5 were written and are gone");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_line_is_cut_off_and_what_a_crash_took_is_a_gap() {
+async fn crash_leaves_gap_and_partial_line_is_truncated() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, 1..=2);
+    record_entries(&audit, 1..=2);
     audit.finish().await;
     let whole = fs::read_to_string(&path).expect("it is there");
     fs::write(&path, format!("{whole}{{\"line\":5,\"prev")).expect("written");
-    // The log was applied up to 9 when the process ended.
+    // The node had applied entry 9 when it crashed.
     let audit = start(&path, 9);
-    tell(&audit, [10]);
+    record_entries(&audit, [10]);
     audit.finish().await;
-    let verified = judge(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("it is whole");
     assert_eq!(verified.gaps, 1);
     let gap = lines(&path).into_iter().find(|line| line["action"] == "gap").expect("a gap");
     assert_eq!(gap["detail"], "entries 3 to 9 may lack lines");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_instead_of_entries_is_a_gap() {
+async fn snapshot_install_is_recorded_as_gap() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, [1]);
+    record_entries(&audit, [1]);
     audit.record_entry(500, &AppliedEntry::Blank);
-    tell(&audit, [501]);
+    record_entries(&audit, [501]);
     audit.finish().await;
     assert_eq!(actions(&path), ["began", "forced", "gap", "forced", "stopped"]);
     assert_eq!(lines(&path)[2]["detail"], "entries 2 to 499 may lack lines");
@@ -207,7 +207,7 @@ async fn a_snapshot_instead_of_entries_is_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_write_is_told_and_made_up_for_by_a_gap() {
+async fn failed_audit_write_is_recorded_as_gap() {
     let dir = tempfile::tempdir().expect("a directory");
     let folder = dir.path().join("folder");
     fs::create_dir(&folder).expect("made");
@@ -220,7 +220,7 @@ async fn a_failed_write_is_told_and_made_up_for_by_a_gap() {
         missing: None,
         records: vec![super::record::AuditRecord::began()],
     };
-    // The folder is gone: there is no file to go on with.
+    // Moving the directory away makes every write fail.
     fs::rename(&folder, dir.path().join("away")).expect("moved");
     file.write(&[batch(1)]).expect_err("nowhere to write");
     file.write(&[batch(2), batch(3)]).expect_err("nowhere to write");
@@ -228,29 +228,29 @@ async fn a_failed_write_is_told_and_made_up_for_by_a_gap() {
     assert_eq!(file.write(&[batch(4)]).expect("written"), 2);
     assert_eq!(actions(&path), ["began", "gap", "began"]);
     assert_eq!(lines(&path)[1]["detail"], "entries 1 to 3 may lack lines");
-    judge(&path, None).expect("it is whole");
+    verify_file(&path, None).expect("it is whole");
 }
 
-/// An audit whose queue the test reads.
-fn heard_by(queue: tokio::sync::mpsc::Sender<super::file::Batch>) -> Audit {
+/// Creates an audit log without a writer task. The test reads the queue itself.
+fn audit_with_queue(queue: tokio::sync::mpsc::Sender<super::file::Batch>) -> Audit {
     let (queue, waiting, writer) = (Some(queue), Arc::default(), None);
-    let entries = super::Entries { queue, waiting, writer, written: 0, next: 1, missing: None };
+    let entries = super::EntryQueue { queue, waiting, writer, written: 0, next: 1, missing: None };
     let calls = std::sync::Mutex::default();
     Audit { entries: std::sync::Mutex::new(entries), calls, metrics: Metrics::new() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_leaves_lines_out_and_says_so() {
+async fn full_audit_queue_drops_entries_and_records_gap() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let (queue, mut waiting) = tokio::sync::mpsc::channel(2);
-    let audit = heard_by(queue);
+    let audit = audit_with_queue(queue);
     // The test does not read the queue, so the third and fourth entry are dropped without waiting.
-    tell(&audit, 1..=4);
+    record_entries(&audit, 1..=4);
     let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("it opens");
     let first = waiting.recv().await.expect("the first");
     file.write(&[first]).expect("written");
-    tell(&audit, [5]);
+    record_entries(&audit, [5]);
     waiting.close();
     while let Some(batch) = waiting.recv().await {
         file.write(&[batch]).expect("written");
@@ -260,9 +260,9 @@ async fn a_full_queue_leaves_lines_out_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_queue_is_bounded_in_lines_and_one_that_is_larger_by_itself_passes_alone() {
+async fn oversized_entry_is_accepted_only_by_empty_audit_queue() {
     let (queue, mut waiting) = tokio::sync::mpsc::channel(100);
-    let audit = heard_by(queue);
+    let audit = audit_with_queue(queue);
     let entry = |index: u64, lines: usize| {
         let names = (0..lines).map(|line| format!("lock/{line}"));
         let (entries, applied): (Vec<_>, Vec<_>) = names.map(|name| forced(&name)).unzip();
@@ -282,37 +282,37 @@ async fn the_queue_is_bounded_in_lines_and_one_that_is_larger_by_itself_passes_a
     entry(4, more_than_fits);
     entry(5, 1);
     let taken = [waiting.recv().await, waiting.recv().await].map(|it| it.expect("one more"));
-    let told = taken.map(|batch| (batch.index, batch.missing.map(|gap| (gap.from, gap.to))));
-    assert_eq!(told, [(3, Some((2, 2))), (5, Some((4, 4)))]);
+    let recorded = taken.map(|batch| (batch.index, batch.missing.map(|gap| (gap.from, gap.to))));
+    assert_eq!(recorded, [(3, Some((2, 2))), (5, Some((4, 4)))]);
     assert!(waiting.try_recv().is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_of_another_cluster_is_gone_on_with_and_swallows_nothing() {
+async fn audit_file_of_other_cluster_continues_without_skipping_entries() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, 1..=9);
+    record_entries(&audit, 1..=9);
     audit.finish().await;
-    // The machine became part of another cluster, whose log begins anew.
+    // The host has joined another cluster, whose log starts at index 1 again.
     let audit = start_in(8, &path, 0);
-    tell(&audit, 1..=2);
+    record_entries(&audit, 1..=2);
     audit.finish().await;
-    let told: Vec<(String, u64)> = lines(&path)
+    let recorded: Vec<(String, u64)> = lines(&path)
         .iter()
         .filter(|line| line["action"] == "forced")
         .map(|line| (line["cluster"].as_str().unwrap_or("?").to_owned(), line["index"].as_u64()))
         .map(|(cluster, index)| (cluster, index.expect("an index")))
         .collect();
     let of = |cluster: u128, upto| (1..=upto).map(move |index| (format!("{cluster:032x}"), index));
-    assert_eq!(told, of(CLUSTER, 9).chain(of(8, 2)).collect::<Vec<_>>());
-    let verified = judge(&path, None).expect("it is whole");
+    assert_eq!(recorded, of(CLUSTER, 9).chain(of(8, 2)).collect::<Vec<_>>());
+    let verified = verify_file(&path, None).expect("it is whole");
     assert_eq!((verified.gaps, verified.changes_of_cluster), (0, 1));
     assert_eq!(verified.head.cluster, format!("{:032x}", 8));
 }
 
-/// An entry of three commands, each of which has a line.
-fn tell_three(audit: &Audit, index: u64) {
+/// Records an entry with three commands, each of which produces a line.
+fn record_three_commands(audit: &Audit, index: u64) {
     let (mut entry, mut applied) = forced("lock/one");
     for name in ["lock/two", "lock/three"] {
         let (more, did) = forced(name);
@@ -323,17 +323,17 @@ fn tell_three(audit: &Audit, index: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_whose_lines_are_not_all_there_is_written_again_or_is_part_of_the_gap() {
+async fn partially_written_entry_is_rewritten_or_reported_as_gap() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
-    tell(&audit, [1]);
-    tell_three(&audit, 2);
+    record_entries(&audit, [1]);
+    record_three_commands(&audit, 2);
     audit.finish().await;
     let text = fs::read_to_string(&path).expect("it is there");
     let all: Vec<&str> = text.lines().collect();
     assert_eq!(actions(&path), ["began", "forced", "forced", "forced", "forced", "stopped"]);
-    // The process ended after each of the lines, and in the middle of the next.
+    // Simulate a crash after each line of the entry, in the middle of the following line.
     for (kept, whole) in [(3, 1), (4, 1), (5, 2)] {
         let torn = format!("{}\n{}", all[..kept].join("\n"), &all[kept][..10]);
         for applied in [1, 2] {
@@ -341,10 +341,10 @@ async fn an_entry_whose_lines_are_not_all_there_is_written_again_or_is_part_of_t
             fs::remove_file(dir.path().join("audit.last")).expect("as if it were behind, too");
             let audit = start(&path, applied);
             if applied == 1 {
-                tell_three(&audit, 2);
+                record_three_commands(&audit, 2);
             }
             audit.finish().await;
-            let verified = judge(&path, None).expect("it is whole");
+            let verified = verify_file(&path, None).expect("it is whole");
             let after = actions(&path).split_off(kept);
             let expected = match (whole, applied) {
                 (1, 1) => vec!["began", "forced", "forced", "forced", "stopped"],
@@ -358,7 +358,7 @@ async fn an_entry_whose_lines_are_not_all_there_is_written_again_or_is_part_of_t
 }
 
 #[test]
-fn a_file_that_is_not_ours_is_not_gone_on_with() {
+fn foreign_file_is_rejected_as_audit_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     fs::write(&path, "somebody else's notes\n").expect("written");
@@ -374,24 +374,24 @@ fn call(audit: &Audit, identity: &str, is_known: bool, error: &ServiceError, wal
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_stand_in_the_chain_where_they_came_and_strangers_fill_no_disk() {
+async fn requests_are_audited_in_order_with_unauthenticated_rate_limit() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     let audit = start(&path, 0);
     assert!(audit.is_on() && !Audit::off(Metrics::new()).is_on());
     let denied = ServiceError::Forbidden("`ci` lacks the right".to_owned());
-    tell(&audit, [1]);
+    record_entries(&audit, [1]);
     call(&audit, "ci/7", true, &denied, 5_000);
-    tell(&audit, [2]);
+    record_entries(&audit, [2]);
     call(&audit, "ci/7", true, &ServiceError::NoLeader, 5_000);
     for _ in 0..1_000 {
         call(&audit, "anonymous", false, &denied, 5_000);
     }
     call(&audit, "anonymous", false, &denied, 6_000);
     audit.finish().await;
-    let verified = judge(&path, None).expect("it is whole");
+    let verified = verify_file(&path, None).expect("it is whole");
     assert_eq!((verified.gaps, verified.head.index), (1, 2));
-    let told: Vec<(String, String, String, u64)> = lines(&path)
+    let recorded: Vec<(String, String, String, u64)> = lines(&path)
         .iter()
         .map(|line| {
             let text = |field: &str| line[field].as_str().unwrap_or("").to_owned();
@@ -402,50 +402,50 @@ async fn calls_stand_in_the_chain_where_they_came_and_strangers_fill_no_disk() {
     let line = |action: &str, identity: &str, detail: &str, index| {
         (action.to_owned(), identity.to_owned(), detail.to_owned(), index)
     };
-    assert_eq!(told[2], line("denied", "ci/7", "acquire: forbidden", 1));
-    assert_eq!(told[4], line("called", "ci/7", "acquire: no-leader", 2));
-    assert_eq!(told.len(), 5 + 10 + 3, "{told:?}");
-    assert_eq!(told[15], line("gap", "", "990 calls to this node have no line", 2));
-    assert_eq!(told[16], line("denied", "anonymous", "acquire: forbidden", 2));
+    assert_eq!(recorded[2], line("denied", "ci/7", "acquire: forbidden", 1));
+    assert_eq!(recorded[4], line("called", "ci/7", "acquire: no-leader", 2));
+    assert_eq!(recorded.len(), 5 + 10 + 3, "{recorded:?}");
+    assert_eq!(recorded[15], line("gap", "", "990 calls to this node have no line", 2));
+    assert_eq!(recorded[16], line("denied", "anonymous", "acquire: forbidden", 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_calls_takes_no_place_from_entries_and_is_told() {
+async fn request_flood_is_reported_without_displacing_entries() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
-    let (queue, mut waiting) = tokio::sync::mpsc::channel(3 * super::QUEUE_CALLS_MAX);
-    let audit = heard_by(queue.clone());
+    let (queue, mut waiting) = tokio::sync::mpsc::channel(3 * super::QUEUE_REQUESTS_MAX);
+    let audit = audit_with_queue(queue.clone());
     audit.calls().queue = Some(queue);
-    for _ in 0..2 * super::QUEUE_CALLS_MAX {
+    for _ in 0..2 * super::QUEUE_REQUESTS_MAX {
         call(&audit, "ci/7", true, &ServiceError::NoLeader, 5_000);
     }
-    tell(&audit, [1]);
+    record_entries(&audit, [1]);
     let mut file = super::file::AuditFile::open(&path, CLUSTER).expect("it opens");
     while let Ok(batch) = waiting.try_recv() {
         file.write(&[batch]).expect("written");
     }
-    // As the writer does, once it has them.
+    // Reset the counter, as the writer task would after writing the batches.
     audit.calls().waiting.store(0, std::sync::atomic::Ordering::Relaxed);
     call(&audit, "ci/7", true, &ServiceError::NoLeader, 5_000);
     file.write(&[waiting.try_recv().expect("one more")]).expect("written");
     let all = actions(&path);
-    assert_eq!(all.len(), super::QUEUE_CALLS_MAX + 3);
-    assert_eq!(all[super::QUEUE_CALLS_MAX..], ["forced", "gap", "called"]);
-    judge(&path, None).expect("it is whole");
+    assert_eq!(all.len(), super::QUEUE_REQUESTS_MAX + 3);
+    assert_eq!(all[super::QUEUE_REQUESTS_MAX..], ["forced", "gap", "called"]);
+    verify_file(&path, None).expect("it is whole");
 }
 
-/// Writes each of these entries in a run of its own.
+/// Starts and stops the audit log once per index, and records that entry in between.
 async fn runs(path: &Path, retention: Retention, indices: std::ops::Range<u64>) {
     for index in indices {
         let audit = Audit::start(path, retention, CLUSTER, index - 1, Metrics::new());
         let audit = audit.expect("it starts");
-        tell(&audit, [index]);
+        record_entries(&audit, [index]);
         audit.finish().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rotated_files_are_one_chain_and_stay_within_their_bound() {
+async fn rotated_files_form_one_chain_within_size_limit() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");
     fs::create_dir(folder_of(&path)).expect("a folder");
@@ -458,7 +458,7 @@ async fn rotated_files_are_one_chain_and_stay_within_their_bound() {
     assert!((15_000..=21_000).contains(&bytes), "{bytes} bytes in {files:?}");
     let mut head = None;
     for file in &files {
-        let verified = judge(file, head.as_ref()).expect("it goes on");
+        let verified = verify_file(file, head.as_ref()).expect("it goes on");
         assert_eq!((verified.gaps, verified.first_line > 1), (0, true));
         head = Some(verified.head);
     }
@@ -466,13 +466,13 @@ async fn rotated_files_are_one_chain_and_stay_within_their_bound() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chain_that_began_without_rotation_is_left_alone_until_a_bound_is_set() {
+async fn unrotated_chain_is_not_rotated_until_limit_is_set() {
     let dir = tempfile::tempdir().expect("a directory");
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     runs(&new, Retention::Default, 1..3).await;
     assert!(folder_of(&new).is_dir() && !Retention::Default.is_undecided(&new));
     runs(&old, Retention::External, 1..20).await;
-    // As logrotate does it.
+    // Rotate the file as logrotate would.
     fs::rename(&old, dir.path().join("old.1")).expect("rotated");
     runs(&old, Retention::Default, 20..40).await;
     assert!(Retention::Default.is_undecided(&old) && !folder_of(&old).exists());

@@ -19,8 +19,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use oarlock_service::call::NodeId;
 use oarlock_storage::codec::invalid;
-use oarlock_tls::cert_store::{Changes, Material};
-use oarlock_tls::crl::Over;
+use oarlock_tls::cert_store::{CertStore, Changes};
+use oarlock_tls::crl::CertInvalid;
 use oarlock_tls::explain::explain;
 use oarlock_tls::name;
 use rustls::pki_types::ServerName;
@@ -43,7 +43,7 @@ const HANDSHAKES_MAX: usize = 1_024;
 /// Settings for both directions.
 #[derive(Clone)]
 pub struct Secured {
-    pub material: Arc<Material>,
+    pub material: Arc<CertStore>,
     /// Part of the names in the certificates.
     pub cluster_name: Arc<str>,
 }
@@ -63,8 +63,8 @@ fn halves(stream: TlsStream<TcpStream>, changes: Changes, certified: NodeId) -> 
 /// it.
 struct Bounded<R> {
     reader: R,
-    over: BoxFuture<'static, Over>,
-    ended: Option<Over>,
+    over: BoxFuture<'static, CertInvalid>,
+    ended: Option<CertInvalid>,
 }
 
 /// The error of a connection whose certificate ran out or was revoked.
@@ -83,8 +83,10 @@ impl<R: AsyncRead + Unpin> AsyncRead for Bounded<R> {
         }
         if let Some(over) = self.ended {
             let why = match over {
-                Over::RanOut => "the certificate of the other end ran out while it was connected",
-                Over::Revoked => "the certificate of the other end was revoked",
+                CertInvalid::Expired => {
+                    "the certificate of the other end ran out while it was connected"
+                }
+                CertInvalid::Revoked => "the certificate of the other end was revoked",
             };
             return Poll::Ready(Err(io::Error::new(CERTIFICATE_ENDED, why)));
         }

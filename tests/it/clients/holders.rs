@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_client::{Client, LockGuard, Options, since_boot};
-use oarlock_jepsen::random::Chance;
+use oarlock_jepsen::random::Rng;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{sleep, timeout};
 
@@ -77,7 +77,7 @@ fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief
     let links: Vec<_> =
         (0..2 * HOLDERS_EACH).map(|_| Arc::new(runtime.block_on(Links::start(&nodes)))).collect();
     for (number, links) in links.iter().enumerate() {
-        runtime.spawn(disturb(Arc::clone(links), Chance::new(number as u64 + 1), until));
+        runtime.spawn(disturb(Arc::clone(links), Rng::new(number as u64 + 1), until));
     }
     let (for_rust, for_python) = links.split_at(HOLDERS_EACH);
     let python: Vec<_> = for_python
@@ -112,7 +112,7 @@ fn judge(mut beliefs: Vec<Belief>) {
 }
 
 /// Lets the links of one program fail again and again.
-async fn disturb(links: Arc<Links>, mut chance: Chance, until: Duration) {
+async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
     while since_boot() < until {
         sleep(Duration::from_millis(chance.below(20_000))).await;
         links.set(match chance.below(3) {
@@ -130,7 +130,7 @@ async fn disturb(links: Arc<Links>, mut chance: Chance, until: Duration) {
 fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<Belief> {
     let client = Client::new(Options { endpoints: endpoints.to_vec(), ..Options::default() });
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let mut chance = Chance::new(number as u64 + 1);
+    let mut chance = Rng::new(number as u64 + 1);
     let mut beliefs = Vec::new();
     while since_boot() < until {
         let wait = until.saturating_sub(since_boot()).min(Duration::from_secs(10));

@@ -1,92 +1,93 @@
-//! Changes that make a legal history illegal, and changes that may do so.
+//! Mutations that inject a violation into a valid history, and random perturbations that may.
 
 use std::time::Duration;
 
-use crate::grant_facts::{self, Claim};
-use crate::history::{Answer, Call, Outcome, Records};
-use crate::random::Chance;
+use crate::grant_facts::{self, GrantFacts};
+use crate::history::{Call, Outcome, Records, Response};
+use crate::random::Rng;
 
-/// A change at one place of a history that no correct service could produce.
+/// A change to a valid history that no correct lock service could produce.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Change {
+pub(super) enum Mutation {
     /// Two successive grants swap their tokens.
     SwapTokens,
-    /// A grant gets the token of another one.
-    GiveTwice,
-    /// A lease gets a longer TTL than the next grant allows.
-    ShortenLease,
-    /// A release that let in the next holder is missing.
+    /// A grant gets the same token as an earlier grant.
+    DuplicateToken,
+    /// A lease gets a TTL that extends beyond the next grant.
+    LengthenTtl,
+    /// The release that enabled the next grant is removed.
     DropRelease,
-    /// A grant returns before the release that allows it was called.
+    /// A grant returns before the release that enabled it was sent.
     GrantEarly,
-    /// A read still shows a holder whose release was known before the read began.
-    LookLate,
-    /// Two waiters that were both granted swap places in a read.
+    /// A read shows a holder whose release was acknowledged before the read started.
+    StaleRead,
+    /// Two waiters that were both granted swap queue positions in a read.
     SwapWaiters,
-    /// A read of a value misses a write that was known before it began.
-    ReadOld,
+    /// A read of a value misses a write that was acknowledged before the read started.
+    StaleValue,
     /// The second lock of a request is granted in a separate step.
-    TearApart,
-    /// A client still trusts its lease after the next grant.
-    BelieveOn,
+    SplitMultiLock,
+    /// A client's local deadline extends beyond the next grant.
+    ExtendDeadline,
 }
 
-impl Change {
+impl Mutation {
     pub(super) const ALL: [Self; 10] = [
         Self::SwapTokens,
-        Self::GiveTwice,
-        Self::ShortenLease,
+        Self::DuplicateToken,
+        Self::LengthenTtl,
         Self::DropRelease,
         Self::GrantEarly,
-        Self::LookLate,
+        Self::StaleRead,
         Self::SwapWaiters,
-        Self::ReadOld,
-        Self::TearApart,
-        Self::BelieveOn,
+        Self::StaleValue,
+        Self::SplitMultiLock,
+        Self::ExtendDeadline,
     ];
 
-    /// Whether no order of the calls explains the change, so that the search must find it too.
-    pub(super) fn shows_in_any_order(self) -> bool {
+    /// Whether the mutation leaves no valid order of operations, so that the search must detect it
+    /// too.
+    pub(super) fn breaks_linearizability(self) -> bool {
         match self {
             Self::SwapTokens
-            | Self::GiveTwice
-            | Self::ShortenLease
+            | Self::DuplicateToken
+            | Self::LengthenTtl
             | Self::DropRelease
             | Self::GrantEarly
-            | Self::LookLate
-            | Self::ReadOld => true,
-            Self::SwapWaiters | Self::TearApart | Self::BelieveOn => false,
+            | Self::StaleRead
+            | Self::StaleValue => true,
+            Self::SwapWaiters | Self::SplitMultiLock | Self::ExtendDeadline => false,
         }
     }
 
-    /// Returns the changed history if it has a place for this change.
-    pub(super) fn of(self, records: &Records, chance: &mut Chance) -> Option<Records> {
-        let mut places = self.places(records);
-        if places.is_empty() {
+    /// Applies the mutation at a random position. Returns `None` if it is not applicable anywhere.
+    pub(super) fn of(self, records: &Records, rng: &mut Rng) -> Option<Records> {
+        let mut candidates = self.candidates(records);
+        if candidates.is_empty() {
             return None;
         }
-        let at = usize::try_from(chance.below(places.len() as u64)).unwrap_or(0);
-        Some(places.swap_remove(at))
+        let at = usize::try_from(rng.below(candidates.len() as u64)).unwrap_or(0);
+        Some(candidates.swap_remove(at))
     }
 
-    fn places(self, records: &Records) -> Vec<Records> {
+    fn candidates(self, records: &Records) -> Vec<Records> {
         match self {
-            Self::SwapTokens | Self::GiveTwice => self.of_tokens(records),
-            Self::ShortenLease | Self::DropRelease | Self::GrantEarly | Self::BelieveOn => {
+            Self::SwapTokens | Self::DuplicateToken => self.of_tokens(records),
+            Self::LengthenTtl | Self::DropRelease | Self::GrantEarly | Self::ExtendDeadline => {
                 self.of_successors(records)
             }
-            Self::LookLate => late_looks(records),
+            Self::StaleRead => stale_reads(records),
             Self::SwapWaiters => swapped_waiters(records),
-            Self::ReadOld => old_reads(records),
-            Self::TearApart => torn_apart(records),
+            Self::StaleValue => stale_values(records),
+            Self::SplitMultiLock => split_multi_locks(records),
         }
     }
 
     fn of_tokens(self, records: &Records) -> Vec<Records> {
-        let claims = grant_facts::of(records);
-        let mut places = Vec::new();
-        for one in claims.values() {
-            for other in claims.values() {
+        let grants = grant_facts::of(records);
+        let mut candidates = Vec::new();
+        for one in grants.values() {
+            for other in grants.values() {
                 let follow = one.lock == other.lock && one.returned_at < other.called_at;
                 if !follow || one.token >= other.token {
                     continue;
@@ -96,18 +97,18 @@ impl Change {
                 if matches!(self, Self::SwapTokens) {
                     set_token(&mut changed, one, other.token);
                 }
-                places.push(changed);
+                candidates.push(changed);
             }
         }
-        places
+        candidates
     }
 
-    /// Changes to an exclusive grant and the next grant of the same lock.
+    /// Applies the mutation to each exclusive grant and the next grant of the same lock.
     fn of_successors(self, records: &Records) -> Vec<Records> {
-        let claims = grant_facts::of(records);
-        let mut in_order: Vec<&Claim> = claims.values().collect();
-        in_order.sort_by_key(|claim| (&claim.lock, claim.token));
-        let mut places = Vec::new();
+        let grants = grant_facts::of(records);
+        let mut in_order: Vec<&GrantFacts> = grants.values().collect();
+        in_order.sort_by_key(|grant| (&grant.lock, grant.token));
+        let mut candidates = Vec::new();
         for pair in in_order.windows(2) {
             let (one, next) = (pair[0], pair[1]);
             let exclusive = one.mode == crate::history::Mode::Exclusive;
@@ -115,8 +116,8 @@ impl Change {
                 continue;
             }
             let mut changed = records.clone();
-            let is_made = match self {
-                Self::ShortenLease => {
+            let is_applied = match self {
+                Self::LengthenTtl => {
                     one.released_at.is_none() && lengthen(&mut changed, one, next.returned_at)
                 }
                 Self::DropRelease => {
@@ -127,100 +128,106 @@ impl Change {
                     .released_at
                     .filter(|at| next.called_at < *at && one.expires_from > *at)
                     .is_some_and(|at| {
-                        answer_at(&mut changed, next, at.saturating_sub(Duration::from_millis(1)))
+                        respond_at(&mut changed, next, at.saturating_sub(Duration::from_millis(1)))
                     }),
                 _ => {
                     one.released_at.is_none()
                         && one.returned_at < next.returned_at
-                        && next.believed_until > next.returned_at
-                        && !was_given_back(records, one)
-                        && believe_on(&mut changed, one, next.returned_at)
+                        && next.local_deadline > next.returned_at
+                        && !was_release_sent(records, one)
+                        && extend_deadline(&mut changed, one, next.returned_at)
                 }
             };
-            if is_made {
-                places.push(changed);
+            if is_applied {
+                candidates.push(changed);
             }
         }
-        places
+        candidates
     }
 }
 
-fn set_token(records: &mut Records, claim: &Claim, token: u64) {
+fn set_token(records: &mut Records, grant: &GrantFacts, token: u64) {
     for operation in &mut records.operations {
-        if let (Call::Acquire { request, asks, .. }, Outcome::Ok(Answer::Granted { tokens, .. })) =
-            (&operation.call, &mut operation.outcome)
-            && *request == claim.request
-            && let Some(at) = asks.iter().position(|ask| ask.lock == claim.lock)
+        if let (
+            Call::Acquire { request, lock_requests, .. },
+            Outcome::Ok(Response::Granted { tokens, .. }),
+        ) = (&operation.call, &mut operation.outcome)
+            && *request == grant.request
+            && let Some(at) =
+                lock_requests.iter().position(|lock_request| lock_request.lock == grant.lock)
         {
             tokens[at] = token;
         }
     }
 }
 
-fn lengthen(records: &mut Records, claim: &Claim, beyond: Duration) -> bool {
-    let mut is_made = false;
+fn lengthen(records: &mut Records, grant: &GrantFacts, beyond: Duration) -> bool {
+    let mut is_applied = false;
     for operation in &mut records.operations {
         if let Call::Acquire { request, ttl_ms, .. } = &mut operation.call
-            && *request == claim.request
+            && *request == grant.request
         {
-            // Renewals also keep a lease alive, but this TTL alone reaches far enough.
+            // Renewals also extend a lease, but this TTL is long enough without them.
             *ttl_ms = Some(u64::try_from(beyond.as_millis()).unwrap_or(0) * 2);
-            is_made = true;
+            is_applied = true;
         }
     }
-    is_made
+    is_applied
 }
 
-fn drop_releases(records: &mut Records, claim: &Claim) -> bool {
+fn drop_releases(records: &mut Records, grant: &GrantFacts) -> bool {
     let before = records.operations.len();
     records.operations.retain(|operation| {
         !matches!(&operation.call, Call::Release { request, lock }
-            if *request == claim.request && *lock == claim.lock)
+            if *request == grant.request && *lock == grant.lock)
     });
     records.operations.len() < before
 }
 
-fn answer_at(records: &mut Records, claim: &Claim, at: Duration) -> bool {
-    let mut is_made = false;
+fn respond_at(records: &mut Records, grant: &GrantFacts, at: Duration) -> bool {
+    let mut is_applied = false;
     for operation in &mut records.operations {
-        if matches!(&operation.call, Call::Acquire { request, .. } if *request == claim.request)
+        if matches!(&operation.call, Call::Acquire { request, .. } if *request == grant.request)
             && operation.called_at <= at
         {
             operation.returned_at = at;
-            is_made = true;
+            is_applied = true;
         }
     }
-    is_made
+    is_applied
 }
 
-/// Whether the client called a release, which ends its trust even if the lease was already gone.
-fn was_given_back(records: &Records, claim: &Claim) -> bool {
+/// Whether the client sent a release. It stops relying on the lease then, even if the release
+/// fails.
+fn was_release_sent(records: &Records, grant: &GrantFacts) -> bool {
     let mut copy = records.clone();
-    drop_releases(&mut copy, claim)
+    drop_releases(&mut copy, grant)
 }
 
-fn believe_on(records: &mut Records, claim: &Claim, upto: Duration) -> bool {
+fn extend_deadline(records: &mut Records, grant: &GrantFacts, upto: Duration) -> bool {
     for operation in &mut records.operations {
-        if let (Call::Acquire { request, .. }, Outcome::Ok(Answer::Granted { believed_until, .. })) =
-            (&operation.call, &mut operation.outcome)
-            && *request == claim.request
+        if let (
+            Call::Acquire { request, .. },
+            Outcome::Ok(Response::Granted { local_deadline, .. }),
+        ) = (&operation.call, &mut operation.outcome)
+            && *request == grant.request
         {
-            *believed_until = upto + Duration::from_millis(1);
+            *local_deadline = upto + Duration::from_millis(1);
             return true;
         }
     }
     false
 }
 
-fn late_looks(records: &Records) -> Vec<Records> {
-    let claims = grant_facts::of(records);
+fn stale_reads(records: &Records) -> Vec<Records> {
+    let grants = grant_facts::of(records);
     let ended = |token: u64| {
-        let claim = claims.values().find(|claim| claim.token == token)?;
-        claim.released_at.and(claim.ended_by)
+        let grant = grants.values().find(|grant| grant.token == token)?;
+        grant.released_at.and(grant.ended_by)
     };
-    let mut places = Vec::new();
+    let mut candidates = Vec::new();
     for (at, operation) in records.operations.iter().enumerate() {
-        let Outcome::Ok(Answer::Seen(seen)) = &operation.outcome else { continue };
+        let Outcome::Ok(Response::LockState(seen)) = &operation.outcome else { continue };
         let Some(by) = seen.holders.iter().find_map(|(token, _)| ended(*token)) else { continue };
         if by < operation.returned_at {
             continue;
@@ -228,40 +235,40 @@ fn late_looks(records: &Records) -> Vec<Records> {
         let mut changed = records.clone();
         changed.operations[at].called_at = by + Duration::from_millis(1);
         changed.operations[at].returned_at = by + Duration::from_millis(2);
-        places.push(changed);
+        candidates.push(changed);
     }
-    places
+    candidates
 }
 
 fn swapped_waiters(records: &Records) -> Vec<Records> {
-    let claims = grant_facts::of(records);
-    let mut places = Vec::new();
+    let grants = grant_facts::of(records);
+    let mut candidates = Vec::new();
     for (at, operation) in records.operations.iter().enumerate() {
-        let (Call::Look { lock }, Outcome::Ok(Answer::Seen(seen))) =
+        let (Call::Read { lock }, Outcome::Ok(Response::LockState(seen))) =
             (&operation.call, &operation.outcome)
         else {
             continue;
         };
-        let served = |request: &u64| claims.contains_key(&(*request, lock.as_str()));
+        let served = |request: &u64| grants.contains_key(&(*request, lock.as_str()));
         if seen.waiters.len() < 2 || !seen.waiters[..2].iter().all(served) {
             continue;
         }
         let mut changed = records.clone();
-        if let Outcome::Ok(Answer::Seen(seen)) = &mut changed.operations[at].outcome {
+        if let Outcome::Ok(Response::LockState(seen)) = &mut changed.operations[at].outcome {
             seen.waiters.swap(0, 1);
         }
-        places.push(changed);
+        candidates.push(changed);
     }
-    places
+    candidates
 }
 
-fn old_reads(records: &Records) -> Vec<Records> {
-    let mut places = Vec::new();
+fn stale_values(records: &Records) -> Vec<Records> {
+    let mut candidates = Vec::new();
     for (at, operation) in records.operations.iter().enumerate() {
-        if let (Call::GetValue { .. }, Outcome::Ok(Answer::Value(Some((value, _))))) =
+        if let (Call::GetValue { .. }, Outcome::Ok(Response::Value(Some((value, _))))) =
             (&operation.call, &operation.outcome)
         {
-            // A write was known before the read began, so a read without a value is stale.
+            // A write was acknowledged before the read started, so an empty result is stale.
             let known = records.operations.iter().any(|write| {
                 matches!(&write.call, Call::SetValue { value: written, .. } if written == value)
                     && matches!(write.outcome, Outcome::Ok(_))
@@ -269,29 +276,29 @@ fn old_reads(records: &Records) -> Vec<Records> {
             });
             if known {
                 let mut changed = records.clone();
-                changed.operations[at].outcome = Outcome::Ok(Answer::Value(None));
-                places.push(changed);
+                changed.operations[at].outcome = Outcome::Ok(Response::Value(None));
+                candidates.push(changed);
             }
         }
     }
-    places
+    candidates
 }
 
-fn torn_apart(records: &Records) -> Vec<Records> {
-    let mut places = Vec::new();
+fn split_multi_locks(records: &Records) -> Vec<Records> {
+    let mut candidates = Vec::new();
     for at in 0..records.operations.len() {
         let mut changed = records.clone();
-        if let Outcome::Ok(Answer::Granted { tokens, .. }) = &mut changed.operations[at].outcome
+        if let Outcome::Ok(Response::Granted { tokens, .. }) = &mut changed.operations[at].outcome
             && tokens.len() == 2
         {
             tokens[1] += 1_000_000;
-            places.push(changed);
+            candidates.push(changed);
         }
     }
-    places
+    candidates
 }
 
-/// Removes calls that only the search or only the fast rules judge.
+/// Keeps only the operations that both the search and the fast grant rules evaluate.
 pub(super) fn keep_grants_only(records: &mut Records) {
     records.operations.retain(|operation| {
         matches!(
@@ -301,14 +308,15 @@ pub(super) fn keep_grants_only(records: &mut Records) {
     });
 }
 
-/// Moves the times of one or two calls, or changes a token. The history may stay legal.
-pub(super) fn disturb(records: &mut Records, chance: &mut Chance) {
-    for _ in 0..=chance.below(2) {
+/// Shifts the times or changes the token of up to two random operations. The history may remain
+/// valid.
+pub(super) fn disturb(records: &mut Records, rng: &mut Rng) {
+    for _ in 0..=rng.below(2) {
         let count = records.operations.len() as u64;
-        let at = usize::try_from(chance.below(count)).unwrap_or(0);
-        let shift = Duration::from_millis(chance.below(120));
+        let at = usize::try_from(rng.below(count)).unwrap_or(0);
+        let shift = Duration::from_millis(rng.below(120));
         let operation = &mut records.operations[at];
-        match chance.below(4) {
+        match rng.below(4) {
             0 => {
                 operation.called_at += shift;
                 operation.returned_at = operation.returned_at.max(operation.called_at);
@@ -319,8 +327,8 @@ pub(super) fn disturb(records: &mut Records, chance: &mut Chance) {
                 operation.called_at = operation.called_at.min(operation.returned_at);
             }
             _ => {
-                if let Outcome::Ok(Answer::Granted { tokens, .. }) = &mut operation.outcome {
-                    tokens[0] += chance.below(3);
+                if let Outcome::Ok(Response::Granted { tokens, .. }) = &mut operation.outcome {
+                    tokens[0] += rng.below(3);
                 }
             }
         }

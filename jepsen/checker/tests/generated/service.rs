@@ -1,19 +1,22 @@
-//! A correct lock service and its clients in simulated time. Calls take effect at some moment
-//! between start and return, leases expire late, and some replies are lost.
+//! A discrete-event simulation of a correct lock service and its clients, which generates valid
+//! histories. Operations take effect at a random time between invocation and return, leases expire
+//! late, and some responses are lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::checker::fits;
-use crate::history::{Answer, Ask, Call, Mode, Operation, Outcome, Records, Refusal, Seen};
-use crate::random::Chance;
+use crate::checker::is_compatible;
+use crate::history::{
+    Call, LockRequest, LockState, Mode, Operation, Outcome, Records, Rejection, Response,
+};
+use crate::random::Rng;
 
 const CLIENTS: u64 = 5;
 const TTL_MS: u64 = 400;
 
-/// A call that one client has under way.
+/// An operation that a simulated client has invoked and that has not returned yet.
 #[derive(Debug, Clone)]
-struct Pending {
+struct InFlightOp {
     call: Call,
     called_ms: u64,
     effect_ms: u64,
@@ -21,10 +24,10 @@ struct Pending {
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// The client starts its next call.
-    Turn(u64),
-    Effect(u64, Pending),
-    Return(u64, Pending, Outcome),
+    /// The client starts its next operation.
+    NextOp(u64),
+    Effect(u64, InFlightOp),
+    Return(u64, InFlightOp, Outcome),
     Expire {
         request: u64,
         lock: String,
@@ -44,29 +47,29 @@ struct Lock {
 
 struct Waiter {
     client: u64,
-    pending: Pending,
+    pending: InFlightOp,
 }
 
 struct Service {
-    chance: Chance,
+    rng: Rng,
     locks: BTreeMap<String, Lock>,
     waiters: BTreeMap<u64, Waiter>,
     /// Counts the renewals of each lease, so that an outdated expiry has no effect.
     generations: BTreeMap<(u64, String), u64>,
     token: u64,
     next_number: u64,
-    /// The request whose locks each client holds, as far as it knows.
-    held: BTreeMap<u64, (u64, Vec<Ask>)>,
+    /// For each client, the request and locks that it assumes to hold.
+    held: BTreeMap<u64, (u64, Vec<LockRequest>)>,
     /// Sorted by time. The second number keeps the order of events at the same time.
     events: BTreeMap<(u64, u64), Event>,
     events_made: u64,
     records: Records,
 }
 
-/// Makes a history with this many locks and at least this many calls.
-pub(in crate::checker::tests) fn legal(seed: u64, locks: u64, calls: usize) -> Records {
+/// Generates a valid history with this many locks and at least `calls` operations.
+pub(in crate::checker::tests) fn valid_history(seed: u64, locks: u64, calls: usize) -> Records {
     let mut service = Service {
-        chance: Chance::new(seed),
+        rng: Rng::new(seed),
         locks: (0..locks).map(|n| (format!("l{n}"), Lock::default())).collect(),
         waiters: BTreeMap::new(),
         generations: BTreeMap::new(),
@@ -78,24 +81,24 @@ pub(in crate::checker::tests) fn legal(seed: u64, locks: u64, calls: usize) -> R
         records: Records::default(),
     };
     for client in 0..CLIENTS {
-        service.at(client, Event::Turn(client));
+        service.at(client, Event::NextOp(client));
     }
     while let Some(((now, _), event)) = service.events.pop_first() {
-        // Once there are enough calls, those under way finish and no client starts another.
+        // Once there are enough operations, let those in flight finish and start no more.
         let is_over = service.records.operations.len() >= calls;
         match event {
-            Event::Turn(_) if is_over => {}
-            Event::Turn(client) => service.turn(client, now),
+            Event::NextOp(_) if is_over => {}
+            Event::NextOp(client) => service.start_operation(client, now),
             Event::Effect(client, pending) => service.effect(client, pending, now),
             Event::Return(client, pending, outcome) => {
-                service.answer(client, pending, outcome, now);
+                service.response(client, pending, outcome, now);
             }
             Event::Expire { request, lock, generation } => {
                 if service.generations.get(&(request, lock.clone())) == Some(&generation) {
                     service.leave(request, &lock, now);
                 }
             }
-            Event::Timeout { request } => service.give_up(request, now),
+            Event::Timeout { request } => service.time_out(request, now),
         }
     }
     service.records
@@ -108,62 +111,68 @@ impl Service {
     }
 
     fn some_lock(&mut self) -> String {
-        let at = usize::try_from(self.chance.below(self.locks.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(self.rng.below(self.locks.len() as u64)).unwrap_or(0);
         self.locks.keys().nth(at).cloned().unwrap_or_default()
     }
 
-    fn turn(&mut self, client: u64, now: u64) {
+    fn start_operation(&mut self, client: u64, now: u64) {
         let call = self.next_call(client);
-        let effect_ms = now + self.chance.below(20);
-        let pending = Pending { call, called_ms: now, effect_ms };
+        let effect_ms = now + self.rng.below(20);
+        let pending = InFlightOp { call, called_ms: now, effect_ms };
         self.at(effect_ms, Event::Effect(client, pending));
     }
 
     fn next_call(&mut self, client: u64) -> Call {
         self.next_number += 1;
         let lock = self.some_lock();
-        let choice = self.chance.below(10);
+        let choice = self.rng.below(10);
         match self.held.get(&client).cloned() {
-            Some((request, asks)) => {
-                let lock = asks[0].lock.clone();
+            Some((request, lock_requests)) => {
+                let lock = lock_requests[0].lock.clone();
                 match choice {
                     0 | 1 => Call::Renew { request, lock, ttl_ms: TTL_MS },
                     2 => Call::SetValue { request, lock, value: self.next_number },
-                    3 => Call::Look { lock },
+                    3 => Call::Read { lock },
                     _ => Call::Release { request, lock },
                 }
             }
-            None if choice == 0 => Call::Look { lock },
+            None if choice == 0 => Call::Read { lock },
             None if choice == 1 => Call::GetValue { lock },
             None => {
-                let mut asks = vec![Ask { lock, mode: self.some_mode() }];
+                let mut lock_requests = vec![LockRequest { lock, mode: self.some_mode() }];
                 let other = self.some_lock();
-                if (2..=3).contains(&choice) && other != asks[0].lock {
-                    asks.push(Ask { lock: other, mode: Mode::Exclusive });
+                if (2..=3).contains(&choice) && other != lock_requests[0].lock {
+                    lock_requests.push(LockRequest { lock: other, mode: Mode::Exclusive });
                 }
                 let wait_ms = if choice.is_multiple_of(3) { 0 } else { 300 };
                 let request = self.next_number;
-                Call::Acquire { request, asks, wait_ms, ttl_ms: Some(TTL_MS), session: None }
+                Call::Acquire {
+                    request,
+                    lock_requests,
+                    wait_ms,
+                    ttl_ms: Some(TTL_MS),
+                    session: None,
+                }
             }
         }
     }
 
     fn some_mode(&mut self) -> Mode {
-        match self.chance.below(6) {
+        match self.rng.below(6) {
             0 => Mode::Shared,
             1 => Mode::Permits { count: 1, limit: 2 },
             _ => Mode::Exclusive,
         }
     }
 
-    fn effect(&mut self, client: u64, pending: Pending, now: u64) {
+    fn effect(&mut self, client: u64, pending: InFlightOp, now: u64) {
         let outcome = match &pending.call {
             Call::Acquire { .. } => return self.acquire(client, pending, now),
             Call::Renew { request, lock, .. } => {
                 if self.holds(*request, lock) {
-                    self.lives(*request, lock, now);
-                    let believed_until = millis(pending.called_ms + TTL_MS * 99 / 100);
-                    Outcome::Ok(Answer::Renewed { believed_until })
+                    self.schedule_expiry(*request, lock, now);
+                    let local_deadline = millis(pending.called_ms + TTL_MS * 99 / 100);
+                    Outcome::Ok(Response::Renewed { local_deadline })
                 } else {
                     gone()
                 }
@@ -171,7 +180,7 @@ impl Service {
             Call::Release { request, lock } => {
                 if self.holds(*request, lock) {
                     self.leave(*request, lock, now);
-                    Outcome::Ok(Answer::Done)
+                    Outcome::Ok(Response::Done)
                 } else {
                     gone()
                 }
@@ -181,15 +190,15 @@ impl Service {
                 match lock.holders.iter().find(|(holder, ..)| holder == request) {
                     Some((_, _, token)) => {
                         lock.value = Some((*value, *token));
-                        Outcome::Ok(Answer::Done)
+                        Outcome::Ok(Response::Done)
                     }
                     None => gone(),
                 }
             }
-            Call::GetValue { lock } => Outcome::Ok(Answer::Value(self.locks[lock].value)),
-            Call::Look { lock } => {
+            Call::GetValue { lock } => Outcome::Ok(Response::Value(self.locks[lock].value)),
+            Call::Read { lock } => {
                 let of = &self.locks[lock];
-                Outcome::Ok(Answer::Seen(Seen {
+                Outcome::Ok(Response::LockState(LockState {
                     holders: of.holders.iter().map(|(it, _, token)| (*token, *it)).collect(),
                     complete: true,
                     waiters: of.queue.iter().copied().collect(),
@@ -201,69 +210,81 @@ impl Service {
         self.reply(client, pending, outcome, now);
     }
 
-    fn reply(&mut self, client: u64, pending: Pending, outcome: Outcome, now: u64) {
-        let lost = self.chance.below(25) == 0;
+    fn reply(&mut self, client: u64, pending: InFlightOp, outcome: Outcome, now: u64) {
+        let lost = self.rng.below(25) == 0;
         let outcome = if lost { Outcome::Unknown("lost".to_owned()) } else { outcome };
-        let at = now + self.chance.below(20);
+        let at = now + self.rng.below(20);
         self.at(at, Event::Return(client, pending, outcome));
     }
 
-    fn acquire(&mut self, client: u64, pending: Pending, now: u64) {
-        let Call::Acquire { request, asks, wait_ms, .. } = pending.call.clone() else { return };
-        for ask in &asks {
-            self.locks.get_mut(&ask.lock).expect("a lock").queue.push_back(request);
+    fn acquire(&mut self, client: u64, pending: InFlightOp, now: u64) {
+        let Call::Acquire { request, lock_requests, wait_ms, .. } = pending.call.clone() else {
+            return;
+        };
+        for lock_request in &lock_requests {
+            self.locks.get_mut(&lock_request.lock).expect("a lock").queue.push_back(request);
         }
         self.waiters.insert(request, Waiter { client, pending });
-        self.settle(now);
+        self.grant_waiters(now);
         if wait_ms > 0 {
             self.at(now + wait_ms, Event::Timeout { request });
         } else {
-            self.give_up(request, now);
+            self.time_out(request, now);
         }
     }
 
     /// Grants every request that is first in all its queues and compatible with the holders.
-    fn settle(&mut self, now: u64) {
+    fn grant_waiters(&mut self, now: u64) {
         loop {
             let next = self.waiters.iter().find(|(request, waiter)| {
-                let Call::Acquire { asks, .. } = &waiter.pending.call else { return false };
-                asks.iter().all(|ask| {
-                    let lock = &self.locks[&ask.lock];
+                let Call::Acquire { lock_requests, .. } = &waiter.pending.call else {
+                    return false;
+                };
+                lock_requests.iter().all(|lock_request| {
+                    let lock = &self.locks[&lock_request.lock];
                     lock.queue.front() == Some(request)
-                        && fits(ask.mode, lock.holders.iter().map(|(_, mode, _)| *mode))
+                        && is_compatible(
+                            lock_request.mode,
+                            lock.holders.iter().map(|(_, mode, _)| *mode),
+                        )
                 })
             });
             let Some((&request, _)) = next else { return };
             let Waiter { client, pending } = self.waiters.remove(&request).expect("it waits");
-            let Call::Acquire { asks, .. } = &pending.call else { return };
+            let Call::Acquire { lock_requests, .. } = &pending.call else { return };
             let mut tokens = Vec::new();
-            for ask in asks {
+            for lock_request in lock_requests {
                 self.token += 1;
                 tokens.push(self.token);
-                let lock = self.locks.get_mut(&ask.lock).expect("a lock");
+                let lock = self.locks.get_mut(&lock_request.lock).expect("a lock");
                 lock.queue.pop_front();
-                lock.holders.push((request, ask.mode, self.token));
-                self.lives(request, &ask.lock, now);
+                lock.holders.push((request, lock_request.mode, self.token));
+                self.schedule_expiry(request, &lock_request.lock, now);
             }
             let waited_ms = now - pending.effect_ms;
             let until = pending.called_ms + (waited_ms + TTL_MS) * 99 / 100;
-            let believed_until = millis(until.saturating_sub(2));
-            let granted = Answer::Granted { tokens, waited_ms, believed_until };
+            let local_deadline = millis(until.saturating_sub(2));
+            let granted = Response::Granted { tokens, waited_ms, local_deadline };
             self.reply(client, pending, Outcome::Ok(granted), now);
         }
     }
 
-    fn give_up(&mut self, request: u64, now: u64) {
+    fn time_out(&mut self, request: u64, now: u64) {
         let Some(Waiter { client, pending }) = self.waiters.remove(&request) else { return };
-        let Call::Acquire { asks, wait_ms, .. } = &pending.call else { return };
-        let holders = self.locks[&asks[0].lock].holders.iter().map(|(.., token)| *token).collect();
-        for ask in asks {
-            self.locks.get_mut(&ask.lock).expect("a lock").queue.retain(|it| *it != request);
+        let Call::Acquire { lock_requests, wait_ms, .. } = &pending.call else { return };
+        let holders =
+            self.locks[&lock_requests[0].lock].holders.iter().map(|(.., token)| *token).collect();
+        for lock_request in lock_requests {
+            self.locks
+                .get_mut(&lock_request.lock)
+                .expect("a lock")
+                .queue
+                .retain(|it| *it != request);
         }
         let kind = if *wait_ms == 0 { "lock-held" } else { "wait-timeout" };
-        let refusal = Refusal { kind: kind.to_owned(), holders };
-        self.reply(client, pending, Outcome::Failed(refusal), now);
-        self.settle(now);
+        let rejection = Rejection { kind: kind.to_owned(), holders };
+        self.reply(client, pending, Outcome::Failed(rejection), now);
+        self.grant_waiters(now);
     }
 
     fn holds(&self, request: u64, lock: &str) -> bool {
@@ -271,11 +292,11 @@ impl Service {
     }
 
     /// Schedules the expiry after the TTL and a random delay: a service may expire leases late.
-    fn lives(&mut self, request: u64, lock: &str, now: u64) {
+    fn schedule_expiry(&mut self, request: u64, lock: &str, now: u64) {
         let generation = self.generations.entry((request, lock.to_owned())).or_default();
         *generation += 1;
         let (generation, lock) = (*generation, lock.to_owned());
-        let late = self.chance.below(30);
+        let late = self.rng.below(30);
         self.at(now + TTL_MS + late, Event::Expire { request, lock, generation });
     }
 
@@ -283,22 +304,24 @@ impl Service {
         self.generations.remove(&(request, lock.to_owned()));
         let of = self.locks.get_mut(lock).expect("a lock");
         of.holders.retain(|(holder, ..)| *holder != request);
-        self.settle(now);
+        self.grant_waiters(now);
     }
 
-    fn answer(&mut self, client: u64, pending: Pending, outcome: Outcome, now: u64) {
+    fn response(&mut self, client: u64, pending: InFlightOp, outcome: Outcome, now: u64) {
         match (&pending.call, &outcome) {
-            (Call::Acquire { request, asks, .. }, Outcome::Ok(_)) => {
-                // One of seven grants is abandoned, so that it expires.
-                if self.chance.below(7) > 0 {
-                    self.held.insert(client, (*request, asks.clone()));
+            (Call::Acquire { request, lock_requests, .. }, Outcome::Ok(_)) => {
+                // Abandon one in seven grants, so that it expires.
+                if self.rng.below(7) > 0 {
+                    self.held.insert(client, (*request, lock_requests.clone()));
                 }
             }
             (Call::Release { .. }, _) | (Call::Renew { .. }, Outcome::Failed(_)) => {
                 let rest = self.held.remove(&client);
                 // The client releases the other locks of the request one after the other.
-                if let Some((request, asks)) = rest.filter(|(_, asks)| asks.len() > 1) {
-                    self.held.insert(client, (request, asks[1..].to_vec()));
+                if let Some((request, lock_requests)) =
+                    rest.filter(|(_, lock_requests)| lock_requests.len() > 1)
+                {
+                    self.held.insert(client, (request, lock_requests[1..].to_vec()));
                 }
             }
             (_, _) => {}
@@ -307,14 +330,14 @@ impl Service {
         let call = pending.call;
         self.records.operations.push(Operation { client, call, called_at, returned_at, outcome });
         // Some pauses are long enough for a lease to expire.
-        let pause = if self.chance.below(8) == 0 { 600 } else { 30 };
-        let next = now + 1 + self.chance.below(pause);
-        self.at(next, Event::Turn(client));
+        let pause = if self.rng.below(8) == 0 { 600 } else { 30 };
+        let next = now + 1 + self.rng.below(pause);
+        self.at(next, Event::NextOp(client));
     }
 }
 
 fn gone() -> Outcome {
-    Outcome::Failed(Refusal { kind: "lease-gone".to_owned(), holders: Vec::new() })
+    Outcome::Failed(Rejection { kind: "lease-gone".to_owned(), holders: Vec::new() })
 }
 
 fn millis(ms: u64) -> Duration {

@@ -6,7 +6,7 @@ use std::path::Path;
 use oarlock_node::config::Config;
 use oarlock_node::{api_files, peer_files};
 use oarlock_text::text;
-use oarlock_tls::cert_store::{Callers, Material, NotAccepted, TlsPaths, judge};
+use oarlock_tls::cert_store::{CertStore, ChainError, ClientAuth, TlsPaths, verify_chain};
 use oarlock_tls::validity::{Validity, now_s};
 use oarlock_tls::{crl, name};
 use rustls::pki_types::pem::PemObject as _;
@@ -20,12 +20,12 @@ const RENEW: &str = "renew it with `oarlock pki node` where the authority is, an
 /// A finding for each certificate that is configured for the node with this id.
 pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
     let api = api_files(config).map(|files| {
-        let judged = of(files, Callers::Known, &|leaf, _| named_as_advertised(config, leaf));
+        let judged = of(files, ClientAuth::Optional, &|leaf, _| named_as_advertised(config, leaf));
         judged.named("api cert")
     });
     let peers = peer_files(config).map(|files| {
         let signed_by = files.authority.clone();
-        let judged = of(files, Callers::Certified, &|leaf, chain| {
+        let judged = of(files, ClientAuth::Required, &|leaf, chain| {
             named_as_node(config, node_id, leaf)?;
             let Some(path) = signed_by.as_deref() else { return Ok(()) };
             signed(path, chain)?;
@@ -76,9 +76,9 @@ fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
 /// Checks the certificate and its whole chain.
 type Judge<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
 
-fn of(files: TlsPaths, callers: Callers, also: Judge<'_>) -> Finding {
+fn of(files: TlsPaths, callers: ClientAuth, also: Judge<'_>) -> Finding {
     let path = files.certificate.display().to_string();
-    let material = match Material::read(files, callers, &[b"doctor"]) {
+    let material = match CertStore::read(files, callers, &[b"doctor"]) {
         Ok(material) => material,
         Err(error) => {
             let advice = "certificate, key and authority must be readable by the service, in PEM, and \
@@ -163,9 +163,9 @@ fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
         fail(format!("peers refuse it: {why} ({})", path.display()), advice)
     };
     let text = std::fs::read(path).map_err(|error| foreign(&error))?;
-    judge(path, &text, chain, UnixTime::now()).map_err(|why| match why {
-        NotAccepted::Authority(error) => foreign(&error),
-        NotAccepted::Certificate(error) => foreign(&error),
+    verify_chain(path, &text, chain, UnixTime::now()).map_err(|why| match why {
+        ChainError::Authority(error) => foreign(&error),
+        ChainError::Certificate(error) => foreign(&error),
     })
 }
 

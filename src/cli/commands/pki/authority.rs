@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use oarlock_service::auth::credential::hex;
 use oarlock_tls::name::issuer_in;
-use oarlock_tls::pem::{Unusable, certificates, private_key};
+use oarlock_tls::pem::{TlsFileError, certificates, private_key};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
 use super::failed;
@@ -42,7 +42,7 @@ pub(super) fn issuer(dir: &Path) -> Result<Issuer<'static, KeyPair>, Failure> {
     let (path, text) = kept(dir, "ca.key")?;
     let key = key_pair(&path, &text)?;
     let (path, text) = kept(dir, "ca.crt")?;
-    let all = certificates(&path, &text).map_err(|Unusable(why)| Failure::usage(why))?;
+    let all = certificates(&path, &text).map_err(|TlsFileError(why)| Failure::usage(why))?;
     // The file may hold other authorities, which are trusted as well.
     let own = key.public_key_raw();
     let its = all.iter().find(|it| it.windows(own.len()).any(|part| part == own));
@@ -62,7 +62,7 @@ fn kept(dir: &Path, file: &str) -> Result<(PathBuf, Vec<u8>), Failure> {
 
 /// The key in a PEM text. No error says what the text holds.
 pub(super) fn key_pair(path: &Path, text: &[u8]) -> Result<KeyPair, Failure> {
-    let key = private_key(path, text).map_err(|Unusable(why)| Failure::usage(why))?;
+    let key = private_key(path, text).map_err(|TlsFileError(why)| Failure::usage(why))?;
     KeyPair::try_from(&key).map_err(|error| failed(&path.display().to_string(), error))
 }
 

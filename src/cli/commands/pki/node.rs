@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use oarlock_tls::name;
-use oarlock_tls::pem::{Unusable, certificates};
+use oarlock_tls::pem::{TlsFileError, certificates};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
 
 use super::authority::cluster_name;
@@ -144,7 +144,7 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(at(&path))?,
     };
-    let chain = certificates(&path, &text).map_err(|Unusable(why)| Failure::usage(why))?;
+    let chain = certificates(&path, &text).map_err(|TlsFileError(why)| Failure::usage(why))?;
     let own = name::of_node(id, cluster_name);
     let mut hosts = chain.first().map(name::hosts_in).unwrap_or_default();
     hosts.retain(|host| *host != own && !ALWAYS.contains(&host.as_str()));
