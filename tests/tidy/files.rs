@@ -1,11 +1,11 @@
-//! The files of the repository, as the rules read them.
+//! Loads the repository's files, and provides the assertions that all checks use.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::text::{blank, block_end};
 
-/// Replaces a line of test code where only production code counts.
+/// The placeholder for a line of test code in the output of [`File::production`].
 pub(crate) const TEST_LINE: &str = "\u{1}";
 
 #[derive(Clone)]
@@ -28,7 +28,7 @@ impl File {
         Path::new(&self.path).extension().is_some_and(|found| found == extension)
     }
 
-    /// Whether the file is production code: no test, example or benchmark.
+    /// Returns whether this is a Rust file other than a test, example or benchmark.
     pub(crate) fn is_production(&self) -> bool {
         let is_test = |part: &str| {
             matches!(part, "tests" | "examples" | "benches" | "tests.rs")
@@ -37,12 +37,14 @@ impl File {
         self.is_rust() && !self.path.split('/').any(is_test)
     }
 
-    /// The text with comments and the contents of literals blanked. Every byte keeps its offset.
+    /// Returns the source with comments and the contents of literals replaced by spaces. Byte
+    /// offsets are preserved.
     pub(crate) fn code(&self) -> String {
         blank(&self.text)
     }
 
-    /// The result of `code` with each line of a `#[cfg(test)]` module replaced by `TEST_LINE`.
+    /// Like [`Self::code`], but replaces each line of a `#[cfg(test)]` module by `TEST_LINE`. Line
+    /// numbers are preserved, but byte offsets are not.
     pub(crate) fn production(&self) -> String {
         let mut code = self.code();
         let openings = ["#[cfg(test)]\nmod ", "#[cfg(test)]\npub(crate) mod "];
@@ -55,7 +57,7 @@ impl File {
         code
     }
 
-    /// The module path from the top of `src`, as in `["raft", "store", "log"]`.
+    /// Returns the module path relative to `src`, such as `["storage", "log", "writer"]`.
     pub(crate) fn module(&self) -> Vec<String> {
         let inside = self.path.strip_prefix("src/").unwrap_or(&self.path);
         let stem = inside.strip_suffix(".rs").unwrap_or(inside);
@@ -71,7 +73,8 @@ pub(crate) fn rust() -> Vec<File> {
     tracked().into_iter().filter(File::is_rust).collect()
 }
 
-/// Every file that git tracks or would add. Without git, all files. A picture has an empty text.
+/// Returns all files that git tracks or would add, or all files if git is unavailable. A binary
+/// file has empty contents.
 pub(crate) fn tracked() -> Vec<File> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let listing = Command::new("git")
@@ -95,14 +98,14 @@ pub(crate) fn tracked() -> Vec<File> {
 }
 
 fn walk(root: &Path) -> Vec<String> {
-    let mut folders = vec![root.to_path_buf()];
+    let mut dirs = vec![root.to_path_buf()];
     let mut found = Vec::new();
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("read a folder of the repository") {
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).expect("read a folder of the repository") {
             let path = entry.expect("read an entry of the repository").path();
             let name = path.file_name().unwrap_or_default();
             if path.is_dir() && name != "target" && name != ".git" {
-                folders.push(path);
+                dirs.push(path);
             } else if path.is_file() {
                 let inside = path.strip_prefix(root).expect("inside the repository");
                 found.push(inside.to_string_lossy().into_owned());
@@ -117,7 +120,7 @@ pub(crate) fn text_of(files: &[File], path: &str) -> String {
 }
 
 /// Resolves `.` and `..` without reading the disk.
-pub(crate) fn normal(path: impl AsRef<Path>) -> String {
+pub(crate) fn normalize(path: impl AsRef<Path>) -> String {
     let mut parts = PathBuf::new();
     for part in path.as_ref().components() {
         match part.as_os_str().to_str() {
@@ -129,13 +132,15 @@ pub(crate) fn normal(path: impl AsRef<Path>) -> String {
     parts.to_string_lossy().into_owned()
 }
 
-pub(crate) fn passes(complaints: impl AsRef<[String]>) {
-    let complaints = complaints.as_ref();
-    assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
+/// Asserts that a check found no violations.
+pub(crate) fn passes(violations: impl AsRef<[String]>) {
+    let violations = violations.as_ref();
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
-pub(crate) fn fails(complaints: impl AsRef<[String]>, expected: &str) {
-    let complaints = complaints.as_ref();
-    let found = complaints.iter().any(|complaint| complaint.contains(expected));
-    assert!(found, "no complaint says {expected:?}: {complaints:?}");
+/// Asserts that a check found a violation whose message contains `expected`.
+pub(crate) fn fails(violations: impl AsRef<[String]>, expected: &str) {
+    let violations = violations.as_ref();
+    let found = violations.iter().any(|violation| violation.contains(expected));
+    assert!(found, "no complaint says {expected:?}: {violations:?}");
 }

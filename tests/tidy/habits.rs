@@ -1,7 +1,8 @@
-//! Small habits that make production code harder to read. Their number may only fall.
+//! Counts code patterns that make production code harder to read, such as two bindings in one
+//! `let`.
 //!
-//! `habits.txt` has a ceiling for each package and habit. This command lists the places below a path, and prints the
-//! line of each package with its present counts:
+//! `habits.txt` sets a limit for each package and pattern, and limits may only be lowered. This
+//! command lists the occurrences under a path and prints the current counts of its packages:
 //!
 //! ```text
 //! HABITS=src/raft cargo test --test tidy habits -- --nocapture
@@ -14,12 +15,13 @@ use std::collections::BTreeMap;
 use crate::files::{File, fails, passes, rust, text_of, tracked};
 use crate::text::line_of;
 
-const CEILINGS: &str = "tests/tidy/habits.txt";
+const LIMITS_FILE: &str = "tests/tidy/habits.txt";
 
+/// A discouraged code pattern, with its detector and the recommended alternative.
 struct Habit {
-    /// Its key in `habits.txt`.
+    /// The key in `habits.txt`.
     name: &'static str,
-    /// Returns the offsets in the production code at which the habit shows.
+    /// Returns the offsets of the pattern in a file's production code.
     find: fn(&str) -> Vec<usize>,
     instead: &'static str,
 }
@@ -35,22 +37,22 @@ const HABITS: &[Habit] = &[
     Habit { name: "unused", find: finders::names_as_comments, instead: "write `let _ =`, with a comment if the reason is not plain; a value that must live on is named `_guard` or `_…_guard`" },
 ];
 
-/// The places of each habit, by package and name of the habit.
-type Places = BTreeMap<String, BTreeMap<&'static str, Vec<String>>>;
+/// The occurrences of each pattern, by package and pattern name.
+type Occurrences = BTreeMap<String, BTreeMap<&'static str, Vec<String>>>;
 
 #[test]
-fn no_package_has_more_habits_than_its_ceilings_allow() {
-    let found = places(&rust());
+fn habits_stay_within_limits() {
+    let found = occurrences(&rust());
     if let Ok(prefix) = std::env::var("HABITS") {
         println!("{}", listing(&found, &prefix));
     }
-    passes(above_ceilings(&found, &text_of(&tracked(), CEILINGS)));
+    passes(over_limit(&found, &text_of(&tracked(), LIMITS_FILE)));
 }
 
 #[test]
-fn a_ceiling_counts_for_one_habit_in_one_package() {
+fn limit_applies_per_habit_and_package() {
     let code = "fn a() {\n    let (b, c) = (1, 2);\n}\n";
-    let check = |path, ceilings| above_ceilings(&places(&[File::new(path, code)]), ceilings);
+    let check = |path, limits| over_limit(&occurrences(&[File::new(path, code)]), limits);
     passes(check("src/a/b/c.rs", "# A comment.\n\nsrc/a packed=1\n"));
     passes(check("src/a/tests/b.rs", ""));
     fails(check("src/a/b.rs", "src/a packed=0 tuple=1\n"), "src/a/b.rs:2: packed: let (b, c)");
@@ -58,12 +60,13 @@ fn a_ceiling_counts_for_one_habit_in_one_package() {
     fails(check("jepsen/a/b.rs", ""), "jepsen: `packed` 1 times, at most 0");
     fails(check("src/a/b.rs", "src/a packed=1 pakced=1\n"), "`pakced=1` is no ceiling");
     assert!(
-        listing(&places(&[File::new("src/a/b.rs", code)]), "src/a").ends_with("src/a packed=1")
+        listing(&occurrences(&[File::new("src/a/b.rs", code)]), "src/a")
+            .ends_with("src/a packed=1")
     );
 }
 
 #[test]
-fn each_habit_is_found_and_its_better_form_is_not() {
+fn finders_match_only_discouraged_form() {
     let examples = [
         ("timer", "sleep(a.min(b)).deadline()", "sleep(a).await; timer.deadline()"),
         (
@@ -82,7 +85,7 @@ fn each_habit_is_found_and_its_better_form_is_not() {
         ("result", "fn a() -> Result<io::Result<u8>, B> {}", "fn a() -> Result<Vec<u8>, B> {}"),
         ("unused", "let _may_be_gone = a();", "let _ = a();\nlet _write_guard = b();"),
     ];
-    let found = |code: &str| above_ceilings(&places(&[File::new("src/a/b.rs", code)]), "");
+    let found = |code: &str| over_limit(&occurrences(&[File::new("src/a/b.rs", code)]), "");
     for (habit, bad, good) in examples {
         fails(found(bad), &format!("`{habit}`"));
         passes(found(good));
@@ -91,12 +94,12 @@ fn each_habit_is_found_and_its_better_form_is_not() {
     assert!(HABITS.iter().all(|habit| examples.iter().any(|(name, ..)| *name == habit.name)));
 }
 
-fn places(files: &[File]) -> Places {
-    let mut places = Places::new();
+fn occurrences(files: &[File]) -> Occurrences {
+    let mut occurrences = Occurrences::new();
     for file in files.iter().filter(|file| file.is_production()) {
         let code = file.production();
         let lines: Vec<&str> = file.text.lines().collect();
-        let of_package = places.entry(package(&file.path)).or_default();
+        let of_package = occurrences.entry(package(&file.path)).or_default();
         for habit in HABITS {
             for at in (habit.find)(&code) {
                 let line = line_of(&code, at);
@@ -106,54 +109,55 @@ fn places(files: &[File]) -> Places {
             }
         }
     }
-    places
+    occurrences
 }
 
-/// The folder in `src`, or else the top folder, that holds the file.
+/// Returns the package of a file: its directory under `src`, or otherwise its top-level directory.
 fn package(path: &str) -> String {
     match path.split('/').collect::<Vec<_>>()[..] {
-        ["src", folder, _, ..] => format!("src/{folder}"),
+        ["src", dir, _, ..] => format!("src/{dir}"),
         ref parts => parts[0].to_owned(),
     }
 }
 
-fn above_ceilings(places: &Places, table: &str) -> Vec<String> {
-    let mut complaints = Vec::new();
-    let mut ceilings = BTreeMap::new();
+fn over_limit(occurrences: &Occurrences, table: &str) -> Vec<String> {
+    let mut violations = Vec::new();
+    let mut limits = BTreeMap::new();
     for line in table.lines().filter(|line| !line.starts_with('#')) {
         let mut cells = line.split_whitespace();
         let package = cells.next().unwrap_or_default();
         for cell in cells {
             let (name, number) = cell.split_once('=').unwrap_or_default();
             match number.parse::<usize>() {
-                Ok(ceiling) if HABITS.iter().any(|habit| habit.name == name) => {
-                    ceilings.insert((package, name), ceiling);
+                Ok(limit) if HABITS.iter().any(|habit| habit.name == name) => {
+                    limits.insert((package, name), limit);
                 }
-                _ => complaints.push(format!("{CEILINGS}: `{cell}` is no ceiling")),
+                _ => violations.push(format!("{LIMITS_FILE}: `{cell}` is no ceiling")),
             }
         }
     }
-    for (package, of_package) in places {
+    for (package, of_package) in occurrences {
         for Habit { name, instead, .. } in HABITS {
             let Some(found) = of_package.get(name) else { continue };
-            let ceiling = ceilings.get(&(package.as_str(), *name)).copied().unwrap_or(0);
+            let limit = limits.get(&(package.as_str(), *name)).copied().unwrap_or(0);
             let count = found.len();
-            if count > ceiling {
-                complaints.extend(found.iter().cloned());
-                complaints.push(format!(
-                    "{package}: `{name}` {count} times, at most {ceiling} by {CEILINGS}: {instead}"
+            if count > limit {
+                violations.extend(found.iter().cloned());
+                violations.push(format!(
+                    "{package}: `{name}` {count} times, at most {limit} by {LIMITS_FILE}: {instead}"
                 ));
             }
         }
     }
-    complaints
+    violations
 }
 
-/// The places below `prefix`, then a line for `habits.txt` for each of their packages.
-fn listing(places: &Places, prefix: &str) -> String {
-    let all = places.values().flat_map(BTreeMap::values).flatten();
+/// Lists the occurrences under `prefix`, followed by a line in the format of `habits.txt` for each
+/// package.
+fn listing(occurrences: &Occurrences, prefix: &str) -> String {
+    let all = occurrences.values().flat_map(BTreeMap::values).flatten();
     let mut lines: Vec<String> = all.filter(|place| place.starts_with(prefix)).cloned().collect();
-    for (package, of_package) in places {
+    for (package, of_package) in occurrences {
         if package.starts_with(prefix) || prefix.starts_with(&format!("{package}/")) {
             let mut cells = vec![package.clone()];
             cells.extend(of_package.iter().map(|(name, found)| format!("{name}={}", found.len())));

@@ -1,13 +1,14 @@
-//! Which modules a file names, and that no files of a folder import each other in a circle.
+//! Extracts the imports of a file, and checks that sibling modules do not import each other in a
+//! cycle.
 //!
-//! A file with a folder of its own counts as one with it: a child may import from its parent. So does `mod.rs`.
+//! A module and its submodules are treated as one node, so a child may import from its parent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::files::{File, fails, passes, rust};
 use crate::text::{block_end, is_name, words};
 
-/// Packages with files in `src`, and the harness. Paths of their files begin with the folder.
+/// Maps the path prefix of each workspace crate to its directory name.
 const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_core::", "lock"),
     ("oarlock_storage::", "storage"),
@@ -23,12 +24,12 @@ const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_jepsen::", "jepsen"),
 ];
 
-/// For each file of a folder the others that it imports.
+/// The import graph of one directory: for each module, the siblings that it imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn no_files_of_a_folder_import_each_other_in_a_circle() {
-    passes(circles(&rust()));
+fn sibling_imports_have_no_cycles() {
+    passes(import_cycles(&rust()));
     let three = |last: &str| {
         let files = [
             ("src/a/mod.rs", "use crate::a::b::B;\n"),
@@ -37,7 +38,7 @@ fn no_files_of_a_folder_import_each_other_in_a_circle() {
             ("src/a/d.rs", "// crate::a::b\n"),
             ("src/a/d/e.rs", last),
         ];
-        circles(&files.map(|(path, text)| File::new(path, text)))
+        import_cycles(&files.map(|(path, text)| File::new(path, text)))
     };
     fails(three("use super::super::b::B;\n"), "src/a: `b`, `c`, `d` import each other");
     fails(three("use crate::{a::b::B, g};\n"), "src/a: `b`, `c`, `d` import each other");
@@ -45,55 +46,56 @@ fn no_files_of_a_folder_import_each_other_in_a_circle() {
     passes(three("#[cfg(test)]\nmod tests {\n    use crate::a::b::B;\n}\n"));
 }
 
-fn circles(files: &[File]) -> Vec<String> {
+fn import_cycles(files: &[File]) -> Vec<String> {
     let files = files.iter().filter(|file| {
         file.is_production() && (file.path.starts_with("src/") || file.path.starts_with("jepsen/"))
     });
     let files: Vec<(Vec<String>, &File)> = files.map(|file| (file.module(), file)).collect();
     let modules: BTreeSet<&[String]> = files.iter().map(|(own, _)| own.as_slice()).collect();
-    let mut folders: BTreeMap<&[String], Imports> = BTreeMap::new();
+    let mut dirs: BTreeMap<&[String], Imports> = BTreeMap::new();
     for (own, file) in &files {
         for target in imports(&file.production(), own) {
             let shared = own.iter().zip(&target).take_while(|(own, other)| own == other).count();
             let (Some(from), Some(to)) = (own.get(shared), target.get(shared)) else { continue };
             if modules.contains(&target[..=shared]) {
-                let folder = folders.entry(&own[..shared]).or_default();
-                folder.entry(from.clone()).or_default().insert(to.clone());
+                let dir = dirs.entry(&own[..shared]).or_default();
+                dir.entry(from.clone()).or_default().insert(to.clone());
             }
         }
     }
-    let found = folders.iter().filter_map(|(folder, imports)| {
-        let circle = imports.keys().filter_map(|file| way_back(imports, file)).min_by_key(Vec::len);
-        let names: Vec<String> = circle?.iter().map(|name| format!("`{name}`")).collect();
-        let (folder, names) = (folder.join("/"), names.join(", "));
-        Some(format!("src/{folder}: {names} import each other: move what they share below them"))
+    let found = dirs.iter().filter_map(|(dir, imports)| {
+        let cycle =
+            imports.keys().filter_map(|file| shortest_cycle(imports, file)).min_by_key(Vec::len);
+        let names: Vec<String> = cycle?.iter().map(|name| format!("`{name}`")).collect();
+        let (dir, names) = (dir.join("/"), names.join(", "));
+        Some(format!("src/{dir}: {names} import each other: move what they share below them"))
     });
     found.collect()
 }
 
-/// The shortest way from a file over its imports back to itself, if there is one.
-fn way_back<'a>(imports: &'a Imports, start: &'a str) -> Option<Vec<&'a str>> {
-    let mut ways = VecDeque::from([vec![start]]);
+/// Returns the shortest import cycle through `start`, if there is one.
+fn shortest_cycle<'a>(imports: &'a Imports, start: &'a str) -> Option<Vec<&'a str>> {
+    let mut chains = VecDeque::from([vec![start]]);
     let mut seen = BTreeSet::new();
-    while let Some(way) = ways.pop_front() {
-        for next in imports.get(*way.last()?).into_iter().flatten() {
+    while let Some(chain) = chains.pop_front() {
+        for next in imports.get(*chain.last()?).into_iter().flatten() {
             if next == start {
-                return Some(way);
+                return Some(chain);
             }
             if seen.insert(next) {
-                ways.push_back([way.as_slice(), &[next]].concat());
+                chains.push_back([chain.as_slice(), &[next]].concat());
             }
         }
     }
     None
 }
 
-/// Every path of ours in the code of the module `own`, as seen from the top of `src`.
+/// Returns the workspace paths that the code of module `own` references, relative to `src`.
 pub(crate) fn imports(code: &str, own: &[String]) -> Vec<Vec<String>> {
-    let is_package = |top: &&String| PACKAGES.iter().any(|(_, folder)| folder == top);
+    let is_package = |top: &&String| PACKAGES.iter().any(|(_, dir)| dir == top);
     let root = own.first().filter(is_package).cloned();
     let mut bases = vec![("crate::", root), ("oarlock::", None)];
-    bases.extend(PACKAGES.iter().map(|(word, folder)| (*word, Some((*folder).to_owned()))));
+    bases.extend(PACKAGES.iter().map(|(word, dir)| (*word, Some((*dir).to_owned()))));
     let mut found = Vec::new();
     for (word, base) in bases {
         for at in words(code, word) {
@@ -118,7 +120,8 @@ pub(crate) fn imports(code: &str, own: &[String]) -> Vec<Vec<String>> {
     found
 }
 
-/// The segments of each path that starts here: of `a::b`, or of all members of `a::{b, c::d}`.
+/// Splits the path at the start of `rest` into segments. A group such as `a::{b, c::d}` yields one
+/// path per member.
 fn paths(rest: &str) -> Vec<Vec<String>> {
     let rest = rest.trim_start();
     let end = rest.find(|c| !is_name(c) && c != ':').unwrap_or(rest.len());

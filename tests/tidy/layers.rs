@@ -1,11 +1,15 @@
-//! Calls that only some places may make, and surfaces that stay apart. Which package may import which stands in their
-//! `Cargo.toml`.
+//! Enforces the layering that the compiler cannot: which directories may use clocks, randomness,
+//! files and certain dependencies, and that protocols do not import each other. Dependencies
+//! between packages are enforced by their `Cargo.toml`.
+
+use std::collections::BTreeSet;
 
 use crate::files::{File, fails, passes, rust};
 use crate::imports::imports;
 use crate::text::{line_of, words};
 
-/// A word of code that is banned below `banned_in`, except below `except`. Both are path prefixes.
+/// A token that production code must not use under the path prefixes `banned_in`, unless the path
+/// also starts with a prefix in `except`.
 struct Ban {
     word: &'static str,
     banned_in: &'static [&'static str],
@@ -25,7 +29,7 @@ const CLOCKS: &[&str] = &[
     "src/observe/",
 ];
 
-/// `CLOCKS`, and the places that compute timeouts from the clock of tokio, which tests can pause.
+/// `CLOCKS`, plus the modules that compute timeouts from tokio's clock, which tests can pause.
 const TIMERS: &[&str] = &[
     "src/raft/clock.rs",
     "src/service/solo.rs",
@@ -40,7 +44,7 @@ const TIMERS: &[&str] = &[
     "src/observe/",
 ];
 
-const CHANCE: &[&str] = &["src/raft/birth.rs", "src/client/", "src/cli/", "src/bench/"];
+const RANDOMNESS: &[&str] = &["src/raft/birth.rs", "src/client/", "src/cli/", "src/bench/"];
 
 const FILES: &[&str] = &[
     "src/storage/",
@@ -49,9 +53,9 @@ const FILES: &[&str] = &[
     "src/bench/",
     "src/observe/",
     "src/tls/",
-    // A service that checks tokens has no node to keep them.
+    // A resource that checks fencing tokens stores them itself; it has no oarlock node.
     "src/client/fence/file.rs",
-    // The time zones of the system are files, and one of them has their version.
+    // The system's time zone database and its version are read from files.
     "src/service/plans/zone.rs",
 ];
 
@@ -66,9 +70,9 @@ const BANS: &[Ban] = &[
     Ban { word: "SystemTime::now", banned_in: SRC, except: CLOCKS, instead: "take the time as a value, from `raft::clock`" },
     Ban { word: "Instant::now", banned_in: SRC, except: TIMERS, instead: "take the time as a value, from `raft::clock`" },
     Ban { word: ".elapsed()", banned_in: SRC, except: CLOCKS, instead: "subtract two times that came in as values" },
-    Ban { word: "getrandom::", banned_in: SRC, except: CHANCE, instead: "take random bits as a parameter, made by `raft::birth`" },
-    Ban { word: "rand::", banned_in: SRC, except: CHANCE, instead: "take random bits as a parameter, made by `raft::birth`" },
-    Ban { word: "new_v4", banned_in: SRC, except: CHANCE, instead: "take random bits as a parameter, made by `raft::birth`" },
+    Ban { word: "getrandom::", banned_in: SRC, except: RANDOMNESS, instead: "take random bits as a parameter, made by `raft::birth`" },
+    Ban { word: "rand::", banned_in: SRC, except: RANDOMNESS, instead: "take random bits as a parameter, made by `raft::birth`" },
+    Ban { word: "new_v4", banned_in: SRC, except: RANDOMNESS, instead: "take random bits as a parameter, made by `raft::birth`" },
     Ban { word: "RandomState", banned_in: SRC, except: &[], instead: "use an ordered collection" },
     Ban { word: "thread::sleep", banned_in: SRC, except: &[], instead: "wait for a condition, or `tokio::time::sleep`" },
     Ban { word: "thread::spawn", banned_in: SRC, except: &["src/storage/"], instead: "spawn a task, or a named thread in `storage`" },
@@ -92,7 +96,7 @@ const BANS: &[Ban] = &[
 ];
 
 #[test]
-fn no_surface_imports_another_one() {
+fn protocols_do_not_import_each_other() {
     passes(mixed_surfaces(&rust()));
     let surface = |text| {
         let other = File::new("src/surfaces/redis/mod.rs", "");
@@ -104,7 +108,7 @@ fn no_surface_imports_another_one() {
 }
 
 #[test]
-fn banned_calls_stay_where_they_are_allowed() {
+fn banned_calls_occur_only_in_allowed_paths() {
     passes(banned_words(&rust()));
     let banned = |path: &str, text: &str| banned_words(&[File::new(path, text)]);
     for ban in BANS {
@@ -116,12 +120,27 @@ fn banned_calls_stay_where_they_are_allowed() {
     passes(banned("src/service/a.rs", "#[cfg(test)]\nmod tests {\n    use std::fs::read;\n}\n"));
 }
 
+/// After a file is moved, a ban on its old path would silently check nothing.
+#[test]
+fn ban_prefixes_match_existing_files() {
+    passes(stale_prefixes(&rust()));
+    fails(stale_prefixes(&[File::new("src/a.rs", "")]), "`src/lock/`");
+}
+
+fn stale_prefixes(files: &[File]) -> Vec<String> {
+    let prefixes: BTreeSet<&str> =
+        BANS.iter().flat_map(|ban| ban.banned_in.iter().chain(ban.except)).copied().collect();
+    let is_stale = |prefix: &&str| !files.iter().any(|file| file.path.starts_with(prefix));
+    let stale = prefixes.into_iter().filter(is_stale);
+    stale.map(|prefix| format!("BANS: no file matches `{prefix}`")).collect()
+}
+
 fn mixed_surfaces(files: &[File]) -> Vec<String> {
     let is_surface = |name: &str| {
-        let folder = format!("src/surfaces/{name}/");
-        name != "net" && files.iter().any(|file| file.path.starts_with(&folder))
+        let dir = format!("src/surfaces/{name}/");
+        name != "net" && files.iter().any(|file| file.path.starts_with(&dir))
     };
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in files.iter().filter(|file| file.path.starts_with("src/surfaces/")) {
         let own = file.module();
         for target in imports(&file.code(), &own) {
@@ -130,16 +149,17 @@ fn mixed_surfaces(files: &[File]) -> Vec<String> {
                 && other != surface
                 && is_surface(other)
             {
-                complaints.push(format!("{}: imports another surface, `{other}`", file.path));
+                violations.push(format!("{}: imports another surface, `{other}`", file.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 fn banned_words(files: &[File]) -> Vec<String> {
-    let starts = |path: &str, places: &[&str]| places.iter().any(|place| path.starts_with(place));
-    let mut complaints = Vec::new();
+    let starts =
+        |path: &str, prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+    let mut violations = Vec::new();
     for file in files.iter().filter(|file| file.is_production()) {
         let code = file.production();
         for ban in BANS {
@@ -149,9 +169,9 @@ fn banned_words(files: &[File]) -> Vec<String> {
             for at in words(&code, ban.word) {
                 let line = line_of(&code, at);
                 let (path, word, instead) = (&file.path, ban.word, ban.instead);
-                complaints.push(format!("{path}:{line}: `{word}` is banned here: {instead}"));
+                violations.push(format!("{path}:{line}: `{word}` is banned here: {instead}"));
             }
         }
     }
-    complaints
+    violations
 }

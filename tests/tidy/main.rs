@@ -1,10 +1,13 @@
-//! Rules about the source text: sizes, imports between layers, banned calls, dead files,
-//! and documents that agree with the tree.
+//! Checks on the repository's source text: file sizes, imports between layers, banned calls, dead
+//! files, and agreement between the documentation and the code.
 //!
-//! Every rule is a function from files to complaints. Its test runs it over the repository, and
-//! also over bad examples, so that no rule passes because it finds nothing to check. The rules read
-//! text, without macro expansion, so they catch mistakes but not malice. Changing `LAYERS` or
-//! `BANS` is an architecture decision: give the reason in `docs/design.md`.
+//! Each check is a function from a list of files to a list of violations. Its test runs it on the
+//! repository, and also on examples that must fail, so that a check cannot pass merely because it
+//! matches nothing.
+//!
+//! The checks read text, without parsing or macro expansion. They catch mistakes, not deliberate
+//! evasion. Changing `BANS` in `layers.rs` is an architecture decision, so give the reason in
+//! `docs/design.md`.
 
 mod commands;
 mod files;

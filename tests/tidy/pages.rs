@@ -1,19 +1,19 @@
-//! Documents: links, paths, and the tests that they name.
+//! Checks the documentation: links, file paths, code excerpts and the names of tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::files::{File, fails, normal, passes, text_of, tracked};
+use crate::files::{File, fails, normalize, passes, text_of, tracked};
 use crate::text::{is_name, words};
 
-/// The page whose tables name a test for each row.
+/// The document whose tables map guarantees and failure cases to tests.
 const TESTING: &str = "docs/testing.md";
 
-/// The page that shows the code of one acquire.
+/// The document that quotes the code path of one acquire.
 const TOUR: &str = "docs/architecture.md";
 
 #[test]
-fn every_link_between_documents_leads_somewhere() {
+fn document_links_resolve() {
     passes(broken_links(&tracked()));
     let page = File::new("docs/a.md", "See [b](b.md#part), [c](../c/) and [d](https://d).\n");
     let mut files = vec![page, File::new("c/e.rs", "")];
@@ -27,7 +27,7 @@ fn every_link_between_documents_leads_somewhere() {
 }
 
 #[test]
-fn every_page_is_reached_by_links_from_the_readme() {
+fn documents_are_reachable_from_readme() {
     passes(unlinked_pages(&tracked()));
     let readme = File::new("README.md", "[a](docs/a.md#part)\n");
     let page = File::new("docs/a.md", "[b](more/b.md)\n");
@@ -38,7 +38,7 @@ fn every_page_is_reached_by_links_from_the_readme() {
 }
 
 #[test]
-fn paths_named_in_documents_and_comments_exist() {
+fn referenced_paths_exist() {
     passes(missing_paths(&tracked()));
     let named = |path, text| missing_paths(&[File::new(path, text), File::new("src/a/b.rs", "")]);
     passes(named("docs/a.md", "`src/a`, `src/a/b.rs`, `src/*`, `prod/db` and `/v1/src/c`\n"));
@@ -49,7 +49,7 @@ fn paths_named_in_documents_and_comments_exist() {
 }
 
 #[test]
-fn the_code_that_the_tour_shows_is_that_of_the_source() {
+fn architecture_excerpts_match_source() {
     passes(outdated_excerpts(&tracked()));
     let tour = "1. A step.\n\n   ```rust\n   let a = b(\n   …\n   )?;\n   ```\n";
     let files = |code| [File::new(TOUR, tour), File::new("src/a.rs", code)];
@@ -58,18 +58,18 @@ fn the_code_that_the_tour_shows_is_that_of_the_source() {
 }
 
 #[test]
-fn every_guarantee_has_its_tests() {
-    passes(promises(&tracked()));
+fn every_guarantee_lists_tests() {
+    passes(untested_guarantees(&tracked()));
     let listed = |row: &str| {
         let guarantees = File::new("docs/guarantees.md", "## P1: Exclusion\n");
-        promises(&[guarantees, File::new(TESTING, &format!("|---|---|\n{row}\n"))])
+        untested_guarantees(&[guarantees, File::new(TESTING, &format!("|---|---|\n{row}\n"))])
     };
     passes(listed("| P1 | `a_holder_excludes` |"));
     fails(listed("| P10 | `a_holder_excludes` |"), "P1: has no row");
 }
 
 #[test]
-fn every_row_of_a_table_of_tests_names_tests_that_exist() {
+fn documented_tests_exist() {
     passes(rows_with_tests(&tracked()));
     let table = |cell: &str| {
         let page =
@@ -85,14 +85,15 @@ fn every_row_of_a_table_of_tests_names_tests_that_exist() {
     fails(table(""), "has no rows");
 }
 
-/// Every file and folder of the repository.
-pub(crate) fn places(files: &[File]) -> BTreeSet<String> {
-    files.iter().flat_map(|file| Path::new(&file.path).ancestors().map(normal)).collect()
+/// Returns the paths of all files and directories.
+pub(crate) fn all_paths(files: &[File]) -> BTreeSet<String> {
+    files.iter().flat_map(|file| Path::new(&file.path).ancestors().map(normalize)).collect()
 }
 
-/// The links of a page within the repository: each as written, with its target file and heading.
+/// Returns the repository-internal links of a document, each as its source text, target path and
+/// anchor.
 fn links(file: &File) -> Vec<(&str, String, &str)> {
-    let folder = Path::new(&file.path).parent().unwrap_or(Path::new(""));
+    let dir = Path::new(&file.path).parent().unwrap_or(Path::new(""));
     let written = file.text.split("](").skip(1);
     let written = written.map(|part| part.split([')', ' ', '\n']).next().unwrap_or_default());
     let inside = written.filter(|link| !link.contains("://") && !link.starts_with("mailto:"));
@@ -100,33 +101,33 @@ fn links(file: &File) -> Vec<(&str, String, &str)> {
         .map(|link| {
             let (target, heading) = link.split_once('#').unwrap_or((link, ""));
             let path =
-                if target.is_empty() { file.path.clone() } else { normal(folder.join(target)) };
+                if target.is_empty() { file.path.clone() } else { normalize(dir.join(target)) };
             (link, path, heading)
         })
         .collect()
 }
 
 fn broken_links(files: &[File]) -> Vec<String> {
-    let places = places(files);
+    let all_paths = all_paths(files);
     let headings: BTreeMap<&str, BTreeSet<String>> = pages(files)
         .map(|page| {
             let lines = prose(page).filter(|(_, line)| line.starts_with('#'));
             (page.path.as_str(), lines.map(|(_, line)| anchor(line)).collect())
         })
         .collect();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for page in pages(files) {
         for (link, path, heading) in links(page) {
             let has_heading = headings.get(path.as_str()).is_none_or(|all| all.contains(heading));
-            if !places.contains(&path) || !heading.is_empty() && !has_heading {
-                complaints.push(format!("{}: the link to `{link}` is broken", page.path));
+            if !all_paths.contains(&path) || !heading.is_empty() && !has_heading {
+                violations.push(format!("{}: the link to `{link}` is broken", page.path));
             }
         }
     }
-    complaints
+    violations
 }
 
-/// The anchor that GitHub makes for a heading.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|c| is_name(*c) || matches!(c, ' ' | '-'));
@@ -137,7 +138,7 @@ fn pages(files: &[File]) -> impl Iterator<Item = &File> {
     files.iter().filter(|file| file.has_extension("md"))
 }
 
-/// The lines of a page outside blocks of code, with their numbers.
+/// Returns the lines outside code blocks, with their zero-based numbers.
 pub(crate) fn prose(page: &File) -> impl Iterator<Item = (usize, &str)> {
     let mut is_code = false;
     page.text.lines().enumerate().filter(move |(_, line)| {
@@ -161,7 +162,8 @@ fn unlinked_pages(files: &[File]) -> Vec<String> {
     lost.map(|page| format!("{}: no link leads here from README.md", page.path)).collect()
 }
 
-/// Finds code on the tour that is not in the source. `…` stands for lines that are left out.
+/// Finds excerpts in `TOUR` that no longer occur in the source, ignoring whitespace. `…` marks
+/// omitted lines.
 fn outdated_excerpts(files: &[File]) -> Vec<String> {
     let whole = |text: &str| text.split_whitespace().collect::<String>();
     let source: String =
@@ -173,28 +175,29 @@ fn outdated_excerpts(files: &[File]) -> Vec<String> {
     outdated.map(|part| format!("{TOUR}: the source has no `{}`", part.trim())).collect()
 }
 
-/// Finds missing paths in the code spans of pages, and missing pages that other files name.
+/// Finds nonexistent paths in the code spans of documents, and references to nonexistent documents
+/// in other files.
 fn missing_paths(files: &[File]) -> Vec<String> {
-    let places = places(files);
+    let all_paths = all_paths(files);
     let is_path = |c: char| is_name(c) || matches!(c, '/' | '.' | '-');
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     let mut check = |file: &File, line: usize, named: &str| {
         let path = named.trim_end_matches(['/', '.']);
-        if !places.contains(path) {
-            complaints.push(format!("{}:{}: there is no `{path}`", file.path, line + 1));
+        if !all_paths.contains(path) {
+            violations.push(format!("{}:{}: there is no `{path}`", file.path, line + 1));
         }
     };
     for page in pages(files) {
         for (number, line) in prose(page) {
             for span in line.split('`').skip(1).step_by(2) {
                 let top = span.split_once('/').map_or("", |(top, _)| top);
-                if !top.is_empty() && places.contains(top) && span.chars().all(is_path) {
+                if !top.is_empty() && all_paths.contains(top) && span.chars().all(is_path) {
                     check(page, number, span);
                 }
             }
         }
     }
-    // The examples in this file name pages that do not exist.
+    // Skip this directory, whose examples deliberately reference nonexistent documents.
     let others =
         files.iter().filter(|f| !f.has_extension("md") && !f.path.starts_with("tests/tidy/"));
     for file in others {
@@ -207,11 +210,11 @@ fn missing_paths(files: &[File]) -> Vec<String> {
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Finds guarantees without a row in the table of their tests. `rows_with_tests` checks the rows.
-fn promises(files: &[File]) -> Vec<String> {
+fn untested_guarantees(files: &[File]) -> Vec<String> {
     let guarantees = text_of(files, "docs/guarantees.md");
     let table = text_of(files, TESTING);
     let numbers = guarantees.lines().filter_map(|line| line.strip_prefix("## ")?.split(':').next());
@@ -219,7 +222,7 @@ fn promises(files: &[File]) -> Vec<String> {
     untested.map(|number| format!("{number}: has no row in {TESTING}")).collect()
 }
 
-/// Names of test functions and of files that tests read.
+/// Returns the names of all test functions and test data files.
 pub(crate) fn test_names(files: &[File]) -> BTreeSet<String> {
     let mut tests = BTreeSet::new();
     for file in files {
@@ -232,7 +235,7 @@ pub(crate) fn test_names(files: &[File]) -> BTreeSet<String> {
     tests
 }
 
-/// Names of the test functions in a file.
+/// Returns the names of the test functions in a file.
 pub(crate) fn tests_of(file: &File) -> Vec<String> {
     let code = file.code();
     let names = words(&code, "fn").into_iter().filter_map(|at| {
@@ -244,13 +247,14 @@ pub(crate) fn tests_of(file: &File) -> Vec<String> {
     names.collect()
 }
 
-/// Checks all tables whose last column is `test`: each row must name existing tests, or the path of
-/// an existing test file.
+/// Checks every table whose last column is `test`. Each row must reference existing tests or test
+/// files.
 fn rows_with_tests(files: &[File]) -> Vec<String> {
-    let (tests, places) = (test_names(files), places(files));
-    let exists =
-        |name: &str| if name.contains('/') { places.contains(name) } else { tests.contains(name) };
-    let mut complaints = Vec::new();
+    let (tests, all_paths) = (test_names(files), all_paths(files));
+    let exists = |name: &str| {
+        if name.contains('/') { all_paths.contains(name) } else { tests.contains(name) }
+    };
+    let mut violations = Vec::new();
     let mut count = 0;
     for page in pages(files) {
         let mut is_of_tests = false;
@@ -266,15 +270,15 @@ fn rows_with_tests(files: &[File]) -> Vec<String> {
             let cell = line.trim_end_matches([' ', '|']).rsplit(" | ").next().unwrap_or_default();
             let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
             if names.is_empty() {
-                complaints.push(format!("{}: names no test: {line}", page.path));
+                violations.push(format!("{}: names no test: {line}", page.path));
             }
             let unknown = names.iter().filter(|name| !exists(name));
-            complaints
+            violations
                 .extend(unknown.map(|name| format!("{}: no test `{name}` exists", page.path)));
         }
     }
     if count == 0 {
-        complaints.push(format!("{TESTING}: has no rows that name tests"));
+        violations.push(format!("{TESTING}: has no rows that name tests"));
     }
-    complaints
+    violations
 }

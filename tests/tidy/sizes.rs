@@ -13,19 +13,19 @@ const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
 
 #[test]
-fn every_source_file_opens_by_saying_what_it_is() {
-    passes(opens_with_prose(&rust()));
-    fails(opens_with_prose(&[File::new("src/a.rs", "use std::fmt;\n")]), "`//!`");
+fn source_files_have_module_comment() {
+    passes(missing_module_comments(&rust()));
+    fails(missing_module_comments(&[File::new("src/a.rs", "use std::fmt;\n")]), "`//!`");
 }
 
 #[test]
-fn every_script_of_the_core_opens_with_a_sentence() {
-    passes(scripts_without_sentence(&tracked()));
-    let script = |text| scripts_without_sentence(&[File::new(&format!("{SCRIPTS}a.txt"), text)]);
+fn golden_scripts_have_header_comment() {
+    passes(scripts_without_header(&tracked()));
+    let script = |text| scripts_without_header(&[File::new(&format!("{SCRIPTS}a.txt"), text)]);
     passes(script("# A waiter gets the lock\n# after a release.\nacquire a\n"));
     fails(script("acquire a\n# A comment comes late.\n"), "a.txt: does not start");
     fails(script("# waiters\nacquire a\n"), "a.txt: does not start");
-    fails(scripts_without_sentence(&[]), "has no scripts");
+    fails(scripts_without_header(&[]), "has no scripts");
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn functions_have_at_most_70_code_lines() {
     passes(check("    // A comment.\n    f();\n\n".repeat(68)));
 }
 
-fn opens_with_prose(files: &[File]) -> Vec<String> {
-    let silent = files.iter().filter(|file| !file.text.starts_with("//! "));
-    silent.map(|file| format!("{}: does not start with `//!` prose", file.path)).collect()
+fn missing_module_comments(files: &[File]) -> Vec<String> {
+    let undocumented = files.iter().filter(|file| !file.text.starts_with("//! "));
+    undocumented.map(|file| format!("{}: does not start with `//!` prose", file.path)).collect()
 }
 
-fn scripts_without_sentence(files: &[File]) -> Vec<String> {
+fn scripts_without_header(files: &[File]) -> Vec<String> {
     let scripts: Vec<&File> = files.iter().filter(|file| file.path.starts_with(SCRIPTS)).collect();
     if scripts.is_empty() {
         return vec![format!("{SCRIPTS} has no scripts")];
@@ -62,32 +62,32 @@ fn scripts_without_sentence(files: &[File]) -> Vec<String> {
         let mut opening = file.text.lines().take_while(|line| line.starts_with("# "));
         opening.any(|line| line.ends_with('.'))
     };
-    let silent = scripts.into_iter().filter(|file| !has_sentence(file));
-    silent.map(|file| format!("{}: does not start with a `#` sentence", file.path)).collect()
+    let undocumented = scripts.into_iter().filter(|file| !has_sentence(file));
+    undocumented.map(|file| format!("{}: does not start with a `#` sentence", file.path)).collect()
 }
 
 fn long_files(files: &[File]) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in files.iter().filter(|file| file.is_production()) {
         let lines = code_lines(&file.production());
         if lines > FILE_LINES_MAX {
-            complaints.push(format!("{}: {lines} lines of code", file.path));
+            violations.push(format!("{}: {lines} lines of code", file.path));
         }
     }
-    complaints
+    violations
 }
 
 fn long_functions(files: &[File]) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in files.iter().filter(|file| file.is_production()) {
         for (name, code) in functions(&file.production()) {
             let lines = code_lines(code);
             if lines > FUNCTION_LINES_MAX {
-                complaints.push(format!("{}: `{name}` has {lines} lines of code", file.path));
+                violations.push(format!("{}: `{name}` has {lines} lines of code", file.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Counts the lines of code in the output of `File::production`, where comments are already blank.

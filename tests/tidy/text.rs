@@ -1,7 +1,7 @@
-//! Reads Rust without a parser: code without comments and literals, words, blocks.
+//! Lexical helpers for scanning Rust source without a parser.
 
 #[test]
-fn blanking_keeps_code_and_hides_words() {
+fn blank_removes_comments_and_literals() {
     let text = "a('\"', b\"c\\\"\", r#\"d\"e\"#, 'f, '\\'') /* g /* h */ i */ j // k\nl";
     let code = blank(text);
     assert_eq!(code.len(), text.len());
@@ -35,7 +35,7 @@ pub(crate) fn is_name(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// The offsets at which `word` is a whole word, not part of a longer name.
+/// Returns the offsets at which `word` occurs, excluding matches inside a longer identifier.
 pub(crate) fn words(code: &str, word: &str) -> Vec<usize> {
     let edge = |c: Option<char>| !c.is_some_and(is_name);
     let open_start = !word.starts_with(is_name);
@@ -51,7 +51,7 @@ pub(crate) fn line_of(code: &str, at: usize) -> usize {
     code[..at].matches('\n').count() + 1
 }
 
-/// The offset after the brace that closes the one at `open`.
+/// Returns the offset after the brace that closes the one at `open`.
 pub(crate) fn block_end(code: &str, open: usize) -> usize {
     let mut depth = 0_i32;
     for (offset, c) in code[open..].char_indices() {
@@ -63,7 +63,8 @@ pub(crate) fn block_end(code: &str, open: usize) -> usize {
     code.len()
 }
 
-/// Replaces comments and the contents of literals by spaces. Line breaks and offsets stay.
+/// Replaces comments and the contents of literals by spaces, preserving line breaks and byte
+/// offsets.
 pub(crate) fn blank(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = bytes.to_vec();
@@ -80,7 +81,8 @@ pub(crate) fn blank(text: &str) -> String {
     String::from_utf8(out).expect("whole literals were blanked")
 }
 
-/// The span to hide that starts at `at` (empty if none), and the offset at which to continue.
+/// Returns the range to blank for a comment or literal that starts at `at`, and the offset at which
+/// scanning continues. The range is empty if neither starts there.
 fn hidden(text: &str, at: usize) -> (usize, usize, usize) {
     let rest = &text.as_bytes()[at..];
     let length = |found: Option<usize>| found.map_or(text.len(), |offset| at + offset);
@@ -123,8 +125,8 @@ fn hidden(text: &str, at: usize) -> (usize, usize, usize) {
     }
 }
 
-/// The offset of the quote that closes a literal with content from `from` on. A backslash escapes
-/// one byte.
+/// Returns the offset of the closing quote of a literal whose contents start at `from`. A backslash
+/// escapes one byte.
 fn quote_end(text: &str, from: usize, quote: u8) -> usize {
     let bytes = text.as_bytes();
     let mut at = from;
@@ -134,7 +136,7 @@ fn quote_end(text: &str, from: usize, quote: u8) -> usize {
     at.min(bytes.len())
 }
 
-/// The offset after the `*/` that ends a block comment. Block comments nest.
+/// Returns the offset after the `*/` that closes a possibly nested block comment.
 fn comment_end(rest: &[u8]) -> Option<usize> {
     let mut depth = 0_i32;
     let mut at = 0;

@@ -1,25 +1,26 @@
-//! No dead files, a code map that agrees, injected bugs that apply, and locked dependencies.
+//! Checks the structure of the repository: there are no dead source files, the code map matches the
+//! directories, the injected bugs still apply, and dependencies are locked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::files::{File, fails, normal, passes, text_of, tracked};
+use crate::files::{File, fails, normalize, passes, text_of, tracked};
 use crate::pages::test_names;
 use crate::text::{is_name, words};
 
-/// Folders that the code map describes and that may not exist yet. This list only shrinks.
-const FOLDERS_TO_COME: &[&str] = &[];
+/// Directories that the code map may describe before they exist. Do not add entries.
+const PLANNED_DIRS: &[&str] = &[];
 
-/// Packages that check signatures or keep secrets. A build may contain only one version of each.
-const ONCE: &[&str] =
+/// Cryptographic crates, of which the build may contain only one version each.
+const SINGLE_VERSION_CRATES: &[&str] =
     &["rcgen", "ring", "rustls", "rustls-pki-types", "rustls-webpki", "sha2", "tokio-rustls"];
 
 const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 #[test]
-fn every_source_file_is_part_of_some_crate() {
+fn source_files_belong_to_a_crate() {
     passes(dead_files(&tracked()));
     let manifest = File::new("Cargo.toml", "[package]\n");
     let root = File::new("src/lib.rs", "mod a;\n#[path = \"odd.rs\"]\nmod b;\n// mod c;\n");
@@ -33,16 +34,16 @@ fn every_source_file_is_part_of_some_crate() {
 }
 
 #[test]
-fn the_code_map_and_the_folders_of_src_agree() {
-    passes(code_map(&tracked(), FOLDERS_TO_COME));
+fn code_map_matches_directories() {
+    passes(code_map(&tracked(), PLANNED_DIRS));
     let map = File::new("docs/architecture.md", "| `src/raft` | replication |\n");
-    let folder = |path| File::new(path, "");
-    fails(code_map(&[map.clone(), folder("src/api/a.rs")], &["raft"]), "lacks `src/api`");
+    let dir = |path| File::new(path, "");
+    fails(code_map(&[map.clone(), dir("src/api/a.rs")], &["raft"]), "lacks `src/api`");
     fails(code_map(&[map], &[]), "no folder `src/raft`");
 }
 
 #[test]
-fn every_injected_bug_applies_and_names_a_test() {
+fn injected_bugs_are_not_stale() {
     passes(stale_bugs(&tracked()));
     let bug = |test: &str, new_file: &str| {
         let head = format!("P1: a bug.\nTest: cargo test {test}\nSays: left\n");
@@ -57,14 +58,14 @@ fn every_injected_bug_applies_and_names_a_test() {
 }
 
 #[test]
-fn dependencies_are_locked_and_come_from_the_registry_alone() {
+fn dependencies_are_locked_to_registry() {
     passes(dependencies(&tracked()));
     let entry = |name: &str, rest: &str| {
         format!("[[package]]\nname = \"{name}\"\nversion = \"1\"\n{rest}\n")
     };
     let summed = format!("source = \"{REGISTRY}\"\nchecksum = \"00\"\n");
     let lock = |entries: &[String]| {
-        let once: String = ONCE.iter().map(|name| entry(name, &summed)).collect();
+        let once: String = SINGLE_VERSION_CRATES.iter().map(|name| entry(name, &summed)).collect();
         let manifest = File::new("src/a/Cargo.toml", "[package]\nname = \"ours\"\n");
         let lock = File::new("Cargo.lock", &format!("version = 4\n\n{once}{}", entries.concat()));
         dependencies(&[manifest, lock])
@@ -115,13 +116,13 @@ fn is_root(package: &str, path: &str) -> bool {
     }
 }
 
-/// The possible paths of the modules that a file declares.
+/// Returns the candidate file paths of the modules that a file declares.
 fn declared(file: &File, is_root: bool) -> Vec<String> {
     let code = file.code();
     let path = Path::new(&file.path);
-    let folder = path.parent().unwrap_or(Path::new("")).to_path_buf();
+    let dir = path.parent().unwrap_or(Path::new("")).to_path_buf();
     let stem = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
-    let inner = if is_root || stem == "mod" { folder.clone() } else { folder.join(stem) };
+    let inner = if is_root || stem == "mod" { dir.clone() } else { dir.join(stem) };
     let mut found = Vec::new();
     for at in words(&code, "mod") {
         let rest = code[at + 3..].trim_start();
@@ -133,30 +134,30 @@ fn declared(file: &File, is_root: bool) -> Vec<String> {
         let attribute = file.text[..line].rsplit('\n').next().unwrap_or_default().trim();
         let odd = attribute.strip_prefix("#[path = \"").and_then(|rest| rest.strip_suffix("\"]"));
         if let Some(odd) = odd {
-            found.push(normal(folder.join(odd)));
+            found.push(normalize(dir.join(odd)));
         } else {
-            found.push(normal(inner.join(format!("{name}.rs"))));
-            found.push(normal(inner.join(&name).join("mod.rs")));
+            found.push(normalize(inner.join(format!("{name}.rs"))));
+            found.push(normalize(inner.join(&name).join("mod.rs")));
         }
     }
     found
 }
 
-fn code_map(files: &[File], to_come: &[&str]) -> Vec<String> {
+fn code_map(files: &[File], planned: &[&str]) -> Vec<String> {
     let text = text_of(files, "docs/architecture.md");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `src/")?.split_once("` |"));
     let mapped: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
-    let folders: BTreeSet<&str> = files
+    let dirs: BTreeSet<&str> = files
         .iter()
         .filter_map(|file| Some(file.path.strip_prefix("src/")?.split_once('/')?.0))
         .collect();
-    let mut complaints: Vec<String> = folders
+    let mut violations: Vec<String> = dirs
         .difference(&mapped)
         .map(|name| format!("docs/architecture.md: lacks `src/{name}`"))
         .collect();
-    let invented = mapped.difference(&folders).filter(|name| !to_come.contains(*name));
-    complaints.extend(invented.map(|n| format!("docs/architecture.md: no folder `src/{n}`")));
-    complaints
+    let invented = mapped.difference(&dirs).filter(|name| !planned.contains(*name));
+    violations.extend(invented.map(|n| format!("docs/architecture.md: no folder `src/{n}`")));
+    violations
 }
 
 /// Finds patches of injected bugs that no longer apply, or whose test no longer exists.
@@ -164,22 +165,22 @@ fn stale_bugs(files: &[File]) -> Vec<String> {
     let tests = test_names(files);
     let is_patch = |file: &&File| Path::new(&file.path).extension().is_some_and(|it| it == "patch");
     let bugs: Vec<&File> = files.iter().filter(is_patch).collect();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     if bugs.is_empty() {
-        complaints.push("there are no injected bugs".to_owned());
+        violations.push("there are no injected bugs".to_owned());
     }
     for File { path, text } in bugs {
         let command = text.lines().find_map(|line| line.strip_prefix("Test: ")).unwrap_or_default();
         let runs_tests = command.contains("cargo test");
         if command.is_empty() || runs_tests && !command.split(' ').any(|word| tests.contains(word))
         {
-            complaints.push(format!("{path}: no test `{command}` exists"));
+            violations.push(format!("{path}: no test `{command}` exists"));
         }
         if let Err(why) = check_patch(text) {
-            complaints.push(format!("{path}: does not apply: {why}"));
+            violations.push(format!("{path}: does not apply: {why}"));
         }
     }
-    complaints
+    violations
 }
 
 fn check_patch(text: &str) -> Result<(), String> {
@@ -202,7 +203,7 @@ fn check_patch(text: &str) -> Result<(), String> {
 }
 
 /// Checks in `Cargo.lock` that each package is ours or comes from the registry with a checksum, and
-/// that there is one version of each package in `ONCE`.
+/// that there is one version of each package in `SINGLE_VERSION_CRATES`.
 fn dependencies(files: &[File]) -> Vec<String> {
     let field = |text: &str, name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \""));
@@ -211,19 +212,19 @@ fn dependencies(files: &[File]) -> Vec<String> {
     let manifests = files.iter().filter(|file| file.path.ends_with("Cargo.toml"));
     let ours: BTreeSet<String> = manifests.map(|file| field(&file.text, "name")).collect();
     let lock = text_of(files, "Cargo.lock");
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     let mut versions = BTreeMap::<String, usize>::new();
     for package in lock.split("[[package]]\n").skip(1) {
         let (name, source) = (field(package, "name"), field(package, "source"));
         let is_fixed = source == REGISTRY && !field(package, "checksum").is_empty();
         if !(is_fixed || source.is_empty() && ours.contains(&name)) {
-            complaints.push(format!("Cargo.lock: `{name}` is not fixed by the registry: {source}"));
+            violations.push(format!("Cargo.lock: `{name}` is not fixed by the registry: {source}"));
         }
         *versions.entry(name).or_default() += 1;
     }
     let of = |name: &str| versions.get(name).copied().unwrap_or_default();
-    let not_once = ONCE.iter().filter(|name| of(name) != 1);
-    complaints
+    let not_once = SINGLE_VERSION_CRATES.iter().filter(|name| of(name) != 1);
+    violations
         .extend(not_once.map(|name| format!("Cargo.lock: `{name}` is there {} times", of(name))));
-    complaints
+    violations
 }

@@ -3,8 +3,8 @@
 use crate::files::{File, fails, passes, rust, tracked};
 use crate::text::is_name;
 
-/// Text that no source file may contain, not even in comments. Written in halves, so that this file
-/// passes.
+/// Markers of unfinished code and disabled checks, which are banned even in comments. Each is split
+/// in two so that this file passes the check.
 const UNFINISHED: &[&str] = &[
     concat!("to", "do!"),
     concat!("un", "implemented!"),
@@ -18,14 +18,14 @@ const MACHINE_PATHS: &[&str] =
     &[concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
 
 #[test]
-fn nothing_names_a_place_on_one_machine() {
+fn files_contain_no_local_paths() {
     passes(machine_paths(&tracked()));
     let text = format!("cd {}here\n", MACHINE_PATHS[0]);
     fails(machine_paths(&[File::new("a.md", &text)]), "a.md:1");
 }
 
 #[test]
-fn lines_have_no_tabs_and_no_trailing_spaces() {
+fn lines_have_no_stray_whitespace() {
     passes(stray_spaces(&tracked()));
     fails(stray_spaces(&[File::new("a.md", "one\ntwo \n")]), "a.md:2");
     fails(stray_spaces(&[File::new("a.rs", "\tone\n")]), "a.rs:1");
@@ -34,7 +34,7 @@ fn lines_have_no_tabs_and_no_trailing_spaces() {
 }
 
 #[test]
-fn nothing_is_left_unfinished_or_silenced() {
+fn code_has_no_stubs_or_disabled_checks() {
     passes(unfinished(&rust()));
     for word in UNFINISHED {
         fails(unfinished(&[File::new("src/a.rs", &format!("// {word}\n"))]), "src/a.rs:1");
@@ -55,9 +55,9 @@ fn stray_spaces(files: &[File]) -> Vec<String> {
     let ours = files.iter().filter(|f| f.path != "Cargo.lock").cloned();
     // gofmt indents with tabs.
     let (go, others): (Vec<File>, Vec<File>) = ours.partition(|file| file.has_extension("go"));
-    let mut complaints = find_lines(&others, |line| line.contains('\t') || line.ends_with(' '));
-    complaints.extend(find_lines(&go, |line| line.ends_with([' ', '\t'])));
-    complaints
+    let mut violations = find_lines(&others, |line| line.contains('\t') || line.ends_with(' '));
+    violations.extend(find_lines(&go, |line| line.ends_with([' ', '\t'])));
+    violations
 }
 
 fn unfinished(files: &[File]) -> Vec<String> {
@@ -65,10 +65,10 @@ fn unfinished(files: &[File]) -> Vec<String> {
 }
 
 fn find_lines(files: &[File], is_bad: impl Fn(&str) -> bool) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in files {
         let bad = file.text.lines().enumerate().filter(|(_, line)| is_bad(line));
-        complaints.extend(bad.map(|(at, line)| format!("{}:{}: {line}", file.path, at + 1)));
+        violations.extend(bad.map(|(at, line)| format!("{}:{}: {line}", file.path, at + 1)));
     }
-    complaints
+    violations
 }

@@ -1,8 +1,9 @@
-//! Finds each habit in the text of one file. Every finder returns byte offsets in its input.
+//! Detectors for the patterns in `HABITS`. Each takes the production code of one file and returns
+//! the byte offsets of its matches.
 
 use crate::text::{is_name, words};
 
-/// Last words in the names of values that do their work by living to the end of the block.
+/// Name suffixes that identify drop guards, which must stay bound until the scope ends.
 const GUARDS: &[&str] = &["guard", "lock", "permit", "slot", "span", "turn"];
 
 /// `sleep(…).deadline()`.
@@ -84,7 +85,7 @@ pub(super) fn names_as_comments(code: &str) -> Vec<usize> {
     found
 }
 
-/// The name that a statement binds, if it is a `let` of a single name.
+/// Returns the variable name if the statement is a `let` with a single binding.
 fn bound_name(statement: &str) -> Option<&str> {
     let pattern = statement.strip_prefix("let ")?.trim_start_matches("mut ");
     let name = leading_name(pattern);
@@ -96,13 +97,14 @@ fn leading_name(code: &str) -> &str {
     code.split(|c| !is_name(c)).next().unwrap_or_default()
 }
 
-/// The code after the parentheses with which `code` starts.
+/// Returns the code after the parenthesized group at the start of `code`.
 fn after_group(code: &str) -> Option<&str> {
     let inside = code.strip_prefix('(')?;
     Some(inside[outside_brackets(inside, &[')'])? + 1..].trim_start())
 }
 
-/// The offset of the first of `wanted` outside all brackets, before the enclosing block ends.
+/// Returns the offset of the first `wanted` character outside all brackets, within the enclosing
+/// block.
 fn outside_brackets(code: &str, wanted: &[char]) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, c) in code.char_indices() {
@@ -116,7 +118,7 @@ fn outside_brackets(code: &str, wanted: &[char]) -> Option<usize> {
     None
 }
 
-/// The offset of the first `wanted` outside `<…>`.
+/// Returns the offset of the first `wanted` outside `<…>`.
 fn outside_generics(code: &str, wanted: char) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, c) in code.char_indices() {
