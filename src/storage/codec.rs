@@ -1,33 +1,41 @@
-//! Encodes everything that is persisted or sent between nodes. No other module names bincode.
+//! Serialization and framing of everything that is persisted or sent between nodes. This is the
+//! only module that uses bincode.
 //!
-//! A record is framed as `[version u8][kind u8][length u32 LE][payload][CRC32C u32 LE]`; the
-//! checksum covers all that precedes it and a seed of the caller, which ties a record to its
-//! place. bincode cannot add fields, so a changed form is a new version or a new enum variant.
+//! ```text
+//!  [version u8][kind u8][length u32 LE][payload][CRC32C u32 LE]
+//! ```
+//!
+//! The checksum covers all preceding bytes of the frame and starts from a seed that the caller
+//! chooses. The log derives the seed from the frame's position, and snapshots use the checksum of
+//! the previous frame, so an intact frame in the wrong position fails verification.
+//!
+//! bincode identifies fields and variants by position and cannot skip unknown ones. To change a
+//! format, add an enum variant at the end or introduce a new version. Never reorder fields.
 
 use std::fmt;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Version byte of every frame written by this build.
+/// Version byte of every frame that this release writes.
 pub const VERSION: u8 = 1;
 
-/// Largest value that decodes. It bounds the allocation that a damaged length can cause.
+/// Maximum size of a decoded value. Bounds the allocation that a corrupt length can cause.
 const DECODE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Bytes of a frame around its payload.
+/// Overhead of a frame: 6 bytes of header and 4 of checksum.
 pub const FRAME_BYTES: usize = 10;
 
-/// Why bytes could not be read.
+/// An error from parsing a frame or decoding its payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CodecError {
-    /// Fewer bytes than the frame says, or than a frame has.
+    /// The input is shorter than a frame header, or than the length in that header.
     Short,
     /// The checksum does not match.
     Checksum,
-    /// Written by a version that this build does not know.
+    /// The frame is intact but has a version that this release does not support.
     Version(u8),
-    /// The checksum matches and the payload still does not decode.
+    /// The checksum matches, but the payload cannot be decoded.
     Payload(String),
 }
 
@@ -53,15 +61,16 @@ impl From<CodecError> for std::io::Error {
     }
 }
 
-/// Returns the error for contents that cannot be used.
+/// Creates an `InvalidData` error, the kind that this crate uses for corrupt or unusable data.
 pub fn invalid(why: impl Into<String>) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, why.into())
 }
 
-/// Room in a new buffer for a message or a log entry. Those with one command fit, and need no copy into a larger one.
+/// Initial buffer capacity for a message or a log entry. An entry with one command fits without
+/// reallocation.
 pub const USUAL_BYTES: usize = 256;
 
-/// Encodes a value of our own types; these always encode.
+/// Encodes a value. Panics if serialization fails, which cannot happen for oarlock's own types.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_into(value, &mut bytes);
@@ -75,7 +84,7 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
     assert!(result.is_ok(), "a value of our own types encodes: {result:?}");
 }
 
-/// Decodes a whole value; trailing bytes are refused.
+/// Decodes exactly one value. Trailing bytes are an error.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let config = bincode::config::standard().with_limit::<DECODE_BYTES_MAX>();
     match bincode::serde::decode_from_slice(bytes, config) {
@@ -96,19 +105,22 @@ pub fn frame(kind: u8, seed: u32, out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<
     out.extend_from_slice(&checksum.to_le_bytes());
 }
 
-/// A record read from the front of some bytes.
+/// A parsed frame whose checksum and version have been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// Kind of the payload, defined by the caller.
     pub kind: u8,
     pub payload: &'a [u8],
-    /// Bytes of the whole frame.
+    /// Total size of the frame, including header and checksum.
     pub bytes: usize,
-    /// Checksum of the frame, which seeds that of the next one.
+    /// The frame's checksum. Chained formats use it as the seed of the next frame.
     pub checksum: u32,
 }
 
-/// Reads the frame at the front of `bytes`.
+/// Parses the frame at the start of `bytes` and ignores what follows it.
+///
+/// The checksum is verified before the version, so that a flipped bit in the version byte is
+/// reported as corruption and not as a newer format.
 pub fn parse(bytes: &[u8], seed: u32) -> Result<Frame<'_>, CodecError> {
     let header = bytes.first_chunk::<6>().ok_or(CodecError::Short)?;
     let length = u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize;
@@ -130,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_a_frame_are_fixed() {
+    fn frame_encoding_is_stable() {
         let mut out = Vec::new();
         frame(7, 0, &mut out, |payload| payload.extend_from_slice(b"oar"));
         assert_eq!(out[..9], [1, 7, 3, 0, 0, 0, b'o', b'a', b'r']);
@@ -139,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_a_wrong_place_are_noticed() {
+    fn parse_rejects_corruption_or_wrong_seed() {
         let mut out = Vec::new();
         frame(7, 5, &mut out, |payload| payload.extend_from_slice(b"oar"));
         assert_eq!(parse(&out, 6), Err(CodecError::Checksum));
@@ -152,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_says_to_upgrade() {
+    fn parse_reports_newer_version() {
         let mut out = vec![2, 7, 0, 0, 0, 0];
         let checksum = crc32c::crc32c(&out);
         out.extend_from_slice(&checksum.to_le_bytes());
@@ -160,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn trailing_bytes_are_refused() {
+    fn decode_rejects_trailing_bytes() {
         let mut bytes = encode(&(1_u64, "lock"));
         assert_eq!(decode::<(u64, String)>(&bytes), Ok((1, "lock".to_owned())));
         bytes.push(0);
@@ -168,14 +180,14 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_length_allocates_nothing() {
+    fn decode_rejects_huge_length() {
         assert!(decode::<Vec<u8>>(&[253, 255, 255, 255, 255, 255, 255, 255, 255]).is_err());
     }
 
-    /// Logs and peers of other builds depend on these bytes. A change needs a new version, not a
-    /// new expectation.
+    /// Stored logs and peers of other releases depend on these bytes. If this test fails, add a new
+    /// format version instead of updating the expected value.
     #[test]
-    fn the_bytes_of_a_log_entry_are_fixed() {
+    fn log_entry_encoding_is_stable() {
         use oarlock_core::command::{Acquire, Command, Entry, LeaseTerm, Mode};
         use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
         use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};

@@ -1,4 +1,4 @@
-//! Runs openraft's own suite over the real log and the real state machine.
+//! Runs openraft's storage conformance suite against the real log and state machine together.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
 }
 
 #[test]
-fn openraft_finds_what_it_expects_of_a_store() {
+fn storage_passes_openraft_suite() {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

@@ -1,31 +1,35 @@
-//! Settings of the state on disk.
+//! Configuration of the state machine's storage.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Page cache of sled.
 const CACHE_BYTES_DEFAULT: u64 = 16 * 1024 * 1024;
-/// Shortest time between two log positions of the view. A restart replays as much of the log, or more if
-/// the machine was busy. A shorter interval would write rows more often that soon change again; a
-/// longer one would block apply for longer while rows are made.
+/// Default minimum time between two checkpoints of the state store. A restart replays about this
+/// much of the log, or more if the host was busy. A shorter interval would write more rows that are
+/// about to change again. A longer one would block apply for longer while dirty rows are collected.
 const BATCH_INTERVAL_DEFAULT: Duration = Duration::from_millis(200);
 
-/// Maximum number of changed rows taken at once, under the lock that apply waits for: some milliseconds
-/// of work. On a busy machine seconds pass between two log positions of the view, and taking all rows
-/// of that time at once would last as long as an election.
+/// Default maximum number of rows in one batch, which is a few milliseconds of work.
+///
+/// Dirty rows are collected under the mutex that apply needs. On a busy host, seconds can pass
+/// between two checkpoints, and collecting all rows of that period in one batch would block apply
+/// for as long as an election takes.
 const BATCH_ROWS_MAX: usize = 2_048;
 
-/// Location and settings of the state.
+/// Location and tuning of the state store and the snapshots.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The node's data directory.
     pub dir: PathBuf,
-    /// Cluster id in the node's identity. Files of another cluster are refused.
+    /// The cluster id from the node's identity. Files with another cluster id are rejected.
     pub cluster_id: u128,
-    /// sled's page cache.
+    /// Size of sled's page cache.
     pub cache_bytes: u64,
-    /// Shortest time between two log positions of the view. If it is zero, the writer never pauses.
+    /// Minimum time between two checkpoints of the state store. Zero also disables the throttling
+    /// of the flusher.
     pub batch_interval: Duration,
+    /// Maximum number of dirty rows that are collected in one batch.
     pub batch_rows_max: usize,
 }
 

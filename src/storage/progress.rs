@@ -1,19 +1,16 @@
-//! How far a restore is, for a user who waits.
+//! Progress reporting for restores, which can take a long time if the state is large.
 
-/// A step of a restore, which takes long if the state is large.
+/// The current phase of a restore.
 #[derive(Debug, Clone, Copy)]
 pub enum RestoreStep {
+    /// The backup or snapshot is being read and verified.
     Reading,
-    /// The node's log is applied up to this entry.
-    Applied {
-        index: u64,
-        last: u64,
-    },
-    Written {
-        rows: u64,
-        of: u64,
-    },
+    /// The stopped node's log has been replayed up to entry `index` of `last`.
+    Applied { index: u64, last: u64 },
+    /// `rows` out of `of` rows have been written to the restored snapshot.
+    Written { rows: u64, of: u64 },
 }
 
-/// Receives the progress of a restore, very often.
+/// Progress callback. It is called for every entry and every row, so it should limit the rate of
+/// its output.
 pub type OnProgress<'a> = &'a dyn Fn(RestoreStep);

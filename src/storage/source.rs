@@ -1,5 +1,6 @@
-//! Where the state of a new cluster comes from: a backup, or the data directory of a stopped node of
-//! the old cluster. All of it is read and checked before any of it is used.
+//! The source of a restore: a backup file, or the data directory of a stopped node.
+//!
+//! The complete state is read and verified before any of it is used.
 
 use std::fs::File;
 use std::io;
@@ -16,50 +17,52 @@ use crate::snapshot::SnapshotFile;
 use crate::stopped_node::{self, StoppedNode};
 use crate::types::{NodeId, SnapshotMeta};
 
-/// The first of January 2020. No backup is older.
+/// 2020-01-01 in Unix milliseconds. No backup is older, so an earlier file time is meaningless.
 const FILE_TIME_MS_MIN: u64 = 1_577_836_800_000;
 
-/// Where the state of the new cluster comes from.
+/// The location from which a restore reads the state for a new cluster.
 #[derive(Debug, Clone, Copy)]
 pub enum Source<'a> {
-    /// A backup. `others` are backups from other members of that cluster, whose states differ.
+    /// A backup file. If the members of the old cluster had diverged, `others` are backups of the
+    /// other members. Locks that are held only in those are put into lock-delay.
     Backup { file: &'a Path, others: &'a [PathBuf] },
     /// The data directory of a stopped node.
     Node(&'a Path),
 }
 
-/// Contents of a source.
+/// A description of the state in a restore source, for display to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    /// The cluster whose state it is.
+    /// The cluster from which the state was taken.
     pub cluster_id: u128,
-    /// Term of the newest entry in the state.
+    /// Term of the last applied entry.
     pub term: u64,
-    /// Log index of the newest entry in the state.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Rows of the state.
     pub rows: u64,
-    /// Locks that are held, waited for, closed, or carry a value.
+    /// Number of locks that are held, have waiters, are in lock-delay or store a value.
     pub locks: u64,
-    /// No token above it was granted up to that entry.
+    /// Upper bound of the fencing tokens that were granted up to the last applied entry.
     pub token_ceiling: u64,
     pub origin: Origin,
 }
 
-/// What only one kind of source has.
+/// The details that are specific to each kind of restore source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     Backup {
-        /// Bytes of the file.
+        /// Size of the backup file.
         bytes: u64,
     },
     Node {
         id: NodeId,
-        /// When the leader wrote the newest commands, by its wall clock. `None` if the log has none.
+        /// The leader's wall clock when it proposed the last commands, or `None` if the log has no
+        /// commands.
         written_wall_ms: Option<u64>,
     },
 }
 
+/// Creates the error for a restore that is rejected because of the operator's input.
 pub(crate) fn refused(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, why)
 }
@@ -71,7 +74,8 @@ pub(crate) fn open_backup(path: &Path) -> io::Result<SnapshotFile> {
     SnapshotFile::of_any_cluster(Arc::new(file)).map_err(because)
 }
 
-/// Checks every invariant, because the state may come from anywhere.
+/// Checks all invariants of the state machine. The state comes from outside this node, and valid
+/// checksums do not prove that it is consistent.
 fn checked(machine: Machine) -> io::Result<Machine> {
     machine.check().map_err(|broken| {
         invalid(format!("the state cannot be used, it contradicts itself: {broken}"))
@@ -79,12 +83,13 @@ fn checked(machine: Machine) -> io::Result<Machine> {
     Ok(machine)
 }
 
-/// The state of a source.
+/// The verified state that was loaded from a restore source.
 pub(crate) struct SourceState {
     pub(crate) machine: Machine,
     pub(crate) position: SnapshotMeta,
     pub(crate) summary: Summary,
-    /// Locks that are closed because only other members know their holders.
+    /// Number of locks that were put into lock-delay because they are held only in the backups of
+    /// other members.
     pub(crate) closed_locks: u64,
 }
 
@@ -117,7 +122,8 @@ impl SourceState {
         Ok(Self::new(cluster_id, checked(machine)?, position, origin))
     }
 
-    /// Closes the locks that only this other member knows as held.
+    /// Loads the backup of another member, and puts the locks that are held only there into
+    /// lock-delay, so that the new cluster does not grant them to a second holder.
     fn protect(&mut self, path: &Path) -> io::Result<()> {
         let other = Self::of_backup(path)?;
         if other.summary.cluster_id != self.summary.cluster_id {
@@ -144,7 +150,8 @@ impl Source<'_> {
         }
     }
 
-    /// When the state was written, or a later time. A backup does not say that, so the time of its file counts.
+    /// Returns the wall-clock time at which the state was written, or a later time. A backup
+    /// contains no timestamp, so the modification time of its file is used.
     pub(crate) fn written_wall_ms(&self, summary: &Summary) -> Option<u64> {
         match (self, summary.origin) {
             (Self::Backup { file, .. }, _) => {
@@ -158,14 +165,16 @@ impl Source<'_> {
         }
     }
 
-    /// Reads and verifies all of it.
+    /// Reads and verifies the source without restoring it.
     pub fn inspect(&self, on_progress: OnProgress<'_>) -> io::Result<Summary> {
         self.read(on_progress).map(|state| state.summary)
     }
 
-    /// Creates the data directory of a new cluster if it is missing, for the owner of the stopped node's:
-    /// that is the user of the service. Refuses one in the directory of the stopped node, which must not
-    /// change.
+    /// Creates the target directory for a restore from a stopped node, if it is missing.
+    ///
+    /// The directory gets the owner of the stopped node's directory, because that is the user that
+    /// runs the service. A target inside the stopped node's directory is rejected: a restore never
+    /// modifies its source. Does nothing for a backup.
     pub fn create_target(&self, dir: &Path) -> io::Result<()> {
         let Self::Node(old) = self else { return Ok(()) };
         let because =

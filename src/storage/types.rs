@@ -19,7 +19,7 @@ pub struct TypeConfig;
 pub type SeededRuntime =
     openraft::rt::deterministic_rng::DeterministicRng<openraft::impls::TokioRuntime>;
 
-// Written out because openraft's macro accepts no custom responder.
+// Implemented by hand because openraft's macro does not accept a custom responder.
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Proposal;
     type R = Outcomes;
@@ -31,7 +31,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Payload = openraft::EntryPayload<Proposal, u64, Member>;
     type Entry =
         openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
-    // Random numbers come from the seed given to `settings::build`, so that a simulation repeats.
+    // Random numbers come from the seed passed to `settings::build`, which makes simulations
+    // reproducible.
     type AsyncRuntime = SeededRuntime;
     type Responder<T>
         = Callback<T>
@@ -44,15 +45,15 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// A node as the membership records it. Persisted in the log and in snapshots.
+/// A node's entry in the cluster membership. Persisted in the log and in snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Member {
     /// `host:port` of the peer listener.
     pub peer_address: String,
     /// `host:port` of the HTTP API, as advertised to clients.
     pub api_address: String,
-    /// Random id of the node's data directory. A node that answers with another instance under this
-    /// id has lost its disk and must not vote.
+    /// Random id of the node's data directory. A node that presents this member's node id with a
+    /// different instance id has lost its disk, including its vote, and must not vote.
     pub instance_id: u128,
 }
 
@@ -62,8 +63,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// The application part of a log entry. Log, followers and apply each have a copy, so copies share
-/// one allocation. It is stored and sent as the entry alone.
+/// The application payload of a log entry: a batch of commands. The log, replication and apply each
+/// hold a clone, so the clones share one allocation. The `Arc` does not affect the encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(pub Arc<CoreEntry>);
 
@@ -79,14 +80,14 @@ pub struct Outcomes(pub Vec<Outcome>);
 
 /// Identifies a log entry by its leadership and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// The newest leadership that a node voted for, and whether a majority granted it.
+/// The term and candidate that a node last voted for, and whether a quorum granted that vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
 /// Membership with the log id that set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Log position of a state or a snapshot: the last applied entry, and the membership there.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-/// Identifies one leadership.
+/// Identifies a leader by term and node id.
 pub type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
 
 /// Receives the result of a write directly from `apply`, without another task in between.

@@ -1,8 +1,8 @@
-//! Flips single bits in a log. A start must then find exactly what was acknowledged, or refuse the
-//! log with a reason and leave it as it was.
+//! Flips single bits in a log. Recovery must either return exactly the acknowledged data, or fail
+//! with an explanation and modify no file.
 //!
-//! The one exception is a last group without its witness, as a power cut may leave it: damage there
-//! looks like a torn write.
+//! The one tolerated exception is a flip in a last group that has no witness, as after a power
+//! loss. Such corruption is indistinguishable from a torn write.
 
 use std::io::Write;
 
@@ -19,7 +19,7 @@ use crate::testing::Random;
 const HEAD_BYTES: usize = 14;
 const CHECKSUM_BYTES: usize = 4;
 
-/// Location of a record, read without the code of the store.
+/// The position of a record, parsed independently of the log's own code.
 struct RecordSpan {
     offset: usize,
     end: usize,
@@ -41,8 +41,8 @@ fn records(segment: &[u8]) -> Vec<RecordSpan> {
     records
 }
 
-/// Returns the segment that was written last, and the offset from which no record vouches for
-/// others.
+/// Returns the last written segment and its highest `durable_upto`. Corruption beyond that offset
+/// looks like a torn tail.
 fn unvouched(image: &Image) -> (String, usize) {
     let used = image.iter().rev().find(|(_, bytes)| !records(bytes).is_empty());
     let (name, bytes) = used.expect("a segment");
@@ -50,7 +50,8 @@ fn unvouched(image: &Image) -> (String, usize) {
     (name.clone(), upto.unwrap_or(0))
 }
 
-/// Returns every bit of every head, checksum and segment header, and some random other bits.
+/// Returns the bits to flip: all bits of record heads, checksums and segment headers, and a random
+/// sample of the rest.
 fn bits(image: &Image) -> Vec<(String, usize)> {
     let mut bits = Vec::new();
     let mut random = Random::new(settings::seed() as u64);
@@ -79,13 +80,13 @@ struct BitFlipTest {
     log: Log,
     image: Image,
     intact: Contents,
-    /// Progress without the last group.
+    /// The script's progress without the last group.
     vouched: Progress,
 }
 
 impl BitFlipTest {
-    /// Returns the log of a script: closed, or cut when everything but the last witness was on the
-    /// disk.
+    /// Runs a script. The resulting log is either closed cleanly, or crashed just before its last
+    /// witness was written.
     fn of(script: Script, closed: bool) -> Self {
         let trace = record(&script);
         let end = trace.calls.len();
@@ -129,8 +130,8 @@ impl BitFlipTest {
         if !bit.is_multiple_of(8) {
             return Ok(());
         }
-        // The first start has repaired what looked torn. The second must find the same and
-        // continue.
+        // The first recovery repaired the apparent torn tail. A second recovery must return the
+        // same contents and accept new writes.
         let is_unchanged = |again: &Contents| {
             if again == &found {
                 Ok(())
@@ -157,7 +158,7 @@ impl BitFlipTest {
     }
 }
 
-/// Flips bits of the script's log, closed and cut.
+/// Runs the test on the script's log, both after a clean close and after a crash.
 fn flip(script: &Script) {
     for closed in [true, false] {
         let counts = BitFlipTest::of(script.clone(), closed).run();
@@ -169,7 +170,7 @@ fn flip(script: &Script) {
 }
 
 #[test]
-fn a_flipped_bit_is_recovered_from_exactly_or_refused() {
+fn log_bit_flip_is_harmless_or_rejected() {
     [Script::singly(), Script::in_groups(), Script::large()].iter().for_each(flip);
     if settings::is_long() {
         settings::for_each_seed(|seed| flip(&Script::random(seed)));

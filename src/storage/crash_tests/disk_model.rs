@@ -1,40 +1,42 @@
-//! What a power cut may leave: all synced data, and of the rest any of the sets below.
+//! Models the disk images that a power loss can leave: all synced data, plus a subset of the
+//! unsynced operations.
 //!
-//! The model is harsher than most disks: a sync of a file does not save its name, unsynced calls
-//! survive in any order, and a write tears between any two sectors with either side lost. It is
-//! milder in two ways: a sector is old or new, never garbage, and data is on the disk once its sync
-//! returned.
+//! The model is harsher than most disks. Syncing a file does not persist its name, unsynced
+//! operations survive in any order, and a write can tear at any sector boundary and lose either
+//! side. It is milder in two respects: a sector contains either the old or the new data, never
+//! garbage, and data is durable once its fsync has returned.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::recorder::{Call, Content, Image, Trace};
 
-/// Bytes after which writes tear: a sector of the disk, and a page of the system.
+/// Writes can tear at multiples of these sizes: a disk sector and a memory page.
 const TEAR_BYTES: [usize; 2] = [512, 4096];
 
-/// Which unsynced calls survive. They are numbered from 0 in the order they were made.
+/// Selects the unsynced calls that survive a power loss. Calls are numbered from 0 in their
+/// original order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Survival {
     Nothing,
     All,
-    /// This many calls from the first one on.
+    /// The first calls, up to this count.
     Prefix(usize),
-    /// All calls before that write, and its bytes on one side of the cut.
+    /// All calls before `write`, and the part of `write` on one side of offset `cut`.
     Torn {
         write: usize,
         cut: usize,
         side: Side,
     },
-    /// All calls before that write. The file has its new length, with zeros for the bytes.
+    /// All calls before this write. The write extends the file, but its data is lost.
     ZeroFilled(usize),
     Only(usize),
     Without(usize),
-    /// All writes, and no change of names.
+    /// All writes, but no directory changes.
     Data,
-    /// All changes of names, and no write.
+    /// All directory changes, but no writes.
     Names,
-    /// All writes, and this many changes of names from the first one on.
+    /// All writes, and the first directory changes up to this count.
     DataAndNames(usize),
 }
 
@@ -44,7 +46,8 @@ pub(super) enum Side {
     After,
 }
 
-/// A file is renamed within its directory, so the new name is enough.
+/// Returns whether `call` changes the directory `prefix`. Renames never cross directories, so
+/// checking the new name is sufficient.
 fn is_name_below(call: &Call, prefix: &str) -> bool {
     match call {
         Call::Create { name, .. } | Call::Remove { name } | Call::Rename { to: name, .. } => {
@@ -54,7 +57,7 @@ fn is_name_below(call: &Call, prefix: &str) -> bool {
     }
 }
 
-/// The disk at one moment of a trace.
+/// The synced contents of the disk and the unsynced calls at one point of a trace.
 pub(super) struct DiskState<'a> {
     synced: Content,
     unsynced: Vec<&'a Call>,
@@ -105,7 +108,7 @@ impl<'a> DiskState<'a> {
         }
     }
 
-    /// Returns all sets to try, in a fixed order.
+    /// Returns all survival patterns to test, in a deterministic order.
     pub(super) fn survivals(&self) -> Vec<Survival> {
         let count = self.unsynced.len();
         let mut all = vec![Survival::Nothing];
@@ -132,7 +135,7 @@ impl<'a> DiskState<'a> {
         all
     }
 
-    /// Returns the directory as it is found after the cut.
+    /// Returns the directory contents after a power loss with this survival pattern.
     pub(super) fn image(&self, survival: Survival) -> Image {
         let mut content = self.synced.clone();
         let mut names = 0;
@@ -163,7 +166,7 @@ impl<'a> DiskState<'a> {
         if let Some((write, part)) = partly
             && let Some(Call::Write { file, offset, bytes }) = self.unsynced.get(write)
         {
-            // The length may be saved before the bytes are.
+            // The new length can become durable before the data does.
             content.write(*file, offset + bytes.len(), &[]);
             match part {
                 None => {}
@@ -186,7 +189,7 @@ impl<'a> DiskState<'a> {
     }
 }
 
-/// Returns the places inside a write at which it may tear. A write of zeros tears at pages only.
+/// Returns the offsets at which a write can tear. A write of zeros is torn only at page boundaries.
 fn cuts(offset: usize, bytes: &[u8]) -> BTreeSet<usize> {
     let blank = bytes.iter().all(|byte| *byte == 0);
     let sizes = if blank { &TEAR_BYTES[1..] } else { &TEAR_BYTES[..] };

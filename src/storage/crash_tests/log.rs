@@ -1,4 +1,4 @@
-//! Cuts the power at every call of a script that writes to the log.
+//! Crash tests of the log: simulates a power loss at every disk operation of a script.
 
 use super::disk_model::DiskState;
 use super::oracle::{Oracle, State};
@@ -8,7 +8,7 @@ use super::settings;
 use super::sweep::{CrashSubject, run};
 use crate::log::tests::driver::{Contents, Step};
 
-/// A script with the model of its results.
+/// A log script and the oracle for its results.
 pub(super) struct Log {
     pub(super) script: Script,
     pub(super) oracle: Oracle,
@@ -26,8 +26,8 @@ impl Log {
         log.contents().map_err(|error| format!("it cannot be read: {error}"))
     }
 
-    /// Opens the log, lets `judge` check its contents, and continues. Returns the model of what
-    /// follows.
+    /// Recovers the log, checks its contents with `verify`, and writes more steps. Returns the
+    /// oracle for those steps.
     pub(super) fn recover_and_continue(
         &self,
         recorder: &Recorder,
@@ -55,7 +55,7 @@ impl Log {
     }
 }
 
-/// Returns steps that any follower might take next: a vote, entries, a truncation, a purge.
+/// Returns steps that are valid after any recovery: votes, appends, a truncation and a purge.
 fn later_steps(found: &Contents) -> Vec<Step> {
     let term = found.vote.map_or(0, |vote| vote.leader_id.term) + 1;
     let next = found.last.map_or(0, |last| last.index + 1);
@@ -101,7 +101,7 @@ impl CrashSubject for Log {
 }
 
 #[test]
-fn the_same_script_makes_the_same_calls_and_the_same_cuts() {
+fn log_scripts_are_deterministic() {
     let scripts = [Script::singly(), Script::in_groups(), Script::large(), Script::random(7)];
     for script in scripts {
         let again = Script::named(&script.name).expect("a script has its name");
@@ -116,22 +116,22 @@ fn the_same_script_makes_the_same_calls_and_the_same_cuts() {
 }
 
 #[test]
-fn a_cut_at_any_call_keeps_what_was_acknowledged_singly() {
+fn power_loss_preserves_acknowledged_single_writes() {
     run(&Log::new(Script::singly()));
 }
 
 #[test]
-fn a_cut_at_any_call_keeps_what_was_acknowledged_in_groups() {
+fn power_loss_preserves_acknowledged_group_commits() {
     run(&Log::new(Script::in_groups()));
 }
 
 #[test]
-fn a_cut_at_any_call_keeps_what_was_acknowledged_in_large_writes() {
+fn power_loss_preserves_acknowledged_large_writes() {
     run(&Log::new(Script::large()));
 }
 
 #[test]
-fn a_cut_at_any_call_of_scripts_made_by_chance_keeps_what_was_acknowledged() {
+fn power_loss_preserves_acknowledged_random_writes() {
     if let Some(only) = settings::only().filter(|only| only.script.starts_with("random-")) {
         let script = Script::named(&only.script).expect("OARLOCK_CRASH_POINT names a script");
         return run(&Log::new(script));

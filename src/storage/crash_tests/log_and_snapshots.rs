@@ -1,10 +1,12 @@
-//! Cuts the power for log and snapshots of one node together: they must never contradict each
-//! other.
+//! Crash tests of a node's log and snapshots combined, which must never contradict each other.
 //!
-//! A follower builds a snapshot and purges its log up to it. It then receives one from a later
-//! leader that replaces entries which were never committed, and continues from there. After each
-//! cut the log must be valid by itself, and the newest snapshot is the acknowledged one or the
-//! next. No entry is missing between the two, and where both know an entry it is the same.
+//! In the script, a follower builds a snapshot and purges its log. It then receives a snapshot from
+//! a later leader that replaces uncommitted entries, and continues from there. After each crash:
+//!
+//! - The log is valid by itself.
+//! - The current snapshot is the last acknowledged one or the next.
+//! - No entry is missing between the snapshot and the log.
+//! - If both contain the same index, they agree on its log id.
 
 use std::sync::Arc;
 
@@ -23,7 +25,7 @@ const CLUSTER: u128 = 6 << 80;
 
 const NAME: &str = "together";
 
-/// Operations of a node on its disk. Each begins when the one before it was answered.
+/// A storage operation of a node. Each starts after the previous one was acknowledged.
 enum NodeOp {
     Log(Step),
     /// Truncates the log, as Raft does before it installs a snapshot.
@@ -212,8 +214,8 @@ impl CrashSubject for CombinedScript {
         recorder.trace()
     }
 
-    /// Only recovers, because the tests of each store cover the rest. The second cut is in the
-    /// middle of the recovery.
+    /// Recovers without further writes, which the tests of each store cover. The second crash
+    /// therefore interrupts the recovery.
     fn recover(&self, progress: Progress, disk: &Recorder) -> Result<(), String> {
         let stores = Stores::open(disk)?;
         self.verify(progress, &stores)?;
@@ -233,14 +235,14 @@ impl CrashSubject for CombinedScript {
 }
 
 #[test]
-fn a_cut_at_any_call_leaves_a_log_and_snapshots_that_fit_together() {
+fn power_loss_keeps_log_and_snapshots_consistent() {
     if settings::only().is_none_or(|only| only.script == NAME) {
         run(&CombinedScript::new());
     }
 }
 
 #[test]
-fn a_log_that_contradicts_its_snapshot_or_lacks_what_comes_before_it_is_found() {
+fn checker_detects_conflict_or_gap_between_log_and_snapshot() {
     let made = |all: &[NodeOp]| {
         let recorder = Recorder::default();
         let mut stores = Stores::open(&recorder).expect("empty directories open");
@@ -252,7 +254,7 @@ fn a_log_that_contradicts_its_snapshot_or_lacks_what_comes_before_it_is_found() 
     let begins = || vec![append(1, 0..1), NodeOp::Log(Step::Vote(vote(1))), append(1, 1..12)];
     let with = |more: Vec<NodeOp>| made(&begins().into_iter().chain(more).collect::<Vec<_>>());
     assert_eq!(with(vec![NodeOp::BuildSnapshot(id(1, 9))]), Ok(()));
-    // The end of the log that the snapshot replaces was not truncated.
+    // Install a snapshot without first truncating the conflicting entries.
     let why = with(vec![NodeOp::ReceiveSnapshot(id(2, 9))]).expect_err("two entries 9");
     assert!(why.contains("where the snapshot has"), "{why}");
     let why = with(vec![NodeOp::BuildSnapshot(id(1, 3)), purge(id(1, 5))])

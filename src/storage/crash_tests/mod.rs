@@ -1,13 +1,22 @@
-//! Power cuts at every call to the disk, and flipped bits.
+//! Exhaustive crash tests for the log and the snapshots.
 //!
-//! ```text
-//!  script -> real store on a recorder -> trace of calls        (recorder, script)
-//!  each call x what may survive of the unsynced -> an image     (disk)
-//!  image -> real recovery -> found, judged by                   (oracle: written apart)
-//!  found -> goes on -> a second cut, also during the recovery   (log, snapshots)
-//! ```
-//! Everything runs in one thread from one seed, so each point has a name that repeats it.
-//! `docs/testing.md` says how to run the long form.
+//! A durability bug shows only if the power fails between two particular disk operations, which
+//! random testing rarely hits. These tests enumerate all such points:
+//!
+//! 1. A `script` runs against the real store on a `recorder`, which logs every disk operation and
+//!    every acknowledgement.
+//! 2. For each prefix of that trace, `disk_model` generates the disk images that a power loss could
+//!    leave, by keeping different subsets of the unsynced operations.
+//! 3. The real recovery code opens each image. An `oracle`, which shares no code with the store,
+//!    checks that everything acknowledged is present.
+//! 4. The recovered store continues to write and is crashed a second time, including during the
+//!    recovery itself. `sweep` drives these steps.
+//!
+//! `log`, `snapshots` and `log_and_snapshots` are the subjects under test. `bit_flips` checks
+//! corruption instead of power loss.
+//!
+//! Each sweep is single-threaded and deterministic, so a failure prints a command that reproduces
+//! its crash point. `docs/testing.md` explains how to run the long version.
 
 mod bit_flips;
 mod disk_model;

@@ -1,9 +1,9 @@
-//! Judges the contents of a log after a power cut, from the steps alone. It knows nothing of
-//! segments.
+//! Verifies the contents of a log after a crash. The oracle uses only the submitted steps and is
+//! independent of the segment format.
 //!
-//! - Acknowledged steps are there exactly, and a first part of those submitted after them.
-//! - Entries that were never submitted, or that were truncated or purged, are not there.
-//! - The vote is the acknowledged one or a later one.
+//! - The log contains all acknowledged steps, followed by a prefix of the unacknowledged ones.
+//! - It contains no entry that was never submitted, or that was truncated or purged.
+//! - Its vote is the last acknowledged vote or a later one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl State {
         }
     }
 
-    /// Returns the newest entry, or the last purged one if there is none.
+    /// Returns the last entry, or the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
@@ -55,10 +55,11 @@ impl State {
     }
 }
 
-/// Every state that the steps lead through. A crash may keep the first few of several entries.
+/// The sequence of log states that a script passes through. Each entry of an append is a separate
+/// state, because a crash may keep any prefix of them.
 pub(super) struct Oracle {
     states: Vec<State>,
-    /// Which state each number of whole steps ends at.
+    /// For each number of completed steps, the index into `states`.
     ends: Vec<usize>,
     /// Each id that was ever committed, with its step.
     committed: Vec<(usize, LogId)>,
@@ -97,7 +98,7 @@ impl Oracle {
         &self.states[self.states.len() - 1]
     }
 
-    /// Says what is wrong with the contents found, if anything.
+    /// Returns an error if `found` is not an allowed state for this progress.
     pub(super) fn verify(&self, progress: Progress, found: &Contents) -> Result<(), String> {
         let state = State::of(found);
         let first = self.ends[progress.acknowledged.unwrap_or(0)];

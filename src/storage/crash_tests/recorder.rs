@@ -1,5 +1,5 @@
-//! A directory in memory that records every call that changes it, in order, and what the caller was
-//! promised in between.
+//! An in-memory directory that records every mutating call, together with the number of steps that
+//! had been submitted and acknowledged at that time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,8 +10,8 @@ use crate::disk::{FileHandle, Files};
 /// The files of a directory and their bytes.
 pub(super) type Image = BTreeMap<String, Vec<u8>>;
 
-/// One call that changes the disk or makes a change durable. Files are identified by number,
-/// because names move.
+/// A call that modifies the disk or makes a change durable. Files are identified by number, because
+/// they can be renamed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Call {
     Create {
@@ -34,7 +34,8 @@ pub(super) enum Call {
     Remove {
         name: String,
     },
-    /// Saves the names with this prefix: those of one recorded directory, or all.
+    /// Makes the directory entries with this prefix durable: those of one recorded directory, or
+    /// all of them.
     SyncDir {
         prefix: String,
     },
@@ -49,7 +50,7 @@ pub(super) struct Progress {
     pub(super) submitted: usize,
 }
 
-/// Calls, and the progress when each of them was made. The last progress is that of the end.
+/// The initial disk image, the recorded calls, and the script's progress before each call.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Trace {
     pub(super) start: Image,
@@ -133,7 +134,7 @@ impl State {
 #[derive(Clone, Default)]
 pub(super) struct Recorder {
     state: Arc<Mutex<State>>,
-    /// Starts the names of this directory, if several are recorded together.
+    /// The prefix of this directory's names, if multiple directories share one trace.
     prefix: String,
 }
 
@@ -144,9 +145,11 @@ impl Recorder {
         Self { state: Arc::new(Mutex::new(State { content, trace })), prefix: String::new() }
     }
 
-    /// Returns the disk of a process that was killed after `count` calls, while the machine runs
-    /// on: everything can be read, and unsynced data may still be lost. If the next sync failed,
-    /// that data will be lost: the system takes its writes for saved, and no later sync saves them.
+    /// Returns the disk after the process was killed at call `count` while the host kept running.
+    /// All written data is readable from the page cache, but unsynced data can still be lost.
+    ///
+    /// With `sync_failed`, the next call was an fsync that failed. The kernel then marks the
+    /// affected pages as clean, so no later fsync makes them durable unless they are written again.
     pub(super) fn killed(trace: &Trace, count: usize, sync_failed: bool) -> Self {
         let mut content = Content::of(&trace.start);
         trace.calls[..count].iter().for_each(|call| content.apply(call));
@@ -184,7 +187,7 @@ impl Recorder {
         self.state().content.image()
     }
 
-    /// Returns one of several directories whose calls go into this trace.
+    /// Returns a subdirectory whose calls are recorded in the same trace.
     pub(super) fn folder(&self, name: &str) -> Self {
         Self { state: Arc::clone(&self.state), prefix: format!("{name}/") }
     }

@@ -1,4 +1,5 @@
-//! Scripts for the log: a few written ones, and any number of random ones from a seed.
+//! Sequences of log operations for the crash tests: a few fixed scripts, and random ones from a
+//! seed.
 
 use oarlock_core::command::{Command, Entry as CoreEntry};
 use oarlock_core::time::LeaseTime;
@@ -14,17 +15,17 @@ use crate::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;
 
-/// Steps, and how they are passed to the log.
+/// A sequence of log operations, with the log options and the grouping to run them with.
 #[derive(Debug, Clone)]
 pub(super) struct Script {
     pub(super) name: String,
     pub(super) options: LogOptions,
     pub(super) preparation: Preparation,
-    /// Steps that are queued before the writer runs.
+    /// Number of steps that are queued before the writer runs.
     pub(super) group: usize,
-    /// Whether some groups follow the previous one at once.
+    /// Whether some groups are followed immediately by the next, and therefore get no witness.
     busy: bool,
-    /// Steps after which the log is closed and opened again.
+    /// Number of steps after which the log is closed and reopened.
     restart_after: usize,
     pub(super) steps: Vec<Step>,
 }
@@ -75,7 +76,7 @@ impl Script {
         Self::new("singly", 512, 1, written(1))
     }
 
-    /// Several steps in one write. The next segment is created at the last moment.
+    /// Multiple steps per group, with the next segment preallocated as late as possible.
     pub(super) fn in_groups() -> Self {
         let script = Self::new("in-groups", 2048, 4, written(3));
         Self { preparation: Preparation::Late, busy: true, ..script }
@@ -137,8 +138,9 @@ fn append(term: u64, from: u64, count: u64, commands: usize) -> Step {
     Step::Append((from..from + count).map(|index| entry(term, index, commands)).collect())
 }
 
-/// Everything a log goes through: birth, elections, a conflicting suffix, purges of a part and of
-/// all, a snapshot from ahead. Entries have up to `size` commands.
+/// Returns a fixed script that covers bootstrap, elections, a conflicting suffix, partial and
+/// complete purges, and a snapshot beyond the last entry. `size` scales the number of commands per
+/// entry.
 fn written(size: usize) -> Vec<Step> {
     let committed = |term, index| Step::Committed(id(term, index));
     vec![

@@ -1,8 +1,9 @@
-//! Sizes of the runs, from the environment; `docs/testing.md` lists them.
+//! Environment variables that control the size of the crash tests; see `docs/testing.md`.
 
 use std::str::FromStr;
 
-/// One or two power cuts, each as the number of calls before it and the number of its survival.
+/// Identifies one or two consecutive crashes of a script. Each is given as the number of preceding
+/// calls and the index of its survival pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CrashPoint {
     pub(super) script: String,
@@ -20,7 +21,7 @@ impl CrashPoint {
         next
     }
 
-    /// Returns the command that repeats these cuts.
+    /// Returns the shell command that reproduces this crash point.
     pub(super) fn command(&self) -> String {
         let cuts: Vec<String> =
             self.cuts.iter().map(|(at, what)| format!(":{at}:{what}")).collect();
@@ -28,7 +29,7 @@ impl CrashPoint {
         format!("OARLOCK_CRASH_POINT={script}{cuts} cargo test -p oarlock-storage crash")
     }
 
-    /// Whether a run that repeats `self` passes through `other`.
+    /// Returns whether reproducing `self` passes through the crash point `other`.
     pub(super) fn begins_with(&self, other: &Self) -> bool {
         self.script == other.script && self.cuts.starts_with(&other.cuts)
     }
@@ -53,7 +54,7 @@ fn number(name: &str, otherwise: usize) -> usize {
     }
 }
 
-/// Returns the only place to test, if the environment names one.
+/// Returns the single crash point to test, if `OARLOCK_CRASH_POINT` is set.
 pub(super) fn only() -> Option<CrashPoint> {
     let text = std::env::var("OARLOCK_CRASH_POINT").ok()?;
     Some(text.parse().unwrap_or_else(|error| panic!("{error}")))
@@ -64,7 +65,7 @@ pub(super) fn seed() -> usize {
     number("OARLOCK_CRASH_SEED", 1)
 }
 
-/// Does the work for each random script, on all processors.
+/// Calls `work` with the seed of each random script, in parallel on all CPUs.
 pub(super) fn for_each_seed(work: impl Fn(usize) + Sync) {
     let (first, scripts) = (seed(), number("OARLOCK_CRASH_SCRIPTS", 2));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -76,17 +77,17 @@ pub(super) fn for_each_seed(work: impl Fn(usize) + Sync) {
     });
 }
 
-/// Of this many first cuts, one is followed by every second cut.
+/// One in this many first crashes is combined with all possible second crashes.
 pub(super) fn stride() -> usize {
     number("OARLOCK_CRASH_STRIDE", 48).max(1)
 }
 
-/// Whether every first cut is followed by every second one.
+/// Returns whether this is the long version, which combines all first and second crashes.
 pub(super) fn is_long() -> bool {
     stride() == 1
 }
 
-/// Number of random bits to flip, besides those of heads, checksums and headers.
+/// Number of random bits to flip, in addition to those of heads, checksums and headers.
 pub(super) fn flips() -> usize {
     number("OARLOCK_FLIPS", 200)
 }

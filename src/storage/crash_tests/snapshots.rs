@@ -1,7 +1,7 @@
-//! Cuts the power at every call to a directory of snapshots, and damages bits in it.
+//! Crash and corruption tests of the snapshot directory.
 //!
-//! A node must start from the newest acknowledged snapshot or a later one, byte for byte. The one
-//! before it is kept, and a cut never leaves a damaged file behind.
+//! After a crash, the current snapshot must be the last acknowledged one or a later one, byte for
+//! byte. Its predecessor must be retained, and no corrupt file may have a final name.
 
 use std::io;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::types::{LogId, SnapshotMeta, StoredMembership};
 
 const CLUSTER: u128 = 5 << 80;
 
-/// Pieces of a received snapshot. Each one is an unsynced write, and the number of cuts grows with
-/// the square of them.
+/// Number of chunks in which a snapshot is received. Each is an unsynced write, and the number of
+/// disk images grows quadratically with it.
 const PIECES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ enum SnapshotStep {
     Restart,
 }
 
-/// Snapshots in order of their positions. Their rows have up to `bytes` bytes.
+/// A sequence of snapshot operations at increasing log positions. Rows have up to `bytes` bytes.
 struct Script {
     name: String,
     bytes: usize,
@@ -76,7 +76,7 @@ pub(super) fn content(file: &SnapshotFile) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// Returns the bytes of that snapshot, written on a disk of its own.
+/// Returns the expected bytes of a snapshot by building it on a separate disk.
 fn original(number: usize, bytes: usize) -> Result<Vec<u8>, String> {
     content(&build(&open(&Recorder::default(), None)?, number, bytes)?)
 }
@@ -149,7 +149,8 @@ impl Script {
         }
     }
 
-    /// Checks that every file in the directory is whole and one of those that may be there.
+    /// Checks that every file is an intact copy of a `possible` snapshot, that the latest is
+    /// current, and that the acknowledged snapshots in `kept` were not lost.
     fn verify(
         &self,
         recorder: &Recorder,
@@ -175,7 +176,7 @@ impl Script {
         if current.and_then(|file| file.meta().last_log_id) != newest {
             return Err(format!("{newest:?} is there and does not count"));
         }
-        // The last acknowledged one must be there, and beside it the one before it or a later one.
+        // The last acknowledged snapshot or a later one must exist, as well as a fallback.
         if found.last() < kept.last() || found.len() < kept.len().min(2) {
             return Err(format!("found {found:?}, acknowledged {kept:?}"));
         }
@@ -254,7 +255,7 @@ impl CrashSubject for Script {
 }
 
 #[test]
-fn a_cut_at_any_call_leaves_the_newest_snapshot_and_the_one_before_it() {
+fn power_loss_preserves_two_latest_snapshots() {
     if let Some(only) = settings::only() {
         return Script::named(&only.script).iter().for_each(run);
     }
@@ -265,7 +266,7 @@ fn a_cut_at_any_call_leaves_the_newest_snapshot_and_the_one_before_it() {
 }
 
 #[test]
-fn the_same_snapshots_make_the_same_calls() {
+fn snapshot_scripts_are_deterministic() {
     for script in [Script::usual(), Script::random(3)] {
         let again = Script::named(&script.name).expect("a script has its name");
         assert!(script.record() == again.record(), "{} is not the same twice", script.name);
@@ -273,7 +274,7 @@ fn the_same_snapshots_make_the_same_calls() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_snapshot_makes_the_one_before_it_count() {
+fn snapshot_bit_flip_falls_back_to_previous() {
     let script = Script::usual();
     let recorder = Recorder::default();
     let snapshots = open(&recorder, None).expect("it opens");
@@ -309,7 +310,7 @@ impl Hooks for Unreadable {
 }
 
 #[test]
-fn a_snapshot_that_cannot_be_read_now_is_not_set_aside() {
+fn unreadable_or_newer_snapshot_is_not_quarantined() {
     let script = Script::usual();
     let recorder = Recorder::default();
     let snapshots = open(&recorder, None).expect("it opens");

@@ -1,4 +1,4 @@
-//! Cuts the power at every call of a trace, and again while the recovered store continues.
+//! Drives a crash test: crashes at every call of a trace, and again while the recovered store runs.
 
 use std::io::Write;
 
@@ -6,9 +6,9 @@ use super::disk_model::{DiskState, Survival};
 use super::recorder::{Call, Image, Progress, Recorder, Trace};
 use super::settings::{self, CrashPoint};
 
-/// A store and the script it runs.
+/// A store under test, with the script that it runs.
 pub(super) trait CrashSubject {
-    /// What a recovery found and did afterwards, as a model for the second cut.
+    /// The model of the store after the first recovery, against which a second crash is verified.
     type Second;
 
     fn name(&self) -> &str;
@@ -16,12 +16,12 @@ pub(super) trait CrashSubject {
     /// Runs the script on an empty disk that never fails.
     fn record(&self) -> Trace;
 
-    /// Recovers from the first cut, judges what is found, and continues. The progress recorded on
-    /// the disk begins when the store is open.
+    /// Recovers from the first crash, verifies the result and continues to write. Progress is
+    /// recorded on `disk` from the moment the store is open.
     fn recover(&self, progress: Progress, disk: &Recorder) -> Result<Self::Second, String>;
 
-    /// Recovers from a second cut. `progress` is `None` if the first recovery was not yet done.
-    /// Then everything that was allowed before still is.
+    /// Recovers from a second crash and verifies the result. `progress` is `None` if the crash
+    /// interrupted the first recovery; the states allowed by `before` are then still allowed.
     fn recover_again(
         &self,
         before: Progress,
@@ -31,7 +31,7 @@ pub(super) trait CrashSubject {
     ) -> Result<(), String>;
 }
 
-/// Numbers of calls and cuts in a sweep.
+/// Statistics of a sweep.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Count {
     calls: usize,
@@ -39,8 +39,10 @@ pub(super) struct Count {
     second_crashes: usize,
 }
 
-/// Cuts at every call, or at the place asked for. One first cut in `stride` is followed by all
-/// second ones, the others by those at the two moments that matter most.
+/// Crashes at every call, or only at the requested crash point.
+///
+/// One in `stride` first crashes is combined with all second crashes. The others get a second crash
+/// at the two most revealing moments: immediately after recovery, and after the last write.
 pub(super) fn run(subject: &impl CrashSubject) {
     let only = settings::only();
     if only.as_ref().is_some_and(|only| only.script != subject.name()) {
@@ -73,12 +75,12 @@ pub(super) fn run(subject: &impl CrashSubject) {
                 .unwrap_or_else(|why| panic!("{}, {what} after {at} calls: {why}", subject.name()));
         }
     }
-    // Straight to the terminal, so that a run of hours shows where it is.
+    // Bypass the test harness's output capture, so that a long run shows its progress.
     let _no_terminal = writeln!(std::io::stderr(), "{}: {count:?}", subject.name());
 }
 
-/// Ends the process by a kill or a failed sync, while the machine runs on. These cases are numbered
-/// after the survivals. Also returns the call from which a second cut is tried.
+/// Returns the cases in which only the process dies, by a kill or a failed fsync. They are numbered
+/// after the survival patterns. Each includes the first call at which a second crash is tested.
 fn kills(
     trace: &Trace,
     at: usize,
@@ -94,7 +96,8 @@ fn kills(
     })
 }
 
-/// Whether the last call leaves a name unsynced: the most likely loss after a killed process.
+/// Returns whether the last call is an unsynced rename or removal, which is the change most likely
+/// to be lost after a kill.
 fn moves_names(trace: &Trace, at: usize) -> bool {
     let last = at.checked_sub(1).map(|last| &trace.calls[last]);
     matches!(last, Some(Call::Remove { .. } | Call::Rename { .. }))

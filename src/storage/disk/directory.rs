@@ -1,5 +1,4 @@
-//! The directories of a node: with the ordered faults in fault injection builds, and with a reserve that a file takes if
-//! the disk is full.
+//! Opens the directories of a running node, with the disk reserve and fault injection attached.
 
 use std::io;
 use std::path::Path;
@@ -8,14 +7,17 @@ use std::sync::Arc;
 use crate::disk::reserve::DiskReserve;
 use crate::disk::{Disk, Files, ReleaseReserveFn, disable_copy_on_write};
 
-/// Opens a real directory, in fault injection builds with the ordered faults. With a reserve it is one of preallocated
-/// files, which have to take writes also when the disk is full.
+/// Opens a real directory. With the feature `proof`, the configured faults are injected into it.
+///
+/// Pass a `reserve` for a directory of preallocated files that must accept writes on a full disk.
+/// Copy-on-write is then disabled for the directory, and the reserve is released if a new file does
+/// not fit.
 pub fn on_disk(dir: &Path, reserve: Option<Arc<DiskReserve>>) -> io::Result<Arc<dyn Files>> {
     let release_reserve =
         reserve.map(|reserve| -> ReleaseReserveFn { Box::new(move || reserve.release()) });
     let disk = Disk { release_reserve, ..Disk::open(dir)? };
     if disk.release_reserve.is_some() {
-        // Most file systems write in place anyway.
+        // Ignore errors: most file systems do not copy on write and do not have the flag.
         let _ = disable_copy_on_write(dir);
     }
     #[cfg(feature = "proof")]

@@ -1,8 +1,27 @@
-//! The file layer under the log and the snapshots. Everything that decides durability is one of
-//! these calls, so a test can fail or crash at each of them.
+//! The file system interface that the log and the snapshots are built on.
 //!
-//! [`Disk`] is a real directory. [`MemoryFiles`](crate::testing::MemoryFiles), for tests, keeps synced and
-//! unsynced data apart.
+//! Whether data survives a crash depends on the exact order of writes, fsyncs and renames. All of
+//! these operations go through two traits, [`Files`] for a directory and [`FileHandle`] for a file,
+//! so that a test can fail or crash at each one. [`Disk`] implements them for a real directory, and
+//! [`MemoryFiles`](crate::testing::MemoryFiles) simulates a disk that can lose power.
+//!
+//! # Durability contract
+//!
+//! - Written data is durable after [`FileHandle::sync`].
+//! - Creating, renaming or removing a file is durable after [`Files::sync_dir`]. Syncing a file
+//!   does not persist its name.
+//! - Until then, a crash can keep any subset of the changes.
+//!
+//! [`replace`] and [`preallocate`] combine these operations into crash-safe sequences.
+//!
+//! # Full disks
+//!
+//! `ErrorKind::StorageFull` is the only error that callers treat as temporary. An exceeded quota is
+//! mapped to it. The [`reserve`] sets space aside in advance, so that the log can still create a
+//! segment when another program has filled the disk.
+//!
+//! This module also contains the [`DirectoryLock`], which prevents two processes from using one
+//! data directory.
 
 pub mod directory;
 #[cfg(feature = "proof")]
@@ -17,46 +36,49 @@ use std::sync::Arc;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-/// One open file.
+/// An open file with positional reads and writes.
 pub trait FileHandle: Send + Sync {
     /// Writes all bytes at the offset.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Fills the buffer from the offset; an end of file before that is an error.
+    /// Fills the buffer from `offset`. Reaching the end of the file first is an error.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Bytes of the file.
+    /// Returns the length of the file in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Makes all written data durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// One directory of files.
+/// A flat directory of files. See the module documentation for the durability contract.
 pub trait Files: Send + Sync {
-    /// Names in the directory, sorted.
+    /// Returns the names in the directory, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>>;
     /// Creates an empty file, which must not exist. Its name is durable after the next
     /// [`Files::sync_dir`].
     fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>>;
-    /// Renames a file and replaces the one that had the new name. Durable after the next
+    /// Renames a file, replacing any existing file named `to`. Durable after the next
     /// [`Files::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file. Durable after the next [`Files::sync_dir`].
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes all changes of names durable.
+    /// Makes all previous creations, renames and removals durable.
     fn sync_dir(&self) -> io::Result<()>;
-    /// Frees what was kept for a full disk. Returns whether there was anything.
+    /// Releases the disk reserve, if this directory has one. Returns whether space was freed.
     fn release_reserve(&self) -> io::Result<bool> {
         Ok(false)
     }
 }
 
-/// Zeros in one write. Linux caches a write in one folio of its size, and each later write and sync of a few bytes visits
-/// all blocks of their folio. With 1 MiB that is a fifth of the CPU time of the log writer.
+/// Size of each write when a file is filled with zeros.
+///
+/// Linux caches a write in a single folio of the write's size, and every later small write and
+/// fsync visits all blocks of its folio. With writes of 1 MiB, that costs 20 % of the log writer's
+/// CPU time.
 const ZEROS_BYTES: u64 = 16 * 1024;
 
-/// Creates a file of `size` zero bytes, durable with its name. It must not exist. On a full disk it takes the place of
-/// the reserve.
+/// Creates a file of `size` zero bytes, and makes its contents and its name durable. The file must
+/// not exist. If the disk is full, releases the reserve and retries once.
 pub fn preallocate(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<dyn FileHandle>> {
     match fill_with_zeros(files, name, size) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull && files.release_reserve()? => {
@@ -69,7 +91,7 @@ pub fn preallocate(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<d
 
 fn fill_with_zeros(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<dyn FileHandle>> {
     let file = files.create(name)?;
-    // Real zeros, not a hole: a later sync then has no blocks to allocate.
+    // Write real zeros instead of a sparse file, so that later fsyncs need not allocate blocks.
     let zeros = vec![0; usize::try_from(size.min(ZEROS_BYTES)).unwrap_or(0)];
     let mut offset = 0;
     while offset < size {
@@ -82,7 +104,7 @@ fn fill_with_zeros(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<d
     Ok(file)
 }
 
-/// Returns `None` instead of the error that there is no such file.
+/// Maps a `NotFound` error to `Ok(None)`.
 pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -90,7 +112,7 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Reports a used-up quota as a full disk: in both cases the same call may succeed later.
+/// Maps `QuotaExceeded` to `StorageFull`. In both cases a later retry may succeed.
 pub fn quota_as_full(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded => io::Error::new(io::ErrorKind::StorageFull, error),
@@ -101,14 +123,14 @@ pub fn quota_as_full(error: io::Error) -> io::Error {
 /// See [`Files::release_reserve`].
 pub(crate) type ReleaseReserveFn = Box<dyn Fn() -> io::Result<bool> + Send + Sync>;
 
-/// Files of a real directory.
+/// The [`Files`] implementation for a real directory.
 pub struct Disk {
     pub(crate) dir: PathBuf,
     pub(crate) release_reserve: Option<ReleaseReserveFn>,
 }
 
 impl Disk {
-    /// Opens the directory, creating it if need be.
+    /// Opens the directory, creating it if necessary.
     pub fn open(dir: &Path) -> io::Result<Self> {
         create_dir(dir)?;
         Ok(Self { dir: dir.to_owned(), release_reserve: None })
@@ -166,8 +188,8 @@ impl Files for Disk {
     }
 }
 
-/// A directory that must not change: that of a stopped node, perhaps on a disk that is mounted for
-/// reading alone.
+/// A real directory that rejects all modifications. Used to read the data of a stopped node, which
+/// may be on a read-only mount.
 pub(crate) struct ReadOnly(pub(crate) PathBuf);
 
 impl ReadOnly {
@@ -213,9 +235,11 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Creates a directory and its missing parents, and makes their names durable: without them synced
-/// files inside would be lost. Only the owner has access, because the log holds lease ids. A
-/// directory that exists keeps its mode.
+/// Creates a directory and its missing parents, and fsyncs their entries. Otherwise a crash could
+/// lose the directory together with the synced files in it.
+///
+/// New directories get mode 0700, because the log contains lease ids, which are secrets. An
+/// existing directory keeps its mode.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     let parents = unsynced_parents(dir);
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -230,18 +254,22 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 /// btrfs does not compress a file or directory with this flag (`FS_NOCOMP_FL`).
 const UNCOMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
 
-/// Makes btrfs write the future files of a directory in place. It copies data on each write otherwise, so a full disk
-/// would refuse a write even to a preallocated file. Fails on file systems that do not know the flag.
+/// Disables copy-on-write for files that are later created in `dir`.
+///
+/// By default, btrfs allocates new blocks for every write, so on a full disk even a write to a
+/// preallocated file fails. Returns an error on file systems that do not support the flag.
 pub(crate) fn disable_copy_on_write(dir: &Path) -> io::Result<()> {
     let dir = File::open(dir)?;
-    // btrfs refuses the flag beside one about compression, also if the same call takes that away.
+    // btrfs rejects `NOCOW` while a compression flag is set, even if the same call clears that
+    // flag, so this takes two calls.
     let flags = ioctl_getflags(&dir)?.difference(IFlags::COMPRESSED.union(UNCOMPRESSED));
     ioctl_setflags(&dir, flags)?;
     Ok(ioctl_setflags(&dir, flags.union(IFlags::NOCOW))?)
 }
 
-/// Returns the directories to sync once `dir` is created: the parent of each missing one, and that
-/// of `dir`, which an earlier process may have created and not synced.
+/// Returns the directories to fsync after `dir` is created: the parent of each missing directory.
+/// The parent of `dir` is always included, because an earlier process may have created `dir` and
+/// crashed before the fsync.
 fn unsynced_parents(dir: &Path) -> Vec<PathBuf> {
     let mut parents = Vec::new();
     for child in dir.ancestors() {
@@ -255,13 +283,14 @@ fn unsynced_parents(dir: &Path) -> Vec<PathBuf> {
     parents
 }
 
-/// The lock of a data directory; released when dropped, also by a crash.
+/// An advisory lock on the `LOCK` file of a data directory. It is released on drop, and by the
+/// kernel if the process crashes.
 pub struct DirectoryLock {
     _file: File,
 }
 
 impl DirectoryLock {
-    /// Takes the lock. Fails if another process holds it.
+    /// Acquires the lock exclusively. Fails if another process holds it.
     pub fn take(dir: &Path) -> io::Result<Self> {
         create_dir(dir)?;
         let path = dir.join("LOCK");
@@ -271,7 +300,8 @@ impl DirectoryLock {
             .write(true)
             .open(&path)
             .map_err(|error| with_ownership_hint(&path, error))?;
-        // The service may run as this user, and some file systems know no other.
+        // Best effort: the service may run as the current user, and some file systems do not
+        // support ownership.
         let _ = inherit_owner(&path);
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
@@ -283,8 +313,11 @@ impl DirectoryLock {
         }
     }
 
-    /// Keeps a stopped node down while its directory is read. Fails if the node runs. Writes nothing:
-    /// a directory without the file is a copy, and needs no lock.
+    /// Acquires the lock in shared mode, so that a stopped node cannot start while its directory is
+    /// being read. Fails if the node is running.
+    ///
+    /// Writes nothing. A directory without a `LOCK` file is a copy and needs no lock, so `None` is
+    /// returned.
     pub(crate) fn take_shared(dir: &Path) -> io::Result<Option<Self>> {
         let Some(file) = if_exists(File::open(dir.join("LOCK")))? else { return Ok(None) };
         match file.try_lock_shared() {
@@ -297,7 +330,7 @@ impl DirectoryLock {
     }
 }
 
-/// The error of a file in the data directory that this process may not open.
+/// Adds advice about file ownership to a permission error.
 fn with_ownership_hint(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
@@ -309,13 +342,13 @@ fn with_ownership_hint(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-/// Gives a new file to the owner of its directory, if this process is root: an operator may prepare as root what the
-/// service opens as another user.
+/// If this process is root, changes the owner of `path` to that of its parent directory. An
+/// operator may run a restore as root, while the service later opens the files as another user.
 pub fn inherit_owner(path: &Path) -> io::Result<()> {
     copy_owner(path.parent().unwrap_or(Path::new(".")), path)
 }
 
-/// Creates a directory, and gives it to the owner of another one if this process is root.
+/// Creates `dir`. If this process is root, gives it the same owner as `other`.
 pub(crate) fn create_dir_for(dir: &Path, other: &Path) -> io::Result<()> {
     create_dir(dir)?;
     copy_owner(other, dir)
@@ -329,7 +362,7 @@ fn copy_owner(other: &Path, path: &Path) -> io::Result<()> {
     lchown(path, Some(owner.uid()), Some(owner.gid()))
 }
 
-/// Reads a whole small file of a directory. Returns `None` if there is none.
+/// Reads a small file into memory. Returns `None` if it does not exist.
 pub fn read(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
     let Some(file) = if_exists(files.open(name))? else { return Ok(None) };
     let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
@@ -337,8 +370,8 @@ pub fn read(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Writes a whole small file so that a crash leaves the old or the new one: temporary file, sync,
-/// rename, sync of the directory.
+/// Replaces a small file atomically, so that a crash leaves either the old or the new contents.
+/// Writes and fsyncs a temporary file, renames it, and fsyncs the directory.
 pub fn replace(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.tmp");
     if files.list()?.contains(&temporary) {
@@ -359,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_directory_is_for_its_owner_and_an_existing_one_keeps_its_mode() {
+    fn create_dir_restricts_mode_of_new_directories_only() {
         let base = tempfile::tempdir().expect("directory");
         let mode = |dir: &Path| dir.metadata().expect("it exists").permissions().mode() & 0o777;
         let dir = base.path().join("a/b");
@@ -371,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_every_directory_on_the_way_is_synced() {
+    fn create_dir_syncs_parent_of_each_new_directory() {
         let base = tempfile::tempdir().expect("directory");
         let at = |path: &str| base.path().join(path);
         assert_eq!(unsynced_parents(&at("a/b/c")), [at("a/b"), at("a"), base.path().into()]);

@@ -1,9 +1,13 @@
-//! The disk reserve: space that is taken in advance and released when the disk is full, so that
-//! releases, snapshots and log entries that free space still succeed.
+//! The disk reserve: a file that occupies space in advance and is truncated when the disk is full.
 //!
-//! The caller checks at intervals of its own; this module runs no task. Between two checks another program can fill the
-//! disk: then the log takes the reserve by itself, see [`on_disk`](crate::disk::directory::on_disk). While the state
-//! is [`DiskState::Low`] the leader rejects new grants. The reserve is taken again once there is room for twice its size.
+//! A node needs disk space even to free disk space: releases are log entries, and the log can be
+//! purged only after a snapshot was written. The reserve provides that space. While the state is
+//! [`DiskState::Low`], the leader rejects new grants. The reserve is allocated again once twice its
+//! size is free.
+//!
+//! This module runs no task; the caller calls [`DiskReserve::check`] periodically. If another
+//! program fills the disk between two checks, the log releases the reserve itself; see
+//! [`on_disk`](crate::disk::directory::on_disk).
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -18,31 +22,34 @@ use crate::util::mutex::lock;
 const FILE_NAME: &str = "reserve";
 const BLOCK_BYTES: usize = 1024 * 1024;
 
-/// Whether the disk has room for new locks.
+/// Whether the disk has enough free space for new grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskState {
-    /// The reserve is in place, and at least as much space is free.
+    /// The reserve is allocated, and at least the same amount of space is free.
     Enough,
-    /// Reject commands that need more space.
+    /// The reserve is missing or free space is short. Commands that need more space must be
+    /// rejected.
     Low,
 }
 
-/// Measures the bytes free on the file system of a path.
+/// Returns the free bytes of the file system that contains a path. Tests substitute a fake.
 type Probe = Box<dyn Fn(&Path) -> io::Result<u64> + Send + Sync>;
 
-/// The reserve of one data directory.
+/// The reserve file of a data directory, which is released when the disk is full.
 pub struct DiskReserve {
     path: PathBuf,
-    /// By default room for some seconds of log at full speed, and a snapshot of a usual cluster.
+    /// Size of the reserve. The default covers a few seconds of log at full load and a typical
+    /// snapshot.
     bytes: u64,
-    /// Whether the reserve is in place. Locked while it is taken or released.
+    /// The mutex is held while the file is being written or truncated.
     is_allocated: Mutex<bool>,
     low: AtomicBool,
     free: Probe,
 }
 
 impl DiskReserve {
-    /// Finds the reserve that an earlier process took. Writes nothing.
+    /// Creates the handle and detects a reserve file that an earlier process allocated. Writes
+    /// nothing.
     pub fn find(dir: &Path, bytes: u64) -> Self {
         Self::find_with(dir, bytes, Box::new(free_bytes))
     }
@@ -59,8 +66,8 @@ impl DiskReserve {
         }
     }
 
-    /// Takes the reserve unless it is in place. A disk too full for it is not an error: the node starts in the state
-    /// [`DiskState::Low`].
+    /// Allocates the reserve at startup, unless it already exists. If the disk is too full for it,
+    /// the node starts in [`DiskState::Low`] instead of failing.
     pub fn begin(&self) -> io::Result<()> {
         if starts_with_zeros(&self.path)? {
             *lock(&self.is_allocated) = false;
@@ -69,13 +76,13 @@ impl DiskReserve {
         self.check().map(drop)
     }
 
-    /// Returns the state at the last check, without a look at the disk.
+    /// Returns the result of the last check without accessing the disk.
     pub fn state(&self) -> DiskState {
         if self.low.load(Ordering::Acquire) { DiskState::Low } else { DiskState::Enough }
     }
 
-    /// Checks the free space, and takes the reserve again if there is room. Blocks for a write of
-    /// the whole reserve when it does.
+    /// Measures the free space and updates the state. If the reserve is missing and there is enough
+    /// space, blocks while the file is written again.
     pub fn check(&self) -> io::Result<DiskState> {
         let mut is_allocated = lock(&self.is_allocated);
         if !*is_allocated && self.free_now()? >= self.bytes.saturating_mul(2) {
@@ -126,7 +133,7 @@ impl DiskReserve {
 
     fn allocate(&self) -> io::Result<()> {
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(&self.path)?;
-        // Written, not only allocated: a sparse file reserves nothing.
+        // Write the data, because a sparse file would reserve nothing.
         let mut noise = Noise(NOISE_SEED);
         let mut block = vec![0; BLOCK_BYTES];
         let mut offset = 0;
@@ -145,8 +152,8 @@ impl DiskReserve {
     }
 }
 
-/// Whether the file is a reserve of zeros, as earlier builds wrote it. A file system that
-/// compresses reserves no space for zeros.
+/// Returns whether the reserve file consists of zeros, as earlier releases wrote it. A compressing
+/// file system reserves no space for such a file, so it must be rewritten.
 fn starts_with_zeros(path: &Path) -> io::Result<bool> {
     let mut first = [0; 64];
     match File::open(path).and_then(|file| file.read_exact_at(&mut first, 0)) {
@@ -159,10 +166,11 @@ fn starts_with_zeros(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Any number but zero.
+/// The value is arbitrary, but xorshift requires a non-zero seed.
 const NOISE_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Bytes that file systems can neither compress nor deduplicate: Marsaglia's xorshift64.
+/// Generates bytes that a file system can neither compress nor deduplicate (Marsaglia's
+/// xorshift64).
 struct Noise(u64);
 
 impl Noise {
@@ -196,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_is_taken_released_and_taken_again() {
+    fn released_reserve_is_reallocated_when_space_returns() {
         let dir = tempfile::tempdir().expect("directory");
         let free = Arc::new(AtomicU64::new(1 << 30));
         let probe = Arc::clone(&free);
@@ -222,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_cannot_be_compressed_and_one_of_zeros_is_written_again() {
+    fn zeroed_reserve_is_rewritten_as_incompressible() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join(FILE_NAME);
         let (bytes, free_space) = (2 << 20, 1 << 30);
@@ -248,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_real_disk_answers() {
+    fn free_bytes_reads_real_file_system() {
         let dir = tempfile::tempdir().expect("directory");
         assert!(free_bytes(dir.path()).expect("statvfs") > 0);
     }

@@ -1,7 +1,9 @@
-//! Where each entry of the log is: in memory, in a segment, or both.
+//! The in-memory index of log entries, which also caches the most recent ones.
 //!
-//! Recent entries stay in memory up to a limit, and beyond it as long as they are not written. An
-//! evicted entry is found by its location.
+//! A new entry exists only in the cache. After the writer has fsynced it, it also has a location on
+//! disk. When the cache exceeds its limit, the oldest entries are evicted and later read from their
+//! locations. An entry that is not written yet is never evicted, so the cache can temporarily
+//! exceed the limit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,20 +18,24 @@ use crate::log::metadata::LogMetadata;
 use crate::log::segment::EntryLocation;
 use crate::types::LogEntry;
 
-/// One entry. It has an `entry`, a `location` or both, unless it is missing.
+/// The index slot of one entry. It has a cached `entry`, a `location`, or both. A slot with neither
+/// represents an entry from a missing segment.
 struct Slot {
-    /// Distinguishes two entries that had the same index one after the other.
+    /// A unique number for this slot. After a truncation, a new entry can reuse the log index while
+    /// the old entry is still being written. The ticket prevents the old entry's location from
+    /// being assigned to the new one.
     ticket: u64,
     entry: Option<Arc<LogEntry>>,
     location: Option<EntryLocation>,
-    /// Encoded size, which limits reads.
+    /// Encoded size, which counts towards the limit of a read.
     bytes: usize,
-    /// Decoded size, which limits memory; zero without an entry.
+    /// Decoded size, which counts towards the cache limit. Zero after eviction.
     memory_bytes: usize,
 }
 
-/// Estimates the memory of a decoded entry. Its texts are as long as encoded. Every command takes
-/// as much as the largest, which for most is ten times their encoding.
+/// Estimates the memory usage of a decoded entry. Strings take as much space as in the encoding.
+/// Each command takes the size of the largest enum variant, which is about ten times the encoded
+/// size of most commands.
 fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
     let commands = match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.0.commands.len(),
@@ -38,11 +44,12 @@ fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
     bytes + size_of::<LogEntry>() + commands * size_of::<(LeaseTime, Command)>()
 }
 
-/// An entry in memory, or the location of one on disk. It can be read without the table.
+/// A reference to a cached or on-disk entry, which can be read after the log's mutex is released.
 pub(super) enum StoredEntry {
     Memory(Arc<LogEntry>),
     Disk(EntryLocation),
-    /// Reading it fails: Raft would apply the next entry without this one.
+    /// The entry is lost. Reading it must fail, because Raft would otherwise skip it and apply the
+    /// next entry.
     Missing(u64),
 }
 
@@ -56,6 +63,7 @@ impl StoredEntry {
     }
 }
 
+/// Maps each log index to a cached entry, to a location on disk, or to both.
 #[derive(Default)]
 pub(super) struct EntryIndex {
     /// Index of the first slot; meaningless while there is none.
@@ -63,7 +71,7 @@ pub(super) struct EntryIndex {
     slots: VecDeque<Slot>,
     /// Slots below this index are evicted, the others are in memory.
     memory_from: u64,
-    /// Approximate memory of the entries that are kept.
+    /// Approximate memory usage of the cached entries.
     pub(super) memory_bytes: usize,
     memory_bytes_max: usize,
     next_ticket: u64,
@@ -83,12 +91,13 @@ impl EntryIndex {
         (position < self.slots.len()).then_some(position)
     }
 
-    /// Adds the entry after the last one and returns the ticket to place it with.
+    /// Appends an entry, and returns the ticket to pass to [`Self::set_location`].
     pub(super) fn push(&mut self, entry: Arc<LogEntry>, bytes: usize) -> u64 {
         self.push_slot(entry.log_id.index, Some(entry), bytes)
     }
 
-    /// Adds an entry that older segments should hold. It is missing until a purge covers it.
+    /// Appends a placeholder for an entry whose segment no longer exists. Recovery fails unless a
+    /// later purge record removes the placeholder.
     pub(super) fn push_missing(&mut self, index: u64) {
         self.push_slot(index, None, 0);
         self.memory_from = index + 1;
@@ -108,8 +117,8 @@ impl EntryIndex {
         ticket
     }
 
-    /// Notes where an entry was written. From now on it may be evicted. Ignores an entry that was
-    /// truncated, purged or replaced meanwhile.
+    /// Records where an entry was written, which makes it eligible for eviction. Ignores an entry
+    /// that has been truncated, purged or replaced since it was pushed.
     pub(super) fn set_location(&mut self, index: u64, ticket: u64, location: EntryLocation) {
         if let Some(slot) = self.position(index).and_then(|position| self.slots.get_mut(position))
             && slot.ticket == ticket
@@ -132,7 +141,7 @@ impl EntryIndex {
         }
     }
 
-    /// Removes the entries that the log no longer has.
+    /// Removes the slots outside the range of entries in `metadata`.
     pub(super) fn trim_to(&mut self, metadata: &LogMetadata) {
         if let (Some(first), Some(last)) = (metadata.first, metadata.last) {
             self.purge_before(first);
@@ -159,8 +168,8 @@ impl EntryIndex {
         self.memory_from = self.memory_from.max(self.first);
     }
 
-    /// Returns the entries of `start..end` that the log has. Stops once they exceed `bytes_max`,
-    /// but not before the first.
+    /// Returns the existing entries in `start..end`. Stops before their total size exceeds
+    /// `bytes_max`, but always includes the first entry.
     pub(super) fn find(&self, start: u64, end: u64, bytes_max: usize) -> Vec<StoredEntry> {
         let start = start.max(self.first);
         let end = end.min(self.end());
@@ -195,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_entry_is_an_error_and_no_end_of_the_log() {
+    fn reading_missing_entry_fails() {
         let mut table = EntryIndex::new(usize::MAX);
         table.push_missing(7);
         let read: Vec<_> =

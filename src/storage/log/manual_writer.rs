@@ -1,5 +1,7 @@
-//! The log without a writer thread, for a simulation that decides how long the disk takes. Contents
-//! and order of the writes are the real ones.
+//! A log whose writer is stepped by the caller instead of by a thread.
+//!
+//! The simulation uses it to control how long each fsync takes. The contents and the order of the
+//! writes are the same as in production.
 
 use std::io;
 use std::sync::Arc;
@@ -9,14 +11,14 @@ use crate::log::shared::LogOperation;
 use crate::log::writer::{Fatal, LogWriter, PrepareSegmentFn};
 use crate::log::{LogOptions, LogStore, WriterJoinGuard, recover_parts};
 
-/// Writes what is queued in the [`LogStore`] that was opened with it.
+/// The writer of a [`LogStore`], run one group at a time by a test.
 pub struct ManualLogWriter {
     writer: LogWriter,
     group: Option<Vec<LogOperation>>,
 }
 
-/// Creates a segment before the writer goes on. An error appears only when the file is awaited, as
-/// with a thread.
+/// Preallocates the next segment on the calling thread. As with a background thread, an error is
+/// reported only when the writer waits for the file.
 pub(super) const PREPARE_SYNCHRONOUSLY: PrepareSegmentFn = |files, name, size| {
     let outcome = preallocate(&*files, &name, size);
     Ok(Box::new(move || outcome))
@@ -46,8 +48,8 @@ pub(super) fn open_with(
 }
 
 impl ManualLogWriter {
-    /// Takes all that is queued as the next group. Returns false if there is nothing, or if the
-    /// previous group is not written yet.
+    /// Takes all queued operations as the next group. Returns false if the queue is empty or the
+    /// previous group is not finished.
     pub fn begin(&mut self) -> bool {
         if self.group.is_some() || self.writer.shared.state().queue.is_empty() {
             return false;
@@ -56,7 +58,7 @@ impl ManualLogWriter {
         self.group.is_some()
     }
 
-    /// Writes and syncs the group, and answers its callers. The first error is final.
+    /// Writes and fsyncs the group, and reports its completions. An error is fatal.
     pub fn finish(&mut self) {
         let Some(group) = self.group.take() else { return };
         if let Err(error) = self.writer.write_group(group) {

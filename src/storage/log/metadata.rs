@@ -1,8 +1,8 @@
-//! The state that the records of a log add up to: vote, bounds of the log, last committed id.
+//! The metadata of the log: the vote, the first and last entry, and the commit position.
 //!
-//! It is calculated in three places: where operations are submitted, where they are written (its
-//! value goes into the header of the next segment), and where they are read back. An entry that
-//! does not follow the one before it is refused, so no gap can arise.
+//! The metadata is derived by applying the effect of each record in order. The same code runs when
+//! an operation is submitted, when it is written, and when it is replayed during recovery. It
+//! rejects an entry whose index does not follow the previous one, so the log cannot have gaps.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{LogId, Vote};
 
-/// Effect of one record.
+/// The change that one log record makes to the [`LogMetadata`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RecordEffect {
     Nothing,
@@ -29,19 +29,19 @@ pub(super) struct LogMetadata {
     pub(super) committed: Option<LogId>,
     /// Index of the oldest entry that can be read; `None` without entries.
     pub(super) first: Option<u64>,
-    /// The newest entry, or the last purged one if there is none.
+    /// The last entry, or the last purged entry if the log has no entries.
     pub(super) last: Option<LogId>,
 }
 
 impl LogMetadata {
-    /// Applies one record. The error says why it cannot follow the records before it.
+    /// Applies the effect of one record. Fails if an entry would leave a gap.
     pub(super) fn apply(&mut self, effect: RecordEffect) -> io::Result<()> {
         match effect {
             RecordEffect::Nothing => {}
             RecordEffect::Vote(vote) => self.vote = Some(vote),
             RecordEffect::Committed(committed) => self.committed = Some(committed),
             RecordEffect::Entry(id) => {
-                // Without an entry before it, any index will do.
+                // The first entry of an empty log may have any index.
                 if let Some(last) = self.last.filter(|last| last.index + 1 != id.index) {
                     let why = format!("entry {} does not follow entry {}", id.index, last.index);
                     return Err(io::Error::new(io::ErrorKind::InvalidInput, why));

@@ -1,8 +1,33 @@
-//! The Raft log and vote: our own segment log, the durable truth of a node.
+//! The Raft log: a segmented write-ahead log that stores entries and votes.
 //!
-//! One stream of records holds entries, votes, truncations and purges. Its segments are
-//! preallocated and zeroed, so that a sync has no blocks to allocate. A record is acknowledged only
-//! after it is synced. This module decides nothing about Raft.
+//! The log is a node's source of truth. Raft is safe only if a node never loses an entry or a vote
+//! that it has acknowledged, so every operation is acknowledged only after its fsync. This module
+//! makes no Raft decisions; it implements openraft's `RaftLogStorage`.
+//!
+//! # Format
+//!
+//! Entries, votes, truncations and purges are all records in one append-only stream, so they become
+//! durable in the order in which they were submitted. The stream is split into segment files,
+//! `log-<sequence>.seg`. Each segment is preallocated and filled with zeros, so an fsync never has
+//! to allocate blocks. Truncating the log appends a record and rewrites nothing. A segment is
+//! deleted once all of its entries are purged. The module `record` describes the bytes.
+//!
+//! # Write path
+//!
+//! ```text
+//!  LogStore::append --> SharedLog: metadata, entry index, queue     (readable immediately)
+//!                            |
+//!                            v
+//!                       writer thread: one write and one fsync per group --> callbacks
+//! ```
+//!
+//! Recent entries are cached in memory, and older ones are read from their segments; see `index`.
+//!
+//! # Failures
+//!
+//! A write error is fatal to the node, because the page cache cannot be trusted after a failed
+//! fsync. At startup, `recovery` discards a torn tail, which was never acknowledged. If data that
+//! was once durable is corrupt, the log refuses to open and leaves the files untouched.
 
 mod index;
 pub mod manual_writer;
@@ -40,17 +65,18 @@ pub use crate::log::writer::{Fatal, SyncObserver};
 use crate::log::writer::{LogWriter, PrepareSegmentFn, prepare_in_thread};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 
-/// Smallest segment. A smaller one would hold little but its header.
+/// Minimum segment size. A smaller segment would hold little more than its header.
 const SEGMENT_BYTES_MIN: u64 = 512;
 
-/// Sizes of a log, in bytes.
+/// Segment and cache sizes of the log.
 #[derive(Debug, Clone, Copy)]
 pub struct LogOptions {
-    /// Size of one segment. Larger ones roll less often and hold purged entries longer.
+    /// Size of a segment file. Larger segments roll over less often, but retain purged entries for
+    /// longer.
     pub segment_bytes: u64,
-    /// Memory for recent entries, which are kept decoded. 512 KiB hold 30 ms at full load; a follower that lags further
-    /// is served from the files. With 8 MiB, new entries get memory that has left the caches of the processor, and a node
-    /// needs a tenth more CPU.
+    /// Memory limit for the cache of decoded entries. The default of 512 KiB covers 30 ms at full
+    /// load; a follower that lags further is served from the files. Larger is not better: with 8
+    /// MiB, new entries reuse memory that has left the CPU caches, and a node needs 10 % more CPU.
     pub cache_bytes: usize,
 }
 
@@ -60,22 +86,25 @@ impl Default for LogOptions {
     }
 }
 
-/// Maximum encoded bytes that one read returns for replication: some hundred entries, so that a
-/// follower far behind does not pull the whole log into memory.
+/// Maximum encoded size of the entries that one read returns for replication. This is a few hundred
+/// entries, and prevents a lagging follower from loading the entire log into memory.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// Waits until the log is synced; see [`LogStore::synced`].
+/// A function that waits for all submitted log writes to be fsynced and returns the last log id;
+/// see [`LogStore::synced`].
 pub type SyncWaitFn = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Option<LogId>>> + Send + Sync>;
 
-/// The log as openraft uses it. Clones share it. When the last one is dropped, the writer thread
-/// writes what is queued and ends.
+/// A handle to the Raft log, which implements openraft's log storage traits.
+///
+/// Clones share the same log. Dropping the last clone blocks until the writer thread has written
+/// the queued operations and exited.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<SharedLog>,
     _join_guard: Arc<WriterJoinGuard>,
 }
 
-/// Ends the writer thread once the last handle is gone, and waits for it.
+/// Stops and joins the writer thread when the last [`LogStore`] is dropped.
 struct WriterJoinGuard {
     shared: Arc<SharedLog>,
     writer: Option<JoinHandle<()>>,
@@ -93,30 +122,30 @@ impl Drop for WriterJoinGuard {
     }
 }
 
-/// What a power loss leaves of a log.
+/// The part of the log's state that has been fsynced and would survive a power loss.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DurableState {
     pub vote: Option<Vote>,
-    /// The newest entry.
+    /// The id of the last fsynced entry.
     pub last: Option<LogId>,
-    /// The newest entry that is known to be committed.
+    /// The last entry that is known to be committed, capped at `last`.
     pub committed: Option<LogId>,
 }
 
-/// Sizes for metrics.
+/// Disk and memory usage of the log, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogSizes {
-    /// Segment files in use, without the one prepared ahead.
+    /// Number of segments in use, excluding the preallocated spare.
     pub segments: usize,
-    /// Bytes of these files.
+    /// Total size of those segments.
     pub bytes: u64,
-    /// Approximate memory of the entries kept decoded.
+    /// Approximate memory usage of the entry cache.
     pub cached_bytes: usize,
 }
 
 impl LogStore {
-    /// Reads the log and starts its writer. Fails if anything durable is damaged, and then changes
-    /// nothing on disk. The caller holds the lock of the data directory.
+    /// Recovers the log and starts its writer thread. If durable data is corrupt, fails without
+    /// modifying any file. The caller must hold the lock of the data directory.
     pub fn open(
         files: Arc<dyn Files>,
         options: LogOptions,
@@ -130,7 +159,7 @@ impl LogStore {
         Ok(Self { shared, _join_guard: Arc::new(join_guard) })
     }
 
-    /// Whether the entry with this id is in the log or is the last purged one.
+    /// Returns whether the entry with exactly this id is in the log or is the last purged entry.
     pub fn has(&self, id: LogId) -> io::Result<bool> {
         let purged = self.shared.state().metadata.purged;
         if purged.is_some_and(|purged| purged.index >= id.index) {
@@ -140,18 +169,20 @@ impl LogStore {
         Ok(found.first().is_some_and(|entry| entry.log_id == id))
     }
 
-    /// Returns the last id in the log and the last purged one.
+    /// Returns the last log id and the last purged log id.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let metadata = self.shared.state().metadata;
         (metadata.last, metadata.purged)
     }
 
-    /// Watches the newest vote and entry. Keeps no log open.
+    /// Subscribes to the latest submitted vote and entry. The receiver does not keep the writer
+    /// thread alive.
     pub fn newest(&self) -> watch::Receiver<SubmittedState> {
         self.shared.newest.subscribe()
     }
 
-    /// Returns a function that reads what is synced. It keeps no log open.
+    /// Returns a function that reads the fsynced state. The function does not keep the writer
+    /// thread alive.
     pub fn durable(&self) -> impl Fn() -> DurableState + Send + Sync + 'static {
         let shared = Arc::clone(&self.shared);
         move || {
@@ -161,8 +192,8 @@ impl LogStore {
         }
     }
 
-    /// Returns a function that waits until everything submitted before its call is synced, and then
-    /// returns the last id in the log. It keeps no log open.
+    /// Returns a function that waits until all operations submitted before its call are fsynced,
+    /// and then returns the last log id. The function does not keep the writer thread alive.
     pub fn synced(&self) -> SyncWaitFn {
         let shared = Arc::clone(&self.shared);
         Arc::new(move || {
@@ -177,7 +208,7 @@ impl LogStore {
         })
     }
 
-    /// Whether nothing was ever written.
+    /// Returns whether the log has never stored an entry or a vote.
     pub fn is_empty(&self) -> bool {
         let metadata = self.shared.state().metadata;
         metadata.last.is_none() && metadata.vote.is_none()
@@ -189,14 +220,15 @@ impl LogStore {
         LogSizes { segments, bytes, cached_bytes: state.table.memory_bytes }
     }
 
-    /// Returns a function that reads how many bytes the log takes on disk. It keeps no log open.
+    /// Returns a function that reads the size of the log on disk. The function does not keep the
+    /// writer thread alive.
     pub fn bytes(&self) -> impl Fn() -> u64 + Send + Sync + 'static {
         let shared = Arc::clone(&self.shared);
         move || shared.state().segments.1
     }
 
-    /// Reads the entries of a range, from memory or from their segments. Returns fewer once they
-    /// exceed `bytes_max`.
+    /// Reads a range of entries from the cache or from their segments. Stops before the total size
+    /// exceeds `bytes_max`, but returns at least one entry if the range has any.
     fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
@@ -220,8 +252,7 @@ impl LogStore {
     }
 }
 
-/// Reads a log directory. Returns the state that callers share, and the writer, which does not run
-/// yet.
+/// Recovers a log directory. Returns the shared state, and the writer, which is not running yet.
 fn recover_parts(
     files: Arc<dyn Files>,
     options: LogOptions,
@@ -296,7 +327,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // A crash may lose entries that were committed and not yet synced here.
+        // An entry can be committed by a quorum before this node has synced it, so the commit index
+        // may be ahead of the local log.
         let metadata = self.shared.state().metadata;
         Ok(metadata.committed.min(metadata.last))
     }
@@ -309,9 +341,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.shared.submit_entries(entries.into_iter().collect(), Completion::Raft(callback))
     }
 
-    /// Waits for the disk. A snapshot that replaces this end of the log lies in other files, and
-    /// must not be durable before the end is gone. After a power loss in between the log would
-    /// contradict the snapshot.
+    /// Truncates the log and waits for the fsync.
+    ///
+    /// Raft truncates conflicting entries before it installs a snapshot. The snapshot is a separate
+    /// file, so without this wait it could become durable first. After a power loss at that moment,
+    /// the log would contradict the snapshot.
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         self.write(LogRecord::truncate_after(last_log_id)).await
     }

@@ -1,4 +1,4 @@
-//! The log of a stopped node, read without a change to its files.
+//! Read-only access to the log of a stopped node, for restores.
 
 use std::io;
 
@@ -10,14 +10,14 @@ use crate::log::metadata::LogMetadata;
 use crate::log::recovery::read_all;
 use crate::types::{LogEntry, LogId};
 
-/// A log that is read and checked as a whole.
+/// A log that has been replayed and validated without modifying its files.
 pub(crate) struct OfflineLog {
     metadata: LogMetadata,
     table: EntryIndex,
 }
 
 impl OfflineLog {
-    /// Reads the log. Fails if anything durable is damaged. Does not repair what a crash left behind.
+    /// Reads the log. Fails if durable data is corrupt. A torn tail is ignored but not repaired.
     pub(crate) fn read(files: &dyn Files) -> io::Result<Self> {
         let (recovered, _to_repair) = read_all(files, LogOptions::default().cache_bytes)?;
         Ok(Self { metadata: recovered.metadata, table: recovered.table })
@@ -33,12 +33,12 @@ impl OfflineLog {
         self.metadata.last
     }
 
-    /// Returns the newest entry that was purged.
+    /// Returns the id of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.metadata.purged
     }
 
-    /// Returns all entries from this index to the last one. An index without an entry is an error.
+    /// Returns the entries from index `from` to the end. A missing entry yields an error.
     pub(crate) fn entries(
         &self,
         from: u64,

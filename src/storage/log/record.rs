@@ -1,20 +1,32 @@
-//! The records of the log's stream, and reading one segment back.
+//! The on-disk format of log records, and scanning of a single segment.
 //!
 //! ```text
 //!  segment: [header][record][record]…[seal or witness][zeros to the end]
-//!  record:  frame(kind, seed = place, payload = [durable_upto u64 LE][body])
+//!  record:  frame(kind, seed = position, payload = [durable_upto u64 LE][body])
 //! ```
 //!
-//! `durable_upto` is the offset up to which the segment was known to be synced when the record was
-//! written. That tells the two kinds of damage apart: an unreadable spot beyond every such offset
-//! was never acknowledged and is a torn tail; one before it was durable once and is damage that
-//! must not be cut away. What no later record vouches for cannot be told apart from a torn tail. So
-//! an idle writer leaves a witness behind the last group: a record without effect and without a
-//! sync of its own, which the next group overwrites. Only what was written in the moment of a power
-//! cut, or is lost together with its witness, is left without one.
+//! # Torn writes and corruption
 //!
-//! A header is synced alone, and a seal before the header of the next segment is written: so only
-//! the last segment can have a torn tail, and a sealed one must have a successor.
+//! An unreadable record has two possible causes. A power loss may have torn the last write, which
+//! was never acknowledged and can be discarded. Or the disk may have corrupted acknowledged data,
+//! and discarding that would break Raft's guarantees.
+//!
+//! To distinguish the two, each record stores `durable_upto`: the offset up to which its segment
+//! had been fsynced when the record was written. If any later record has a `durable_upto` beyond
+//! the unreadable offset, the unreadable data was once durable and is corrupt. Otherwise it is
+//! treated as a torn tail.
+//!
+//! This leaves the last group of records unprotected, because no record follows it. An idle writer
+//! therefore appends a *witness*: an empty record that only carries `durable_upto`. It is not
+//! fsynced separately, and the next group overwrites it. Corruption is mistaken for a torn tail
+//! only if it hits a group that was written just before a power loss, or if the witness is lost
+//! too.
+//!
+//! # Segment boundaries
+//!
+//! A *seal* is the last record of a full segment. It is fsynced before the header of the next
+//! segment is written, and a header is fsynced before any record that follows it. Consequently,
+//! only the last segment can have a torn tail, and a sealed segment must have a successor.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,26 +43,27 @@ const KIND_COMMITTED: u8 = 6;
 const KIND_SEAL: u8 = 7;
 const KIND_WITNESS: u8 = 8;
 
-/// Bytes of a record around its body.
+/// Overhead of a record: the frame and `durable_upto`.
 pub(super) const RECORD_BYTES: usize = codec::FRAME_BYTES + 8;
 
-/// Bytes of a seal, and of a witness: kept free at the end of every segment.
+/// Size of a seal or a witness. This much space is kept free at the end of every segment.
 pub(super) const SEAL_BYTES: u64 = RECORD_BYTES as u64;
 
-/// First record of a segment: all that must outlive the segments before it. Persisted.
+/// The first record of a segment. It repeats the log's metadata, such as the vote, so that older
+/// segments can be deleted. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SegmentHeader {
     pub(super) sequence: u64,
     pub(super) metadata: LogMetadata,
 }
 
-/// A record to be written: its kind, encoded body and effect.
+/// An encoded record that is ready to be written, with its effect on the log's metadata.
 #[derive(Debug, Clone)]
 pub(super) struct LogRecord {
     kind: u8,
     body: Vec<u8>,
     pub(super) effect: RecordEffect,
-    /// An entry's ticket in the table; zero for other records.
+    /// For an entry, the ticket from `EntryIndex::push`. Zero for other records.
     pub(super) ticket: u64,
 }
 
@@ -93,12 +106,13 @@ impl LogRecord {
         Self::of(KIND_WITNESS, &(), RecordEffect::Nothing)
     }
 
-    /// Bytes of the record in a segment.
+    /// Returns the size of the record on disk.
     pub(super) fn bytes(&self) -> usize {
         self.body.len() + RECORD_BYTES
     }
 
-    /// Appends the record to a segment's pending bytes, for its place there.
+    /// Appends the framed record to `out`. The frame is valid only at `offset` in segment
+    /// `sequence`.
     pub(super) fn write(&self, sequence: u64, offset: u64, durable_upto: u64, out: &mut Vec<u8>) {
         codec::frame(self.kind, seed(sequence, offset), out, |payload| {
             payload.extend_from_slice(&durable_upto.to_le_bytes());
@@ -107,12 +121,13 @@ impl LogRecord {
     }
 }
 
-/// Ties a record to its place, so that bytes of another place or segment never read as a record.
+/// Derives the checksum seed from a record's position, so that bytes from another offset or segment
+/// never parse as a valid record.
 fn seed(sequence: u64, offset: u64) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&sequence.to_le_bytes()), &offset.to_le_bytes())
 }
 
-/// A record as read back.
+/// The decoded contents of a log record.
 #[derive(Debug)]
 pub(super) enum RecordContent {
     SegmentHeader(SegmentHeader),
@@ -123,7 +138,7 @@ pub(super) enum RecordContent {
     Witness,
 }
 
-/// A record and the place it came from.
+/// A decoded record with its position and size in the segment.
 #[derive(Debug)]
 pub(super) struct LocatedRecord {
     pub(super) content: RecordContent,
@@ -156,6 +171,7 @@ pub(super) fn read(
     Ok(LocatedRecord { content, offset: offset as u64, bytes: frame.bytes, durable_upto })
 }
 
+/// Decodes the entry in `record`, which holds the bytes at `offset` of segment `sequence`.
 pub(super) fn read_entry(
     record: &[u8],
     sequence: u64,
@@ -166,20 +182,22 @@ pub(super) fn read_entry(
     codec::decode(body)
 }
 
-/// How the readable part of a segment ends.
+/// Classifies the bytes that follow the last valid record of a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SegmentEnd {
     /// Zeros, or the end of the file.
     Clean,
-    /// Something unreadable that was never acknowledged.
+    /// Unreadable data that was never acknowledged.
     Torn,
-    /// Something unreadable that was durable once.
+    /// Unreadable data that was once durable, or an intact record from a newer release.
     Corrupt(CodecError),
 }
 
-/// Reads the records of a segment up to the first unreadable spot, and says what that spot is. The
-/// returned offset is that of the damage, or else the place of the next record, which overwrites a
-/// witness.
+/// Reads a segment up to the first unreadable byte, and classifies the remainder.
+///
+/// Returns the records without witnesses, an offset, and the classification. For a corrupt segment,
+/// the offset is that of the corruption. Otherwise it is where the next record must be written,
+/// overwriting any witness.
 pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<LocatedRecord>, usize, SegmentEnd) {
     let mut records = Vec::new();
     let mut offset = 0;

@@ -1,6 +1,12 @@
-//! Reads the log at start: recovers exactly what was durable, or refuses the log with a reason.
-//! Nothing durable is ever cut away, and a refused log is left as it was found. Reading and
-//! checking come before any repair, so that the log of a stopped node can be read without a change.
+//! Recovery of the log at startup.
+//!
+//! Recovery either restores everything that was durable, or fails with an error that identifies the
+//! segment and offset. It never discards durable data.
+//!
+//! It has two phases. [`read_all`] reads and validates every segment without writing, so a corrupt
+//! log stays untouched for investigation, and the log of a stopped node can be read from a
+//! read-only mount. [`recover`] then repairs what a crash may have left: a torn tail, unsynced
+//! records, or a partly created spare segment.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,11 +20,11 @@ use crate::log::record::{self, LocatedRecord, RecordContent, SegmentEnd, Segment
 use crate::log::segment::{EntryLocation, Segment, segment_name};
 use crate::log::writer::PendingSegment;
 
-/// Everything that was read from a log directory.
+/// The state of the log after all segments have been replayed.
 #[derive(Default)]
 pub(super) struct RecoveredLog {
     pub(super) segments: VecDeque<Segment>,
-    /// Where the next record goes in the last segment.
+    /// Offset for the next record in the last segment.
     pub(super) offset: u64,
     pub(super) sealed: bool,
     pub(super) prepared: Option<PendingSegment>,
@@ -28,7 +34,7 @@ pub(super) struct RecoveredLog {
     durable_upto: u64,
 }
 
-/// A segment as it was read.
+/// The result of scanning one segment file.
 struct SegmentScan {
     sequence: u64,
     file: Arc<dyn FileHandle>,
@@ -48,8 +54,8 @@ fn corruption_error(sequence: u64, offset: u64, why: &str) -> io::Error {
     invalid(format!("the log is damaged: {name} at byte {offset}: {why}"))
 }
 
-/// The error of a spot that ends the readable part of a segment. A record whose checksum matches is
-/// not damaged: a newer build wrote it.
+/// Creates the error for an unreadable record. A record with a valid checksum is not corrupt; it
+/// was written by a newer release, and is reported as `Unsupported`.
 fn unreadable_record_error(sequence: u64, offset: u64, error: &CodecError) -> io::Error {
     let (CodecError::Version(_) | CodecError::Payload(_)) = error else {
         return corruption_error(sequence, offset, &error.to_string());
@@ -62,7 +68,8 @@ fn unreadable_record_error(sequence: u64, offset: u64, error: &CodecError) -> io
     io::Error::new(io::ErrorKind::Unsupported, why)
 }
 
-/// Adds to the error of a damaged log what to do about it while the node has peers.
+/// Adds the advice to rebuild the node from its peers to a corruption error. A restore from a
+/// stopped node omits this advice, because the peers may be lost.
 fn with_rebuild_hint(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::InvalidData {
         return error;
@@ -82,20 +89,20 @@ fn read(files: &dyn Files, sequence: u64) -> io::Result<SegmentScan> {
     Ok(SegmentScan { sequence, file, size, records, end_at, end })
 }
 
-/// What a crash may have left to repair.
+/// The repairs that the log needs before it accepts writes.
 pub(super) struct PendingRepairs {
-    /// Whether the last segment in use ends with something unreadable.
+    /// Whether the last segment in use has a torn tail.
     torn: bool,
-    /// The last file, if it was only prepared: its header may never have become durable.
+    /// The last file, if it was preallocated but has no valid header.
     spare: Option<SegmentScan>,
 }
 
-/// Reads and checks the log, and only then repairs what a crash left behind.
+/// Validates the log and, if that succeeds, repairs the effects of a crash.
 pub(super) fn recover(files: &dyn Files, cache_bytes_max: usize) -> io::Result<RecoveredLog> {
     let (mut recovered, repairs) = read_all(files, cache_bytes_max).map_err(with_rebuild_hint)?;
     let Some(PendingRepairs { torn, spare }) = repairs else { return Ok(recovered) };
-    // A killed process may have removed segments without a sync. If the next removal reached the
-    // disk before those, there would be a gap.
+    // A killed process may have removed segments without syncing the directory. If a later removal
+    // became durable before those, a crash would leave a gap in the sequence.
     files.sync_dir()?;
     match spare {
         Some(spare) => recovered.repair_spare(files, &spare, torn)?,
@@ -104,8 +111,8 @@ pub(super) fn recover(files: &dyn Files, cache_bytes_max: usize) -> io::Result<R
     Ok(recovered)
 }
 
-/// Reads every segment and checks everything. Writes nothing. There is nothing to repair in an
-/// empty directory.
+/// Replays and validates all segments without writing anything. The repairs are `None` if the
+/// directory has no segments.
 pub(super) fn read_all(
     files: &dyn Files,
     cache_bytes_max: usize,
@@ -146,8 +153,8 @@ pub(super) fn read_all(
 }
 
 impl RecoveredLog {
-    /// Takes the next segment in order. Only the final one may end torn or without a seal. Returns
-    /// whether it is torn.
+    /// Replays the next segment and returns whether its tail is torn. Only the final segment may be
+    /// torn or unsealed.
     fn replay_segment(&mut self, read: SegmentScan, is_final: bool) -> io::Result<bool> {
         let SegmentScan { sequence, file, size, records, end_at, end } = read;
         let end_at = end_at as u64;
@@ -229,14 +236,14 @@ impl RecoveredLog {
         Ok(())
     }
 
-    /// Checks the log as a whole.
+    /// Checks the invariants that span segments: no entry is missing, and a vote exists.
     fn check(&self) -> io::Result<()> {
         if let Some(index) = self.table.missing() {
             let oldest = self.segments.front().map_or(1, |segment| segment.sequence);
             let why = format!("this segment is missing; it held entry {index}");
             return Err(corruption_error(oldest.saturating_sub(1), 0, &why));
         }
-        // The first entry of a cluster is written before the first vote; any other after one.
+        // Only entry 0, which bootstraps the cluster, is written before the first vote.
         let later = self.metadata.last.filter(|last| last.index > 0);
         if let (None, Some(last)) = (self.metadata.vote, later) {
             let newest = self.segments.back().map_or(1, |segment| segment.sequence);
@@ -246,8 +253,8 @@ impl RecoveredLog {
         Ok(())
     }
 
-    /// Handles a last file that was only prepared. Keeps it if a seal requires it, and removes it
-    /// otherwise.
+    /// Handles a preallocated spare segment. If the previous segment is sealed, the spare is its
+    /// required successor and is kept. Otherwise the spare is removed.
     fn repair_spare(
         &mut self,
         files: &dyn Files,
@@ -264,13 +271,14 @@ impl RecoveredLog {
             return Ok(());
         }
         self.sync_tail(torn)?;
-        // The file may be too short. A new one is created when it is needed.
+        // The spare may be incomplete. The writer creates a new one when it needs it.
         files.remove(&segment_name(tail.sequence))?;
         files.sync_dir()
     }
 
-    /// Makes durable what was read but may not be synced: the previous process may have ended
-    /// between a write and its sync, or because of a failed sync.
+    /// Makes the tail of the last segment durable. The previous process may have exited between a
+    /// write and its fsync, or because an fsync failed, so these records may exist only in the page
+    /// cache.
     fn sync_tail(&self, torn: bool) -> io::Result<()> {
         match self.segments.back() {
             Some(segment) => rewrite(&*segment.file, self.durable_upto, self.offset, torn),
@@ -279,9 +287,11 @@ impl RecoveredLog {
     }
 }
 
-/// Writes the bytes of `from..to` once more and syncs them: after a failed sync the page cache
-/// treats them as clean though the disk lacks them. If the end is torn, writes zeros behind them,
-/// because a whole record left there must not follow the next one written.
+/// Rewrites and fsyncs the range `from..to`. An fsync alone is not enough: after a failed fsync,
+/// Linux marks the pages as clean although they never reached the disk.
+///
+/// If the tail is `torn`, also fills the rest of the file with zeros. An intact record beyond the
+/// tear could otherwise reappear as the successor of a newly written record.
 fn rewrite(file: &dyn FileHandle, from: u64, to: u64, torn: bool) -> io::Result<()> {
     let end = if torn { file.size()? } else { to };
     let length = |until: u64| usize::try_from(until - from).map_err(io::Error::other);

@@ -1,4 +1,4 @@
-//! The files of the log, and the places of entries in them.
+//! Segment files of the log, and the locations of entries in them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,7 +9,8 @@ use crate::disk::FileHandle;
 use crate::log::record;
 use crate::types::LogEntry;
 
-/// Where an entry's record is. It holds the file open, so that a read can outlive the file's name.
+/// The location of an entry's record on disk. It keeps the file open, so a read in progress
+/// succeeds even if the segment is purged and unlinked.
 #[derive(Clone)]
 pub(super) struct EntryLocation {
     pub(super) file: Arc<dyn FileHandle>,
@@ -29,16 +30,18 @@ impl EntryLocation {
     }
 }
 
+/// An open segment file.
 pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) file: Arc<dyn FileHandle>,
-    /// Bytes of the file.
+    /// Length of the file, including the unused space.
     pub(super) size: u64,
-    /// Highest entry index ever written to it. Entries are only removed with their segment.
+    /// The highest entry index ever written to this segment, including truncated entries. The
+    /// segment can be deleted once the log is purged up to this index.
     pub(super) index_max: Option<u64>,
 }
 
-/// Returns the number of some segments, and their bytes.
+/// Returns the number of segments and their total size.
 pub(super) fn sizes(segments: &VecDeque<Segment>) -> (usize, u64) {
     (segments.len(), segments.iter().map(|segment| segment.size).sum())
 }

@@ -1,4 +1,4 @@
-//! The state that the callers of the log share with its writer thread.
+//! The state that [`LogStore`](super::LogStore) handles share with the writer thread.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -12,12 +12,12 @@ use crate::log::record::LogRecord;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::util::mutex::lock;
 
-/// The newest vote and entry that were submitted, synced or not.
+/// The latest vote and entry that were submitted to the log. They may not be fsynced yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SubmittedState {
     pub vote: Option<Vote>,
     pub last: Option<LogId>,
-    /// The newest committed entry. A change of it alone wakes no watcher.
+    /// The last committed entry. A change to only this field does not wake subscribers.
     pub committed: Option<LogId>,
 }
 
@@ -27,13 +27,13 @@ impl SubmittedState {
     }
 }
 
-/// Records that become durable together, and the receiver of the result.
+/// Records that were submitted together, and the completion to report after their fsync.
 pub(super) struct LogOperation {
     pub(super) records: Vec<LogRecord>,
     pub(super) done: Completion,
 }
 
-/// Receiver of an operation's result.
+/// The recipient of a log operation's result.
 pub(super) enum Completion {
     Unawaited,
     Raft(IOFlushed<TypeConfig>),
@@ -47,35 +47,38 @@ impl Completion {
             Self::Unawaited => {}
             Self::Raft(callback) => callback.io_completed(result),
             Self::Caller(reply) => {
-                // The caller may be gone.
+                // The caller may have stopped waiting.
                 let _ = reply.send(result);
             }
         }
     }
 }
 
+/// The mutable state of the log, protected by the mutex in [`SharedLog`].
 #[derive(Default)]
 pub(super) struct LogContents {
-    /// Bounded by what openraft and the batcher have in flight.
+    /// Operations that wait for the writer. Bounded by the number of writes that openraft and the
+    /// batcher keep in flight.
     pub(super) queue: Vec<LogOperation>,
     pub(super) closed: bool,
-    /// The error that ended the writer.
+    /// The error that stopped the writer. All later submissions fail with it.
     pub(super) failed: Option<String>,
-    /// Summary of all that was submitted, written or not.
+    /// Metadata that includes all submitted operations, whether or not they are written.
     pub(super) metadata: LogMetadata,
-    /// Summary of all that is synced.
+    /// Metadata that includes only fsynced operations.
     pub(super) durable: LogMetadata,
     pub(super) table: EntryIndex,
+    /// A committed log id that will be written with the next group.
     pub(super) committed_unwritten: Option<LogId>,
-    /// Segment files in use, and their bytes.
+    /// Number and total size of the segments in use.
     pub(super) segments: (usize, u64),
 }
 
-/// Queue, cache and index, with the writer's wake-up.
+/// The log's in-memory state, and the condition variable that wakes the writer thread.
 pub(super) struct SharedLog {
     state: Mutex<LogContents>,
     pub(super) work: Condvar,
-    /// Changes before the caller that submitted something goes on.
+    /// Updated before a submit returns, so subscribers never lag behind the submitter.
     pub(super) newest: watch::Sender<SubmittedState>,
 }
 
@@ -89,7 +92,7 @@ impl SharedLog {
         lock(&self.state)
     }
 
-    /// Queues one record that is not an entry. Readers see its effect at once.
+    /// Queues a record other than an entry. Its effect is visible to readers immediately.
     pub(super) fn submit(&self, record: LogRecord, done: Completion) -> io::Result<()> {
         let mut state = self.open_state()?;
         state.metadata.apply(record.effect)?;
@@ -102,7 +105,7 @@ impl SharedLog {
         Ok(())
     }
 
-    /// Queues entries. Readers see them at once.
+    /// Queues entries. They are visible to readers immediately.
     pub(super) fn submit_entries(
         &self,
         entries: Vec<LogEntry>,
@@ -111,7 +114,7 @@ impl SharedLog {
         let mut records: Vec<LogRecord> = entries.iter().map(LogRecord::entry).collect();
         let entries: Vec<Arc<LogEntry>> = entries.into_iter().map(Arc::new).collect();
         let mut state = self.open_state()?;
-        // Works on a copy: a refused batch must leave no trace.
+        // Validate on a copy, so that a rejected batch changes nothing.
         let mut metadata = state.metadata;
         for record in &records {
             metadata.apply(record.effect)?;
@@ -127,7 +130,8 @@ impl SharedLog {
         Ok(())
     }
 
-    /// Notes the newest committed entry. It is written with the next group, or when the store is closed.
+    /// Records the last committed entry. It is written with the next group, or when the log is
+    /// closed.
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let mut state = self.state();
         state.metadata.committed = committed;
@@ -138,7 +142,7 @@ impl SharedLog {
         });
     }
 
-    /// Call this while the state is locked, so that no older summary replaces a newer one.
+    /// Must be called with the state locked, so that older metadata cannot overwrite newer.
     fn publish(&self, metadata: &LogMetadata) {
         let newest = SubmittedState::of(metadata);
         self.newest.send_if_modified(|known| std::mem::replace(known, newest) != newest);

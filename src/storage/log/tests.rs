@@ -1,4 +1,5 @@
-//! Tests of the log: openraft's own suite, crashes at every operation, and damage.
+//! Tests of the log's basic operations, and helpers for the submodules, which cover crashes,
+//! corruption, full disks, the stored format and openraft's conformance suite.
 
 mod conformance;
 mod corruption;
@@ -25,7 +26,7 @@ use crate::types::Proposal;
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;
 
-/// Small segments, so that every test rolls; a small cache, so that most reads come from disk.
+/// Tiny segments make every test roll over, and a tiny cache makes most reads go to disk.
 const SMALL: LogOptions = LogOptions { segment_bytes: 512, cache_bytes: 300 };
 
 fn log_id(term: u64, index: u64) -> LogId {
@@ -40,7 +41,7 @@ fn vote(term: u64) -> Vote {
     Vote::from_leader_id(LeaderId::new(term, 1), true)
 }
 
-/// Runs a future to its end. Nothing here needs more of a runtime.
+/// Runs a future to completion on a minimal runtime.
 fn now<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(future)
@@ -76,7 +77,7 @@ fn ids(store: &LogStore) -> Vec<LogId> {
 }
 
 #[test]
-fn entries_vote_and_committed_survive_a_restart() {
+fn log_state_survives_restart() {
     let files = MemoryFiles::new();
     let mut store = open(&files);
     save_vote(&store, 3).unwrap();
@@ -92,7 +93,7 @@ fn entries_vote_and_committed_survive_a_restart() {
 }
 
 #[test]
-fn evicted_entries_are_read_back_from_their_segment() {
+fn evicted_entries_are_read_from_segment() {
     let files = MemoryFiles::new();
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -111,7 +112,7 @@ fn evicted_entries_are_read_back_from_their_segment() {
 }
 
 #[test]
-fn the_cache_is_bounded_by_the_memory_that_entries_take() {
+fn entry_cache_is_bounded_by_decoded_size() {
     let files = MemoryFiles::new();
     let store = try_open(&files, LogOptions { segment_bytes: 1 << 20, cache_bytes: 1 << 20 });
     let store = store.unwrap();
@@ -135,7 +136,7 @@ fn the_cache_is_bounded_by_the_memory_that_entries_take() {
 }
 
 #[test]
-fn a_read_in_progress_outlives_the_purge_of_its_segment() {
+fn read_in_progress_survives_segment_purge() {
     let files = MemoryFiles::new();
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -150,7 +151,7 @@ fn a_read_in_progress_outlives_the_purge_of_its_segment() {
 }
 
 #[test]
-fn a_purge_deletes_whole_segments_and_the_log_opens_again() {
+fn log_reopens_after_purge_deletes_segments() {
     let files = MemoryFiles::new();
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -165,8 +166,8 @@ fn a_purge_deletes_whole_segments_and_the_log_opens_again() {
     assert_eq!(store.bounds(), (Some(log_id(1, 101)), Some(log_id(1, 80))));
     assert_eq!(ids(&store), (81..=101).map(|index| log_id(1, index)).collect::<Vec<_>>());
     drop(store);
-    // Purge beyond the end, as after a snapshot from the leader: nothing is left, and the next
-    // entry follows.
+    // Purge beyond the last entry, as after installing the leader's snapshot. The log is then empty
+    // and continues after the purged index.
     let mut store = open(&files);
     now(store.purge(log_id(2, 500))).unwrap();
     append_range(&store, 2, 501..=502);
@@ -176,7 +177,7 @@ fn a_purge_deletes_whole_segments_and_the_log_opens_again() {
 }
 
 #[test]
-fn a_truncated_entry_never_comes_back() {
+fn truncated_entries_stay_removed_after_restart() {
     let files = MemoryFiles::new();
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -191,7 +192,7 @@ fn a_truncated_entry_never_comes_back() {
 }
 
 #[test]
-fn an_entry_larger_than_a_segment_gets_one_of_its_own() {
+fn oversized_entry_gets_larger_segment() {
     let files = MemoryFiles::new();
     let store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -211,7 +212,7 @@ fn an_entry_larger_than_a_segment_gets_one_of_its_own() {
 }
 
 #[test]
-fn an_entry_that_would_leave_a_hole_is_refused_and_leaves_no_trace() {
+fn append_with_gap_is_rejected_atomically() {
     let files = MemoryFiles::new();
     let store = open(&files);
     save_vote(&store, 1).unwrap();
@@ -224,7 +225,7 @@ fn an_entry_that_would_leave_a_hole_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn many_appends_share_one_sync() {
+fn batch_append_needs_one_fsync() {
     let files = MemoryFiles::new();
     let syncs = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&syncs);
@@ -239,7 +240,8 @@ fn many_appends_share_one_sync() {
     assert_eq!(syncs.load(Ordering::SeqCst), before + 1);
 }
 
-/// Whether the first segment ends in a witness, the last record that an idle writer leaves.
+/// Returns whether the last record of the first segment is a witness, which shows that the writer
+/// is idle.
 fn ends_in_witness(files: &MemoryFiles) -> bool {
     let image = files.image();
     let segment = image.values().next().expect("a segment");
@@ -252,7 +254,7 @@ fn ends_in_witness(files: &MemoryFiles) -> bool {
 }
 
 #[test]
-fn the_first_error_is_final_and_ends_the_process() {
+fn first_write_error_is_fatal() {
     for nth in 1..=2 {
         let files = MemoryFiles::new();
         let ended = Arc::new(AtomicUsize::new(0));
@@ -280,7 +282,7 @@ fn the_first_error_is_final_and_ends_the_process() {
 }
 
 #[test]
-fn a_second_process_is_kept_out_of_the_directory() {
+fn directory_lock_is_exclusive() {
     use crate::disk::DirectoryLock;
     let directory = tempfile::tempdir().unwrap();
     let lock = DirectoryLock::take(directory.path()).unwrap();
@@ -291,7 +293,7 @@ fn a_second_process_is_kept_out_of_the_directory() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_log_is_durably_gone_when_its_cut_is_answered() {
+async fn truncate_completes_only_after_fsync() {
     use futures_util::FutureExt;
     let files = MemoryFiles::new();
     let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));

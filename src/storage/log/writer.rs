@@ -1,9 +1,12 @@
-//! The thread that writes the log: group commit.
+//! The log's writer thread, which implements group commit.
 //!
-//! It takes all that is queued, writes it in one piece, syncs once and then answers all callers.
-//! While it syncs, the next group gathers. Votes and entries go through one queue, so none
-//! overtakes another. The first error is final: the process must end, because after a failed sync
-//! the page cache can no longer be trusted.
+//! An fsync costs about the same for one record as for many. The writer therefore takes all queued
+//! operations as one group, writes them with a single write and fsync, and then reports their
+//! completions. The next group accumulates during the fsync. Votes and entries share one queue, so
+//! they are never reordered.
+//!
+//! Any write error is fatal to the process. After a failed fsync the page cache may have dropped
+//! the data, and a retry could report success for records that are not on disk.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,27 +20,28 @@ use crate::log::record::{LogRecord, SEAL_BYTES, SegmentHeader};
 use crate::log::segment::{EntryLocation, Segment, segment_name, sizes};
 use crate::log::shared::{Completion, LogOperation, SharedLog};
 
-/// Receives the duration of each sync and the number of bytes it made durable.
+/// A callback that receives the duration of each fsync and the number of bytes that it covered.
 pub type SyncObserver = Box<dyn Fn(Duration, usize) + Send + Sync>;
 
-/// Ends the process. A test only notes the call.
+/// A callback that terminates the process after an unrecoverable storage error. In tests it records
+/// the message and returns.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Bytes for header and seal in a segment that is made for one large record. Both together take
-/// less than 200.
+/// Extra space for the header and the seal in a segment that is sized for one large record.
+/// Together they need less than 200 bytes.
 const SEGMENT_EXTRA_BYTES: u64 = 512;
 
-/// Bytes to which the buffer shrinks after a large group.
+/// The write buffer is shrunk to this capacity after a large group.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
 
-/// Returns the file of the next segment, and waits while it is being created.
+/// A segment file that is being preallocated. Calling the function waits for the file.
 pub(super) type PendingSegment = Box<dyn FnOnce() -> io::Result<Arc<dyn FileHandle>> + Send>;
 
-/// Begins to create a file of that name and size. Tests use another function to decide when it is
-/// done.
+/// Starts to preallocate a segment with the given name and size. Tests substitute an implementation
+/// without a thread.
 pub(super) type PrepareSegmentFn = fn(Arc<dyn Files>, String, u64) -> io::Result<PendingSegment>;
 
-/// Creates the file in a thread of its own.
+/// Preallocates a segment on a dedicated thread, so that the writer is not delayed.
 pub(super) fn prepare_in_thread(
     files: Arc<dyn Files>,
     name: String,
@@ -50,33 +54,35 @@ pub(super) fn prepare_in_thread(
     Ok(Box::new(move || thread.join().unwrap_or_else(panicked)))
 }
 
+/// Owns the segment files and writes the queued operations to them.
 pub(super) struct LogWriter {
     pub(super) shared: Arc<SharedLog>,
     pub(super) files: Arc<dyn Files>,
     pub(super) segment_bytes: u64,
     /// Oldest first; the last one is written to.
     pub(super) segments: VecDeque<Segment>,
-    /// Where the pending bytes go in the last segment. Everything before is synced.
+    /// Offset of `pending` in the last segment. All earlier bytes are fsynced.
     pub(super) offset: u64,
-    /// Whether the last segment has its seal, after which nothing may be added.
+    /// Whether the last segment is sealed and accepts no more records.
     pub(super) sealed: bool,
     pub(super) prepare: PrepareSegmentFn,
     pub(super) prepared: Option<PendingSegment>,
-    /// Summary of all records so far. It goes into the header of the next segment.
+    /// Metadata after all records added so far. It is written to the header of the next segment.
     pub(super) metadata: LogMetadata,
-    /// Bytes and entries of the group being written.
+    /// Encoded records that have not been written yet.
     pub(super) pending: Vec<u8>,
+    /// Index, ticket and location of each entry in `pending`.
     pub(super) located: Vec<(u64, u64, EntryLocation)>,
-    /// Operations that an error hit. Their callers wait for it.
+    /// Operations of a failed group. [`Self::fail`] reports the error to their callers.
     pub(super) failed: Vec<LogOperation>,
     pub(super) observe: SyncObserver,
     pub(super) fatal: Fatal,
 }
 
 impl LogWriter {
-    /// Runs until the store is closed or an error ends it.
+    /// Runs until the log is closed or a write fails.
     pub(super) fn run(mut self) {
-        // A panic must end the node like an error: otherwise all callers wait for ever.
+        // Treat a panic as a fatal error, because callers would otherwise wait forever.
         match catch_unwind(AssertUnwindSafe(|| self.write_groups())) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.fail(&error.to_string()),
@@ -94,14 +100,14 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes a group, answers its callers, and tidies up behind it.
+    /// Commits a group, then deletes purged segments and writes a witness.
     pub(super) fn write_group(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         self.commit(operations)?;
         self.remove_purged_segments()?;
         self.witness()
     }
 
-    /// Makes a group durable and answers its callers.
+    /// Makes a group durable and reports its completions.
     pub(super) fn commit(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         if let Err(error) = self.write(&operations) {
             self.failed = operations;
@@ -113,8 +119,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Leaves a witness behind the last group if no other one follows at once. It costs no sync:
-    /// the page it lies on is the first of the next group.
+    /// Writes a witness record after the last group, unless another group is already queued. This
+    /// needs no extra fsync: the witness is on the first page that the next group writes.
     pub(super) fn witness(&self) -> io::Result<()> {
         if self.sealed || !self.shared.state().queue.is_empty() {
             return Ok(());
@@ -125,15 +131,15 @@ impl LogWriter {
         segment.file.write_at(&bytes, self.offset)
     }
 
-    /// Makes the witness durable. Waits for a file that is still being created, because the next
-    /// process that opens the directory must not find it unfinished.
+    /// Shuts the writer down. Fsyncs the witness, and waits for a segment that is still being
+    /// preallocated, so that the next process to open the directory does not find it incomplete.
     pub(super) fn end(&mut self) {
         if let Some(segment) = self.segments.back() {
             // No acknowledged record depends on this sync.
             let _ = segment.file.sync();
         }
         if let Some(wait) = self.prepared.take() {
-            // The prepared segment is unused, and the next start checks it.
+            // Ignore errors: the spare is unused, and recovery validates it.
             let _ = wait();
         }
     }
@@ -146,8 +152,8 @@ impl LogWriter {
             state = self.shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         let mut operations = std::mem::take(&mut state.queue);
-        // The committed id need not be durable. It travels with the next group, or is written at
-        // the end.
+        // The commit position need not be durable, so it never triggers an fsync. It is added to
+        // the next group, or written when the log is closed.
         if let Some(committed) = state.committed_unwritten.take() {
             let records = vec![LogRecord::committed(committed)];
             operations.push(LogOperation { records, done: Completion::Unawaited });
@@ -210,8 +216,11 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Begins a segment. Recovery relies on the order: the next file exists, then this segment is
-    /// sealed, then the next one gets its header. Each step is durable before the next.
+    /// Rolls over to a new segment.
+    ///
+    /// Recovery depends on the order of three steps, each of which is durable before the next
+    /// starts: the new file is created, the current segment is sealed, and the new file gets its
+    /// header.
     fn roll(&mut self, record_bytes: u64) -> io::Result<()> {
         let sequence = self.segments.back().map_or(1, |segment| segment.sequence + 1);
         let file = self.next_file(sequence, record_bytes)?;
@@ -236,8 +245,11 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Returns the file of the next segment, large enough for the record. After a seal it must be
-    /// the existing one, because a start refuses a sealed segment without a successor.
+    /// Returns the file for the next segment, large enough for a record of `record_bytes`.
+    ///
+    /// If the current segment is already sealed, the existing spare is used even if it is too
+    /// small. Removing it would briefly leave a sealed segment without a successor, which recovery
+    /// rejects.
     fn next_file(&mut self, sequence: u64, record_bytes: u64) -> io::Result<Arc<dyn FileHandle>> {
         let size = self.segment_bytes.max(record_bytes + SEGMENT_EXTRA_BYTES);
         let name = segment_name(sequence);
@@ -245,8 +257,7 @@ impl LogWriter {
             None => {}
             Some(Ok(file)) if self.sealed || file.size()? >= size => return Ok(file),
             Some(Ok(_)) => self.files.remove(&name)?,
-            // The disk was full when the file was prepared, perhaps long ago: by now there may be
-            // room.
+            // The disk was full when the spare was created. That may have been long ago, so retry.
             Some(Err(error)) if error.kind() == io::ErrorKind::StorageFull && !self.sealed => {
                 tracing::debug!(%error, "the next segment could not be prepared; trying again");
                 if_exists(self.files.remove(&name))?;
@@ -256,8 +267,9 @@ impl LogWriter {
         preallocate(&*self.files, &name, size)
     }
 
-    /// Deletes segments from the front that hold nothing but purged entries. Deletes them one by
-    /// one, because a crash must not leave a gap.
+    /// Deletes the oldest segments if they contain only purged entries. The directory is synced
+    /// after each removal, because a crash could otherwise keep a later removal and lose an earlier
+    /// one, leaving a gap.
     pub(super) fn remove_purged_segments(&mut self) -> io::Result<()> {
         let purged = self.metadata.purged.map(|id| id.index);
         while self.segments.len() > 1 && self.segments[0].index_max <= purged {
@@ -269,8 +281,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Ends the process after the first error. Where `fatal` returns, as in tests, answers all
-    /// waiting callers with the error.
+    /// Handles a write error by calling `fatal`, which terminates the process. If `fatal` returns,
+    /// as in tests, all waiting callers receive the error.
     pub(super) fn fail(&mut self, why: &str) {
         let mut state = self.shared.state();
         state.failed = Some(why.to_owned());

@@ -1,5 +1,7 @@
-//! Encoded rows in one piece of bytes: `[length u32 LE][key][length u32 LE][value]` for each row. Snapshots and views
-//! persist it.
+//! Packs encoded rows into a block of bytes. Snapshots and the state store both persist this
+//! format.
+//!
+//! Each row is `[length u32 LE][key][length u32 LE][value]`.
 
 use std::io;
 
@@ -15,7 +17,7 @@ pub(crate) fn push(block: &mut Vec<u8>, key: &[u8], value: &[u8]) -> io::Result<
     Ok(())
 }
 
-/// Removes the first row from a block that is not empty, and returns its key and its value.
+/// Removes the first row from a non-empty block and returns its key and value.
 pub(crate) fn take<'a>(block: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
     Ok((take_part(block)?, take_part(block)?))
 }

@@ -1,30 +1,33 @@
-//! What a view knows of its rows in memory: a checksum over all of them, updated with each change, and where the newest
-//! version of each one is.
+//! An order-independent checksum over all rows of a state, which can be updated incrementally.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 
-/// A wrapping sum of one hash per row, with the hashes needed to subtract replaced rows. The sum is
-/// persisted: another hash function needs another form of the view.
+/// The checksum of a set of rows: the wrapping sum of one hash per row. It also records which block
+/// of the state store holds the latest version of each row.
 ///
-/// The map knows a row by two hashes of its key with a secret of this process. Clients choose the names of locks, and
-/// without a secret they could find two keys that count as one row. Two hashes, because a collision loses a row: with one
-/// hash of 64 bits, that would happen to one of a hundred thousand states with ten million locks.
+/// The hash of every row is kept, so that it can be subtracted when the row changes. The sum is
+/// persisted, so changing the hash function requires a new state store format.
+///
+/// The map identifies a row by two hashes of its key instead of by the key. A collision would lose
+/// a row. Clients choose lock names, so the hashes are keyed with a secret of this process, which
+/// prevents crafted collisions. Two hashes are needed against accidental ones: with 64 bits, one in
+/// 100,000 states with ten million locks would have a collision.
 #[derive(Default)]
 pub(crate) struct RowChecksum {
     rows: HashMap<(u64, u64), LatestVersion>,
     pub(crate) sum: u64,
 }
 
-/// The newest version of a row.
+/// The hash and location of the latest version of a row.
 struct LatestVersion {
     hash: u64,
-    /// Number of the block that has it.
+    /// Number of the block that contains this version.
     block: u64,
 }
 
 impl RowChecksum {
-    /// Notes a newer version of a row. An empty value removes the row.
+    /// Records a new version of a row. An empty value deletes the row.
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8], block: u64) {
         let id = self.id(key);
         let old = if value.is_empty() {
@@ -37,7 +40,7 @@ impl RowChecksum {
         self.sum = self.sum.wrapping_sub(old.map_or(0, |old| old.hash));
     }
 
-    /// Whether this block has the newest version of a row.
+    /// Returns whether `block` contains the latest version of the row.
     pub(crate) fn is_latest(&self, key: &[u8], block: u64) -> bool {
         self.rows.get(&self.id(key)).is_some_and(|latest| latest.block == block)
     }
@@ -52,12 +55,13 @@ impl RowChecksum {
     }
 }
 
-/// Returns the hash of one row for the sums of views and snapshots.
+/// Returns a row's contribution to the checksum of a state store or a snapshot.
 pub(crate) fn row_hash(key: &[u8], value: &[u8]) -> u64 {
     hash(&[key, value])
 }
 
-/// A 64-bit hash that takes eight bytes a step and ends like Murmur3. It does not resist attackers.
+/// A fast 64-bit hash that consumes eight bytes per step and uses the Murmur3 finalizer. It is not
+/// collision-resistant.
 pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
     let mut state = 0xcbf2_9ce4_8422_2325_u64;
     for part in parts {
@@ -79,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_row_hash_is_fixed_because_it_is_persisted() {
+    fn row_hash_is_stable() {
         assert_eq!(hash(&[b"oarlock", b"lock"]), 1_751_022_419_613_795_047);
         assert_ne!(hash(&[b"oar", b"lock"]), hash(&[b"oarl", b"ock"]));
         assert_ne!(hash(&[b"a"]), hash(&[b"a\0"]));
     }
 
     #[test]
-    fn the_sum_forgets_replaced_and_removed_rows() {
+    fn checksum_excludes_replaced_and_deleted_rows() {
         let mut sum = RowChecksum::default();
         sum.set(b"a", b"1", 1);
         let one = sum.sum;
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_keys_with_one_row_hash_are_two_rows() {
+    fn keys_with_colliding_hashes_stay_distinct() {
         let keys: [&[u8]; 2] = [b"\x01\x0ejob002aaaAbaaa", b"\x01\x0ejob000aaa1caaO"];
         assert_eq!(hash(&[keys[0]]), hash(&[keys[1]]), "a client found them");
         let mut sum = RowChecksum::default();

@@ -1,12 +1,12 @@
-//! Snapshot files: the whole state at one log position, in one checksummed file.
+//! The snapshot file format, with its writer, reader and receiver.
 //!
 //! ```text
-//!  header: format, cluster, meta, rows | block of rows | … | trailer: rows, sum, length
+//!  header: format, cluster, meta, row count | block of rows | … | trailer: row count, sum, length
 //! ```
-//! Each part is a frame of the codec. Its checksum seeds the next one, so parts cannot be swapped
-//! or dropped, and the trailer's checksum stands for the whole file. A file is verified from the
-//! first byte to the last before it is used. It gets its final name only when it is durable. The
-//! module `snapshots` manages the directory.
+//!
+//! Each part is a [`codec`] frame whose checksum seeds the checksum of the next frame. Frames
+//! therefore cannot be reordered or dropped without detection, and the trailer's checksum covers
+//! the entire file.
 
 use std::fmt;
 use std::io;
@@ -24,21 +24,21 @@ use crate::snapshot::checksum::row_hash;
 use crate::types::SnapshotMeta;
 use crate::util::mutex::lock;
 
-/// Format of the file, in the header. A newer one is refused.
+/// Version of the file format, stored in the header. Other versions are rejected.
 const FORMAT: u8 = 1;
 /// Seed of the first frame.
 const SEED: u32 = 0x4f53_4e41;
 const KIND_HEADER: u8 = 0x48;
 const KIND_BLOCK: u8 = 0x42;
 const KIND_TRAILER: u8 = 0x54;
-/// Rows are gathered into blocks of this size. A larger row is a block of its own.
+/// Target size of a block. A larger row gets a block to itself.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// Largest frame that is read. It bounds the allocation that a damaged length can cause.
+/// Maximum size of a frame. Bounds the allocation that a corrupt length can cause.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Rows between two lines of progress in the log.
+/// Progress is logged each time this many rows have been written.
 const PROGRESS_ROWS: u64 = 1_000_000;
 
-/// Persisted at the start of the file.
+/// The first frame of a snapshot file. Persisted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Header {
     format: u8,
@@ -54,13 +54,13 @@ impl Header {
     }
 }
 
-/// Persisted at the end of the file.
+/// The last frame of a snapshot file. Persisted.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Trailer {
     row_count: u64,
-    /// Wrapping sum of the row hashes, as in the view.
+    /// Wrapping sum of the row hashes, computed as in the state store.
     row_sum: u64,
-    /// Bytes before the trailer.
+    /// Offset of the trailer in the file.
     offset: u64,
 }
 
@@ -68,7 +68,8 @@ fn corrupt(what: impl fmt::Display) -> io::Error {
     invalid(format!("the snapshot cannot be used: {what}"))
 }
 
-/// An error that is no sign of damage: a newer build can use the file, so it must stay in place.
+/// Creates the error for a file from a newer release. Its kind is `Unsupported` and not
+/// `InvalidData`, so that the file is not quarantined and an upgraded node can still use it.
 fn unsupported_format(what: impl fmt::Display) -> io::Error {
     let why = format!("the snapshot was written by a newer oarlock ({what}): upgrade this node");
     io::Error::new(io::ErrorKind::Unsupported, why)
@@ -88,7 +89,7 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Begins a file with that name.
+    /// Creates the temporary file `name` and writes the header.
     pub fn create(files: &Arc<dyn Files>, name: String, header: Header) -> io::Result<Self> {
         let (file, name) = create_temporary(files, name)?;
         let started = Instant::now();
@@ -109,7 +110,8 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
-    /// Adds an encoded row. Returns true if a block was written, so that the caller can pause.
+    /// Adds an encoded row. Returns true if this wrote a block to disk, which is a good moment for
+    /// the caller to throttle.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<bool> {
         let bytes = 8 + key.len() + value.len();
         let full = !self.block.is_empty() && self.block.len() + bytes > BLOCK_BYTES;
@@ -126,7 +128,7 @@ impl SnapshotWriter {
         Ok(full)
     }
 
-    /// Adds all rows, and ends the file.
+    /// Encodes and adds all rows, then finishes the file.
     pub fn write_all(
         mut self,
         rows: impl Iterator<Item = (impl Serialize, impl Serialize)>,
@@ -138,7 +140,8 @@ impl SnapshotWriter {
         self.finish(sum)
     }
 
-    /// Ends the file and makes it durable. Fails if number or sum of the rows is not as announced.
+    /// Writes the trailer and fsyncs the file. Fails if the number of rows differs from the header,
+    /// or if their checksum differs from `row_sum`.
     pub fn finish(mut self, row_sum: u64) -> io::Result<SnapshotFile> {
         if self.rows != self.header.row_count || self.sum != row_sum {
             return Err(corrupt(format!(
@@ -182,7 +185,7 @@ impl SnapshotWriter {
     }
 }
 
-/// A file name. The file is removed when this is dropped.
+/// Removes a temporary file when dropped.
 struct TempFileGuard {
     files: Arc<dyn Files>,
     name: String,
@@ -190,7 +193,7 @@ struct TempFileGuard {
 
 impl Drop for TempFileGuard {
     fn drop(&mut self) {
-        // The file may be renamed already. If it cannot be removed, the next start does so.
+        // The file may have been renamed already. If the removal fails, the next startup cleans up.
         let _ = self.files.remove(&self.name);
     }
 }
@@ -210,7 +213,7 @@ struct Inner {
     row_sum: u64,
     /// The temporary name, removed with the last handle. `None` once the file has its final name.
     temporary: Mutex<Option<TempFileGuard>>,
-    /// The machine, from [`SnapshotFile::load`] until it is used.
+    /// The state that [`SnapshotFile::load`] decoded in advance, until `machine` takes it.
     machine: Mutex<Option<Machine>>,
 }
 
@@ -220,7 +223,8 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// A verified snapshot, open for reading. It stays readable after its name is removed.
+/// A verified snapshot file, open for reading. Clones share the file, which stays readable after it
+/// is unlinked.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile(Arc<Inner>);
 
@@ -257,12 +261,12 @@ impl SnapshotFile {
         &self.0.header.meta
     }
 
-    /// Returns the cluster whose state the file holds.
+    /// Returns the id of the cluster that wrote the snapshot.
     pub fn cluster_id(&self) -> u128 {
         self.0.header.cluster_id
     }
 
-    /// Bytes of the file.
+    /// Returns the size of the file.
     pub fn bytes(&self) -> u64 {
         self.0.len
     }
@@ -271,17 +275,17 @@ impl SnapshotFile {
         self.0.header.row_count
     }
 
-    /// Sum of the row hashes.
+    /// Returns the checksum of the rows.
     pub(crate) fn row_sum(&self) -> u64 {
         self.0.row_sum
     }
 
-    /// Fills the buffer from `offset`, for sending; blocks for a disk read.
+    /// Reads raw bytes at `offset`, to send the file to a peer or a client. Blocks on disk I/O.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.0.file.read_at(buffer, offset)
     }
 
-    /// Returns the decoded rows in the order of the file, and verifies them again.
+    /// Iterates over the decoded rows in file order, verifying the checksums again.
     pub fn rows(&self) -> io::Result<impl Iterator<Item = io::Result<(RowKey, Row)>>> {
         let mut reader = SnapshotReader::new(&*self.0.file, self.0.len)?;
         let rows = std::iter::from_fn(move || reader.next_row().transpose());
@@ -291,16 +295,19 @@ impl SnapshotFile {
         }))
     }
 
-    /// Loads the machine in advance for the next `machine`. Fails if the rows are no state, which
-    /// no checksum shows. Blocks for a read of the whole file.
+    /// Decodes the state and caches it for the next call of `machine`. Blocks while it reads the
+    /// file.
+    ///
+    /// Fails if the rows do not form a consistent state, which checksums cannot detect. A receiver
+    /// can thus reject such a snapshot before Raft installs it.
     pub fn load(&self) -> io::Result<()> {
         let machine = self.machine()?;
         *lock(&self.0.machine) = Some(machine);
         Ok(())
     }
 
-    /// Returns the machine at the position of the snapshot. Blocks for a read of the whole file, unless
-    /// it was loaded.
+    /// Returns the state in the snapshot. Blocks while it reads the file, unless [`Self::load`] was
+    /// called before.
     pub(crate) fn machine(&self) -> io::Result<Machine> {
         if let Some(machine) = lock(&self.0.machine).take() {
             return Ok(machine);
@@ -312,7 +319,8 @@ impl SnapshotFile {
         Machine::from_rows(rows).map_err(|why| corrupt(format!("its rows are no state: {}", why.0)))
     }
 
-    /// Gives a file with a temporary name its final one. Returns false if it already has one.
+    /// Renames a temporary file to its final name. Returns false if that was already done. The
+    /// caller must sync the directory.
     pub(crate) fn persist(&self, name: &str) -> io::Result<bool> {
         let mut held = lock(&self.0.temporary);
         let Some(temporary) = held.as_ref() else { return Ok(false) };
@@ -322,10 +330,10 @@ impl SnapshotFile {
     }
 }
 
-/// A row's key and its value.
+/// The encoded key and value of a row.
 pub(crate) type EncodedRow = (Vec<u8>, Vec<u8>);
 
-/// Reads a file once, from front to back, and verifies it.
+/// Reads the rows of a snapshot file sequentially, and verifies each frame.
 struct SnapshotReader<'a> {
     file: &'a dyn FileHandle,
     len: u64,
@@ -424,7 +432,8 @@ fn read_frame(
     Ok((kind, bytes, checksum))
 }
 
-/// Receives a snapshot from a peer in pieces. Removes the file if dropped unfinished.
+/// Writes a snapshot that arrives from a peer in chunks to a temporary file. Removes the file if
+/// dropped before [`Self::finish`].
 pub struct SnapshotReceiver {
     file: Arc<dyn FileHandle>,
     name: TempFileGuard,
@@ -442,19 +451,19 @@ impl SnapshotReceiver {
         Ok(Self { file, name, cluster_id, written: 0 })
     }
 
-    /// Returns the bytes received so far, which is the offset of the next piece.
+    /// Returns the number of bytes received, which is the offset of the next chunk.
     pub fn bytes(&self) -> u64 {
         self.written
     }
 
-    /// Appends the next piece. Blocks for a disk write.
+    /// Appends the next chunk. Blocks on disk I/O.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(bytes, self.written)?;
         self.written += bytes.len() as u64;
         Ok(())
     }
 
-    /// Makes the file durable and verifies all of it. Blocks for a read of the whole file.
+    /// Fsyncs and verifies the file. Blocks while it reads the file.
     pub fn finish(self) -> io::Result<SnapshotFile> {
         self.file.sync()?;
         SnapshotFile::verify(self.file, Some(self.name), Some(self.cluster_id))

@@ -1,9 +1,9 @@
-//! The directory of snapshots. It keeps the two newest good ones and knows the current one.
+//! Manages the directory of snapshot files.
 //!
 //! ```text
-//!  snapshots/snapshot-<term>-<index>.osnap    complete, verified, durable
-//!            snapshot-….osnap.bad             found damaged; kept for investigation
-//!            *.tmp                            being written or received; removed at start
+//!  snapshots/snapshot-<term>-<index>.osnap    complete, verified and durable
+//!            snapshot-….osnap.bad             corrupt; quarantined for investigation
+//!            *.tmp                            being written or received; removed at startup
 //! ```
 
 use std::cmp::Reverse;
@@ -21,32 +21,36 @@ use crate::snapshot::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWrit
 use crate::types::{LogId, SnapshotMeta};
 use crate::util::mutex::lock;
 
-/// Good snapshots kept: the newest, and the one before in case the newest is damaged.
+/// Number of snapshots to retain: the latest, and its predecessor as a fallback if the latest is
+/// corrupt.
 const SNAPSHOTS_KEPT: usize = 2;
-/// Damaged snapshots kept.
+/// Number of quarantined snapshots to retain.
 const CORRUPT_SNAPSHOTS_KEPT: usize = 2;
 
+/// The snapshot directory of a node. It retains the two latest snapshots and tracks the current
+/// one, which Raft sends to lagging followers.
 pub struct Snapshots {
     files: Arc<dyn Files>,
     cluster_id: u128,
     current: watch::Sender<Option<SnapshotFile>>,
-    /// Held while files are put in place or removed.
+    /// Serializes renames and removals.
     changing: Mutex<()>,
+    /// Counter for unique names of temporary files.
     temporaries: AtomicU64,
 }
 
 impl Snapshots {
-    /// Opens a real directory, creating it if need be; see [`Snapshots::open_in`].
+    /// Opens a real directory, creating it if necessary; see [`Snapshots::open_in`].
     pub fn open(dir: &Path, cluster_id: u128, last_purged: Option<LogId>) -> io::Result<Self> {
         Self::open_in(on_disk(dir, None)?, cluster_id, last_purged)
     }
 
-    /// Verifies the snapshots in a directory. The newest good one becomes the current one, if the
-    /// log continues from it.
+    /// Opens a snapshot directory, removes temporary files and selects the current snapshot.
     ///
-    /// `last_purged` is the newest entry that the log no longer has: an older snapshot leaves a
-    /// gap. Damaged files are renamed, with an error in the log. The start fails if a file cannot
-    /// be read or was written by a newer build.
+    /// The latest intact snapshot becomes current, unless it is older than `last_purged`, the last
+    /// entry purged from the log. In that case the entries between the two are missing, and there
+    /// is no current snapshot. Corrupt files are quarantined and logged. Fails if a file cannot be
+    /// read or was written by a newer release.
     pub fn open_in(
         files: Arc<dyn Files>,
         cluster_id: u128,
@@ -71,7 +75,7 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Makes the newest good file the current one, if the log continues from it.
+    /// Makes the latest intact snapshot current, if the log continues from it.
     fn select_current(&self, last_purged: Option<LogId>) -> io::Result<()> {
         self.current.send_replace(None);
         for name in names(&*self.files, ".osnap")? {
@@ -100,8 +104,8 @@ impl Snapshots {
         self.files.rename(name, &format!("{name}.bad"))
     }
 
-    /// Sets a damaged file aside, and makes the one before it the current one, if the log continues
-    /// from it.
+    /// Quarantines a corrupt snapshot and falls back to the previous one, if the log continues from
+    /// it.
     pub(crate) fn quarantine(
         &self,
         file: &SnapshotFile,
@@ -114,34 +118,34 @@ impl Snapshots {
         self.select_current(last_purged)
     }
 
-    /// Returns the newest snapshot from which the log continues.
+    /// Returns the latest snapshot from which the log continues.
     pub fn current(&self) -> Option<SnapshotFile> {
         self.current.borrow().clone()
     }
 
-    /// Watches the newest snapshot.
+    /// Subscribes to changes of the current snapshot.
     pub fn watch(&self) -> watch::Receiver<Option<SnapshotFile>> {
         self.current.subscribe()
     }
 
-    /// Returns the log index of the snapshot before the newest, if there are two.
+    /// Returns the log index of the second-latest snapshot, if there is one.
     pub fn index_before(&self) -> io::Result<Option<u64>> {
         Ok(names(&*self.files, ".osnap")?.get(1).map(|name| position(name).1))
     }
 
-    /// Begins to receive a snapshot.
+    /// Creates a temporary file for a snapshot from a peer.
     pub fn receive(&self) -> io::Result<SnapshotReceiver> {
         SnapshotReceiver::create(&self.files, self.temporary("receiving"), self.cluster_id)
     }
 
-    /// Begins to write a snapshot.
+    /// Creates a temporary file for a local snapshot with `row_count` rows.
     pub fn begin(&self, meta: SnapshotMeta, row_count: u64) -> io::Result<SnapshotWriter> {
         let header = Header::new(self.cluster_id, meta, row_count);
         SnapshotWriter::create(&self.files, self.temporary("building"), header)
     }
 
-    /// Gives a finished file its final name, durably, and makes it the current snapshot unless there
-    /// is a newer one. Removes all but the newest `SNAPSHOTS_KEPT`.
+    /// Durably renames a finished snapshot to its final name, and makes it current unless a newer
+    /// one exists. Deletes all but the latest `SNAPSHOTS_KEPT` snapshots.
     pub fn put(&self, file: &SnapshotFile) -> io::Result<()> {
         let _change_guard = lock(&self.changing);
         if file.persist(&name_of(file))? {
@@ -162,7 +166,8 @@ impl Snapshots {
         self.files.sync_dir()
     }
 
-    /// Writes a small file durably, and removes it. Returns when the disk has answered.
+    /// Writes, fsyncs and removes a one-byte file. The sled watchdog uses this to check that the
+    /// disk itself is responsive.
     pub(crate) fn probe_disk(&self) -> io::Result<()> {
         let name = self.temporary("trying");
         let file = self.files.create(&name)?;
@@ -177,7 +182,7 @@ impl Snapshots {
     }
 }
 
-/// Returns the names with that ending, the newest position first.
+/// Returns the file names with this suffix, latest log position first.
 fn names(files: &dyn Files, suffix: &str) -> io::Result<Vec<String>> {
     let mut names = files.list()?;
     names.retain(|name| name.ends_with(suffix));
@@ -185,7 +190,8 @@ fn names(files: &dyn Files, suffix: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns the newest good snapshot and its machine, from a directory that must not change.
+/// Returns the latest intact snapshot and its state. Skips corrupt files without quarantining them,
+/// so the directory is not modified.
 pub(crate) fn newest_good(
     files: &dyn Files,
     cluster_id: u128,
@@ -202,14 +208,15 @@ pub(crate) fn newest_good(
     Ok(None)
 }
 
-/// Returns term and index of the newest snapshot, good or damaged, or zeros if there is none.
+/// Returns the term and index of the latest snapshot, even a corrupt one, or zeros if there is
+/// none.
 pub(crate) fn newest_position(files: &dyn Files) -> io::Result<(u64, u64)> {
     let names = [names(files, ".osnap")?, names(files, ".osnap.bad")?].concat();
     Ok(names.iter().map(|name| position(name)).max().unwrap_or_default())
 }
 
-/// Whether the file was read and has wrong contents. Other errors (an unreadable disk, too many
-/// open files, a newer format) are no sign of damage.
+/// Returns whether the error indicates invalid file contents. An I/O error, too many open files or
+/// a newer format is not corruption.
 fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
@@ -219,7 +226,7 @@ fn name_of(file: &SnapshotFile) -> String {
     format!("snapshot-{term}-{index}.osnap")
 }
 
-/// Term and index in the name of a snapshot; zeros for any other name.
+/// Parses the term and index from a snapshot's file name. Returns zeros for other names.
 fn position(name: &str) -> (u64, u64) {
     let parse = || {
         let (term, rest) = name.strip_prefix("snapshot-")?.split_once('-')?;

@@ -1,12 +1,14 @@
-//! The state machine, and its changes on their way to the view.
+//! The in-memory state, and the queue of row batches that wait for the flusher.
 //!
-//! The machine marks changed rows. One rule takes them to the view: at most `batch_rows_max` at a
-//! time, in the order in which the view gets them. The batch after which no mark is left carries the
-//! log position, and only there is the view the state at one entry. Snapshots are made of it then.
+//! Applying an entry marks the changed rows as dirty. They are collected in batches of at most
+//! `batch_rows_max` rows, and the flusher writes the batches in order. Entries are still applied
+//! between two batches, so in general the state store mixes rows from different log positions. The
+//! batch that empties the dirty set carries the current position and becomes a *checkpoint*. Only
+//! at a checkpoint does the store equal the state at one entry, so snapshots are taken only there.
 //!
-//! The thread that applies entries takes the rows. The writer has a low priority: if it took them, it
-//! could lose the CPU while it holds the lock that apply needs. It takes them itself only while
-//! nothing is applied.
+//! Rows are normally collected by the thread that applies entries, at the flusher's request. The
+//! flusher has a low scheduling priority, and could be preempted while it holds the mutex that
+//! apply needs. It collects rows itself only when the node is idle or stopping.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,67 +20,71 @@ use tokio::sync::oneshot;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, SnapshotMeta};
 
-/// Maximum number of batches that wait for the writer, unless a snapshot does. Further changes stay
-/// marks, which cost almost nothing.
+/// Maximum number of queued batches, unless a snapshot is requested. Further changes remain in the
+/// dirty set, which costs almost nothing.
 const BATCHES_WAITING_MAX: usize = 4;
 
-/// A batch ends, if it can, at each entry whose index is a multiple of this. So the members know the
-/// sums of their rows at common entries, and can compare them.
+/// A checkpoint is made at every log index that is a multiple of this, if the dirty rows fit in one
+/// batch and the queue is not full. This gives the members state hashes at common indexes, which
+/// they can compare.
 const HASH_CHECK_INTERVAL: u64 = 1_024;
 
-/// Answers a caller that waits for a snapshot.
+/// The channel on which a snapshot request receives its result.
 pub(crate) type SnapshotReply = oneshot::Sender<io::Result<SnapshotFile>>;
 
-/// A row by its key; `None` if it was removed.
+/// A dirty row: its key and its new value, or `None` if the row was deleted.
 pub(crate) type ChangedRow = (RowKey, Option<Row>);
 
-/// Changed rows, in the order of their keys.
+/// A batch of dirty rows in key order, ready to be written to the state store.
 pub(crate) struct RowBatch {
     pub(crate) rows: Vec<ChangedRow>,
-    /// Present if the view has all changes up to a log position afterwards.
+    /// Set if this batch emptied the dirty set.
     pub(crate) end: Option<BatchCheckpoint>,
 }
 
-/// A log position at which the view is the state.
+/// The log position that the state store reflects exactly after a batch is written.
 pub(crate) struct BatchCheckpoint {
     pub(crate) position: SnapshotMeta,
-    /// Callers that wait for a snapshot of this position or a later one.
+    /// Snapshot requests to serve from this checkpoint.
     pub(crate) replies: Vec<SnapshotReply>,
 }
 
-/// The next step of the writer.
+/// The next task for the flusher.
 pub(crate) enum FlushTask {
-    /// Begin a new view, with the rows of this snapshot if there is one.
+    /// Create a new state store, either from a snapshot or empty.
     CreateStore(Option<SnapshotFile>),
     Flush(RowBatch),
     Stop,
 }
 
-/// Whether there is a view that changes can be written to.
+/// Whether a state store is available for flushing.
 pub(crate) enum StoreStatus {
-    /// The writer has to begin a new one, with the rows of this snapshot if there is one.
+    /// The flusher must create a store, from this snapshot if there is one.
     Missing(Option<SnapshotFile>),
-    /// The writer begins one.
+    /// The flusher is creating a store.
     Creating,
     Ready,
 }
 
+/// The in-memory state machine, its log position, and the bookkeeping for flushing it. Apply and
+/// the flusher access it under one mutex.
 pub(crate) struct MachineState {
     pub(crate) machine: Machine,
     pub(crate) position: SnapshotMeta,
     batch_rows_max: usize,
     store: StoreStatus,
-    /// Taken rows, the oldest first.
+    /// Collected batches, oldest first.
     batches: VecDeque<RowBatch>,
-    /// Whether the writer wants rows, until a batch carries the position.
+    /// Whether the flusher has requested rows. Cleared by the next checkpoint.
     is_flush_requested: bool,
-    /// Whether an entry was applied since a batch last carried the position.
+    /// Whether an entry was applied since the last checkpoint was queued.
     is_changed: bool,
-    /// Callers that wait for a snapshot, until a batch carries the position.
+    /// Snapshot requests, which move to the next checkpoint.
     replies: Vec<SnapshotReply>,
-    /// Log position at the writer's last look.
+    /// The applied position at the last idle check.
     seen: Option<LogId>,
-    /// Number of callers that wait for a backup. The writer does not pause for them.
+    /// Number of backups that wait for a snapshot. The flusher is not throttled while there are
+    /// any.
     pub(crate) backups_waiting: usize,
     phase: Phase,
 }
@@ -86,9 +92,9 @@ pub(crate) struct MachineState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// The writer writes what is left, and stops.
+    /// The flusher writes the remaining changes and exits.
     Stopping,
-    /// An apply failed half-way. Nothing of it may reach the disk.
+    /// An entry was partly applied, or the store cannot be written. Nothing more may be flushed.
     Failed,
 }
 
@@ -114,7 +120,7 @@ impl MachineState {
         }
     }
 
-    /// Whether the writer has to stop.
+    /// Returns whether the state machine is shutting down or has failed.
     pub(crate) fn is_stopping(&self) -> bool {
         self.phase != Phase::Running
     }
@@ -129,13 +135,12 @@ impl MachineState {
         }
     }
 
-    /// Notes that the machine or its disk cannot be used any more.
     pub(crate) fn mark_failed(&mut self) {
         self.phase = Phase::Failed;
     }
 
-    /// Takes rows after an entry was applied, if the writer or a snapshot wants them. Returns whether
-    /// the writer has to wake up.
+    /// Called after each applied entry. Collects a batch if one is needed, and returns whether the
+    /// flusher must be woken.
     pub(crate) fn on_applied(&mut self) -> bool {
         let was_changed = std::mem::replace(&mut self.is_changed, true);
         let takes = self.wants_rows();
@@ -156,7 +161,10 @@ impl MachineState {
         matches!(self.store, StoreStatus::Ready) && (can_queue || self.is_snapshot_requested())
     }
 
-    /// Takes changed rows for the view. This is the only place that does.
+    /// Moves dirty rows into a new batch.
+    ///
+    /// This must be the only function that collects rows. If rows reached the store by two paths or
+    /// out of order, an older version could overwrite a newer one, and no checksum would reveal it.
     fn take_batch(&mut self) {
         if self.machine.changed_row_count() > self.batch_rows_max {
             let rows = self.machine.take_some_changes(self.batch_rows_max);
@@ -170,15 +178,16 @@ impl MachineState {
         (self.is_flush_requested, self.is_changed) = (false, false);
     }
 
-    /// Answers with a snapshot of the present log position or a later one.
+    /// Requests a snapshot of the current log position or a later one.
     pub(crate) fn request_snapshot(&mut self, reply: SnapshotReply) {
-        // After a stop nothing answers: the caller sees that the sender was dropped.
+        // During shutdown the sender is dropped, which the caller sees as an error.
         if !self.is_stopping() {
             self.replies.push(reply);
         }
     }
 
-    /// Returns the next step of the writer, if there is one. `is_due` says whether its pause is over.
+    /// Returns the flusher's next task, if any. `is_due` is true once the flusher's delay between
+    /// checkpoints has elapsed.
     pub(crate) fn next(&mut self, is_due: bool) -> Option<FlushTask> {
         if self.is_stopping() {
             self.replies.clear();
@@ -205,7 +214,8 @@ impl MachineState {
         batch.or_else(|| stops.then_some(FlushTask::Stop))
     }
 
-    /// Lets the next apply take rows. Takes them here if nothing was applied since the last look.
+    /// Requests a batch from the next apply if a flush is due. If the node is idle or stopping,
+    /// there may be no next apply, so the batch is collected here.
     fn request_rows(&mut self, is_due: bool) {
         if !self.is_snapshot_requested() && (!self.is_changed || !(is_due || self.is_stopping())) {
             return;
@@ -217,25 +227,25 @@ impl MachineState {
         }
     }
 
-    /// Whether a caller waits for a snapshot.
     pub(crate) fn is_snapshot_requested(&self) -> bool {
         !self.replies.is_empty()
     }
 
-    /// Whether the writer must not pause: it has to stop, to begin a view, or a backup waits.
+    /// Returns whether the flusher must not be throttled: it is stopping, a backup is waiting, or a
+    /// store must be created.
     pub(crate) fn is_urgent(&self) -> bool {
         self.is_stopping()
             || self.backups_waiting > 0
             || matches!(self.store, StoreStatus::Missing(_))
     }
 
-    /// Whether nothing was applied since the last call.
+    /// Returns true if no entry was applied since the previous call.
     pub(crate) fn is_idle_since_last_check(&mut self) -> bool {
         let applied = self.position.last_log_id;
         std::mem::replace(&mut self.seen, applied) == applied
     }
 
-    /// Whether the writer has something to do, now or after its pause.
+    /// Returns whether the flusher has work, either now or after its delay.
     pub(crate) fn has_work(&self) -> bool {
         self.is_stopping()
             || !matches!(self.store, StoreStatus::Ready)
@@ -244,8 +254,8 @@ impl MachineState {
             || self.is_snapshot_requested()
     }
 
-    /// Continues from a snapshot, from which the writer then begins a new view. Returns the machine
-    /// so far.
+    /// Replaces the state with an installed snapshot, from which the flusher then creates a new
+    /// store. Returns the previous state, so that the caller can drop it outside the mutex.
     pub(crate) fn replace(&mut self, machine: Machine, file: SnapshotFile) -> Machine {
         self.position = file.meta().clone();
         self.discard_batches();
@@ -254,24 +264,26 @@ impl MachineState {
         std::mem::replace(&mut self.machine, machine)
     }
 
-    /// Lets the writer begin a new view with the rows of a snapshot of the present one.
+    /// Schedules a compaction: the flusher creates a new store from `file`, which is a snapshot of
+    /// the current store. Queued batches are then written to the new store.
     pub(crate) fn compact_store(&mut self, file: SnapshotFile) {
-        // Unless a snapshot was installed meanwhile, which gets a view of its own.
+        // If a snapshot was installed in the meantime, a new store is already scheduled.
         if matches!(self.store, StoreStatus::Ready) {
             self.store = StoreStatus::Missing(Some(file));
         }
     }
 
-    /// Rows that the writer does not have yet.
+    /// Returns the number of rows that are dirty or queued.
     pub(crate) fn unflushed_rows(&self) -> usize {
         let taken: usize = self.batches.iter().map(|batch| batch.rows.len()).sum();
         self.machine.changed_row_count() + taken
     }
 
-    /// Notes that the view is lost. The writer has to begin an empty one, which gets all rows anew.
+    /// Handles the loss of the state store. Marks all rows as dirty, and schedules an empty store
+    /// to receive them. `pending_replies` are served from the new store.
     pub(crate) fn discard_store(&mut self, pending_replies: Vec<SnapshotReply>) {
         self.replies.extend(pending_replies);
-        // A snapshot that was installed meanwhile has all rows.
+        // If a snapshot was installed in the meantime, the new store is built from that instead.
         if matches!(self.store, StoreStatus::Ready) {
             self.discard_batches();
             self.machine.mark_all();
@@ -280,15 +292,16 @@ impl MachineState {
         }
     }
 
-    /// Notes whether the writer could begin a view. If not, it has to try again with the same rows.
+    /// Records the result of creating a store: `Ready`, or `Missing` to retry from the same
+    /// snapshot.
     pub(crate) fn finish_store_creation(&mut self, store: StoreStatus) {
-        // Unless a snapshot was installed meanwhile, which needs a view of its own.
+        // If a snapshot was installed in the meantime, the new store is already outdated.
         if matches!(self.store, StoreStatus::Creating) {
             self.store = store;
         }
     }
 
-    /// Drops the rows that the writer does not have yet. Callers go on waiting for their snapshot.
+    /// Drops the queued batches. Their snapshot requests wait for the next checkpoint.
     fn discard_batches(&mut self) {
         let ends = self.batches.drain(..).filter_map(|batch| batch.end);
         self.replies.extend(ends.flat_map(|end| end.replies));

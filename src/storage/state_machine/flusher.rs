@@ -1,8 +1,11 @@
-//! The thread that writes the view and the snapshots.
+//! The flusher: the background thread that writes the state store and the snapshots.
 //!
-//! It writes what [`MachineState::next`] gives it, one step after the other, and sleeps while there is
-//! nothing. It reads a snapshot from the view while nothing else writes to the view. Apply never waits
-//! for the disk.
+//! It performs the tasks from [`MachineState::next`](super::flush_queue::MachineState::next) one at
+//! a time, and sleeps when there are none. Because the same thread writes the store and copies it
+//! into snapshots, the store cannot change during a snapshot.
+//!
+//! If a write fails, the flusher discards the store and creates a new one. This loses nothing,
+//! because the state is in memory and can be recovered from the snapshot and the log.
 
 use std::io;
 use std::sync::Arc;
@@ -21,62 +24,64 @@ use crate::state_store::generations::Generations;
 use crate::state_store::kv::KvStore;
 use crate::state_store::memory_kv::MemoryKv;
 
-/// First and longest pause between attempts to begin a view that cannot be written.
+/// Bounds of the exponential backoff between attempts to create a store.
 const CREATE_BACKOFF_MIN: Duration = Duration::from_millis(200);
 const CREATE_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Attempts that fail for another reason than a full disk before the node gives up.
+/// The node exits after this many failed attempts to create a store. Failures because of a full
+/// disk are not counted.
 const CREATE_ATTEMPTS_MAX: u32 = 5;
 
-/// Length of the pause after a part of a write, as a multiple of the time it took. The view thus
-/// leaves two thirds of a core to other threads, and the disk between its bursts: an fsync of the log
-/// waits for all data written to the device.
+/// The flusher sleeps this many times as long as each chunk of work took. It thus uses at most a
+/// third of a core, and leaves the disk idle between bursts. That matters because an fsync of the
+/// log waits for all data written to the device.
 const PAUSE_PER_PART: u32 = 2;
-/// Longest pause between two parts, for those that took long because the machine was busy.
+/// Upper bound of the sleep, for chunks that were slow only because the host was busy.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Returns the pause after work that took so long.
+/// Returns how long to sleep after a chunk of work that took `took`.
 fn pause_after(took: Duration) -> Duration {
     (PAUSE_PER_PART * took).min(PAUSE_MAX)
 }
 
-/// Encodes a row; a removed one has no value.
+/// Encodes a dirty row. A deleted row gets an empty value.
 pub(crate) fn encoded(changed: ChangedRow) -> EncodedRow {
     let (key, row) = changed;
     (codec::encode(&key), row.as_ref().map(codec::encode).unwrap_or_default())
 }
 
-/// A view that is no longer written to.
+/// A state store that is no longer written, and is removed or quarantined once its replacement
+/// exists.
 pub(crate) struct RetiredStore {
     pub(crate) name: String,
-    /// What was wrong with it, if it is to be kept.
+    /// The reason to quarantine the store, or `None` if it can be removed.
     pub(crate) corruption: Option<String>,
 }
 
-/// Owns the view.
+/// Owns the state store, writes batches of dirty rows to it, and builds snapshots from it.
 pub(crate) struct Flusher {
     pub(crate) shared: Arc<SharedMachine>,
     pub(crate) store: Option<StateStore>,
-    /// Stays until the next view stands.
+    /// The previous store, which is kept on disk until a new one is current.
     pub(crate) old: Option<RetiredStore>,
     pub(crate) generations: Generations,
     pub(crate) options: Options,
-    /// Number of failed attempts to begin a view.
+    /// Number of consecutive failed attempts to create a store.
     pub(crate) failures: u32,
     /// Whether the disk was full at the last write. Only the first failure is logged.
     pub(crate) is_full: bool,
 }
 
 impl Flusher {
-    /// Runs until a stop.
+    /// Lowers the thread's priority and runs until the state machine stops.
     pub(crate) fn run(mut self) {
-        // If it fails, the writer only competes with the others.
+        // A failure is harmless: the flusher then competes with other threads at normal priority.
         if let Err(error) = lower_thread_priority() {
             tracing::warn!(%error, "the view's writer cannot yield to others");
         }
         self.run_loop();
     }
 
-    /// Does one step after the other, until a stop.
+    /// Performs tasks until the state machine stops.
     pub(crate) fn run_loop(&mut self) {
         let mut not_before = Instant::now();
         while let Some(pause) = self.perform(self.shared.next(not_before)) {
@@ -84,7 +89,7 @@ impl Flusher {
         }
     }
 
-    /// Does one step. Returns how long the writer should pause, or `None` after the last step.
+    /// Performs one task. Returns the delay before the next routine flush, or `None` to stop.
     pub(crate) fn perform(&mut self, work: FlushTask) -> Option<Duration> {
         match work {
             FlushTask::CreateStore(file) => Some(self.create_store(file)),
@@ -100,8 +105,9 @@ impl Flusher {
         }
     }
 
-    /// Begins a new view with the rows of a snapshot, or without rows. The old one stays the current
-    /// one until then. Nothing is lost while there is none: the log and the snapshots have it all.
+    /// Creates a new store, from a snapshot or empty. The previous store stays current on disk
+    /// until the new one is complete. Returns zero on success, and otherwise the backoff before the
+    /// retry.
     fn create_store(&mut self, file: Option<SnapshotFile>) -> Duration {
         let Err(error) = self.try_create_store(file.as_ref()) else {
             (self.failures, self.is_full) = (0, false);
@@ -152,8 +158,9 @@ impl Flusher {
         }
     }
 
-    /// Begins a view that ends with this process. The views on disk stay as they are, because a thread may still write
-    /// to one of them; the next start finds them outdated.
+    /// Falls back to an in-memory store after sled has hung. The stores on disk are not touched,
+    /// because the hung thread may still write to one of them. The next startup finds them
+    /// outdated.
     fn create_store_in_memory(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
         self.old = None;
         self.store = Some(self.fill("memory", Box::<MemoryKv>::default(), file)?);
@@ -161,14 +168,15 @@ impl Flusher {
         Ok(())
     }
 
-    /// Builds a view, durably, and makes it the current one.
+    /// Creates, fills and syncs a store on disk, and makes it current.
     fn build(&self, name: &str, file: Option<&SnapshotFile>) -> io::Result<StateStore> {
         let store = self.fill(name, self.generations.backend.open(name)?, file)?;
         self.generations.switch(name)?;
         Ok(store)
     }
 
-    /// Writes a view with the rows of a snapshot, or without rows, into an empty tree.
+    /// Initializes a store in an empty `kv`, and copies the rows of the snapshot into it, if there
+    /// is one.
     fn fill(
         &self,
         name: &str,
@@ -194,7 +202,8 @@ impl Flusher {
         Ok(store)
     }
 
-    /// Writes a batch, and a snapshot if one is wanted. Returns how long the writer should pause.
+    /// Writes a batch. At a checkpoint, also records the state hash and serves the snapshot
+    /// requests. Returns the delay before the next routine flush.
     fn write(&mut self, RowBatch { rows, end }: RowBatch) -> Duration {
         let started = Instant::now();
         let shared = &self.shared;
@@ -232,7 +241,7 @@ impl Flusher {
         pause.max(self.options.batch_interval.saturating_sub(started.elapsed()))
     }
 
-    /// Says once that the disk is full, and not at each attempt.
+    /// Logs a full disk once instead of at every retry.
     fn log_full_disk(&mut self) {
         if !std::mem::replace(&mut self.is_full, true) {
             tracing::warn!("no room for the view of the state: it is built anew once there is");
@@ -247,7 +256,7 @@ impl Flusher {
 
     fn discard_store(&mut self, error: &io::Error, replies: Vec<SnapshotReply>) {
         if let Some(StateStore { name, .. }) = self.store.take() {
-            // A full disk makes a view incomplete, and says nothing against it.
+            // A full disk leaves the store incomplete but not corrupt, so it is not quarantined.
             let is_corrupt = error.kind() != io::ErrorKind::StorageFull;
             self.old =
                 Some(RetiredStore { name, corruption: is_corrupt.then(|| error.to_string()) });
@@ -255,8 +264,8 @@ impl Flusher {
         self.shared.lock().discard_store(replies);
     }
 
-    /// Writes a snapshot for these callers. If the view turns out to be damaged, they get one of the
-    /// next view.
+    /// Writes a snapshot and sends it to the requesters. If the store turns out to be corrupt, it
+    /// is discarded, and the requests are served from its replacement.
     fn respond_with_snapshot(&mut self, replies: Vec<SnapshotReply>) {
         let result = self.snapshot();
         if let Err(error) = &result
@@ -275,12 +284,13 @@ impl Flusher {
                 Ok(file) => Ok(file.clone()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             };
-            // The receiver may be gone; the snapshot counts all the same.
+            // The requester may have stopped waiting. The snapshot is kept regardless.
             let _ = reply.send(response);
         }
     }
 
-    /// Writes a snapshot of the view as it is.
+    /// Writes a snapshot of the store, which must be at a checkpoint. Reuses the current snapshot
+    /// if it has the same position.
     fn snapshot(&self) -> io::Result<SnapshotFile> {
         let Some(store) = &self.store else {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "there is no view"));

@@ -1,11 +1,35 @@
-//! The state machine that openraft drives. The rules of locks are elsewhere, in `oarlock_core`.
+//! The Raft state machine: applies committed entries in memory and persists the result in the
+//! background. The lock rules themselves are in `oarlock_core`.
 //!
 //! ```text
-//!  apply: entry -> machine (in memory, under the lock) -> events to the sink -> responder
-//!                      └ changed rows -> writer thread -> view and snapshots
+//!  entry --> apply (in memory, under a mutex) --> event sink --> responder
+//!              |
+//!              +--> dirty rows --> flush queue --> flusher thread --> state store --> snapshots
 //! ```
-//! An entry that this build cannot apply ends the process: skipping it would make this node differ
-//! from the others. A half-applied entry is never written to the view.
+//!
+//! openraft owns the [`StateMachine`], and the rest of the node reads the same state through a
+//! [`MachineHandle`]. Apply never waits for the disk: a committed entry is already durable in the
+//! log, and is replayed after a crash. `flush_queue` decides when dirty rows are collected,
+//! `flusher` writes them, and [`recovery`] selects the state at startup.
+//!
+//! # Snapshots
+//!
+//! To build a snapshot, the flusher brings the state store to a checkpoint and copies its rows to a
+//! file, while entries continue to be applied. The snapshot may therefore be of a later position
+//! than the one at which it was requested. Installing a snapshot replaces the in-memory state
+//! immediately, and the flusher then builds a new state store from the file.
+//!
+//! # Failures
+//!
+//! If an entry cannot be applied, for example because it needs an unsupported feature level, the
+//! process exits. Skipping the entry would make this node diverge from the others. The effects of a
+//! partly applied entry never reach the state store. A full disk is not fatal: snapshots are
+//! retried until there is space.
+//!
+//! # Divergence detection
+//!
+//! At each checkpoint the flusher records the checksum of all rows as a [`StateHash`]. The leader
+//! compares these hashes between members to detect a replica whose state has diverged.
 
 pub(crate) mod flush_queue;
 pub(crate) mod flusher;
@@ -38,20 +62,23 @@ use crate::util::blocking::blocking;
 use crate::util::monitor::{Guard, Monitor};
 use crate::util::mutex::lock;
 
-/// Pause before a snapshot is tried again that found the disk full. Until it succeeds the log only
-/// grows, so the reserve must be released meanwhile.
+/// Delay before retrying a snapshot that failed on a full disk. The log cannot be purged until the
+/// snapshot succeeds, so the disk reserve must be released in the meantime.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(5);
 
-/// How long the writer waits for the next apply to take the changed rows, before it looks whether
-/// anything is applied at all.
+/// How long the flusher waits for the next apply to collect the dirty rows. If no entry is applied
+/// in this time, the flusher collects them itself.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Receives events and outcomes of each applied entry, in log order, on every node. Must not block.
+/// A callback that receives the events and outcomes of each applied entry that has commands. It is
+/// called in log order on every node and must not block.
 pub type EventSink = Box<dyn Fn(Vec<Event>, &[Outcome]) + Send + Sync>;
 
-/// Receives every applied entry with its results, in log order, on every node. Must not block.
+/// A callback that receives every applied entry and its results. It is called in log order on every
+/// node and must not block.
 pub type EntrySink = Box<dyn Fn(&LogEntry, &Applied) + Send + Sync>;
 
+/// The state shared by openraft's [`StateMachine`], the [`MachineHandle`]s and the flusher.
 pub(crate) struct SharedMachine {
     state: Monitor<MachineState>,
     applied: watch::Sender<Option<LogId>>,
@@ -60,26 +87,29 @@ pub(crate) struct SharedMachine {
     fatal: Fatal,
     pub(crate) snapshots: Arc<Snapshots>,
     rebuilt: bool,
-    /// Whether the view is in memory, because its trees on disk hang.
+    /// Whether the state store has fallen back to memory because sled hung.
     hangs: AtomicBool,
     pub(crate) flusher: Mutex<Option<FlusherThread>>,
     sums: Mutex<VecDeque<StateHash>>,
-    /// Rows that the writer has to write for a snapshot of the view.
+    /// Number of rows that the flusher must still write to produce a snapshot of the state store.
     rows_remaining: AtomicU64,
 }
 
-/// The sum of the hashes of all encoded rows, behind the number of the entry. Members with the same
-/// state have the same sum at one number.
+/// A hash of the state at one log entry, as `(key, checksum of all rows)`. The key is derived from
+/// the entry's index. Members that have not diverged have the same checksum for the same key.
 pub type StateHash = (u64, u64);
 
-/// Returns the number of an entry for sums. Rows of another version are encoded in another way, so
-/// their sums have other numbers: members of two releases find no common one, and count as equal.
+/// Returns the key of a [`StateHash`]: the log index, with the row version in the top byte.
+///
+/// Releases that encode rows differently have different checksums for the same state. Their keys
+/// never match, so their hashes are not compared, and a rolling upgrade is not mistaken for
+/// divergence.
 fn hash_key(row_version: u8, index: u64) -> u64 {
-    // Version 1 has the plain index, as in the releases that know no other.
+    // Version 1 uses the plain index, for compatibility with releases that have no other version.
     u64::from(row_version.saturating_sub(1)) << 56 | index
 }
 
-/// The newest sums that a node remembers: those of some seconds.
+/// Number of recent state hashes to retain, which covers a few seconds.
 const HASHES_KEPT: usize = 64;
 
 impl SharedMachine {
@@ -109,7 +139,7 @@ impl SharedMachine {
         self.state.lock()
     }
 
-    /// Waits for the writer's next step. `not_before` is the end of its pause.
+    /// Blocks until the flusher has a task. Routine flushes are delayed until `not_before`.
     pub(crate) fn next(&self, not_before: Instant) -> FlushTask {
         let mut state = self.lock();
         loop {
@@ -124,7 +154,7 @@ impl SharedMachine {
         }
     }
 
-    /// Logs and ends the process; returns only in tests.
+    /// Logs the error and terminates the process. Returns only in tests.
     pub(crate) fn fail(&self, why: &str) -> io::Error {
         tracing::error!("this node stops: {why}");
         (self.fatal)(why);
@@ -148,7 +178,7 @@ impl SharedMachine {
         }
     }
 
-    /// Remembers the sum of the rows at this position.
+    /// Records the row checksum of a checkpoint, evicting the oldest hash if necessary.
     pub(crate) fn record_hash(&self, position: &SnapshotMeta, sum: u64) {
         let mut sums = lock(&self.sums);
         if sums.len() == HASHES_KEPT {
@@ -158,22 +188,19 @@ impl SharedMachine {
         sums.push_back((hash_key(ROW_VERSION, index), sum));
     }
 
-    /// Notes that the view is in memory from now on.
     pub(crate) fn mark_store_hung(&self) {
         self.hangs.store(true, Ordering::Relaxed);
     }
 
-    /// Notes how many rows the writer has to write until there is a snapshot of the view.
     pub(crate) fn set_rows_remaining(&self, rows: u64) {
         self.rows_remaining.store(rows, Ordering::Relaxed);
     }
 
-    /// Notes that the writer has written one of them.
     pub(crate) fn count_row_written(&self) {
         self.rows_remaining.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Asks the writer for a snapshot of this log position or a later one.
+    /// Requests a snapshot of the current log position or a later one from the flusher.
     fn request_snapshot(&self) -> oneshot::Receiver<io::Result<SnapshotFile>> {
         let (reply, reply_rx) = oneshot::channel();
         self.lock().request_snapshot(reply);
@@ -181,8 +208,8 @@ impl SharedMachine {
         reply_rx
     }
 
-    /// Replaces the whole state by a snapshot. The view follows later: the durable file is enough to
-    /// start from.
+    /// Replaces the state with a snapshot. The state store is rebuilt later, because the durable
+    /// snapshot file is sufficient for a restart.
     fn install(&self, file: &SnapshotFile) -> io::Result<()> {
         let machine = file.machine()?;
         self.snapshots.put(file)?;
@@ -192,13 +219,14 @@ impl SharedMachine {
         let position = file.meta().last_log_id;
         let rows = file.row_count();
         tracing::info!(?position, rows, "snapshot installed");
-        // This frees a large state, without the lock.
+        // Freeing a large state is slow, so do it outside the mutex.
         drop(before);
         Ok(())
     }
 
-    /// Pauses the writer between two parts of a write, in favour of apply. There is no pause if
-    /// nothing was applied since the writer's last look. A pause ends early when the writer is hurried.
+    /// Makes the flusher sleep for `pause`, to leave the CPU and the disk to apply and the log.
+    /// Returns immediately if no entry was applied since the last check, and early if flushing
+    /// becomes urgent.
     pub(crate) fn throttle(&self, pause: Duration) {
         let until = Instant::now() + pause;
         let mut state = self.lock();
@@ -215,7 +243,8 @@ impl SharedMachine {
     }
 }
 
-/// Applies one entry to the state. The error says what to do.
+/// Applies one entry to the state. On failure, returns a message for the operator; the state may
+/// then be partly modified and must not be used.
 pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<Applied, String> {
     let log_id = entry.log_id;
     if state.is_failed() {
@@ -250,40 +279,41 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
     Ok(applied)
 }
 
-/// A shared handle to read the state machine.
+/// A cloneable handle for reading the state machine and subscribing to applied entries.
 #[derive(Clone)]
 pub struct MachineHandle {
     pub(crate) shared: Arc<SharedMachine>,
 }
 
 impl MachineHandle {
-    /// Reads the machine. The closure must be short: apply waits for it.
+    /// Runs `read` on the current state. The closure must be short, because it blocks apply.
     pub fn with<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
         read(&self.shared.lock().machine)
     }
 
-    /// Reads the machine and its log position. The closure must be short: apply waits for it.
+    /// Runs `read` on the current state and its log position. The closure must be short, because it
+    /// blocks apply.
     pub fn with_position<T>(&self, read: impl FnOnce(&Machine, &SnapshotMeta) -> T) -> T {
         let state = self.shared.lock();
         read(&state.machine, &state.position)
     }
 
-    /// Marks that a backup waits for the next snapshot. The writer does not pause until the guard is
-    /// dropped.
+    /// Signals that a backup is waiting for the next snapshot. The flusher is not throttled until
+    /// the guard is dropped.
     pub fn await_snapshot(&self) -> SnapshotWaitGuard {
         self.shared.lock().backups_waiting += 1;
         self.shared.state.notify();
         SnapshotWaitGuard(Arc::clone(&self.shared))
     }
 
-    /// Rows that have to be written until there is a snapshot of the present state.
+    /// Returns the number of rows that must be written to produce a snapshot of the current state.
     pub fn rows_to_snapshot(&self) -> u64 {
         let untaken = self.shared.lock().unflushed_rows() as u64;
         untaken.saturating_add(self.shared.rows_remaining.load(Ordering::Relaxed))
     }
 
-    /// Watches the newest applied entry. It changes after the entry's responder and event sink were
-    /// called.
+    /// Subscribes to the id of the last applied entry. It is updated after the entry's event sink
+    /// and responder have been called.
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.shared.applied.subscribe()
     }
@@ -298,17 +328,18 @@ impl MachineHandle {
         let _ = self.shared.entry_sink.set(sink);
     }
 
-    /// Returns the newest sums of the rows on disk, the oldest first.
+    /// Returns the state hashes of the recent checkpoints, oldest first.
     pub fn sums(&self) -> Vec<StateHash> {
         lock(&self.shared.sums).iter().copied().collect()
     }
 
-    /// Whether this start rebuilt the view, because it was lost or refused.
+    /// Returns whether the state store had to be rebuilt at startup because it was missing or
+    /// rejected.
     pub fn was_rebuilt(&self) -> bool {
         self.shared.rebuilt
     }
 
-    /// Whether the view is in memory until this process ends, because a call into sled did not return.
+    /// Returns whether sled has hung. The state store then stays in memory until the process exits.
     pub fn view_hangs(&self) -> bool {
         self.shared.hangs.load(Ordering::Relaxed)
     }
@@ -317,15 +348,17 @@ impl MachineHandle {
         Arc::clone(&self.shared.snapshots)
     }
 
-    /// Lets the writer finish and stop.
+    /// Makes the flusher write the remaining changes and exit.
     #[cfg(test)]
     pub(crate) fn stop(&self) {
         self.shared.stop();
     }
 
-    /// Writes the remaining changes to the view, durably, and closes it. Blocks for `limit` at
-    /// most. Call it after Raft is shut down. Safety does not depend on it: the next start rebuilds
-    /// the view or catches up from the log.
+    /// Flushes the remaining changes, syncs the state store and closes it. Blocks for at most
+    /// `limit`. Call it after Raft has shut down.
+    ///
+    /// This only speeds up the next startup, which would otherwise replay more of the log or
+    /// rebuild the store.
     pub fn close(&self, limit: Duration) {
         self.shared.stop();
         let thread = lock(&self.shared.flusher).take();
@@ -335,7 +368,8 @@ impl MachineHandle {
     }
 }
 
-/// Marks that a caller waits for a snapshot, until it is dropped.
+/// Disables the throttling of the flusher until it is dropped; see
+/// [`MachineHandle::await_snapshot`].
 pub struct SnapshotWaitGuard(Arc<SharedMachine>);
 
 impl Drop for SnapshotWaitGuard {
@@ -344,12 +378,13 @@ impl Drop for SnapshotWaitGuard {
     }
 }
 
-/// The state machine that openraft owns. Dropping it lets the writer finish and stop.
+/// oarlock's implementation of openraft's `RaftStateMachine`. Dropping it makes the flusher write
+/// the remaining changes and exit.
 pub struct StateMachine {
     pub(crate) shared: Arc<SharedMachine>,
 }
 
-/// Handle of openraft over our state machine.
+/// The openraft handle, instantiated with oarlock's types.
 pub type RaftHandle = openraft::Raft<TypeConfig, StateMachine>;
 
 impl Drop for StateMachine {
@@ -358,7 +393,8 @@ impl Drop for StateMachine {
     }
 }
 
-/// Waits for a snapshot of the log position at which this builder was created, or of a later one.
+/// Waits for the flusher to write a snapshot. The snapshot is of the log position at which this
+/// builder was created, or of a later one.
 pub struct SnapshotBuilder {
     shared: Arc<SharedMachine>,
     reply: oneshot::Receiver<io::Result<SnapshotFile>>,
@@ -378,7 +414,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let mut is_logged = false;
         loop {
             match (&mut self.reply).await.map_err(stopping)? {
-                // An error here would end Raft; a full disk must not.
+                // openraft shuts down on any storage error, so retry on a full disk instead.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if !std::mem::replace(&mut is_logged, true) {
                         tracing::warn!(%error, "no room for a snapshot; trying again until there is");

@@ -1,10 +1,17 @@
-//! Chooses the state from which a node starts: the view if it can be trusted, else the snapshot,
-//! else an empty state. openraft then applies the rest of the log.
+//! Selects the state from which a node starts. openraft then applies the rest of the log.
 //!
-//! A view is trusted if it opens, its checksum matches, it belongs to this cluster, it is not older
-//! than the snapshot, and its position is in the fsynced log or is that of the snapshot. A follower may
-//! apply an entry before its own log is synced, so after a power loss the view can be ahead of the log.
-//! Any other view is replaced by one that the writer builds while the node runs.
+//! The first usable option is taken: the state store, the latest intact snapshot, or an empty state
+//! if no entry was ever purged. If none is usable, the node refuses to start.
+//!
+//! The state store is usable if all of the following hold:
+//!
+//! - It opens, its checksum matches, and it belongs to this cluster.
+//! - It is not older than the current snapshot.
+//! - Its position is in the fsynced log or equals that of the snapshot. A follower can apply a
+//!   committed entry before it has fsynced that entry itself, so after a power loss the store can
+//!   be ahead of the log.
+//!
+//! Otherwise the flusher builds a new store while the node is already running.
 
 use std::io;
 use std::sync::Arc;
@@ -27,21 +34,22 @@ use crate::state_store::watchdog::{STEP, WatchdogBackend};
 use crate::types::{LogId, SnapshotMeta};
 use crate::util::mutex::lock;
 
-/// Facts about the recovered log, before Raft starts.
+/// The properties of the recovered log against which the state store and the snapshots are
+/// validated.
 pub struct LogFacts<'a> {
-    /// Whether exactly this entry is in the fsynced log.
+    /// Returns whether the entry with exactly this id is in the fsynced log.
     pub has: &'a dyn Fn(LogId) -> io::Result<bool>,
-    /// The newest entry that was purged.
+    /// The last entry that was purged from the log.
     pub last_purged: Option<LogId>,
 }
 
-/// Opens and verifies the snapshots of a node; blocks.
+/// Opens and verifies the snapshots in the node's data directory. Blocks on disk I/O.
 pub fn open_snapshots(options: &Options, last_purged: Option<LogId>) -> io::Result<Arc<Snapshots>> {
     let dir = options.dir.join("snapshots");
     Snapshots::open(&dir, options.cluster_id, last_purged).map(Arc::new)
 }
 
-/// Opens the state, and starts the thread that writes it. Blocks until all of it is read.
+/// Loads the state machine and starts the flusher thread. Blocks until the state is in memory.
 pub fn open(
     options: &Options,
     snapshots: Arc<Snapshots>,
@@ -56,7 +64,8 @@ pub fn open(
     Ok((StateMachine { shared: Arc::clone(&shared) }, MachineHandle { shared }))
 }
 
-/// Opens the state in trees of any kind. Returns its writer, which does not run yet.
+/// Loads the state machine from any key-value backend. Returns its flusher, which is not running
+/// yet.
 pub(crate) fn open_in(
     backend: Box<dyn KvBackend>,
     options: &Options,
@@ -88,13 +97,14 @@ pub(crate) fn open_in(
     Ok(Flusher { shared, store, old: found.old, generations, options, failures: 0, is_full: false })
 }
 
-/// What is left of the view of an earlier run.
+/// The state store that the previous process left on disk.
 struct ExistingStore {
     store: Option<(StateStore, Machine)>,
-    /// A view that is incomplete or outdated, but not damaged.
+    /// A store that is incomplete or outdated, but not corrupt.
     old: Option<RetiredStore>,
 }
 
+/// Loads and validates the current state store. Quarantines the store if it is corrupt.
 fn find(
     generations: &Generations,
     options: &Options,
@@ -128,12 +138,15 @@ fn find(
     }
 }
 
-/// Why a view cannot be used.
+/// The reason why an existing state store cannot be used. An outdated store is removed, and a
+/// corrupt one is quarantined.
 enum StoreRejection {
     Outdated(&'static str),
     Corrupt(String),
 }
 
+/// Checks the position of a store against the snapshot and the log. Returns `None` if the store is
+/// usable.
 fn validate(
     position: &SnapshotMeta,
     snapshot: Option<LogId>,
@@ -144,7 +157,7 @@ fn validate(
         return Ok(Some(StoreRejection::Outdated("there is a newer snapshot")));
     }
     let is_known = match at {
-        // Entries up to the purged one were committed, and the log goes on from it.
+        // The last purged entry is valid too: it was committed, and the log continues from it.
         Some(id) => (log.has)(id)? || at == log.last_purged || snapshot == at,
         None => log.last_purged.is_none(),
     };
@@ -152,7 +165,8 @@ fn validate(
     Ok((!is_known).then(|| StoreRejection::Corrupt(why())))
 }
 
-/// Returns the state of the newest good snapshot, or an empty one.
+/// Loads the latest intact snapshot. Without one, returns an empty state if the log is complete,
+/// and fails otherwise.
 fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Result<MachineState> {
     while let Some(file) = snapshots.current() {
         match file.machine() {

@@ -1,5 +1,5 @@
-//! Tests of the state machine and its disk. Entries are applied here; the modules look at what is on disk
-//! then, and at what a node starts from after a loss.
+//! Tests of applying entries, and helpers for the submodules, which check the state store, the
+//! snapshots and recovery.
 
 mod golden;
 mod interleavings;
@@ -50,7 +50,7 @@ fn at(index: u64) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(id(index)), ..SnapshotMeta::default() }
 }
 
-/// Returns the name of a lock. Two of them have row keys with one hash.
+/// Returns a lock name. The row keys of locks 0 and 1 collide under the row hash.
 fn lock_name(number: u64) -> LockName {
     let name = match number {
         0 => "job002aaaAbaaa".to_owned(),
@@ -60,7 +60,8 @@ fn lock_name(number: u64) -> LockName {
     LockName::new(&name).expect("a name")
 }
 
-/// Each entry opens a lease, renews or releases an older one, and lets some expire.
+/// Returns an entry that acquires a lock, renews and releases older leases, and advances time so
+/// that some leases expire.
 fn core_entry(index: u64) -> Entry {
     let at = LeaseTime(index * 40_000);
     let mode = if index.is_multiple_of(3) { Mode::Shared } else { Mode::Exclusive };
@@ -92,7 +93,7 @@ fn log_entry(index: u64) -> LogEntry {
     }
 }
 
-/// Returns the machine after the entries up to `last`.
+/// Returns the expected state after the entries up to `last`.
 fn model(last: u64) -> Machine {
     let mut machine = Machine::new();
     for index in 1..=last {
@@ -175,7 +176,7 @@ fn write(store: &mut StateStore, rows: Vec<ChangedRow>, position: Option<&Snapsh
     store.write(rows.into_iter().map(|row| Ok(encoded(row))), position, |_| {}).expect("written");
 }
 
-/// Returns the sled directory in use.
+/// Returns the directory of the current state store.
 fn store_dir(dir: &Path) -> PathBuf {
     let mut stores = names(&dir.join("state"), "state-");
     assert_eq!(stores.len(), 1, "{stores:?}");
@@ -195,7 +196,7 @@ fn snapshot_path(dir: &Path, index: u64) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_restart_finds_the_machine_as_it_was() {
+async fn state_survives_restart() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 300);
     for begin in (0..300).step_by(20) {
@@ -210,7 +211,7 @@ async fn a_restart_finds_the_machine_as_it_was() {
 }
 
 #[tokio::test]
-async fn entries_without_commands_move_the_position_and_the_membership() {
+async fn blank_and_membership_entries_advance_position() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 2);
     let members = openraft::Membership::new_with_defaults(vec![[1, 2].into()], []);
@@ -227,7 +228,7 @@ async fn entries_without_commands_move_the_position_and_the_membership() {
 }
 
 #[tokio::test]
-async fn an_entry_of_an_unknown_level_ends_the_process() {
+async fn unknown_feature_level_is_fatal() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 20);
     node.apply(1..=10).await;
@@ -244,7 +245,7 @@ async fn an_entry_of_an_unknown_level_ends_the_process() {
 }
 
 #[tokio::test]
-async fn an_entry_that_was_applied_before_ends_the_process() {
+async fn applying_entry_twice_is_fatal() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 20);
     node.apply(1..=10).await;
@@ -254,7 +255,7 @@ async fn an_entry_that_was_applied_before_ends_the_process() {
 }
 
 #[tokio::test]
-async fn events_are_heard_in_order() {
+async fn event_sink_receives_events_in_order() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 50);
     let revisions = Arc::new(Mutex::new(Vec::new()));
@@ -268,10 +269,10 @@ async fn events_are_heard_in_order() {
     assert!(revisions.len() > 50 && revisions.is_sorted());
 }
 
-/// During an upgrade, rows that a later release encodes in another way would look like damage, and the leader
-/// would grant nothing.
+/// If hashes of different row versions were compared, a rolling upgrade would look like divergence,
+/// and the leader would stop granting locks.
 #[test]
-fn sums_of_rows_of_two_versions_have_no_number_in_common() {
+fn hash_keys_of_different_row_versions_are_disjoint() {
     let at = |version| [0, 300, u64::MAX >> 8].map(|index| hash_key(version, index));
     assert_eq!(at(1), [0, 300, u64::MAX >> 8], "released builds send the index");
     let all: std::collections::BTreeSet<u64> = (1..=u8::MAX).flat_map(at).collect();

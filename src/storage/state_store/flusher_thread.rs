@@ -1,25 +1,28 @@
-//! The thread that writes the view. A stop need not wait for it: the log has what it leaves undone.
+//! Spawns and joins the flusher's thread. Shutdown need not wait for it, because the log contains
+//! everything that it has not written.
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Niceness of the threads that write the view (see `nice(2)`), so that threads that answer callers get the CPU first.
-/// No caller waits for the view, and changes that wait longer are written in fewer batches.
+/// Niceness of the threads that write the state store (see `nice(2)`), so that request handling
+/// gets the CPU first. No request waits for the store, and delayed changes are merged into fewer
+/// batches.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
-/// Lets other threads go first from now on. On Linux this affects the calling thread alone.
+/// Lowers the scheduling priority of the calling thread. Does nothing on systems other than Linux.
 pub(crate) fn lower_thread_priority() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::setpriority_process(None, NICENESS)?;
     Ok(())
 }
 
+/// A handle to the flusher's thread that can be joined with a timeout.
 pub(crate) struct FlusherThread {
     thread: JoinHandle<()>,
-    /// Disconnected when the thread ends, also by a panic.
+    /// Disconnected when the thread exits or panics.
     ended: mpsc::Receiver<()>,
 }
 
@@ -34,9 +37,11 @@ impl FlusherThread {
         Ok(Self { thread, ended })
     }
 
-    /// Waits for the thread to end, but no longer than `limit`. After 1,000,000 new locks it may
-    /// still write for a minute, while the next start replays them from the log in seconds. A sled
-    /// whose files were removed never closes.
+    /// Waits up to `limit` for the thread to exit.
+    ///
+    /// After 1,000,000 new locks the flusher may need another minute, whereas the next startup
+    /// replays them from the log in seconds. The limit is also needed because a sled database whose
+    /// files were deleted never closes.
     pub(crate) fn join_within(self, limit: Duration) {
         if self.ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             tracing::info!(
@@ -53,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_writer_that_does_not_end_holds_up_no_stop() {
+    fn join_times_out_if_flusher_is_stuck() {
         let (end, ends) = mpsc::sync_channel::<()>(1);
         let (sender, receiver) = mpsc::sync_channel(1);
         let thread = FlusherThread::spawn(move || {
@@ -67,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_is_waited_for_until_it_ends_or_panics() {
+    fn join_waits_until_flusher_exits_or_panics() {
         let (sender, receiver) = mpsc::sync_channel(1);
         let thread = FlusherThread::spawn(move || sender.send(()).expect("the test listens"));
         thread.expect("a thread").join_within(Duration::MAX);

@@ -1,12 +1,13 @@
-//! The views of a node: one is current, damaged ones are set aside.
+//! Manages the generations of the state store in the directory `state`.
 //!
 //! ```text
-//!  CURRENT        names the view in use; replaced atomically
-//!  state-<n>      a view
-//!  state.bad-<n>  a view that could not be trusted
+//!  CURRENT        contains the name of the store in use; replaced atomically
+//!  state-<n>      a store
+//!  state.bad-<n>  a corrupt store, quarantined for investigation
 //! ```
-//! A crash while a new view is built leaves one that `CURRENT` does not name; it was never used, and
-//! the next start removes it.
+//!
+//! A new store is filled and synced before `CURRENT` is switched to it. A crash before the switch
+//! leaves an unreferenced store, which the next startup removes.
 
 use std::io;
 
@@ -18,17 +19,21 @@ const SEED: u32 = 0x4355_5252;
 const POINTER: &str = "CURRENT";
 const STORE_PREFIX: &str = "state-";
 const QUARANTINE_PREFIX: &str = "state.bad-";
-/// Damaged views that are kept. Another one replaces the oldest, with a warning.
+/// Number of quarantined stores to retain. Beyond this, the oldest is removed with a warning.
 const QUARANTINED_KEPT: usize = 3;
 
+/// The state stores in a node's `state` directory, of which at most one is current.
 pub(crate) struct Generations {
     pub(crate) backend: Box<dyn KvBackend>,
 }
 
 impl Generations {
-    /// Returns the name of the view that `CURRENT` names, if both exist, and removes the others.
-    /// Without a current view it sets them aside. `is_new_node` says that there is no snapshot yet and that the log has
-    /// everything: the first view may then be unfinished.
+    /// Returns the name of the store that `CURRENT` references, if both exist, and removes all
+    /// other stores. If there is no current store, the others are quarantined instead.
+    ///
+    /// `is_new_node` means that there is no snapshot and nothing was purged from the log. On such a
+    /// node a missing `CURRENT` only indicates a crash while the first store was created, so that
+    /// store is removed without reporting corruption.
     pub(crate) fn current(&self, is_new_node: bool) -> io::Result<Option<String>> {
         let stores = self.numbers(STORE_PREFIX)?;
         let found = self.read_pointer()?.filter(|name| {
@@ -53,32 +58,33 @@ impl Generations {
         Ok(found)
     }
 
-    /// Whether a view that was set aside is still kept.
+    /// Returns whether any quarantined store exists.
     pub(crate) fn has_quarantined(&self) -> io::Result<bool> {
         Ok(!self.numbers(QUARANTINE_PREFIX)?.is_empty())
     }
 
-    /// Returns the name for a new view.
+    /// Returns an unused name for a new store.
     pub(crate) fn next_name(&self) -> io::Result<String> {
         let number = self.numbers(STORE_PREFIX)?.last().copied().unwrap_or(0) + 1;
         Ok(format!("{STORE_PREFIX}{number}"))
     }
 
-    /// Makes a view the current one, durably.
+    /// Durably points `CURRENT` at the store `name`.
     pub(crate) fn switch(&self, name: &str) -> io::Result<()> {
         let mut bytes = Vec::new();
         codec::frame(KIND, SEED, &mut bytes, |out| out.extend_from_slice(name.as_bytes()));
         disk::replace(self.backend.files(), POINTER, &bytes)
     }
 
-    /// Removes a view that `CURRENT` does not name. The next start removes what is left of it.
+    /// Removes a store that is not current. A failure is only logged, because the next startup
+    /// removes the remains.
     pub(crate) fn remove(&self, name: &str) {
         if let Err(error) = self.backend.remove(name) {
             tracing::warn!(%error, name, "an unused view could not be removed");
         }
     }
 
-    /// Renames a view that cannot be trusted, and keeps it.
+    /// Renames a corrupt store to `state.bad-<n>`.
     pub(crate) fn quarantine(&self, name: &str, why: &str) -> io::Result<()> {
         let kept = self.numbers(QUARANTINE_PREFIX)?;
         let to = format!("{QUARANTINE_PREFIX}{}", kept.last().copied().unwrap_or(0) + 1);

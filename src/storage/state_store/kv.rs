@@ -1,38 +1,40 @@
-//! Where the rows of the view lie: ordered maps from bytes to bytes, in one directory.
+//! The key-value interface underneath the state store: ordered maps of bytes in one directory.
 //!
-//! Nodes use sled (`sled_trees`). A simulation brings trees on its own disk.
+//! A real node uses sled (`sled_kv`). The simulation supplies a backend on its simulated disk.
 
 use std::io;
 
 use crate::disk::Files;
 
-/// A key with its new value, or `None` to remove it.
+/// A key and its new value, or `None` to delete the key.
 pub(crate) type KvWrite = (Vec<u8>, Option<Vec<u8>>);
 
-/// Keys with their values, in the order of the keys.
+/// Key-value pairs in key order.
 pub(crate) type KvPairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Maximum number of rows of one answer. Each call into a tree is a small piece of work, so one that
-/// takes long hangs.
+/// Maximum number of pairs that one scan returns. This keeps every call short, so the watchdog can
+/// treat a long call as a hang.
 pub(crate) const SCAN_ROWS_MAX: usize = 512;
 
-/// Receives a key and its value.
+/// A callback that receives a key and its value.
 pub(crate) type VisitFn<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
-/// An ordered map on disk. `StorageFull` means that the same call may succeed later. After any other
-/// error the tree cannot be used.
+/// An ordered map from byte keys to byte values.
+///
+/// After a `StorageFull` error, a retry may succeed. After any other error the store is unusable.
 pub(crate) trait KvStore: Send {
-    /// Applies all of the changes, or none if the process ends meanwhile. They may be lost with the
-    /// power until [`KvStore::sync`].
+    /// Applies the changes atomically with respect to a process crash. A power loss may still lose
+    /// them until [`KvStore::sync`] returns.
     fn write(&self, changes: Vec<KvWrite>) -> io::Result<()>;
     /// Returns the value of a key.
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
-    /// Returns the next [`SCAN_ROWS_MAX`] rows after a key; fewer at the end.
+    /// Returns up to [`SCAN_ROWS_MAX`] pairs whose keys are greater than `key`.
     fn rows_after(&self, key: &[u8]) -> io::Result<KvPairs>;
     /// Makes everything durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Calls `each` for every key in order, until it fails. No key is empty.
+    /// Calls `each` for every pair in key order, and stops at the first error. Keys must not be
+    /// empty.
     fn for_each(&self, each: &mut VisitFn<'_>) -> io::Result<()> {
         let mut rows = self.rows_after(&[])?;
         loop {
@@ -45,15 +47,15 @@ pub(crate) trait KvStore: Send {
     }
 }
 
-/// The trees of one directory.
+/// Opens and removes the named key-value stores in one directory.
 pub(crate) trait KvBackend: Send {
-    /// The directory, which also has files of other kinds.
+    /// Returns the directory, which also contains other files such as `CURRENT`.
     fn files(&self) -> &dyn Files;
-    /// Opens a tree, or creates an empty one.
+    /// Opens a store, creating it if it does not exist.
     fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>>;
-    /// Removes a tree that is not open. It may be missing already.
+    /// Removes a closed store. Succeeds if the store does not exist.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Whether a call into one of the trees does not return. Then none of them can be used any more.
+    /// Returns whether a call into one of the stores has hung, which makes all of them unusable.
     fn is_hung(&self) -> bool {
         false
     }

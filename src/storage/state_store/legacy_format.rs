@@ -1,4 +1,5 @@
-//! Views of builds up to behaviour level 5: an item for each row. They are read once, at the first start of this build.
+//! Reads the state store format of releases up to feature level 5, which has one sled item per row.
+//! Such a store is converted at the first startup after an upgrade.
 
 use std::io;
 
@@ -10,7 +11,7 @@ use crate::snapshot::checksum::{RowChecksum, hash};
 use crate::state_store::kv::{KvStore, KvWrite};
 use crate::types::SnapshotMeta;
 
-/// Version of the rows as well.
+/// Version of the legacy format, which is also the version of its rows.
 const FORMAT: u8 = 1;
 /// First byte of a row's key.
 const ROW: u8 = b'r';
@@ -19,22 +20,24 @@ const META_CLUSTER: &[u8] = b"meta/cluster";
 const META_APPLIED: &[u8] = b"meta/last_applied";
 const META_MEMBERSHIP: &[u8] = b"meta/membership";
 const META_CHECKSUM: &[u8] = b"meta/checksum";
-/// Exists while rows have been written and their position has not.
+/// Present while the store contains rows whose log position has not been written.
 const META_UNFINISHED: &[u8] = b"meta/unfinished";
 
-/// A verified view.
+/// The verified contents of a store in the legacy format.
 pub(crate) struct LegacyState {
     pub(crate) rows: Vec<EncodedRow>,
     pub(crate) position: SnapshotMeta,
 }
 
-/// Returns a mark for the views of this build, so that an earlier one which finds them takes them for incomplete, and
-/// not for damaged.
+/// Returns the write that sets the legacy "unfinished" marker. Every store in the current format
+/// carries it, so that after a downgrade an older release treats the store as incomplete instead of
+/// corrupt.
 pub(crate) fn unfinished() -> KvWrite {
     (META_UNFINISHED.to_vec(), Some(Vec::new()))
 }
 
-/// Reads a view. Any inconsistency is an error. Returns `None` if it is unfinished.
+/// Reads and verifies a legacy store. Returns `None` if it is marked as unfinished. Any
+/// inconsistency is an error.
 pub(crate) fn read(kv: &dyn KvStore, cluster_id: u128) -> io::Result<Option<LegacyState>> {
     if kv.get(META_UNFINISHED)?.is_some() {
         return Ok(None);

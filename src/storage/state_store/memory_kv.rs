@@ -1,4 +1,5 @@
-//! A tree in memory: the view of a node whose sled hangs, and the content of a tree of the simulation.
+//! An in-memory key-value store. It is the fallback when sled hangs, and part of the simulation's
+//! backend.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,15 +1,34 @@
-//! The applied state on disk: a view that may be lost at any time.
+//! The state store: a copy of the state machine's rows in sled. Log messages and metrics call it
+//! the *view*.
+//!
+//! The store lets a node restart without replaying the log from the last snapshot, and lets the
+//! flusher write a snapshot without locking the in-memory state. No acknowledgement depends on it.
+//! After a power loss it may be outdated, torn or missing; [`StateStore::load`] detects this, and
+//! the node rebuilds it.
+//!
+//! # Layout
 //!
 //! ```text
-//!  b<number>    a block of changed rows; of several versions of a row the one in the latest block counts
-//!  meta/record  the newest log position, the number of the blocks that belong to it, count and sum of their rows
+//!  b<number>    a block of changed rows; an empty value marks a deleted row
+//!  meta/record  the checkpoint: log position, number of blocks, row count and checksum
 //! ```
-//! Blocks are only ever added, because an item costs sled about as much as a block of fifty rows. When old versions
-//! prevail, the writer begins a new view. Blocks without a record count for nothing: a crash in the middle of many rows
-//! leaves the position before.
 //!
-//! Nothing is ever acknowledged because of a write here. After a power loss the view may be old, torn
-//! or gone, and [`StateStore::load`] detects it.
+//! Storing one item in sled costs about as much as storing a block of fifty rows. Changed rows are
+//! therefore appended in blocks and never updated in place. If a row occurs in multiple blocks, the
+//! version in the highest block is the current one. When obsolete versions outnumber the live rows,
+//! the flusher compacts the store by creating a new one from a snapshot.
+//!
+//! # Checkpoints
+//!
+//! The changes between two log positions can span many writes, and the last of them includes the
+//! checkpoint. Loading ignores all blocks beyond the count in the checkpoint, so a crash in the
+//! middle leaves the store at its previous position.
+//!
+//! # Submodules
+//!
+//! [`kv`] defines the key-value interface, which [`sled_kv`] and [`memory_kv`] implement.
+//! [`watchdog`] protects the flusher against hangs in sled. [`generations`] manages the directory
+//! of current and quarantined stores, and `legacy_format` reads the stores of older releases.
 
 pub(crate) mod flusher_thread;
 pub(crate) mod generations;
@@ -32,35 +51,41 @@ use crate::snapshot::{EncodedRow, block};
 use crate::state_store::kv::{KvStore, KvWrite, VisitFn};
 use crate::types::SnapshotMeta;
 
-/// First byte of a block's key. Its number follows, the highest byte first. All other keys begin with `meta/`.
+/// First byte of a block's key, followed by the block number in big-endian order. All other keys
+/// start with `meta/`.
 const BLOCK: u8 = b'b';
 const CHECKPOINT_KEY: &[u8] = b"meta/record";
 const KIND: u8 = 0x56;
 const SEED: u32 = 0x5649_4557;
-/// Bytes of rows after which a block ends. sled keeps up to 17 items in a page, and a page of more than 128 KiB in a file
-/// of its own.
+/// Target size of a block. sled keeps up to 17 items in a page and moves pages over 128 KiB to
+/// separate files; this size keeps pages below that limit.
 const BLOCK_BYTES: usize = 5 * 1024;
-/// Maximum number of blocks in one write. sled frees nothing that a write replaces before it ends.
+/// Maximum number of blocks in one sled batch. sled frees no replaced memory until a batch
+/// completes.
 const WRITTEN_BLOCKS_MAX: usize = 12;
-/// Old versions that a view may have beside as many as there are rows.
+/// Number of obsolete row versions that are tolerated in addition to one per live row, so that
+/// small stores are not compacted constantly.
 const OLD_VERSIONS_MAX: u64 = 1_000;
 
-/// Receives the number of a block, and the key and the value of a row in it.
+/// A callback that receives a block number and the key and value of a row in that block.
 type VisitVersionFn<'a> = dyn FnMut(u64, &[u8], &[u8]) -> io::Result<()> + 'a;
 
-/// Persisted with each log position.
+/// Describes the state of the store at one log position. Persisted under `CHECKPOINT_KEY`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Checkpoint {
-    /// Members compare the sums of their rows, so a view has rows of one version only.
+    /// The encoding version of the rows. Members compare their row checksums, so a store must not
+    /// mix versions.
     row_version: u8,
     cluster_id: u128,
     position: SnapshotMeta,
-    /// Number of the block after the last one.
+    /// Number of blocks that belong to this checkpoint.
     blocks: u64,
     row_count: u64,
     row_sum: u64,
 }
 
+/// An open state store: the persisted rows of the state machine, and an in-memory checksum that
+/// also locates the latest version of each row.
 pub(crate) struct StateStore {
     pub(crate) name: String,
     kv: Box<dyn KvStore>,
@@ -68,14 +93,14 @@ pub(crate) struct StateStore {
     sum: RowChecksum,
     /// Number of the next block.
     blocks: u64,
-    /// Versions of rows in all blocks.
+    /// Number of row versions in all blocks, including obsolete ones.
     versions: u64,
-    /// Log position of the rows.
+    /// Log position of the last checkpoint.
     pub(crate) position: SnapshotMeta,
 }
 
 impl StateStore {
-    /// Begins a view without rows, in an empty tree. It has no log position yet.
+    /// Initializes a store in an empty `kv`. The store has no checkpoint yet.
     pub(crate) fn create(name: String, kv: Box<dyn KvStore>, cluster_id: u128) -> io::Result<Self> {
         kv.write(vec![legacy_format::unfinished()])?;
         Ok(Self::new(name, kv, cluster_id))
@@ -86,8 +111,11 @@ impl StateStore {
         Self { name, kv, cluster_id, sum: RowChecksum::default(), blocks: 0, versions: 0, position }
     }
 
-    /// Reads all of an existing view. Any inconsistency is an error. Returns `None` if the view has no log position
-    /// yet: then it is incomplete, but not damaged.
+    /// Verifies an existing store and rebuilds the state machine from its rows. A store in the
+    /// legacy format is converted in place.
+    ///
+    /// Returns `None` if the store has no checkpoint, which means that it is incomplete but not
+    /// corrupt. Any inconsistency is an error.
     pub(crate) fn load(
         name: String,
         kv: Box<dyn KvStore>,
@@ -100,7 +128,7 @@ impl StateStore {
             let Some(old) = legacy_format::read(&*store.kv, cluster_id)? else { return Ok(None) };
             store.write(old.rows.into_iter().map(Ok), Some(&old.position), |_| {})?;
             store.kv.write(vec![legacy_format::unfinished()])?;
-            // The old items remain until a new view begins.
+            // The legacy items stay in sled. Force a compaction at the next snapshot to drop them.
             store.versions = u64::MAX;
         }
         let mut rows = Vec::new();
@@ -113,7 +141,7 @@ impl StateStore {
         Ok(Some((store, machine)))
     }
 
-    /// Reads the blocks, and compares them with the record.
+    /// Reads all blocks and verifies them against the encoded checkpoint.
     fn read(&mut self, checkpoint: &[u8]) -> io::Result<()> {
         let frame = codec::parse(checkpoint, SEED)?;
         let checkpoint: Checkpoint = codec::decode(frame.payload)?;
@@ -141,9 +169,12 @@ impl StateStore {
         Ok(())
     }
 
-    /// Writes changed rows in steps; a row without a value is removed. With a position, the view then is the state at
-    /// that position. Calls `between` after each step but the last with the time at which it began. After an error the
-    /// view cannot be used.
+    /// Appends changed rows. A row with an empty value is deleted. If `position` is given, also
+    /// writes a checkpoint, and the store must then equal the state at that position.
+    ///
+    /// The rows are written in batches of `WRITTEN_BLOCKS_MAX` blocks. After each batch except the
+    /// last, `between` is called with the batch's start time, so that the caller can throttle.
+    /// After an error the store must be discarded.
     pub(crate) fn write(
         &mut self,
         rows: impl Iterator<Item = io::Result<EncodedRow>>,
@@ -202,30 +233,30 @@ impl StateStore {
         self.sum.count()
     }
 
-    /// Sum of the row hashes.
+    /// Returns the checksum of the live rows.
     pub(crate) fn row_sum(&self) -> u64 {
         self.sum.sum
     }
 
-    /// Whether more than half of it are old versions of rows.
+    /// Returns whether obsolete row versions make up more than half of the store.
     pub(crate) fn needs_compaction(&self) -> bool {
         self.versions > 2 * self.row_count() + OLD_VERSIONS_MAX
     }
 
-    /// Calls `each` with every encoded row until it fails.
+    /// Calls `each` with the latest version of every row. Stops at the first error.
     pub(crate) fn for_each_row(&self, each: &mut VisitFn<'_>) -> io::Result<()> {
         self.for_each_version(&mut |number, key, value| {
             if self.sum.is_latest(key, number) { each(key, value) } else { Ok(()) }
         })
     }
 
-    /// Calls `each` with every version of every row, the older ones first, and the number of its block.
+    /// Calls `each` with every version of every row and its block number, oldest first.
     fn for_each_version(&self, each: &mut VisitVersionFn<'_>) -> io::Result<()> {
         self.kv.for_each(&mut |key, mut block| {
             let Some((&BLOCK, number)) = key.split_first() else { return Ok(()) };
             let bytes = number.try_into().map_err(|_| invalid("a block has no number"))?;
             let number = u64::from_be_bytes(bytes);
-            // Those of a write that was cut off are replaced one by one.
+            // Skip blocks left by an interrupted flush. Later writes overwrite them.
             while number < self.blocks && !block.is_empty() {
                 let (key, value) = block::take(&mut block)?;
                 each(number, key, value)?;
@@ -239,7 +270,7 @@ impl StateStore {
         self.kv.sync()
     }
 
-    /// Removes a block.
+    /// Corrupts the store by deleting its first block.
     #[cfg(test)]
     pub(crate) fn corrupt(&self) {
         let first = [&[BLOCK], &0_u64.to_be_bytes()[..]].concat();

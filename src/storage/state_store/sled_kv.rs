@@ -1,7 +1,7 @@
-//! Trees in sled.
+//! The sled implementation of the key-value interface.
 //!
-//! sled's `flush` is no fsync on Linux, so a sync is done here. sled may panic on damaged files, so
-//! every call into it is guarded.
+//! It works around two properties of sled. Its `flush` does not fsync on Linux, so `sync` fsyncs
+//! the files directly. And it can panic on corrupt files, so every call catches panics.
 
 use std::fs::File;
 use std::io;
@@ -14,15 +14,16 @@ use crate::codec::invalid;
 use crate::disk::{Disk, Files, if_exists, quota_as_full};
 use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
 
-/// Pause between two tries to open a sled that is still closing.
+/// Delay between attempts to open a database that is still closing.
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum number of tries to open a sled that is still closing: ten seconds in all, far more than its
-/// jobs take.
+/// Maximum number of attempts to open a database that is still closing. The total of ten seconds is
+/// far longer than sled's background jobs take.
 const LOCKED_TRIES_MAX: u32 = 500;
 
-/// Runs a call into sled, and turns a panic into an error. `StorageFull` means that the same call
-/// may succeed later. Any other error is `InvalidData`: the tree cannot be used.
+/// Runs a call into sled and converts a panic into an error. `StorageFull` is passed through,
+/// because a retry may succeed. All other errors become `InvalidData`, which marks the store as
+/// unusable.
 fn guard<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let formatted = panic.downcast_ref::<String>().map(String::as_str);
@@ -43,7 +44,7 @@ pub(crate) struct SledBackend {
 }
 
 impl SledBackend {
-    /// Opens the directory, creating it if need be.
+    /// Opens the directory, creating it if necessary.
     pub(crate) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         Ok(Self { files: Disk::open(dir)?, cache_bytes })
     }
@@ -56,7 +57,8 @@ impl KvBackend for SledBackend {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
         let path = self.files.dir.join(name);
-        // The flusher also collects sled's garbage and does its only real fsync.
+        // Keep sled's background flush enabled: it also collects sled's garbage and performs its
+        // only real fsync.
         let config = sled::Config::new()
             .path(&path)
             .cache_capacity(self.cache_bytes)
@@ -130,7 +132,7 @@ impl Drop for SledKv {
     }
 }
 
-/// fsyncs the files of a directory, the directories below it, itself and its parent.
+/// Fsyncs a sled directory: its files, its subdirectories, the directory itself and its parent.
 fn sync_recursively(path: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?.path();
@@ -146,9 +148,11 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-/// Opens sled, and retries while its file is locked: a closed sled of this process keeps the lock
-/// until its last background job ends. No other process can hold it, because this one has locked
-/// the data directory.
+/// Opens a database, and retries while its file is locked.
+///
+/// A database that this process has closed keeps its file lock until its last background job
+/// finishes. No other process can hold the lock, because this process has locked the data
+/// directory.
 pub(crate) fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
     let mut left = LOCKED_TRIES_MAX;
     loop {
@@ -169,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_used_up_quota_is_a_full_disk_and_a_panic_is_damage() {
+    fn guard_maps_quota_to_full_disk_and_panic_to_corruption() {
         let quota = guard::<()>(|| Err(io::ErrorKind::QuotaExceeded.into()));
         assert_eq!(quota.map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
         let panicked = guard::<()>(|| panic!("damaged"));

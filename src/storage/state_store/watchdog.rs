@@ -1,13 +1,19 @@
-//! Trees in threads of their own, because a call into sled may never return.
+//! Protects the flusher against calls into sled that never return.
+//!
+//! sled has known deadlocks. A blocked flusher would write no more snapshots, and the log would
+//! eventually fill the disk. Each store therefore runs on a dedicated thread, and the flusher waits
+//! for each call with a timeout:
 //!
 //! ```text
-//!  writer -- call ---> thread `view` -> sled
-//!         <- answer --
-//!         or none for a minute, although the disk works: sled hangs
+//!  flusher -- job --------> thread `view` --> sled
+//!          <- response ---
+//!          no response for a minute while the disk is responsive: sled has hung
 //! ```
-//! The thread that hangs keeps its files, its memory, and locks that all trees of sled in a process share
-//! (`concurrency_control` in sled 0.34). So no tree can be used after such a call until the process restarts, and only
-//! one thread is lost.
+//!
+//! A hung thread keeps its files, its memory, and locks that all sled databases in the process
+//! share (`concurrency_control` in sled 0.34). After one hang, all further calls therefore fail
+//! immediately, so only one thread is lost. The flusher uses an in-memory store until the process
+//! restarts.
 
 use std::io;
 use std::sync::Arc;
@@ -21,22 +27,25 @@ use crate::snapshot::Snapshots;
 use crate::state_store::flusher_thread::lower_thread_priority;
 use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite};
 
-/// Waits for one answer, of [`STEP`] each. A process or machine that was suspended notices one of them, however long it
-/// stood still.
+/// Number of consecutive timeouts of [`STEP`] after which a call is considered hung. The wait is
+/// split because a suspended process or VM then loses only one step, however long the suspension
+/// lasts.
 const STEPS: u32 = 12;
-/// Twelve of these are a minute. The slowest calls read or sync a large view, and take seconds.
+/// Timeout of one step, which gives one minute in total. The slowest legitimate calls read or sync
+/// a large store and take seconds.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
 
 type Job = Box<dyn FnOnce(&dyn KvStore) + Send>;
 
-/// Opens each tree in a thread of its own.
+/// A backend wrapper that runs each store on a dedicated thread and detects hangs.
 pub(crate) struct WatchdogBackend {
     backend: Arc<dyn KvBackend + Sync>,
     detector: Arc<HangDetector>,
 }
 
 impl WatchdogBackend {
-    /// The snapshots are on the disk of the trees.
+    /// Wraps `backend`. `snapshots` must be on the same disk, because it is used to probe whether
+    /// that disk is responsive.
     pub(crate) fn new(
         backend: Arc<dyn KvBackend + Sync>,
         snapshots: Arc<Snapshots>,
@@ -64,12 +73,12 @@ impl KvBackend for WatchdogBackend {
             let kv = match backend.open(&name) {
                 Ok(kv) => kv,
                 Err(error) => {
-                    // The caller may have given up.
+                    // The caller may have timed out.
                     let _ = opened.send(Err(error));
                     return;
                 }
             };
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = opened.send(Ok(()));
             for job in inbox {
                 job(&*kv);
@@ -91,7 +100,8 @@ impl KvBackend for WatchdogBackend {
     }
 }
 
-/// Waits for the threads, and gives all of them up once one does not answer.
+/// Waits for responses from the store threads, and marks all stores as hung when one call times
+/// out.
 struct HangDetector {
     step: Duration,
     snapshots: Arc<Snapshots>,
@@ -103,16 +113,17 @@ impl HangDetector {
         self.is_hung.load(Ordering::Acquire)
     }
 
-    /// Fails if a call hangs: another one would do so too.
+    /// Fails if an earlier call has hung, because a new call would hang too.
     fn check(&self) -> io::Result<()> {
         if self.is_hung() { Err(hang_error()) } else { Ok(()) }
     }
 
-    /// Waits for the answer of a thread.
+    /// Waits for a thread's response for up to `STEPS` timeouts.
     fn wait<T>(&self, response: &Receiver<io::Result<T>>) -> io::Result<T> {
         for step in 0..STEPS {
             if step > 0 {
-                // A slow disk makes the steps longer, and one that hangs does not let them pass.
+                // Do not blame sled for a slow disk. This probe blocks for as long as the disk
+                // does, which extends the deadline.
                 let _ = self.snapshots.probe_disk();
             }
             match response.recv_timeout(self.step) {
@@ -133,10 +144,11 @@ fn hang_error() -> io::Error {
     invalid("sled hangs")
 }
 
+/// A handle that sends each call to the thread that owns the store.
 struct WatchdogKv {
     /// `None` only while it is dropped.
     jobs: Option<SyncSender<Job>>,
-    /// Disconnected when the thread has closed the tree.
+    /// Disconnected when the thread has closed the store.
     ended: Receiver<io::Result<()>>,
     detector: Arc<HangDetector>,
 }
@@ -149,10 +161,10 @@ impl WatchdogKv {
         self.detector.check()?;
         let (reply, response) = mpsc::sync_channel(1);
         let job: Job = Box::new(move |kv| {
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = reply.send(call(kv));
         });
-        // Without a thread the job is dropped, and the answer with it.
+        // If the thread has exited, the job and its reply channel are dropped, and `wait` fails.
         let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
         self.detector.wait(&response)
     }
@@ -161,7 +173,7 @@ impl WatchdogKv {
 impl KvStore for WatchdogKv {
     fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
         self.execute(move |kv| {
-            // The writer thread has logged a failure of this call already.
+            // Ignore errors: the flusher makes the same call and has already logged a failure.
             let _ = lower_thread_priority();
             kv.write(changes)
         })
@@ -186,7 +198,7 @@ impl Drop for WatchdogKv {
     fn drop(&mut self) {
         self.jobs = None;
         if !self.detector.is_hung() {
-            // The wait ends when the tree is closed, or the patience is used up.
+            // Wait until the store is closed or the close is considered hung.
             let _ = self.detector.wait(&self.ended);
         }
     }

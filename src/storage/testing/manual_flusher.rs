@@ -1,5 +1,7 @@
-//! The state machine with a writer that the caller moves step by step, on files of any kind. A
-//! simulation runs the real writer with it; only sled is replaced.
+//! A state machine whose flusher is stepped by the caller instead of by a thread.
+//!
+//! The simulation uses it to run the real flusher deterministically. Only sled is replaced, by a
+//! simple key-value store on top of [`Files`].
 
 use std::io;
 use std::path::PathBuf;
@@ -18,10 +20,10 @@ use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite};
 use crate::state_store::memory_kv::MemoryKv;
 use crate::util::mutex::lock;
 
-/// Runs the steps of the view's writer.
+/// The flusher of a state machine, run one task at a time by a test.
 pub struct ManualFlusher(Flusher);
 
-/// Opens the state machine of a node from its directories of snapshots and of views.
+/// Opens a state machine on the given directories for snapshots and for state stores.
 pub fn open(
     snapshots: Arc<dyn Files>,
     stores: Arc<dyn Files>,
@@ -31,7 +33,8 @@ pub fn open(
 ) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
     let snapshots = Arc::new(Snapshots::open_in(snapshots, cluster_id, log.last_purged)?);
     let backend = Box::new(FileBackend(stores));
-    // Without an interval the writer never pauses. Few rows at a time take many to one position.
+    // A zero interval disables throttling. Small batches make most checkpoints span multiple
+    // batches.
     let batch_interval = Duration::ZERO;
     let batch_rows_max = 16;
     let options =
@@ -43,7 +46,7 @@ pub fn open(
 }
 
 impl ManualFlusher {
-    /// Whether the writer has something to do.
+    /// Returns whether the flusher has pending work.
     pub fn has_work(&self) -> bool {
         self.0.shared.lock().has_work()
     }
@@ -53,13 +56,13 @@ impl ManualFlusher {
         self.0.store.as_ref()
     }
 
-    /// Runs all steps until a stop, as the writer's thread does.
+    /// Runs the flusher until the state machine stops, as its thread would.
     #[cfg(test)]
     pub(crate) fn run(mut self) {
         self.0.run_loop();
     }
 
-    /// Does the next step, if there is one.
+    /// Performs the next task, if there is one.
     pub fn work(&mut self) {
         let next = self.0.shared.lock().next(true);
         if let Some(work) = next {
@@ -71,8 +74,8 @@ impl ManualFlusher {
 
 const KIND: u8 = 0x54;
 
-/// Trees that are a file each: all writes, one after the other. A write that a power cut tore ends the
-/// tree.
+/// A backend that keeps each key-value store in one append-only file of write batches. Opening a
+/// store replays its file up to the first torn write.
 struct FileBackend(Arc<dyn Files>);
 
 impl KvBackend for FileBackend {
@@ -102,8 +105,8 @@ impl KvBackend for FileBackend {
     }
 }
 
-/// Where the next write goes. Each checksum seeds the next one, so that nothing counts that was written behind a
-/// torn write.
+/// The offset and checksum seed for the next write. Each checksum seeds the next frame, so that
+/// stale frames after a torn write are not replayed.
 #[derive(Default)]
 struct AppendPosition {
     offset: u64,
@@ -120,7 +123,7 @@ impl AppendPosition {
 struct FileKv {
     files: Arc<dyn Files>,
     file: Arc<dyn FileHandle>,
-    /// What the file says up to `end`.
+    /// The result of replaying the file up to `end`.
     rows: MemoryKv,
     end: Mutex<AppendPosition>,
 }

@@ -1,8 +1,7 @@
-//! A directory in memory that can lose power and fill up.
+//! An in-memory directory that can simulate power loss, I/O errors and a full disk.
 //!
-//! It keeps synced and unsynced data apart, for contents and for names, so that
-//! [`MemoryFiles::crash`] can return a disk as a power loss might leave it. It can fail any one
-//! call, or that call and all after it.
+//! It tracks synced and unsynced state separately, both for file contents and for directory
+//! entries, so that [`MemoryFiles::crash`] can return the disk as a power loss might leave it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,24 +10,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::disk::{FileHandle, Files};
 use crate::util::random::Random;
 
-/// Bytes that a crash keeps or loses as a whole. Real sectors are larger; small ones tear the small
-/// records of tests in more ways.
+/// The unit that a crash keeps or loses atomically. Real sectors are larger, but small ones tear
+/// the small records of tests in more ways.
 const SECTOR_BYTES: usize = 64;
 
-/// Unsynced data that survives a crash.
+/// Selects the unsynced data that survives a simulated crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Survival {
-    /// None.
+    /// Only synced data survives.
     Synced,
-    /// All of it, as after a killed process.
+    /// All data survives, as when only the process is killed.
     Everything,
-    /// This many bytes of each file's unsynced writes, in the order they were made.
+    /// For each file, this many bytes of its unsynced writes survive, in write order.
     Prefix(usize),
-    /// Each sector and each name at random, from this seed.
+    /// Each sector and each directory change survives at random, based on this seed.
     Sectors(u64),
 }
 
-/// Which calls fail. Only calls that change something are counted, from 1.
+/// Selects the operations that fail. Only mutating operations are counted, starting at 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fault {
     #[default]
@@ -37,7 +36,8 @@ enum Fault {
     From(u64),
 }
 
-/// Lets a test fail or delay single kinds of calls. Each hook runs after its call took effect.
+/// Callbacks with which a test fails or delays one kind of operation. Each hook runs after its
+/// operation has taken effect.
 pub trait Hooks: Send + Sync {
     fn opened(&self) -> io::Result<()> {
         Ok(())
@@ -53,7 +53,7 @@ pub trait Hooks: Send + Sync {
     }
 }
 
-/// Files in memory. Clones share one disk.
+/// An in-memory [`Files`] implementation with crash simulation. Clones share the same disk.
 #[derive(Clone, Default)]
 pub struct MemoryFiles {
     disk: Arc<Mutex<Disk>>,
@@ -114,36 +114,36 @@ impl MemoryFiles {
         Self { disk: Arc::new(Mutex::new(disk)), hooks: None }
     }
 
-    /// Returns the same disk, with hooks on the calls through the returned value.
+    /// Returns a handle to the same disk. The hooks apply only to operations through that handle.
     #[must_use]
     pub fn with_hooks(&self, hooks: Arc<dyn Hooks>) -> Self {
         Self { disk: Arc::clone(&self.disk), hooks: Some(hooks) }
     }
 
-    /// Fails the `nth` changing call from now on (the first is 1), and only that one.
+    /// Fails only the `nth` mutating operation from now on, counting from 1.
     pub fn fail_only(&self, nth: u64) {
         let mut disk = self.disk();
         disk.fault = Fault::Only(disk.operation_count + nth);
     }
 
-    /// Fails the `nth` changing call from now on and all after it, as without power. The first
-    /// write that fails may still have reached the disk.
+    /// Fails the `nth` mutating operation from now on and all later ones, as after a power loss.
+    /// The first failed write may still reach the disk.
     pub fn fail_from(&self, nth: u64) {
         let mut disk = self.disk();
         disk.fault = Fault::From(disk.operation_count + nth);
     }
 
-    /// Sets whether files can neither be created nor grow.
+    /// Simulates a full disk, on which files can be neither created nor extended.
     pub fn set_full(&self, is_full: bool) {
         self.disk().is_full = is_full;
     }
 
-    /// Returns the number of changing calls.
+    /// Returns the number of mutating operations so far.
     pub fn operation_count(&self) -> u64 {
         self.disk().operation_count
     }
 
-    /// Returns the disk as a crash at this moment might leave it. `self` stays as it is.
+    /// Returns a copy of the disk as a crash at this moment might leave it. `self` is not changed.
     #[must_use]
     pub fn crash(&self, survival: Survival) -> Self {
         let disk = self.disk();
@@ -153,7 +153,8 @@ impl MemoryFiles {
             Survival::Sectors(seed) => (disk.names_synced.clone(), Random::new(seed)),
         };
         if let Survival::Sectors(_) = survival {
-            // Decide for each name alone: a directory may forget one removal and remember the next.
+            // Decide for each entry independently: a crash may lose one removal and keep a later
+            // one.
             for name in disk.names.keys().chain(disk.names_synced.keys()) {
                 if disk.names.get(name) != disk.names_synced.get(name) && random.coin() {
                     match disk.names.get(name) {
@@ -172,12 +173,12 @@ impl MemoryFiles {
         Self::synced(names, contents, disk.next_id)
     }
 
-    /// Ends all injected failures, as for a new process on this disk.
+    /// Clears the injected failure, as for a new process on the same disk.
     pub fn heal(&self) {
         self.disk().fault = Fault::None;
     }
 
-    /// Changes the bytes of a file, as damage on the disk does.
+    /// Modifies the stored bytes of a file to simulate corruption.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.disk();
         let id = disk.names[name];
@@ -234,11 +235,11 @@ fn not_found(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{name}: no such file"))
 }
 
-/// How a changing call ends.
+/// The outcome of a mutating operation.
 #[derive(Clone, Copy)]
 enum CallOutcome {
     Succeeds,
-    /// The call may still change the disk, which its caller cannot know.
+    /// The operation returns an error, but may still have changed the disk.
     Fails,
 }
 
@@ -252,7 +253,8 @@ impl CallOutcome {
 }
 
 impl Disk {
-    /// Counts a changing call. Fails if an earlier call met a lasting fault: then nothing may change.
+    /// Counts a mutating operation and decides its outcome. Returns an error if a permanent failure
+    /// was already triggered, in which case the operation must change nothing.
     fn count_operation(&mut self) -> io::Result<CallOutcome> {
         self.operation_count += 1;
         match self.fault {

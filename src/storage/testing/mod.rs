@@ -1,8 +1,9 @@
-//! What the tests of all packages, the simulation and the fuzzer use in place of a disk, of threads and of
-//! randomness. A node that serves uses none of it.
+//! Deterministic test doubles for the disk, the background threads and randomness. The tests of all
+//! packages, the simulation and the fuzzer use them; a production node does not.
 //!
-//! The kit is part of this package because the unit tests here need it: a separate package would implement the traits
-//! of a second copy of this one. [`manual_writer`](crate::log::manual_writer) stands beside the private parts of the log.
+//! They are in this crate because its own unit tests need them: a separate crate would implement
+//! the traits of a second copy of this one. The counterpart for the log,
+//! [`manual_writer`](crate::log::manual_writer), is in `log` because it needs private items.
 
 pub mod manual_flusher;
 mod memory_files;

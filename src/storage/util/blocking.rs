@@ -1,4 +1,5 @@
-//! Runs work that waits for the disk, or takes long, away from the threads that must not wait.
+//! Moves blocking work, such as disk I/O or loading a large state, off the async runtime's worker
+//! threads.
 
 use std::cell::Cell;
 use std::io;
@@ -9,13 +10,14 @@ thread_local! {
     static IN_PLACE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes [`blocking`] work in place on this thread from now on, so that a simulation always runs in one
-/// order. A node that serves must never call it: while it reads a large state, it would answer no request.
+/// Makes [`blocking`] run its work inline on the current thread from now on, so that a simulation
+/// is deterministic. Never call this in a real node, which would stop serving requests while it
+/// loads a large state.
 pub fn work_in_place() {
     IN_PLACE.set(true);
 }
 
-/// Does blocking work on a thread of its own.
+/// Runs `work` on tokio's blocking thread pool. A panic is returned as an error.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -32,7 +34,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_simulation_works_on_the_thread_that_answers() {
+    async fn blocking_work_runs_inline_only_in_simulation() {
         let here = || Ok(thread::current().id());
         let served = blocking(here).await.expect("done");
         assert_ne!(served, thread::current().id());

@@ -1,6 +1,7 @@
-//! A value behind a mutex, and threads that wait for its changes.
+//! A monitor: a mutex-protected value with a condition variable.
 //!
-//! Tests can run the same code under a scheduler that tries many orders of its threads.
+//! In tests, the monitor can use the primitives of `shuttle`, so that the same code runs under a
+//! scheduler that explores many thread interleavings.
 
 use std::time::Duration;
 
@@ -31,12 +32,13 @@ mod standard {
             lock(&self.value)
         }
 
-        /// Wakes all threads that wait.
+        /// Wakes all waiting threads.
         pub(crate) fn notify(&self) {
             self.changed.notify_all();
         }
 
-        /// Waits for the next call of [`Self::notify`], or until the limit is over. May return early.
+        /// Waits for the next [`Self::notify`], or until `limit` has elapsed. Spurious wakeups are
+        /// possible.
         pub(crate) fn wait<'a>(
             &self,
             guard: Guard<'a, T>,
@@ -59,7 +61,8 @@ mod switched {
 
     use super::{Duration, standard};
 
-    /// Uses the threads of the test scheduler if it is created by one of them.
+    /// Uses shuttle's primitives if it is created on a shuttle thread, and the standard ones
+    /// otherwise.
     pub(crate) enum Monitor<T> {
         Standard(standard::Monitor<T>),
         Scheduled(Box<(shuttle::sync::Mutex<T>, shuttle::sync::Condvar)>),
@@ -106,7 +109,7 @@ mod switched {
                 (Self::Scheduled(parts), Guard::Scheduled(guard)) if limit.is_none() => {
                     Guard::Scheduled(parts.1.wait(guard).expect("no panic"))
                 }
-                // A limit may be over at any time.
+                // Model a timed wait as one that can time out at any moment.
                 (Self::Scheduled(_), guard) => {
                     drop(guard);
                     shuttle::thread::yield_now();

@@ -1,9 +1,9 @@
-//! The standard mutex, as replication and storage use it: never across an await.
+//! Locking of a standard mutex without poisoning. Never hold the guard across an `await`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, also after another holder panicked: the data is consistent wherever that can
-/// happen.
+/// Locks a mutex and ignores poisoning. Its users keep the protected data consistent at every point
+/// where they can panic.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
-//! Random numbers that a seed repeats: splitmix64. Tests and the fault injection build use them; they
-//! are not for secrets.
+//! A seeded pseudo-random number generator (splitmix64) for tests and fault injection. It is not
+//! cryptographically secure.
 
-/// A stream of random numbers.
+/// A deterministic random number generator: the same seed produces the same sequence.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
@@ -18,7 +18,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, or zero if that is zero.
+    /// Returns a number in `0..bound`, or zero if `bound` is zero.
     pub fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.number() % bound.max(1) as u64).unwrap_or(0)
     }

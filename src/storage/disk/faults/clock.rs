@@ -1,6 +1,6 @@
-//! A monotonic clock that runs fast or slow or stands still, and a wall clock that jumps.
+//! Clock faults: a monotonic clock that runs fast, runs slow or stops, and a wall clock that jumps.
 //!
-//! Only the clocks by which the node decides are changed. Timers of the runtime stay real.
+//! Only the clocks on which the node bases decisions are affected. The runtime's timers are not.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,17 +10,18 @@ use tokio::time::Instant;
 use crate::disk::faults::CONTROL;
 use crate::util::mutex::lock;
 
-/// The point from which the shown clock is calculated.
+/// The real and the faulty time at the last rate change. The faulty clock is extrapolated from this
+/// point, so it does not jump when the rate changes.
 struct ClockAnchor {
     real: Instant,
     shown: Instant,
-    /// Rate error of the shown clock since that point, in millionths.
+    /// Drift since this point, in parts per million.
     ppm: i64,
 }
 
 static ANCHOR: Mutex<Option<ClockAnchor>> = Mutex::new(None);
 
-/// Converts real time to what the clock of this node shows.
+/// Converts a real instant to this node's faulty monotonic clock.
 pub fn shown(real: Instant) -> Instant {
     let Some(control) = CONTROL.get() else { return real };
     let ppm = control.config().clock_ppm;
@@ -40,12 +41,12 @@ pub fn shown(real: Instant) -> Instant {
     shown
 }
 
-/// Converts an age by the real clock to one by the clock of this node.
+/// Scales a real duration by the current drift of this node's clock.
 pub fn shown_age(real: Duration) -> Duration {
     CONTROL.get().map_or(real, |control| at_rate(real, control.config().clock_ppm))
 }
 
-/// Converts wall clock time to what this node shows, in milliseconds since 1970.
+/// Adds the configured offset to a wall-clock time in Unix milliseconds.
 pub fn shown_wall_ms(real: u64) -> u64 {
     let Some(control) = CONTROL.get() else { return real };
     let wall_ms = control.config().wall_ms;
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_in_millionths_and_minus_a_million_stands_still() {
+    fn clock_drift_scales_durations_in_ppm() {
         let second = Duration::from_secs(1);
         assert_eq!(at_rate(second, 0), second);
         assert_eq!(at_rate(second, 9_000), Duration::from_millis(1009));

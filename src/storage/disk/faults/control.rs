@@ -1,7 +1,7 @@
-//! Reads the file with the ordered faults, and writes their effects to a second file.
+//! Reads the fault configuration file, and reports the triggered faults in a second file.
 //!
-//! Each line is a setting, `name = value`. An unknown line ends the process, because a test without
-//! its fault proves nothing.
+//! Each line of the configuration is `name = value`. An invalid line terminates the process,
+//! because a test would otherwise pass without the fault that it is meant to exercise.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,33 +14,35 @@ use crate::codec::invalid;
 use crate::util::mutex::lock;
 use crate::util::random::Random;
 
-/// Age at which orders are read again. Reading them takes some microseconds.
+/// Minimum time between two reads of the configuration file. A read takes a few microseconds.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Ordered behaviour of a sync.
+/// The injected behaviour of fsync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncBehavior {
     Works,
-    /// Fails, and loses the data that it should write, as the page cache of Linux does.
+    /// Fails and discards the unsynced data, as the Linux page cache does.
     Fails,
-    /// Waits until the orders change.
+    /// Blocks until the configuration changes.
     Holds,
     Takes(Duration),
 }
 
-/// Ordered faults.
+/// The faults to inject, parsed from the configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FaultConfig {
-    /// How many of 256 written sectors and changed names reach the disk before a sync, on average.
+    /// The probability, in 256ths, that a written sector or a directory change reaches the disk
+    /// before it is synced. `u8::MAX` means always.
     pub(super) early: u8,
     pub(super) sync: SyncBehavior,
     /// Whether the disk is full, so that writes fail.
     pub(super) full: bool,
-    /// Rate error of the monotonic clock, in millionths. A positive one makes it fast.
+    /// Drift of the monotonic clock in parts per million. A positive value makes it run fast.
     pub(super) clock_ppm: i64,
     /// Milliseconds by which the wall clock is ahead.
     pub(super) wall_ms: i64,
-    /// The random number of this process: that of an earlier one if the machine went back with its memory.
+    /// Overrides the random id of this process. Simulates a VM that is restored together with its
+    /// memory and therefore reuses an earlier id.
     pub(super) process: Option<u64>,
 }
 
@@ -92,7 +94,8 @@ impl FaultConfig {
     }
 }
 
-/// Effects of the orders so far.
+/// Counters of the faults that were triggered. The harness reads them as TOML, so the field names
+/// must not change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct FaultStats {
     /// Written bytes that are lost if the process is killed now.
@@ -105,7 +108,7 @@ pub(super) struct FaultStats {
     pub(super) wall_ms: i64,
 }
 
-/// The orders of this process and their effects.
+/// The fault configuration and the fault counters of this process.
 pub(super) struct FaultControl {
     path: PathBuf,
     inner: Mutex<Inner>,
@@ -131,7 +134,7 @@ impl FaultControl {
         Ok(control)
     }
 
-    /// Returns the orders, and reads them again if they may be out of date.
+    /// Returns the configuration. After `RELOAD_INTERVAL`, reloads it and writes out the counters.
     pub(super) fn config(&self) -> FaultConfig {
         let mut inner = lock(&self.inner);
         let now = Instant::now();
@@ -146,14 +149,15 @@ impl FaultControl {
         inner.config
     }
 
-    /// Notes evidence and writes it at once, because the process may end before the next reading.
+    /// Updates the counters and writes them immediately. Used for faults that may terminate the
+    /// process before the next reload.
     pub(super) fn record_now(&self, record: impl FnOnce(&mut FaultStats)) {
         let mut inner = lock(&self.inner);
         record(&mut inner.stats);
         self.write_stats(&mut inner);
     }
 
-    /// Notes evidence, which is written at the next reading of the orders.
+    /// Updates the counters in memory. They are written at the next reload.
     pub(super) fn record(&self, record: impl FnOnce(&mut FaultStats)) {
         record(&mut lock(&self.inner).stats);
     }
@@ -191,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_are_read_line_by_line_and_an_unknown_one_is_an_error() {
+    fn fault_config_parses_only_valid_lines() {
         let config = FaultConfig::parse(
             "unsynced = memory\nsync = 250\n\n disk=full\nclock_ppm = -4500\nwall_ms = 3600000\nprocess = 7\n",
         )
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_are_read_again_and_evidence_is_told() {
+    fn fault_config_reload_writes_stats() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("node.faults");
         std::fs::write(&path, "sync = holds\n").expect("orders");

@@ -1,13 +1,16 @@
-//! A disk that loses unsynced data when its process is killed. Its syncs can fail, hang or be slow,
-//! and it can be full.
+//! A wrapper around a real directory that turns `kill -9` into a power loss. It can also make fsync
+//! fail, hang or run slowly, and simulate a full disk.
+//!
+//! A killed process normally loses no written data, because the kernel's page cache survives. This
+//! wrapper therefore buffers unsynced data in the memory of the process:
 //!
 //! ```text
-//!  write   -> memory of this process; random sectors also go to the real file early
-//!  sync    -> all unsynced data to the real file, and a real sync
-//!  create  -> log.unnamed/<n>; it gets its name at a sync of the directory, or early at random
+//!  write   buffered; random sectors also reach the real file early
+//!  sync    writes the buffer to the real file and fsyncs it
+//!  create  creates log.unnamed/<n>, which is renamed at the next directory sync, or earlier
 //! ```
-//! A `kill -9` then has the effect of a power cut: the next process finds all synced data, and of
-//! the rest only the sectors that reached the disk early.
+//!
+//! After a kill, the next process finds all synced data and a random subset of the other sectors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -21,25 +24,25 @@ use crate::disk::faults::control::{FaultControl, SyncBehavior};
 use crate::disk::{Disk, FileHandle, Files, if_exists};
 use crate::util::mutex::lock;
 
-/// Bytes that a disk writes as a whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// Pause between two checks whether a sync is still held.
+/// Interval at which a blocked fsync checks whether the fault is still configured.
 const HELD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Directory of files whose names are not synced.
+/// Extension of the staging directory for files whose creation has not been synced.
 const UNNAMED: &str = "unnamed";
 
-/// Blocks the thread, as a disk that does not respond does.
+/// Blocks the thread, like an unresponsive disk.
 fn wait(how_long: Duration) {
     let never = Mutex::new(());
     let condition = Condvar::new();
     let guard = lock(&never);
-    // Nothing notifies the condition, so only the timeout ends the wait.
+    // The condition variable is never notified, so this always waits for the timeout.
     drop(condition.wait_timeout_while(guard, how_long, |()| true));
 }
 
-/// Lets a sync work, wait or fail as ordered.
+/// Returns immediately, blocks or fails, according to the configured fsync behaviour.
 fn inject_sync_fault(control: &FaultControl) -> io::Result<()> {
     let mut held = false;
     loop {
@@ -72,17 +75,16 @@ fn fail_if_full(control: &FaultControl) -> io::Result<()> {
     Ok(())
 }
 
-/// An unsynced change of file names.
+/// A directory change that has not been synced.
 enum NameChange {
     Create { staging: PathBuf, name: String },
     Rename { from: String, to: String },
     Remove { name: String },
 }
 
-/// File names as the process sees them, and the changes that the disk does not have.
+/// The directory as this process sees it, and the changes that have not reached the disk.
 #[derive(Default)]
 struct NameTable {
-    /// All names.
     seen: BTreeSet<String>,
     /// Files opened or created by this process. Data written to them may exist nowhere else.
     files: BTreeMap<String, Arc<FaultyFile>>,
@@ -90,7 +92,7 @@ struct NameTable {
     created: u64,
 }
 
-/// Files of a real directory, with the ordered faults.
+/// A real directory with injected faults.
 pub(super) struct FaultyDisk {
     real: Disk,
     staging: PathBuf,
@@ -99,7 +101,7 @@ pub(super) struct FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// Adds the faults. Deletes files whose names an earlier process did not sync.
+    /// Wraps `real`. Deletes the files whose creation an earlier process did not sync.
     pub(super) fn open(real: Disk, control: &'static FaultControl) -> io::Result<Self> {
         let staging = real.dir.with_extension(UNNAMED);
         if_exists(std::fs::remove_dir_all(&staging))?;
@@ -109,7 +111,8 @@ impl FaultyDisk {
         Ok(Self { real, staging, control, names })
     }
 
-    /// Records a change of names. At random, this one and all earlier ones reach the disk at once.
+    /// Records a directory change. With the configured probability, all pending changes reach the
+    /// disk immediately.
     fn change(&self, names: &mut NameTable, change: NameChange) -> io::Result<()> {
         names.unsynced.push(change);
         let early = self.control.config().early;
@@ -120,7 +123,7 @@ impl FaultyDisk {
         }
     }
 
-    /// Applies all changes of names to the real directory, in order.
+    /// Applies the pending directory changes to the real directory, in order.
     fn apply_name_changes(&self, names: &mut NameTable) -> io::Result<()> {
         for change in names.unsynced.drain(..) {
             match change {
@@ -176,7 +179,7 @@ impl Files for FaultyDisk {
             return Err(io::ErrorKind::NotFound.into());
         }
         names.seen.insert(to.to_owned());
-        // The file that had the name before can no longer be opened by it.
+        // The rename replaces any file that had this name.
         names.files.remove(to);
         if let Some(file) = names.files.remove(from) {
             names.files.insert(to.to_owned(), file);
@@ -204,15 +207,15 @@ impl Files for FaultyDisk {
     }
 }
 
-/// Parts of a file that are in memory only, in the order in which they were written.
+/// The writes to a file that are buffered in memory, oldest first.
 #[derive(Default)]
 struct UnsyncedWrites {
     parts: Vec<(u64, Vec<u8>)>,
-    /// Bytes of the file as the process sees it.
+    /// Length of the file, including the buffered writes.
     size: u64,
 }
 
-/// An open file, with the ordered faults.
+/// An open file with injected faults.
 struct FaultyFile {
     real: File,
     control: &'static FaultControl,
@@ -233,7 +236,7 @@ impl FaultyFile {
     }
 }
 
-/// Splits a write into pieces that lie in one sector each.
+/// Splits a write at sector boundaries.
 fn sectors(bytes: &[u8], offset: u64) -> impl Iterator<Item = (u64, &[u8])> {
     let inside = usize::try_from(offset % SECTOR as u64).unwrap_or(0);
     let (first, rest) = bytes.split_at(bytes.len().min(SECTOR - inside));
@@ -325,7 +328,7 @@ mod tests {
     }
 
     impl TestHost {
-        /// Creates a disk of its own, with these orders.
+        /// Creates a temporary directory with this fault configuration.
         fn with(config: &str) -> Self {
             let dir = tempfile::tempdir().expect("directory");
             let path = dir.path().join("node.faults");
@@ -334,7 +337,7 @@ mod tests {
             Self { dir, control }
         }
 
-        /// Opens the disk as the next process finds it.
+        /// Opens the directory as a restarted process would find it.
         fn start(&self) -> FaultyDisk {
             let real = Disk::open(&self.dir.path().join("log")).expect("directory");
             FaultyDisk::open(real, self.control).expect("open")
@@ -349,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_process_leaves_what_it_synced_and_no_more() {
+    fn faulty_disk_keeps_only_synced_data_after_kill() {
         let host = TestHost::with("unsynced = memory\n");
         let disk = host.start();
         let file = disk.create("a").expect("create");
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_write_that_was_not_synced_some_sectors_are_there_and_some_are_not() {
+    fn faulty_disk_tears_unsynced_write() {
         let host = TestHost::with("unsynced = sectors\n");
         let disk = host.start();
         let file = disk.create("a").expect("create");
@@ -388,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_its_bytes_and_a_full_disk_takes_none() {
+    fn faulty_disk_loses_writes_on_failed_sync_or_full_disk() {
         let host = TestHost::with("unsynced = memory\n");
         let disk = host.start();
         let file = disk.create("a").expect("create");

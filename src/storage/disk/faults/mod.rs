@@ -1,13 +1,18 @@
-//! Faults of disks and clocks inside a node. Only fault injection builds (feature `proof`) have them.
+//! Fault injection for a node's disk and clocks. Compiled only with the feature `proof`.
+//!
+//! The test harness controls a node through two files:
 //!
 //! ```text
-//!  harness writes  node1.faults         sync = holds, unsynced = memory, clock_ppm = 9000, …
-//!  node reads it   at disk calls and clock readings, some times a second
-//!  node writes     node1.faults.state   effects: bytes not synced, syncs failed, time gained, …
+//!  node1.faults         written by the harness: sync = holds, clock_ppm = 9000, …
+//!  node1.faults.state   written by the node: unsynced bytes, failed syncs, clock drift, …
 //! ```
-//! The orders apply to the process, not to a single node: functions without parameters read the
-//! clock, so two nodes in one process would share them anyway. Without the environment variable
-//! that names the file nothing here has an effect.
+//!
+//! The node polls the first file during disk operations and clock reads. The second file lets the
+//! harness verify that a fault was actually triggered.
+//!
+//! The configuration is global to the process. Clocks are read through free functions, so two nodes
+//! in one process would share them in any case. Unless `OARLOCK_FAULTS` specifies a file, this
+//! module has no effect.
 
 pub mod clock;
 mod control;
@@ -22,10 +27,11 @@ use crate::disk::faults::control::FaultControl;
 use crate::disk::faults::faulty_disk::FaultyDisk;
 use crate::disk::{Disk, Files};
 
-/// The orders of this process, once it has any.
+/// Set once at startup if fault injection is enabled.
 static CONTROL: OnceLock<FaultControl> = OnceLock::new();
 
-/// Makes this process follow the orders in `file`. Without a file there are no faults.
+/// Enables fault injection for this process, controlled by `file`. Does nothing if `file` is
+/// `None`.
 pub fn obey(file: Option<OsString>) -> io::Result<()> {
     if let Some(file) = file {
         let control = FaultControl::open(Path::new(&file))?;
@@ -35,7 +41,7 @@ pub fn obey(file: Option<OsString>) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds the ordered faults to a disk, if there are orders.
+/// Wraps a directory in a `FaultyDisk` if fault injection is enabled.
 pub(crate) fn disk(real: Disk) -> io::Result<Arc<dyn Files>> {
     match CONTROL.get() {
         Some(control) => Ok(Arc::new(FaultyDisk::open(real, control)?)),
@@ -43,7 +49,7 @@ pub(crate) fn disk(real: Disk) -> io::Result<Arc<dyn Files>> {
     }
 }
 
-/// The ordered number of this process, or the given one.
+/// Returns the process id that the fault configuration forces, or `random` if there is none.
 pub(crate) fn process(random: u64) -> u64 {
     CONTROL.get().and_then(|control| control.config().process).unwrap_or(random)
 }

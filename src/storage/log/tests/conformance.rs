@@ -1,4 +1,4 @@
-//! Runs openraft's own conformance suite on the real store, in a real directory.
+//! Runs openraft's storage conformance suite against the log in a real directory.
 
 use std::sync::Mutex;
 
@@ -102,11 +102,11 @@ fn run_suite(options: LogOptions) {
 }
 
 #[test]
-fn the_store_passes_the_suite_of_openraft() {
+fn log_passes_openraft_suite() {
     run_suite(LogOptions { segment_bytes: 64 * 1024, ..LogOptions::default() });
 }
 
 #[test]
-fn the_store_passes_the_suite_with_tiny_segments_and_no_cache() {
+fn log_passes_openraft_suite_with_tiny_segments_and_no_cache() {
     run_suite(LogOptions { segment_bytes: 512, cache_bytes: 0 });
 }

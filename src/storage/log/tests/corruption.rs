@@ -1,9 +1,9 @@
-//! Recovery of a log that was damaged on disk.
+//! Tests recovery from torn writes, corrupt records and missing segments.
 
 use super::*;
 use crate::disk::preallocate;
 
-/// A closed log of several segments: a vote, then entries, each durable on its own.
+/// Returns a closed log with a vote and the entries up to `last`, each synced separately.
 fn written(last: u64) -> MemoryFiles {
     let files = MemoryFiles::new();
     let store = open(&files);
@@ -13,7 +13,7 @@ fn written(last: u64) -> MemoryFiles {
     files
 }
 
-/// Checks that opening fails, names the file, says what to do and leaves the disk as it is.
+/// Asserts that opening fails with the file name and advice in the error, and modifies no file.
 fn assert_rejected(files: &MemoryFiles, name: &str) {
     let before = files.image();
     let error = try_open(files, SMALL).err().expect("it is refused").to_string();
@@ -22,7 +22,8 @@ fn assert_rejected(files: &MemoryFiles, name: &str) {
     assert_eq!(files.image(), before, "a refused log was changed");
 }
 
-/// Returns the last used segment, and where its records end. A witness may lie there.
+/// Returns the name of the last non-empty segment and the offset after its records, where a witness
+/// may be.
 fn last_used(files: &MemoryFiles) -> (String, usize) {
     let image = files.image();
     let used = image.iter().rev().find(|(_, bytes)| bytes.iter().any(|byte| *byte != 0));
@@ -32,12 +33,12 @@ fn last_used(files: &MemoryFiles) -> (String, usize) {
 }
 
 #[test]
-fn a_tail_torn_at_any_byte_loses_only_the_last_record() {
+fn torn_tail_loses_only_torn_records() {
     let intact = written(25);
     let (name, end) = last_used(&intact);
     for cut in 1..40 {
         let files = intact.crash(Survival::Everything);
-        // A cut in the middle of the last write: it has no witness yet.
+        // Simulate a power loss during the last write, before its witness exists.
         files.damage(&name, |bytes| bytes[end - cut..].fill(0));
         let store = open(&files);
         let last = store.bounds().0.unwrap().index;
@@ -50,7 +51,7 @@ fn a_tail_torn_at_any_byte_loses_only_the_last_record() {
 }
 
 #[test]
-fn a_whole_record_behind_a_torn_one_never_comes_back() {
+fn intact_record_after_torn_record_is_discarded() {
     let files = MemoryFiles::new();
     let store = try_open(&files, LogOptions::default()).unwrap();
     save_vote(&store, 1).unwrap();
@@ -72,7 +73,7 @@ fn a_whole_record_behind_a_torn_one_never_comes_back() {
 }
 
 #[test]
-fn a_flipped_bit_before_later_records_is_refused() {
+fn bit_flip_in_durable_record_is_rejected() {
     let intact = written(60);
     let names: Vec<String> = intact.image().into_keys().collect();
     for (name, at) in [(&names[0], 3), (&names[0], 60), (&names[1], 0), (&names[1], 400)] {
@@ -89,7 +90,7 @@ fn a_flipped_bit_before_later_records_is_refused() {
 }
 
 #[test]
-fn a_blank_stretch_before_later_records_is_refused() {
+fn zeroed_range_in_durable_records_is_rejected() {
     let files = written(60);
     let (name, _) = last_used(&files);
     files.damage(&name, |bytes| bytes[40..90].fill(0));
@@ -97,7 +98,7 @@ fn a_blank_stretch_before_later_records_is_refused() {
 }
 
 #[test]
-fn a_missing_segment_is_refused_wherever_it_was() {
+fn missing_segment_is_rejected() {
     let intact = written(60);
     let (last, _) = last_used(&intact);
     for name in intact.image().into_keys().filter(|name| *name <= last) {
@@ -116,7 +117,7 @@ fn a_missing_segment_is_refused_wherever_it_was() {
 }
 
 #[test]
-fn a_segment_whose_end_is_lost_is_refused() {
+fn segment_with_lost_seal_is_rejected() {
     let files = written(60);
     let name = segment_name(2);
     files.damage(&name, |bytes| bytes[350..].fill(0));
@@ -124,7 +125,7 @@ fn a_segment_whose_end_is_lost_is_refused() {
 }
 
 #[test]
-fn entries_without_a_vote_are_refused() {
+fn entries_without_vote_are_rejected() {
     let files = MemoryFiles::new();
     let store = open(&files);
     append_range(&store, 1, 0..=0);
@@ -137,7 +138,7 @@ fn entries_without_a_vote_are_refused() {
 }
 
 #[test]
-fn a_newer_version_is_named_and_left_alone() {
+fn newer_log_format_is_rejected_unmodified() {
     let files = written(3);
     let name = segment_name(1);
     files.damage(&name, |bytes| {
@@ -154,7 +155,7 @@ fn a_newer_version_is_named_and_left_alone() {
 }
 
 #[test]
-fn a_first_segment_that_was_never_begun_is_begun_again() {
+fn first_segment_without_header_is_recreated() {
     for length in [0, 10, 512] {
         let files = MemoryFiles::new();
         preallocate(&files, &segment_name(1), length).unwrap();

@@ -1,8 +1,8 @@
-//! Crashes the disk at every call, with every kind of loss. All acknowledged steps must be there,
-//! and the log must match the submitted steps up to some point at or after the last
-//! acknowledgement.
+//! Crashes the disk at every operation, with every kind of data loss.
 //!
-//! The model is independent of the code it judges: it keeps the whole history.
+//! After recovery, the log must equal a prefix of the submitted steps that includes all
+//! acknowledged steps. The reference model keeps the complete history and shares no code with the
+//! log.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::*;
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Vote(u64),
-    /// Appends `count` entries of a term from an index on.
+    /// Appends entries: term, first index and count.
     Append(u64, u64, u64),
     TruncateAfter(u64, u64),
     Purge(u64, u64),
@@ -97,8 +97,8 @@ fn run(files: &MemoryFiles, steps: &[Step], pipelined: bool) -> (usize, usize) {
     (acknowledged, submitted)
 }
 
-/// Returns all states that a crash may leave, in order, and which of them each number of whole
-/// steps ends at. Of several entries appended at once a crash may keep the first few.
+/// Returns all states that a crash may leave, in order, and for each number of completed steps the
+/// index of its state. A crash may keep any prefix of a multi-entry append.
 fn history(steps: &[Step]) -> (Vec<Expected>, Vec<usize>) {
     let mut history = vec![Expected::default()];
     let mut ends = vec![0];
@@ -143,15 +143,14 @@ fn crash_everywhere(pipelined: bool) {
             let case = format!("call {nth}, {survival:?}, pipelined {pipelined}");
             let crashed = files.crash(survival);
             let found = check(&crashed.crash(Survival::Everything), allowed, &case);
-            // A crash right after a start must not lose what the start found.
+            // A crash immediately after recovery must not lose any recovered data.
             let store = open(&crashed);
             drop(store);
             let again = check(&crashed.crash(Survival::Synced), allowed, &case);
             assert_eq!(again, found, "{case}: found, then lost");
             crash_while_recovering(&files.crash(survival), allowed, &case);
         }
-        // The process was killed and the machine was not: the next process reads data that was
-        // never synced.
+        // Kill only the process: the next one reads unsynced data from the page cache.
         files.heal();
         let found = check(&files, allowed, &format!("call {nth}, killed"));
         let again = check(&files.crash(Survival::Synced), allowed, &format!("call {nth}, killed"));
@@ -178,11 +177,11 @@ fn crash_while_recovering(files: &MemoryFiles, allowed: &[Expected], case: &str)
 }
 
 #[test]
-fn a_crash_at_any_call_keeps_what_was_acknowledged() {
+fn crash_preserves_acknowledged_steps() {
     crash_everywhere(false);
 }
 
 #[test]
-fn a_crash_at_any_call_keeps_what_was_acknowledged_in_groups() {
+fn crash_preserves_acknowledged_pipelined_steps() {
     crash_everywhere(true);
 }

@@ -1,14 +1,14 @@
-//! A disk that is full for some time.
+//! Tests the log on a disk that is temporarily full.
 
 use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::testing::Hooks;
 
-/// A disk that is full: the next file cannot be created, and an empty one is left.
+/// Simulates a full disk: creating the next file fails and leaves an empty file behind.
 struct FullDisk {
     full: AtomicBool,
-    /// Whether the disk has a reserve, and is full until it is taken.
+    /// If set, the disk stays full until the reserve is released.
     reserve: AtomicBool,
 }
 
@@ -28,12 +28,12 @@ impl Hooks for FullDisk {
 }
 
 #[test]
-fn a_segment_that_could_not_be_prepared_is_made_once_there_is_room() {
+fn preallocation_is_retried_after_full_disk() {
     write_on_a_full_disk(false);
 }
 
 #[test]
-fn a_segment_takes_the_reserve_of_a_disk_that_another_program_filled() {
+fn preallocation_releases_reserve_on_full_disk() {
     write_on_a_full_disk(true);
 }
 
@@ -41,8 +41,8 @@ fn write_on_a_full_disk(has_reserve: bool) {
     let disk = Arc::new(FullDisk { full: false.into(), reserve: has_reserve.into() });
     let files = MemoryFiles::new().with_hooks(disk.clone());
     let fatal: Fatal = Arc::new(|why| panic!("the log gave up: {why}"));
-    // Large enough for any record here: a segment for one larger record would need its space at
-    // once.
+    // Every record must fit in a normal segment. An oversized segment is allocated on demand and
+    // would need the space immediately.
     let options = LogOptions { segment_bytes: 8192, ..SMALL };
     let store =
         LogStore::open(Arc::new(files.clone()), options, Box::new(|_, _| {}), fatal).unwrap();

@@ -1,5 +1,5 @@
-//! The log without its threads, for tests that must repeat exactly. The caller runs the writer of
-//! the real store one group at a time.
+//! A log without threads for deterministic tests. The test runs the real writer one group at a
+//! time.
 
 use std::io;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::log::writer::{LogWriter, PrepareSegmentFn};
 use crate::log::{LogOptions, LogStore};
 use crate::types::{LogEntry, LogId, Vote};
 
-/// When the file of the next segment is created.
+/// Selects when the next segment is preallocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Preparation {
-    /// Before the writer does anything else.
+    /// Immediately after a rollover.
     Early,
-    /// When the writer waits for it.
+    /// Only when the writer needs the segment.
     Late,
 }
 
@@ -36,18 +36,18 @@ impl Preparation {
     }
 }
 
-/// One call of Raft to its log.
+/// One operation of Raft on its log.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Vote(Vote),
     Append(Vec<LogEntry>),
     TruncateAfter(Option<LogId>),
     Purge(LogId),
-    /// Only noted, never acknowledged.
+    /// Updates the commit position, which is never acknowledged.
     Committed(LogId),
 }
 
-/// Everything that can be read from a log.
+/// The complete readable state of a log.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Contents {
     pub(crate) vote: Option<Vote>,
@@ -77,8 +77,9 @@ impl DrivenLog {
         Ok(Self { store, writer, waiting: Vec::new() })
     }
 
-    /// Truncates the log as Raft does, which continues when it is answered. Writes a group only if
-    /// the answer waits for the disk.
+    /// Truncates the log through the real `truncate_after`, and returns as soon as that completes,
+    /// like Raft. A group is written only if the call waits for the disk, so a missing wait is
+    /// detected.
     pub(crate) fn truncate_as_raft(&mut self, last: Option<LogId>) -> io::Result<()> {
         let mut store = self.store.clone();
         let mut cut = Box::pin(store.truncate_after(last));
@@ -110,8 +111,8 @@ impl DrivenLog {
         Ok(())
     }
 
-    /// Writes the queue as one group. Calls `told` with the number of each acknowledged step,
-    /// before it removes purged segments. A busy writer leaves no witness.
+    /// Writes the queue as one group. Calls `on_ack` with the number of each acknowledged step
+    /// before purged segments are removed. A `busy` writer writes no witness.
     pub(crate) fn write_group(
         &mut self,
         busy: bool,
@@ -121,7 +122,7 @@ impl DrivenLog {
             return Ok(());
         }
         let Some(group) = self.writer.next_group() else { return Ok(()) };
-        // An acknowledgement before the write would come too early, and the power cuts must see it.
+        // Collect premature acknowledgements too, so that the crash tests can detect them.
         self.collect_acks(&mut on_ack)?;
         self.writer.commit(group)?;
         self.collect_acks(&mut on_ack)?;
@@ -129,7 +130,7 @@ impl DrivenLog {
         if busy { Ok(()) } else { self.writer.witness() }
     }
 
-    /// Calls `told` with the number of each step that is acknowledged by now.
+    /// Calls `on_ack` with the number of each step that has been acknowledged so far.
     fn collect_acks(&mut self, on_ack: &mut impl FnMut(usize)) -> io::Result<()> {
         for (number, mut receiver) in std::mem::take(&mut self.waiting) {
             match receiver.try_recv() {
@@ -143,7 +144,7 @@ impl DrivenLog {
         Ok(())
     }
 
-    /// Closes the log as the last handle of a real one does: what is queued is written.
+    /// Closes the log like dropping the last `LogStore`, which writes the queued operations.
     pub(crate) fn close(mut self) -> io::Result<()> {
         self.store.shared.state().closed = true;
         if let Some(group) = self.writer.next_group() {

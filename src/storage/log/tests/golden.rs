@@ -1,5 +1,5 @@
-//! The bytes of every record of the log. Other builds read them, so a change needs a new version,
-//! not a new expectation.
+//! Golden bytes of the log's records. Other releases read these bytes, so if this test fails, add a
+//! new format version instead of updating the expected values.
 
 use super::*;
 use crate::log::metadata::LogMetadata;
@@ -10,7 +10,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_bytes_of_every_record_are_fixed() {
+fn log_record_encoding_is_stable() {
     let metadata = LogMetadata {
         vote: Some(vote(3)),
         purged: Some(log_id(2, 4)),

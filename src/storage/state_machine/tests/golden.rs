@@ -1,6 +1,8 @@
-//! The bytes of everything that the store keeps beside the log: rows and position in sled, a whole
-//! snapshot, the pointer to the view, the identity. A node reads them after an upgrade, so a change
-//! needs a new version, not a new expectation.
+//! Golden bytes of all persistent formats except the log: rows and checkpoint in sled, snapshots,
+//! the `CURRENT` file and the identity.
+//!
+//! A node reads these bytes after an upgrade. If a test fails, add a new format version instead of
+//! updating the expected values.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -41,7 +43,7 @@ fn acquire(lease: u128, lock: &str, mode: Mode, term: LeaseTerm) -> Acquire {
     }
 }
 
-/// Returns a machine with few rows, but of every kind and in every state.
+/// Returns a small state that has rows of every kind and in every state.
 fn machine() -> Machine {
     let ttl = Ttl::new(60_000).expect("a ttl");
     let owner = || Owner::new("me").expect("an owner");
@@ -121,8 +123,9 @@ fn position() -> SnapshotMeta {
     }
 }
 
-/// What views of builds up to behaviour level 5 have for this machine. The rows are those of today. Keys that do not
-/// belong to rows are shown as text.
+/// The sled items of `machine()` in the legacy format of feature levels up to 5. The row encoding
+/// is the same in the current format. Metadata keys are shown as strings, and everything else in
+/// hex.
 const ROWS: [&str; 28] = [
     "meta/checksum 17fd41b349ad9ba8b2b3fd2a5af0a82a9a27d9",
     "meta/cluster 00000000000000000060010000000000",
@@ -170,7 +173,7 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_view_of_an_earlier_build_is_read_and_goes_on_in_the_new_form() {
+fn legacy_state_store_is_converted() {
     let dir = directory();
     let backend = backend(dir.path());
     let stored = ROWS.iter().map(|row| {
@@ -190,12 +193,12 @@ fn a_view_of_an_earlier_build_is_read_and_goes_on_in_the_new_form() {
     assert_eq!(unfinished, Some(Vec::new()), "an earlier build does not go on from the old rows");
 }
 
-/// Version of the rows, cluster, position, number of blocks, count and sum of the rows.
+/// The checkpoint: row version, cluster id, position, number of blocks, row count and checksum.
 const RECORD: &str = "01566000000001fe00000000000000000060010000000000010401fb2c0101010107010101020103703a3103613a32fe0000\
      00000000000000000000100000000203703a3103613a32fe00000000000000000000000010000000000117fd41b349ad9ba8b2b3d5550a9a";
 
 #[test]
-fn the_bytes_of_every_row_in_sled_are_fixed() {
+fn state_store_encoding_is_stable() {
     let dir = directory();
     let rows = image(&machine());
     let changes: Vec<_> = rows.iter().cloned().map(|(key, row)| (key, Some(row))).collect();
@@ -211,7 +214,7 @@ fn the_bytes_of_every_row_in_sled_are_fixed() {
     }
     assert_eq!(found, ROWS[5..]);
 
-    // Every kind of row is there that level 1 has. The tests of the core have the later ones.
+    // Check that every row kind of feature level 1 is covered. `oarlock_core` tests the later ones.
     let tags = |tag: fn(&(RowKey, Row)) -> Vec<u8>| -> BTreeSet<u8> {
         rows.iter().map(|row| tag(row)[0]).collect()
     };
@@ -225,7 +228,7 @@ fn the_bytes_of_every_row_in_sled_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_a_snapshot_are_fixed() {
+fn snapshot_encoding_is_stable() {
     let dir = directory();
     let files: Arc<dyn Files> = Arc::new(Disk::open(dir.path()).expect("open"));
     let header = Header::new(CLUSTER, position(), 2);
@@ -258,7 +261,7 @@ fn the_bytes_of_a_snapshot_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_the_pointer_and_of_an_identity_are_fixed() {
+fn current_and_identity_file_encodings_are_stable() {
     let dir = directory();
     let generations =
         crate::state_store::generations::Generations { backend: Box::new(backend(dir.path())) };

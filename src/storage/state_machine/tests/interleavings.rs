@@ -1,5 +1,6 @@
-//! Runs the store's steps in every order: apply, begin a snapshot, write the view, install a snapshot.
-//! Each snapshot has to be the machine at its entry, and so has what a restart finds.
+//! Runs every interleaving of four operations: apply, request a snapshot, flush, and install a
+//! snapshot. Every snapshot, and the state after a restart, must equal the reference state at its
+//! log position.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,9 +13,9 @@ use crate::state_machine::SnapshotBuilder;
 use crate::testing::manual_flusher::{self, ManualFlusher};
 use crate::testing::{MemoryFiles, Random, Survival};
 
-/// Steps in one order, so that all orders take a second.
+/// Length of each interleaving, chosen so that the exhaustive test takes about a second.
 const STEPS: u32 = 5;
-/// Entries that a node can apply in any test here.
+/// Upper bound of the number of entries that these tests apply.
 const ENTRIES: u64 = 130;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +30,8 @@ enum Step {
 
 const USUAL: [Step; 4] = [Step::Apply, Step::Snapshot, Step::Write, Step::Install];
 
-/// Every second entry changes more rows than the view takes at once, and the others change none. So the last
-/// rows of a position are taken while earlier ones wait.
+/// Returns an entry for `index`. Odd entries change more rows than fit in a batch, and even entries
+/// change none, so a checkpoint is queued while earlier batches are still waiting.
 pub(super) fn busy_entry(index: u64) -> LogEntry {
     if index.is_multiple_of(2) {
         return LogEntry { log_id: id(index), payload: EntryPayload::Blank };
@@ -41,7 +42,7 @@ pub(super) fn busy_entry(index: u64) -> LogEntry {
     LogEntry { log_id: id(index), payload: EntryPayload::Normal(Proposal(core.into())) }
 }
 
-/// Returns the rows after that many entries.
+/// Returns the expected rows after entry `index`.
 pub(super) fn rows_at(index: u64) -> &'static [(RowKey, Row)] {
     static ROWS: OnceLock<Vec<Vec<(RowKey, Row)>>> = OnceLock::new();
     let rows = ROWS.get_or_init(|| {
@@ -63,7 +64,7 @@ pub(super) fn index_of(file: &SnapshotFile) -> u64 {
     file.meta().last_log_id.map_or(0, |id| id.index)
 }
 
-/// Fails unless the snapshot is the machine at its entry.
+/// Asserts that the snapshot equals the reference state at its log position.
 pub(super) fn assert_consistent(file: &SnapshotFile) {
     let rows: io::Result<BTreeMap<_, _>> = file.rows().expect("readable").collect();
     let index = index_of(file);
@@ -71,7 +72,8 @@ pub(super) fn assert_consistent(file: &SnapshotFile) {
     assert!(is_it, "not the rows at entry {index}");
 }
 
-/// A node whose writer the test moves.
+/// A node with in-memory disks whose flusher is stepped by the test. Opening it verifies the
+/// recovered state.
 pub(super) struct ManualNode {
     pub(super) snapshots: MemoryFiles,
     pub(super) stores: MemoryFiles,
@@ -79,7 +81,7 @@ pub(super) struct ManualNode {
     pub(super) handle: MachineHandle,
     pub(super) flusher: ManualFlusher,
     applied: u64,
-    /// Snapshots that were asked for, and the entry at that time.
+    /// Requested snapshots, each with the applied index at the time of the request.
     wanted: Vec<(u64, SnapshotBuilder)>,
 }
 
@@ -137,7 +139,7 @@ impl ManualNode {
         }
     }
 
-    /// Lets the writer finish, and judges all that it wrote.
+    /// Runs the flusher until it is idle, and verifies all snapshots and the state store.
     fn finish(mut self) {
         let mut steps = 0;
         while self.flusher.has_work() {
@@ -171,7 +173,7 @@ fn run(steps: &[Step]) {
 }
 
 #[test]
-fn every_order_of_steps_leaves_each_snapshot_the_machine_at_its_entry() {
+fn snapshots_are_consistent_in_every_interleaving() {
     for number in 0..USUAL.len().pow(STEPS) {
         let digit = |place| USUAL[number / USUAL.len().pow(place) % USUAL.len()];
         run(&(0..STEPS).map(digit).collect::<Vec<_>>());
@@ -179,7 +181,7 @@ fn every_order_of_steps_leaves_each_snapshot_the_machine_at_its_entry() {
 }
 
 #[test]
-fn long_orders_with_restarts_and_power_cuts_do_so_too() {
+fn snapshots_are_consistent_across_random_restarts_and_power_loss() {
     for seed in 1..=100 {
         let mut random = Random::new(seed);
         let step = |_| match random.below(20) {

@@ -1,5 +1,7 @@
-//! Takes snapshots one after the other while entries are applied, with the real threads, sled and disk.
-//! `OARLOCK_SNAPSHOTS` sets their number, and `OARLOCK_SNAPSHOT_RESTARTS` that of the restarts.
+//! Takes snapshots continuously while entries are applied, with real threads, sled and disk.
+//!
+//! `OARLOCK_SNAPSHOTS` sets the number of snapshots, and `OARLOCK_SNAPSHOT_RESTARTS` the number of
+//! restarts.
 
 use std::sync::mpsc;
 
@@ -28,7 +30,7 @@ fn verify_snapshots(files: &mpsc::Receiver<SnapshotFile>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_snapshot_under_load_is_the_machine_at_its_entry_and_so_is_each_restart() {
+async fn each_snapshot_under_load_is_consistent() {
     let restarts = number("OARLOCK_SNAPSHOT_RESTARTS", 3);
     let wanted = number("OARLOCK_SNAPSHOTS", 150) / restarts;
     for _ in 0..restarts {
@@ -36,7 +38,7 @@ async fn each_snapshot_under_load_is_the_machine_at_its_entry_and_so_is_each_res
         let (sender, files) = mpsc::sync_channel(64);
         let checker = std::thread::spawn(move || verify_snapshots(&files));
         let mut node = open(dir.path(), 1, u64::MAX);
-        // As for a backup: the writer does not pause.
+        // Disable throttling, as a backup does.
         let backup_guard = node.handle.await_snapshot();
         let mut index = 0;
         for _ in 0..wanted {

@@ -1,4 +1,4 @@
-//! Calls into the trees of the view that never return.
+//! Tests the watchdog and the in-memory fallback with sled calls that never return.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -10,10 +10,11 @@ use crate::state_store::watchdog::WatchdogBackend;
 use crate::testing::Hooks;
 use crate::util::mutex::lock;
 
-/// Too short for a call that is only slow. The tests that use it hold also if such a call counts as one that hangs.
+/// A timeout so short that a slow call may be treated as hung. The tests that use it pass in that
+/// case too.
 const TINY_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// Makes calls hang until it is dropped.
+/// Once activated, makes sled calls block until it is dropped.
 struct HangTrigger {
     active: Arc<AtomicBool>,
     _until_dropped: SyncSender<()>,
@@ -25,7 +26,7 @@ impl HangTrigger {
     }
 }
 
-/// What the calls of a tree ask before they do anything.
+/// A gate that every sled call passes first, and that blocks while the [`HangTrigger`] is active.
 #[derive(Clone)]
 struct CallGate {
     hang: Arc<AtomicBool>,
@@ -47,7 +48,7 @@ impl CallGate {
     }
 }
 
-/// Sled, whose calls hang on request.
+/// A sled backend whose calls can be made to hang.
 struct HangingBackend(SledBackend, CallGate);
 
 impl KvBackend for HangingBackend {
@@ -89,7 +90,7 @@ impl KvStore for HangingKv {
     }
 }
 
-/// Opens a node whose log has the first 120 entries, and whose trees hang on request.
+/// Opens a node with 120 log entries whose sled calls pass through `gate`.
 fn open_with_gate(dir: &Path, gate: CallGate) -> Node {
     let options = Options {
         batch_interval: Duration::from_millis(1),
@@ -110,7 +111,7 @@ fn open_with_gate(dir: &Path, gate: CallGate) -> Node {
 }
 
 #[tokio::test]
-async fn snapshots_go_on_when_a_call_into_sled_never_returns() {
+async fn snapshots_continue_when_sled_hangs() {
     let dir = directory();
     let (gate, hang) = CallGate::new();
     let mut node = open_with_gate(dir.path(), gate);
@@ -124,7 +125,7 @@ async fn snapshots_go_on_when_a_call_into_sled_never_returns() {
     }
     assert!(node.handle.view_hangs());
     node.apply(101..=120).await;
-    // The thread that hangs holds up no stop.
+    // The hung thread must not block shutdown.
     node.close();
     drop(hang);
     let mut node = open(dir.path(), 1, 120);
@@ -135,7 +136,7 @@ async fn snapshots_go_on_when_a_call_into_sled_never_returns() {
 }
 
 #[tokio::test]
-async fn a_node_starts_although_its_view_cannot_be_opened_or_read() {
+async fn node_starts_when_sled_hangs_on_open() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 120);
     node.apply(1..=60).await;
@@ -156,7 +157,7 @@ async fn a_node_starts_although_its_view_cannot_be_opened_or_read() {
     assert_eq!((node.applied(), node.image()), (Some(100), image(&model(100))));
 }
 
-/// A disk that answers only when the test lets it.
+/// A disk on which creating a file blocks until the test resumes it.
 struct BlockingDisk {
     requested: SyncSender<()>,
     resumes: Mutex<Receiver<()>>,
@@ -164,7 +165,7 @@ struct BlockingDisk {
 
 impl Hooks for BlockingDisk {
     fn created(&self) -> io::Result<()> {
-        // The test takes only the first signal, and answers by dropping its sender.
+        // The test receives only the first signal, and resumes the disk by dropping its sender.
         let _ = self.requested.try_send(());
         let _ = lock(&self.resumes).recv();
         Ok(())
@@ -172,7 +173,7 @@ impl Hooks for BlockingDisk {
 }
 
 #[test]
-fn sled_is_not_given_up_while_the_disk_itself_hangs() {
+fn watchdog_does_not_fire_while_disk_hangs() {
     let dir = directory();
     let ((requested, is_requested), (resume, resumes)) = (sync_channel(1), sync_channel::<()>(1));
     let disk = MemoryFiles::new()
@@ -186,7 +187,7 @@ fn sled_is_not_given_up_while_the_disk_itself_hangs() {
     std::thread::scope(|scope| {
         let written = scope.spawn(move || kv.sync());
         is_requested.recv().expect("the disk is asked");
-        // The disk is back, and so is everything that waited for it.
+        // Resume the disk and the sled call.
         drop((hang, resume));
         written.join().expect("no panic").expect("it was only slow");
     });

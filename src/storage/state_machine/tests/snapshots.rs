@@ -1,9 +1,10 @@
-//! Snapshots: built beside applies, received, damaged, and what a node starts from without them.
+//! Tests building, receiving and installing snapshots, and recovery when they are corrupt or
+//! missing.
 
 use super::*;
 
 #[tokio::test]
-async fn a_node_that_lost_view_and_snapshots_refuses_to_guess() {
+async fn startup_fails_without_store_snapshot_or_full_log() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 60);
     node.apply(1..=50).await;
@@ -17,12 +18,12 @@ async fn a_node_that_lost_view_and_snapshots_refuses_to_guess() {
     let Err(error) = try_open(dir.path(), 40, 60) else { panic!("it must refuse") };
     assert!(error.to_string().contains("rejoin it"), "{error}");
     assert_eq!(names(&dir.path().join("snapshots"), "snapshot-1-50.osnap.bad").len(), 1);
-    // With the whole log it starts again from nothing.
+    // With a complete log, the node can start from an empty state.
     assert_eq!(open(dir.path(), 1, 60).applied(), None);
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_gives_way_to_the_one_before() {
+async fn truncated_snapshot_falls_back_to_previous() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 300);
     for last in [40_u64, 80, 120] {
@@ -43,21 +44,21 @@ async fn a_damaged_snapshot_gives_way_to_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_leaves_a_gap_to_the_log_does_not_count() {
+async fn snapshot_older_than_purged_log_is_ignored() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 120);
     node.apply(1..=40).await;
     node.snapshot().await;
     node.apply(41..=120).await;
     node.close();
-    // The newest snapshot, at 100, is gone. The log begins at 101, and the view is good.
+    // The snapshot at 100 is lost and the log starts at 101, but the state store is intact.
     let node = open(dir.path(), 101, 120);
     assert_eq!(node.applied(), Some(120));
     assert!(node.handle.snapshots().current().is_none(), "openraft must build a new one");
 }
 
 #[tokio::test]
-async fn every_damaged_byte_and_every_short_file_is_refused() {
+async fn corrupt_or_truncated_snapshot_is_rejected() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 30);
     node.apply(1..=30).await;
@@ -83,7 +84,7 @@ async fn every_damaged_byte_and_every_short_file_is_refused() {
 }
 
 #[tokio::test]
-async fn a_received_snapshot_replaces_everything_at_once() {
+async fn installed_snapshot_replaces_state() {
     let (from, to) = (directory(), directory());
     let mut leader = open(from.path(), 1, 250);
     leader.apply(1..=250).await;
@@ -119,14 +120,14 @@ async fn a_received_snapshot_replaces_everything_at_once() {
     node.close();
     assert!(!before.exists(), "the old view is gone");
     assert!(names(&to.path().join("snapshots"), "receiving").is_empty());
-    // The log restarts behind the snapshot.
+    // After the install, the log starts at the entry that follows the snapshot.
     let node = open(to.path(), 251, 260);
     assert!(!node.handle.was_rebuilt());
     assert_eq!((node.applied(), node.image()), (Some(260), image(&model(260))));
 }
 
 #[tokio::test]
-async fn a_snapshot_taken_while_applies_go_on_is_the_state_at_its_position() {
+async fn snapshot_during_applies_matches_its_position() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 2_000);
     for cut in [400_u64, 900] {
@@ -149,11 +150,11 @@ async fn a_snapshot_taken_while_applies_go_on_is_the_state_at_its_position() {
 }
 
 #[test]
-fn a_snapshot_whose_rows_are_no_state_gives_way_to_the_one_before() {
+fn inconsistent_snapshot_falls_back_to_previous() {
     let dir = directory();
     let snapshots = Snapshots::open(&dir.path().join("snapshots"), CLUSTER, None).expect("open");
     let good = image(&model(40));
-    // A lease without its lock, as a snapshot of two log positions has it.
+    // Leases without their locks, as in a snapshot that mixes two log positions.
     let of_lock = |row: &&(RowKey, Row)| !matches!(row.0, RowKey::Lock(_));
     let bad: Vec<_> = image(&model(80)).iter().filter(of_lock).cloned().collect();
     for (rows, index) in [(good, 40), (bad, 80)] {

@@ -1,4 +1,4 @@
-//! The view of the state in sled: written whole, refused when damaged, and rebuilt.
+//! Tests the state store: checkpoints, compaction, corruption detection and rebuilding.
 
 use super::*;
 use crate::state_machine::flush_queue::FlushTask;
@@ -9,7 +9,7 @@ fn load(backend: &SledBackend, name: &str) -> Option<(StateStore, Machine)> {
 }
 
 #[test]
-fn the_view_is_whole_at_every_batch_boundary() {
+fn state_store_matches_state_at_every_checkpoint() {
     let dir = directory();
     let backend = backend(dir.path());
     let mut store = create_store(&backend);
@@ -29,7 +29,7 @@ fn the_view_is_whole_at_every_batch_boundary() {
 }
 
 #[test]
-fn a_write_of_very_many_rows_is_whole_or_refused() {
+fn large_flush_is_atomic() {
     let dir = directory();
     let backend = backend(dir.path());
     let mut machine = Machine::new();
@@ -55,7 +55,7 @@ fn a_write_of_very_many_rows_is_whole_or_refused() {
     let (mut store, found) = load(&backend, "view").expect("a finished view");
     assert_eq!(store.position, at(2_000));
     assert_eq!(image(&found), image(&machine));
-    // Of a later position, of which not all rows arrived.
+    // Write rows of a later position without a checkpoint, as an interrupted flush does.
     let removed = rows.iter().map(|(key, _)| (key.clone(), None));
     write(&mut store, removed.collect(), None);
     drop(store);
@@ -65,7 +65,7 @@ fn a_write_of_very_many_rows_is_whole_or_refused() {
 }
 
 #[test]
-fn a_view_of_mostly_old_versions_says_so() {
+fn obsolete_rows_trigger_compaction() {
     let dir = directory();
     let mut store = create_store(&backend(dir.path()));
     let mut machine = model(300);
@@ -82,7 +82,7 @@ fn a_view_of_mostly_old_versions_says_so() {
 }
 
 #[test]
-fn a_machine_whose_rows_are_all_marked_fills_an_empty_view() {
+fn marking_all_rows_dirty_fills_empty_store() {
     let dir = directory();
     let backend = backend(dir.path());
     let mut machine = model(300);
@@ -98,7 +98,7 @@ fn a_machine_whose_rows_are_all_marked_fills_an_empty_view() {
 }
 
 #[tokio::test]
-async fn a_write_that_was_cut_off_leaves_the_position_before() {
+async fn interrupted_flush_keeps_previous_checkpoint() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 130);
     node.apply(1..=120).await;
@@ -123,7 +123,7 @@ async fn a_write_that_was_cut_off_leaves_the_position_before() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_a_view_of_mostly_old_versions_begins_a_new_one() {
+async fn snapshot_compacts_state_store() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 900);
     node.apply(1..=20).await;
@@ -141,7 +141,7 @@ async fn a_snapshot_of_a_view_of_mostly_old_versions_begins_a_new_one() {
 }
 
 #[tokio::test]
-async fn a_deleted_view_is_rebuilt_from_the_snapshot() {
+async fn deleted_state_store_is_rebuilt_from_snapshot() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 120);
     node.apply(1..=90).await;
@@ -157,7 +157,7 @@ async fn a_deleted_view_is_rebuilt_from_the_snapshot() {
 }
 
 #[tokio::test]
-async fn a_view_of_garbage_is_set_aside_and_rebuilt() {
+async fn unreadable_state_store_is_quarantined() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 60);
     node.apply(1..=60).await;
@@ -180,7 +180,7 @@ async fn a_view_of_garbage_is_set_aside_and_rebuilt() {
 }
 
 #[tokio::test]
-async fn one_changed_row_is_noticed() {
+async fn corrupt_row_is_detected() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 60);
     node.apply(1..=60).await;
@@ -200,7 +200,7 @@ async fn one_changed_row_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_view_ahead_of_the_log_or_of_another_cluster_is_not_trusted() {
+async fn store_ahead_of_log_or_from_other_cluster_is_rejected() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 60);
     node.apply(1..=50).await;
@@ -222,12 +222,12 @@ async fn a_view_ahead_of_the_log_or_of_another_cluster_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn a_crash_before_the_switch_leaves_the_old_view() {
+async fn crash_before_switch_keeps_previous_store() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 30);
     node.apply(1..=30).await;
     node.close();
-    // A crash in the middle of an install leaves a view that CURRENT does not name.
+    // A crash during an install leaves a store that CURRENT does not reference.
     std::fs::create_dir(dir.path().join("state/state-7")).expect("create");
     std::fs::write(dir.path().join("state/state-7/db"), b"half").expect("write");
     let node = open(dir.path(), 1, 30);
@@ -237,7 +237,7 @@ async fn a_crash_before_the_switch_leaves_the_old_view() {
 }
 
 #[tokio::test]
-async fn a_crash_in_the_first_moments_of_a_node_is_no_damage() {
+async fn incomplete_first_store_is_not_quarantined() {
     let dir = directory();
     let unfinished = dir.path().join("state/state-1");
     std::fs::create_dir_all(&unfinished).expect("create");
@@ -249,7 +249,7 @@ async fn a_crash_in_the_first_moments_of_a_node_is_no_damage() {
     assert!(names(&dir.path().join("state"), "state.bad-").is_empty());
 }
 
-/// Returns a node with the view and the snapshots in memory, whose writer the test moves.
+/// Returns a manually flushed in-memory node that has applied and flushed nine entries.
 fn manual_node() -> interleavings::ManualNode {
     let mut node = interleavings::ManualNode::open(MemoryFiles::new(), MemoryFiles::new());
     for _ in 0..9 {
@@ -262,7 +262,7 @@ fn manual_node() -> interleavings::ManualNode {
 }
 
 #[tokio::test]
-async fn a_view_that_turns_out_damaged_does_not_reach_a_snapshot() {
+async fn store_corruption_does_not_reach_snapshot() {
     let mut node = manual_node();
     node.flusher.store().expect("a view").corrupt();
     let mut builder = node.machine.get_snapshot_builder().await;
@@ -275,7 +275,7 @@ async fn a_view_that_turns_out_damaged_does_not_reach_a_snapshot() {
 }
 
 #[test]
-fn a_full_disk_leaves_no_views_behind_and_the_next_view_has_everything() {
+fn state_store_is_rebuilt_after_full_disk() {
     let mut node = manual_node();
     node.stores.set_full(true);
     node.apply();
@@ -289,13 +289,13 @@ fn a_full_disk_leaves_no_views_behind_and_the_next_view_has_everything() {
     while node.flusher.has_work() {
         node.flusher.work();
     }
-    // Judges the state that it finds.
+    // Opening verifies the recovered state.
     let again = interleavings::ManualNode::open(node.snapshots.clone(), node.stores.clone());
     assert_eq!(again.handle.with_position(|_, at| at.last_log_id), Some(id(11)));
 }
 
 #[test]
-fn a_disk_that_takes_no_view_at_all_ends_the_process() {
+fn persistent_store_creation_failure_is_fatal() {
     let dir = directory();
     let failures = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&failures);
@@ -316,7 +316,7 @@ fn a_disk_that_takes_no_view_at_all_ends_the_process() {
 }
 
 #[test]
-fn a_row_key_and_its_bytes_are_one_to_one() {
+fn row_encoding_round_trips() {
     let rows = image(&model(100));
     for (key, row) in rows {
         let bytes = codec::encode(&key);

@@ -1,4 +1,4 @@
-//! The state of a stopped node, read from its directory.
+//! Tests reading the state from the data directory of a stopped node.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::source::{Origin, Source, Summary};
 use crate::stopped_node::{self, StoppedNode};
 use crate::types::Vote;
 
-/// Writes the log of a node: a vote and the entries up to `last`. Then forgets those up to `purged`.
+/// Writes an identity, a vote and the entries up to `last`, then purges up to `purged`.
 async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
@@ -54,7 +54,7 @@ fn flip(path: &Path) {
     std::fs::write(path, bytes).expect("written");
 }
 
-/// All files below a directory with their contents.
+/// Returns the contents of all files under a directory.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {

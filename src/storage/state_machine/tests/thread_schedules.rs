@@ -1,5 +1,5 @@
-//! Runs the writer's thread beside apply and snapshots, under a scheduler that tries many orders of
-//! their steps.
+//! Runs the flusher's thread concurrently with applies and snapshot requests under `shuttle`, which
+//! explores many thread schedules.
 
 use std::cell::Cell;
 
@@ -13,14 +13,15 @@ thread_local! {
     static IS_SCHEDULED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether the scheduler runs this thread. It runs all of its threads on one of the system.
+/// Returns whether this code runs under shuttle, which multiplexes all of its threads on one OS
+/// thread.
 pub(crate) fn is_scheduled() -> bool {
     IS_SCHEDULED.get()
 }
 
 const ENTRIES: u64 = 5;
 
-/// Applies entries, and begins a snapshot after each second one, while the writer runs.
+/// Applies entries and requests a snapshot after every second one, while the flusher runs.
 fn apply_and_snapshot() {
     let ManualNode { mut machine, handle, flusher, snapshots, stores, .. } =
         ManualNode::open(MemoryFiles::new(), MemoryFiles::new());
@@ -41,12 +42,12 @@ fn apply_and_snapshot() {
     }
     handle.stop();
     writer.join().expect("no panic");
-    // Judges the state that it finds.
+    // Opening verifies the recovered state.
     drop(ManualNode::open(snapshots, stores));
 }
 
 #[test]
-fn whatever_the_scheduler_does_no_snapshot_mixes_two_entries() {
+fn snapshots_are_consistent_under_random_thread_schedules() {
     IS_SCHEDULED.set(true);
     shuttle::check_random(apply_and_snapshot, 500);
     shuttle::check_pct(apply_and_snapshot, 500, 3);
