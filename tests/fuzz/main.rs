@@ -1,12 +1,14 @@
-//! Invalid input for every decoder: each file of the corpus, then random changes of these.
+//! Fuzz tests for every decoder. Each target runs on its corpus, and then on random mutations of
+//! it.
 //!
-//! The targets are functions of bytes that panic if something is wrong. This harness ignores code
-//! coverage, so it needs only the toolchain, but a coverage-guided fuzzer can drive the targets
-//! too.
+//! A target is a function that takes bytes and panics if a property is violated. This harness is
+//! not coverage-guided, so it needs only the normal toolchain. A coverage-guided fuzzer can drive
+//! the same targets.
 //!
-//! `OARLOCK_FUZZ_RUNS` sets the number of inputs for each target, or `OARLOCK_FUZZ_SECONDS` the
-//! time, and `OARLOCK_FUZZ_SEED` selects the inputs. A failure writes its input to a file and
-//! prints the command that repeats it.
+//! `OARLOCK_FUZZ_RUNS` sets the number of inputs per target, or `OARLOCK_FUZZ_SECONDS` the
+//! duration. `OARLOCK_FUZZ_SEED` seeds the mutations. On failure, the harness saves the input and
+//! prints a command that reproduces it. That command filters tests by the target's name, so each
+//! test name must contain it.
 
 #![expect(clippy::print_stderr, reason = "a run says how much it tried")]
 
@@ -23,23 +25,23 @@ use fuzz_targets::{codec, config, http, image, log, names, peers, redis, scripts
 use mutate::mutant;
 use oarlock_storage::testing::Random;
 
-/// Inputs for each target. All targets together take some seconds.
+/// Default number of inputs per target. All targets together then take a few seconds.
 const RUNS: u64 = 2_000;
 const SEED: u64 = 1;
 
-fn number(variable: &str, default: u64) -> u64 {
+fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
-    let entries = fs::read_dir(&folder).expect("a corpus");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
+    let entries = fs::read_dir(&directory).expect("a corpus");
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an input").path()).collect();
     paths.sort();
     paths.iter().map(|path| fs::read(path).expect("an input")).collect()
 }
 
-fn one(target: &str, run: fn(&[u8]), input: &[u8]) {
+fn run_one(target: &str, run: fn(&[u8]), input: &[u8]) {
     if catch_unwind(AssertUnwindSafe(|| run(input))).is_ok() {
         return;
     }
@@ -49,8 +51,8 @@ fn one(target: &str, run: fn(&[u8]), input: &[u8]) {
     panic!("{target} failed; again: OARLOCK_FUZZ_INPUT={path} cargo test --test fuzz {target}");
 }
 
-/// Runs a target over the corpus and over random changes of it. `seeds` adds inputs that are not in
-/// files.
+/// Runs a target on its corpus and on random mutations. `seeds` adds generated inputs to the
+/// corpus.
 fn fuzz(target: &str, run: fn(&[u8]), seeds: Vec<Vec<u8>>) {
     if let Some(path) = std::env::var_os("OARLOCK_FUZZ_INPUT") {
         return run(&fs::read(path).expect("the input"));
@@ -59,21 +61,21 @@ fn fuzz(target: &str, run: fn(&[u8]), seeds: Vec<Vec<u8>>) {
     inputs.extend(seeds);
     assert!(!inputs.is_empty(), "{target} has nothing to begin with");
     for input in &inputs {
-        one(target, run, input);
+        run_one(target, run, input);
     }
-    let mut random = Random::new(number("OARLOCK_FUZZ_SEED", SEED));
+    let mut random = Random::new(env_number("OARLOCK_FUZZ_SEED", SEED));
     let seconds =
-        std::env::var_os("OARLOCK_FUZZ_SECONDS").map(|_| number("OARLOCK_FUZZ_SECONDS", 0));
-    let (begun, mut runs) = (Instant::now(), 0);
-    let goes_on = |runs: u64| match seconds {
-        Some(seconds) => begun.elapsed() < Duration::from_secs(seconds),
-        None => runs < number("OARLOCK_FUZZ_RUNS", RUNS),
+        std::env::var_os("OARLOCK_FUZZ_SECONDS").map(|_| env_number("OARLOCK_FUZZ_SECONDS", 0));
+    let (started, mut runs) = (Instant::now(), 0);
+    let should_continue = |runs: u64| match seconds {
+        Some(seconds) => started.elapsed() < Duration::from_secs(seconds),
+        None => runs < env_number("OARLOCK_FUZZ_RUNS", RUNS),
     };
-    while goes_on(runs) {
-        one(target, run, &mutant(&mut random, &inputs));
+    while should_continue(runs) {
+        run_one(target, run, &mutant(&mut random, &inputs));
         runs += 1;
     }
-    eprintln!("{target}: {runs} inputs in {:.1?}", begun.elapsed());
+    eprintln!("{target}: {runs} inputs in {:.1?}", started.elapsed());
 }
 
 #[test]
@@ -112,7 +114,7 @@ fn snapshots() {
 }
 
 #[test]
-fn messages_of_peers() {
+fn peers_transport() {
     fuzz("peers", peers::run, peers::seeds());
 }
 

@@ -1,8 +1,8 @@
-//! Random changes that often break decoders.
+//! Random mutations of the kind that often break decoders.
 
 use oarlock_storage::testing::Random;
 
-/// The longest input. Larger ones only take more time.
+/// Maximum input size. Larger inputs only take more time.
 const INPUT_BYTES_MAX: usize = 4096;
 
 const INTERESTING: &[&[u8]] = &[
@@ -25,7 +25,7 @@ const INTERESTING: &[&[u8]] = &[
     b"\r\n\r\n",
 ];
 
-/// One of the inputs with a few changes, sometimes joined with another one.
+/// Returns a random input with one to four mutations, sometimes spliced with another input first.
 pub(crate) fn mutant(random: &mut Random, inputs: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = inputs[random.below(inputs.len())].clone();
     if random.below(8) == 0 {
@@ -34,13 +34,13 @@ pub(crate) fn mutant(random: &mut Random, inputs: &[Vec<u8>]) -> Vec<u8> {
         bytes.extend_from_slice(&other[random.below(other.len() + 1)..]);
     }
     for _ in 0..=random.below(4) {
-        change(random, &mut bytes);
+        mutate_once(random, &mut bytes);
     }
     bytes.truncate(INPUT_BYTES_MAX);
     bytes
 }
 
-fn change(random: &mut Random, bytes: &mut Vec<u8>) {
+fn mutate_once(random: &mut Random, bytes: &mut Vec<u8>) {
     let at = random.below(bytes.len() + 1);
     match random.below(6) {
         0 if at < bytes.len() => bytes[at] ^= 1 << random.below(8),
@@ -57,8 +57,8 @@ fn change(random: &mut Random, bytes: &mut Vec<u8>) {
             bytes.splice(at..at, copied);
         }
         _ => {
-            let what = INTERESTING[random.below(INTERESTING.len())];
-            bytes.splice(at..at, what.iter().copied());
+            let token = INTERESTING[random.below(INTERESTING.len())];
+            bytes.splice(at..at, token.iter().copied());
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The three calls about a lock, as commands of the core.
+//! Translates acquire, renew and release to state machine commands.
 //!
-//! Clients stop or wait for ever when they are told that they lost a lock. So that answer needs a committed
-//! outcome; whatever else goes wrong has another text, with which they go on.
+//! A client that is told that it lost its lock either stops or blocks forever. That error is
+//! therefore returned only when the lease is known to be gone or invalid. Any other failure, such
+//! as a missing leader, has a different message, after which clients continue.
 
 use std::time::Duration;
 
@@ -20,50 +21,51 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 use tokio::time::sleep;
 
-/// Clients renew every 6 s. The lease clock stands still while there is no leader.
+/// Clients renew every 6 s. An election does not use up the TTL, because the lease clock stops
+/// while there is no leader.
 const TTL_MS: u64 = 10_000;
-/// How long a release is repeated. Clients send it once, wait for ever, and leave the lock to its TTL when
-/// it fails.
-const RELEASE_PATIENCE: Duration = Duration::from_mins(5);
-/// Pause before a release is repeated.
-const RELEASE_PAUSE: Duration = Duration::from_millis(200);
+/// Time for which a failed release is retried. Clients send a release only once and wait for the
+/// response indefinitely. If it fails, the lock stays held until its TTL expires.
+const RELEASE_RETRY_TIMEOUT: Duration = Duration::from_mins(5);
+/// Backoff between release attempts.
+const RELEASE_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Texts that clients compare as a whole.
-pub(super) const TAKEN: &str = "should wait";
-pub(super) const LOST_AND_TAKEN: &str = "lock already leased";
+/// Error messages that clients match exactly. They are part of the protocol and must not change.
+pub(super) const SHOULD_WAIT: &str = "should wait";
+pub(super) const LOST_TO_OTHER_HOLDER: &str = "lock already leased";
 pub(super) const LOST: &str = "no existing lock lease found";
 
-/// Why a call failed.
+/// Failure of a lockgate operation.
 #[derive(Debug)]
-pub(super) enum Failed {
-    /// Said in the `err` field.
+pub(super) enum LockgateError {
+    /// Returned in the `err` field of a `200 OK` response.
     Message(String),
-    /// The caller has no right to the call.
+    /// The caller is unauthenticated or lacks permission.
     Denied(ServiceError),
 }
 
-impl From<ServiceError> for Failed {
+impl From<ServiceError> for LockgateError {
     fn from(error: ServiceError) -> Self {
         if error.is_denial() { Self::Denied(error) } else { Self::Message(error.to_string()) }
     }
 }
 
-/// One client at one node.
+/// Performs lock operations on behalf of one lockgate request.
 pub(super) struct LockgateLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
     pub(super) request: &'a Request,
 }
 
 impl<R: Replicator> LockgateLocks<'_, R> {
-    /// Takes a lock, or fails at once. Clients then ask again every 2 s.
+    /// Tries to acquire a lock without waiting. After `SHOULD_WAIT`, clients retry every 2 s.
     pub(super) async fn acquire(
         &self,
         name: LockName,
         owner: Owner,
         is_shared: bool,
-    ) -> Result<(LeaseId, Token), Failed> {
+    ) -> Result<(LeaseId, Token), LockgateError> {
         let lease_id = self.service.mint_lease_id();
-        let ttl = Ttl::new(TTL_MS).map_err(|invalid| Failed::Message(invalid.0))?;
+        let ttl = Ttl::new(TTL_MS).map_err(|invalid| LockgateError::Message(invalid.0))?;
         let acquire = Acquire {
             lease_id,
             name,
@@ -76,45 +78,48 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             metadata: Metadata::default(),
             lock_delay: LockDelay::NONE,
         };
-        let taken = || Failed::Message(TAKEN.to_owned());
+        let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());
         match self.propose(ask::take(Command::Acquire(acquire))).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
             Ok(Err(
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),
-            )) => Err(taken()),
-            Ok(Err(rejection)) => Err(Failed::Message(refused(&rejection))),
+            )) => Err(should_wait()),
+            Ok(Err(rejection)) => Err(LockgateError::Message(rejection_message(&rejection))),
             Err(error @ ServiceError::OverQuota { .. }) => Err(error.into()),
             Err(error) if error.is_denial() => Err(error.into()),
-            // Programs that use lockgate give up at any other text.
-            Err(error) if error.is_not_done() => Err(taken()),
-            Err(_perhaps_done) => {
-                // Otherwise the lock could stay taken for its TTL by a client that does not know it.
+            // Applications that use lockgate give up on any other message, so a transient failure
+            // is reported as contention.
+            Err(error) if error.is_not_done() => Err(should_wait()),
+            Err(_unknown_outcome) => {
+                // The outcome is unknown. If the lock was granted, the client would not know, and
+                // it would stay held until its TTL expires. Try to release it.
                 let _ = self.propose(ask::release(lease_id)).await;
-                Err(taken())
+                Err(should_wait())
             }
         }
     }
 
-    pub(super) async fn renew(&self, uuid: &str, name: &LockName) -> Result<(), Failed> {
+    pub(super) async fn renew(&self, uuid: &str, name: &LockName) -> Result<(), LockgateError> {
         match self.propose_for(uuid, name, ask::renew).await? {
             Ok(_) => Ok(()),
-            Err(rejection) => Err(self.refusal(&rejection, name).await),
+            Err(rejection) => Err(self.rejection_error(&rejection, name).await),
         }
     }
 
-    /// Ends a lease. A repeat gets the answer of the first release.
-    pub(super) async fn release(&self, uuid: &str, name: &LockName) -> Result<(), Failed> {
-        let trying = Stopwatch::start();
+    /// Releases a lease, retrying transient failures. A duplicate release gets the same response as
+    /// the first.
+    pub(super) async fn release(&self, uuid: &str, name: &LockName) -> Result<(), LockgateError> {
+        let stopwatch = Stopwatch::start();
         loop {
             match self.propose_for(uuid, name, ask::release).await {
                 Ok(Ok(_)) => return Ok(()),
-                Ok(Err(rejection)) => return Err(self.refusal(&rejection, name).await),
-                Err(error) if error.is_denial() || trying.time() > RELEASE_PATIENCE => {
+                Ok(Err(rejection)) => return Err(self.rejection_error(&rejection, name).await),
+                Err(error) if error.is_denial() || stopwatch.time() > RELEASE_RETRY_TIMEOUT => {
                     return Err(error.into());
                 }
-                // It does not answer calls any more.
+                // The node is shutting down, so a retry cannot succeed.
                 Err(error) if self.service.is_draining() => return Err(error.into()),
-                Err(_try_again) => sleep(RELEASE_PAUSE).await,
+                Err(_transient) => sleep(RELEASE_BACKOFF).await,
             }
         }
     }
@@ -123,8 +128,8 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         Ok(self.service.ask(self.request, proposal).await?.body)
     }
 
-    /// Proposes a command for the lease that a client names. One of another lock is unknown, like what is no
-    /// lease id.
+    /// Proposes a command for the lease in a client's handle. An invalid UUID, or the lease of a
+    /// lock other than `name`, is rejected as `LeaseUnknown`.
     async fn propose_for<T>(
         &self,
         uuid: &str,
@@ -136,7 +141,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         let (mut lease, _age) =
             self.service.read_stale(&self.request.caller, ask::lease(lease_id)).await?;
         if lease.body == LeaseView::Unknown {
-            // This node may not have applied the grant.
+            // This node may not have applied the grant yet, so query the leader.
             lease = self.service.ask(self.request, ask::lease(lease_id)).await?;
         }
         if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
@@ -145,17 +150,18 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         self.propose(proposal(lease_id)).await
     }
 
-    /// The answer to a renewal or release that had no effect. Mostly the client has lost its lock.
-    async fn refusal(&self, rejection: &Rejection, name: &LockName) -> Failed {
+    /// Converts a rejected renewal or release to the error that clients expect. Usually the lease
+    /// is gone, and the message then depends on whether the lock has another holder.
+    async fn rejection_error(&self, rejection: &Rejection, name: &LockName) -> LockgateError {
         let (Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = rejection else {
-            return Failed::Message(refused(rejection));
+            return LockgateError::Message(rejection_message(rejection));
         };
         let lock = self.service.ask(self.request, ask::lock(name.clone(), 0)).await;
-        let is_taken = lock.is_ok_and(|lock| lock.body.holder_count > 0);
-        Failed::Message(if is_taken { LOST_AND_TAKEN } else { LOST }.to_owned())
+        let is_held = lock.is_ok_and(|lock| lock.body.holder_count > 0);
+        LockgateError::Message(if is_held { LOST_TO_OTHER_HOLDER } else { LOST }.to_owned())
     }
 }
 
-fn refused(rejection: &Rejection) -> String {
+fn rejection_message(rejection: &Rejection) -> String {
     format!("refused: {}", labels::rejection(rejection))
 }

@@ -1,4 +1,4 @@
-//! The paths of both protocols, and their answers: 200 with an `err` field, also for refusals.
+//! Routes and responses for lockgate and werf. Rejections are `200 OK` with an `err` field.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,23 +14,25 @@ use oarlock_service::request::Request;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::locks::{Failed, LockgateLocks};
-use super::wire::{Acquired, ErrAnswer, Fields, Handle, Health, Malformed, NewClient};
+use super::locks::{LockgateError, LockgateLocks};
+use super::wire::{
+    AcquireResponse, HealthResponse, JsonObject, LockHandle, NewClientResponse, ParseError,
+    StatusResponse,
+};
 use crate::net::http::{
-    self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, TEXT, encode, typed_response,
+    self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, TEXT, encode, typed_response,
 };
 use crate::net::names;
-use crate::net::owner::{owner, unnamed};
+use crate::net::owner::{default_owner, owner};
 use crate::net::protocol::Peer;
 
-/// The protocol of lockgate or werf at one node.
+/// Serves the lockgate protocol, or its werf variant.
 pub struct Lockgate<R: Replicator> {
     service: Arc<Service<R>>,
-    /// The beginning of `/lockgate/<namespace>/<call>`, or of `/werf/<client id>/locker/<call>`.
+    /// The first segment of `/lockgate/<namespace>/<call>` or `/werf/<client id>/locker/<call>`.
     prefixes: &'static [&'static str],
 }
 
-/// One of the calls about locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LockAction {
     Acquire,
@@ -38,10 +40,10 @@ enum LockAction {
     Release,
 }
 
-/// What a path asks for.
+/// The endpoint that a request path selects.
 #[derive(Debug, PartialEq, Eq)]
 enum LockgateRoute {
-    /// With the beginning of the lock's name.
+    /// A lock operation, with the lock name prefix of its namespace.
     Lock(LockAction, String),
     NewClient,
     Health,
@@ -53,35 +55,39 @@ impl<R: Replicator> Lockgate<R> {
         Self { service, prefixes: &["/lockgate"] }
     }
 
-    /// For clients of werf.
+    /// Creates the werf variant, which is served under `/werf`.
     pub fn of_werf(service: Arc<Service<R>>) -> Self {
         Self { service, prefixes: &["/werf"] }
     }
 
     async fn respond(&self, request: AuthResult, http: HttpRequest) -> Response {
         let path = http.uri().path();
-        let Some(asked) = asked(path) else { return not_found(path) };
-        // Before the body is read. Every client may make the other calls.
+        let Some(route) = parse_route(path) else { return not_found(path) };
+        // Deny lock operations before reading the body. The other endpoints need no credentials.
         let request = match request {
-            Err(refused) if matches!(asked, LockgateRoute::Lock(..)) => {
-                return failed(refused.into());
+            Err(denial) if matches!(route, LockgateRoute::Lock(..)) => {
+                return error_response(denial.into());
             }
             request => request.unwrap_or_default(),
         };
         let (parts, body) = http.into_parts();
         let body = match http::read(body, BodyLimits::SMALL).await {
             Ok(body) => body,
-            Err(unread) => {
-                return unread.close_if_needed(typed_response(unread.status(), TEXT, format!("{unread}\n")));
+            Err(body_error) => {
+                return body_error.close_if_needed(typed_response(
+                    body_error.status(),
+                    TEXT,
+                    format!("{body_error}\n"),
+                ));
             }
         };
-        let fields = Fields::read(&body);
-        // Only a POST has to carry an object to the calls of werf alone.
-        let optional = |fields: Result<Fields, Malformed>| match fields {
-            Err(_) if parts.method != Method::POST => Ok(Fields::default()),
+        let fields = JsonObject::read(&body);
+        // werf's additional endpoints require a JSON body only for POST.
+        let optional = |fields: Result<JsonObject, ParseError>| match fields {
+            Err(_) if parts.method != Method::POST => Ok(JsonObject::default()),
             fields => fields,
         };
-        let answer = match asked {
+        let response = match route {
             LockgateRoute::Lock(kind, prefix) => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 self.lock(kind, &prefix, &request, address, fields).await
@@ -89,11 +95,11 @@ impl<R: Replicator> Lockgate<R> {
             LockgateRoute::NewClient => optional(fields).map(|_| {
                 let bits = self.service.mint_lease_id().0;
                 let id = uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid();
-                json(&NewClient { err: String::new(), client_id: id.to_string() })
+                json(&NewClientResponse { err: String::new(), client_id: id.to_string() })
             }),
             LockgateRoute::Health => optional(fields).and_then(|mut fields| {
                 let echo = fields.text("echo")?;
-                Ok(json(&Health { err: String::new(), echo, status: "OK" }))
+                Ok(json(&HealthResponse { err: String::new(), echo, status: "OK" }))
             }),
             LockgateRoute::Welcome => {
                 let page =
@@ -101,7 +107,7 @@ impl<R: Replicator> Lockgate<R> {
                 Ok(typed_response(StatusCode::OK, TEXT, page))
             }
         };
-        answer.unwrap_or_else(|Malformed(why)| {
+        response.unwrap_or_else(|ParseError(why)| {
             let text = format!("unable to unmarshal request json: {why}\n");
             typed_response(StatusCode::BAD_REQUEST, TEXT, text)
         })
@@ -113,47 +119,52 @@ impl<R: Replicator> Lockgate<R> {
         prefix: &str,
         request: &Request,
         address: Option<SocketAddr>,
-        fields: Result<Fields, Malformed>,
-    ) -> Result<Response, Malformed> {
+        fields: Result<JsonObject, ParseError>,
+    ) -> Result<Response, ParseError> {
         let mut fields = fields?;
-        // A client sends a release once, perhaps with its last breath.
+        // A client sends a release only once, possibly just before it exits. Only an acquire is
+        // therefore cancelled when the client disconnects.
         let request =
             if kind == LockAction::Acquire { request.clone() } else { request.detached() };
         let locks = LockgateLocks { service: &self.service, request: &request };
-        let named = |name: &str| -> Result<LockName, Failed> {
-            names::from_key(prefix, name.as_bytes()).map_err(|invalid| Failed::Message(invalid.0))
+        let to_lock_name = |name: &str| -> Result<LockName, LockgateError> {
+            names::from_key(prefix, name.as_bytes())
+                .map_err(|invalid| LockgateError::Message(invalid.0))
         };
         if kind != LockAction::Acquire {
-            let handle = Handle::of(fields)?;
-            let done = match named(&handle.lock_name) {
+            let handle = LockHandle::of(fields)?;
+            let result = match to_lock_name(&handle.lock_name) {
                 Ok(name) if kind == LockAction::Renew => locks.renew(&handle.uuid, &name).await,
                 Ok(name) => locks.release(&handle.uuid, &name).await,
-                Err(failed) => Err(failed),
+                Err(error) => Err(error),
             };
-            return Ok(done.map_or_else(failed, |()| json(&ErrAnswer { err: String::new() })));
+            return Ok(result
+                .map_or_else(error_response, |()| json(&StatusResponse { err: String::new() })));
         }
         let lock_name = fields.text("lockName")?;
         let mut options = fields.object("opts")?;
-        let is_shared = options.truth("shared")?;
+        let is_shared = options.boolean("shared")?;
         let acquirer = options.text("acquirerId")?;
         let owner = match acquirer.as_str() {
-            "" => unnamed(&request.caller, "lockgate client", address),
+            "" => default_owner(&request.caller, "lockgate client", address),
             acquirer => owner(acquirer, address),
         };
-        let granted = match named(&lock_name) {
+        let granted = match to_lock_name(&lock_name) {
             Ok(name) => locks.acquire(name, owner, is_shared).await,
-            Err(failed) => Err(failed),
+            Err(error) => Err(error),
         };
         Ok(match granted {
             Ok((lease_id, token)) => {
                 let uuid = uuid::Uuid::from_u128(lease_id.0).to_string();
-                let lock_handle = Handle { uuid, lock_name };
-                let mut answer = json(&Acquired { lock_handle, err: String::new() });
-                http::add_fencing_token(answer.headers_mut(), token);
-                answer
+                let lock_handle = LockHandle { uuid, lock_name };
+                let mut response = json(&AcquireResponse { lock_handle, err: String::new() });
+                http::add_fencing_token(response.headers_mut(), token);
+                response
             }
-            Err(Failed::Message(err)) => json(&Acquired { lock_handle: Handle::default(), err }),
-            Err(denied) => failed(denied),
+            Err(LockgateError::Message(err)) => {
+                json(&AcquireResponse { lock_handle: LockHandle::default(), err })
+            }
+            Err(denied) => error_response(denied),
         })
     }
 }
@@ -168,8 +179,8 @@ impl<R: Replicator> HttpProtocol for Lockgate<R> {
     }
 }
 
-fn asked(path: &str) -> Option<LockgateRoute> {
-    // An address that ends in a slash gives a double one here.
+fn parse_route(path: &str) -> Option<LockgateRoute> {
+    // Skip empty segments: a base URL that ends in a slash produces a double slash.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
     let (root, namespace, call) = match segments.as_slice() {
         ["lockgate", namespace, call] => ("lockgate", namespace, *call),
@@ -198,11 +209,11 @@ fn not_found(path: &str) -> Response {
     typed_response(StatusCode::NOT_FOUND, TEXT, format!("404 page not found: {address}\n"))
 }
 
-/// The answer to a renewal or release that failed, and to every call without a right.
-fn failed(failed: Failed) -> Response {
-    match failed {
-        Failed::Message(err) => json(&ErrAnswer { err }),
-        Failed::Denied(error) => {
+/// Builds the response for a failed renewal or release, and for any denied request.
+fn error_response(error: LockgateError) -> Response {
+    match error {
+        LockgateError::Message(err) => json(&StatusResponse { err }),
+        LockgateError::Denied(error) => {
             let status = match error {
                 ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,
                 _ => StatusCode::UNAUTHORIZED,

@@ -1,4 +1,4 @@
-//! Exchanges as lockgate and werf have them, on a cluster of one node in memory.
+//! Tests with the requests that lockgate and werf send, against an in-memory single-node cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::net::http::HttpProtocol as _;
 
 struct Node(Lockgate<Solo>);
 
-/// Must be called in a runtime whose time is paused.
+/// Must be called in a runtime with paused time.
 fn node(open: fn(Arc<Service<Solo>>) -> Lockgate<Solo>) -> Node {
     let service = solo::service();
     let expiring = Arc::clone(&service);
@@ -29,9 +29,9 @@ impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.handle(Ok(Request::default()), request).await;
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let response = self.0.handle(Ok(Request::default()), request).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
     }
 
@@ -48,27 +48,27 @@ impl Node {
 
     async fn with(&self, call: &str, acquired: &Value) -> String {
         let body = json!({ "lockHandle": acquired["lockHandle"] });
-        let answer = self.post(&format!("/lockgate/ci/{call}"), &body).await;
-        answer["err"].as_str().expect("a text").to_owned()
+        let response = self.post(&format!("/lockgate/ci/{call}"), &body).await;
+        response["err"].as_str().expect("a text").to_owned()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_clients_of_lockgate_wait_for_each_other() {
+async fn held_lock_returns_should_wait_until_released() {
     let node = node(Lockgate::new);
     let first = node.acquire("build", false).await;
     assert_eq!((&first["err"], &first["lockHandle"]["lockName"]), (&json!(""), &json!("build")));
-    let refused = node.acquire("build", false).await;
+    let rejected = node.acquire("build", false).await;
     let empty = json!({ "uuid": "", "lockName": "" });
-    assert_eq!(refused, json!({ "lockHandle": empty, "err": "should wait" }));
+    assert_eq!(rejected, json!({ "lockHandle": empty, "err": "should wait" }));
     assert_eq!(node.with("release", &first).await, "");
-    assert_eq!(node.with("release", &first).await, "", "a repeat is no loss");
+    assert_eq!(node.with("release", &first).await, "", "a duplicate release succeeds");
     assert_eq!(node.acquire("build", false).await["err"], "");
     assert_eq!(node.with("renew-lease", &first).await, "lock already leased");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_lives_for_ten_seconds_after_each_renewal() {
+async fn lease_expires_ten_seconds_after_last_renewal() {
     let node = node(Lockgate::new);
     let lease = node.acquire("build", false).await;
     for _ in 0..3 {
@@ -92,7 +92,7 @@ async fn each_shared_holder_has_its_own_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_works_for_its_own_lock_alone() {
+async fn handle_is_rejected_for_another_lock() {
     let node = node(Lockgate::new);
     let lease = node.acquire("a", false).await;
     let mut other = lease.clone();
@@ -104,7 +104,7 @@ async fn a_handle_works_for_its_own_lock_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_are_read_as_go_reads_them() {
+async fn request_parsing_matches_go_server() {
     let node = node(Lockgate::new);
     let (status, text) = node.send("PUT", "/lockgate/ci//acquire", r#"{"LOCKNAME":"a"} x"#).await;
     assert!(status == 200 && text.ends_with("\"err\":\"\"}\n"), "{text}");
@@ -114,12 +114,12 @@ async fn requests_are_read_as_go_reads_them() {
         assert_eq!(node.send("POST", path, "{}").await.0, 404, "{path}");
     }
     let long = json!({ "lockName": "x".repeat(600) });
-    let told = node.post("/lockgate/ci/acquire", &long).await;
-    assert!(told["err"].as_str().is_some_and(|err| err.contains("512 bytes")), "{told}");
+    let response = node.post("/lockgate/ci/acquire", &long).await;
+    assert!(response["err"].as_str().is_some_and(|err| err.contains("512 bytes")), "{response}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn werf_gets_an_id_and_locks_below_it() {
+async fn werf_client_gets_id_and_locks_under_it() {
     let node = node(Lockgate::of_werf);
     let id = node.post("/werf/new-client-id", &json!({})).await;
     let id = id["clientID"].as_str().expect("an id");

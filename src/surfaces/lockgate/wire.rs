@@ -1,33 +1,35 @@
-//! JSON as servers in Go read it: the first value counts and the rest is ignored, fields have any case, and
-//! a missing field is empty.
+//! Request and response bodies.
+//!
+//! Requests are parsed as Go's JSON decoder does it: data after the first value is ignored, field
+//! names are case-insensitive, and a missing or null field has its zero value.
 
 use serde::Serialize;
 use serde_json::{Deserializer, Map, Value};
 
-/// Why a body is not what the call needs, as the client shows it.
+/// An invalid request body. The client displays the message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Malformed(pub(super) String);
+pub(super) struct ParseError(pub(super) String);
 
-/// The fields of an object.
+/// A JSON object with case-insensitive field lookup.
 #[derive(Debug, Default)]
-pub(super) struct Fields(Map<String, Value>);
+pub(super) struct JsonObject(Map<String, Value>);
 
-impl Fields {
-    pub(super) fn read(body: &[u8]) -> Result<Self, Malformed> {
+impl JsonObject {
+    pub(super) fn read(body: &[u8]) -> Result<Self, ParseError> {
         let text = String::from_utf8_lossy(body);
         match Deserializer::from_str(&text).into_iter::<Value>().next() {
             Some(Ok(value)) => Self::of(value, "the body"),
-            Some(Err(error)) if error.is_eof() => Err(Malformed("unexpected EOF".to_owned())),
-            Some(Err(error)) => Err(Malformed(error.to_string())),
-            None => Err(Malformed("EOF".to_owned())),
+            Some(Err(error)) if error.is_eof() => Err(ParseError("unexpected EOF".to_owned())),
+            Some(Err(error)) => Err(ParseError(error.to_string())),
+            None => Err(ParseError("EOF".to_owned())),
         }
     }
 
-    fn of(value: Value, what: &str) -> Result<Self, Malformed> {
+    fn of(value: Value, what: &str) -> Result<Self, ParseError> {
         match value {
             Value::Object(fields) => Ok(Self(fields)),
             Value::Null => Ok(Self::default()),
-            _ => Err(Malformed(format!("{what} has to be an object"))),
+            _ => Err(ParseError(format!("{what} has to be an object"))),
         }
     }
 
@@ -39,38 +41,38 @@ impl Fields {
         taken.unwrap_or_default()
     }
 
-    pub(super) fn object(&mut self, name: &str) -> Result<Self, Malformed> {
+    pub(super) fn object(&mut self, name: &str) -> Result<Self, ParseError> {
         Self::of(self.take(name), name)
     }
 
-    pub(super) fn text(&mut self, name: &str) -> Result<String, Malformed> {
+    pub(super) fn text(&mut self, name: &str) -> Result<String, ParseError> {
         match self.take(name) {
             Value::String(text) => Ok(text),
             Value::Null => Ok(String::new()),
-            _ => Err(Malformed(format!("{name} has to be a string"))),
+            _ => Err(ParseError(format!("{name} has to be a string"))),
         }
     }
 
-    pub(super) fn truth(&mut self, name: &str) -> Result<bool, Malformed> {
+    pub(super) fn boolean(&mut self, name: &str) -> Result<bool, ParseError> {
         match self.take(name) {
-            Value::Bool(truth) => Ok(truth),
+            Value::Bool(boolean) => Ok(boolean),
             Value::Null => Ok(false),
-            _ => Err(Malformed(format!("{name} has to be true or false"))),
+            _ => Err(ParseError(format!("{name} has to be true or false"))),
         }
     }
 }
 
-/// What a client holds a lock by.
+/// Identifies a held lock. The client receives it from acquire and sends it with renew and release.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Handle {
+pub(super) struct LockHandle {
     pub(super) uuid: String,
     pub(super) lock_name: String,
 }
 
-impl Handle {
-    /// Reads it from the fields of a request.
-    pub(super) fn of(mut request: Fields) -> Result<Self, Malformed> {
+impl LockHandle {
+    /// Extracts the `lockHandle` field of a request.
+    pub(super) fn of(mut request: JsonObject) -> Result<Self, ParseError> {
         let mut handle = request.object("lockHandle")?;
         Ok(Self { uuid: handle.text("uuid")?, lock_name: handle.text("lockName")? })
     }
@@ -78,26 +80,26 @@ impl Handle {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Acquired {
-    pub(super) lock_handle: Handle,
+pub(super) struct AcquireResponse {
+    pub(super) lock_handle: LockHandle,
     pub(super) err: String,
 }
 
-/// The answer to a renewal or release. An empty text is success.
+/// Response to a renewal or release. An empty `err` means success.
 #[derive(Debug, Serialize)]
-pub(super) struct ErrAnswer {
+pub(super) struct StatusResponse {
     pub(super) err: String,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct NewClient {
+pub(super) struct NewClientResponse {
     pub(super) err: String,
     #[serde(rename = "clientID")]
     pub(super) client_id: String,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Health {
+pub(super) struct HealthResponse {
     pub(super) err: String,
     pub(super) echo: String,
     pub(super) status: &'static str,
@@ -108,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_have_any_case_and_the_first_value_counts() {
-        let read = |body: &str| Fields::read(body.as_bytes()).and_then(Handle::of);
+    fn parser_ignores_field_case_and_trailing_data() {
+        let read = |body: &str| JsonObject::read(body.as_bytes()).and_then(LockHandle::of);
         let handle = |uuid: &str, lock_name: &str| {
-            Ok(Handle { uuid: uuid.to_owned(), lock_name: lock_name.to_owned() })
+            Ok(LockHandle { uuid: uuid.to_owned(), lock_name: lock_name.to_owned() })
         };
         assert_eq!(read(r#"{"LOCKHANDLE":{"UUID":"1","lockname":"a"}} rest"#), handle("1", "a"));
         assert_eq!(read(r#"{"lockHandle":null,"other":[1]}"#), handle("", ""));

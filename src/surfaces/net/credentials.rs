@@ -1,4 +1,4 @@
-//! The credentials that a client shows, in the headers of a request or by its certificate.
+//! Extracts a client's credentials from the request headers or its TLS certificate.
 
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
@@ -9,31 +9,34 @@ use oarlock_service::error::ServiceError;
 
 use super::protocol::Peer;
 
-/// The credentials in the headers of a request, or else of its connection.
+/// Returns the bearer token in the `Authorization` header or, without that header, the client
+/// certificate.
 pub(crate) fn credentials_of<'a>(
     headers: &'a HeaderMap,
     peer: Option<&'a Peer>,
 ) -> Result<ShownCredential<'a>, ServiceError> {
     let mut headers = headers.get_all(AUTHORIZATION).iter();
     let header = headers.next().map(|header| {
-        // One that cannot be read, or comes twice, is no key.
+        // A duplicate or non-ASCII header becomes an empty string, which is rejected as malformed.
         if headers.next().is_none() { header.to_str().unwrap_or_default() } else { "" }
     });
     credentials(header, peer)
 }
 
-/// The password of `Basic`, which clients of other protocols send: it is a token, whatever the user name.
+/// Returns the password of HTTP Basic authentication. Clients of other protocols send their access
+/// token this way. The user name is ignored.
 pub(crate) fn password_of(headers: &HeaderMap) -> Option<String> {
     let mut headers = headers.get_all(AUTHORIZATION).iter();
-    let (scheme, word) = headers.next()?.to_str().ok()?.split_once(' ')?;
+    let (scheme, value) = headers.next()?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") || headers.next().is_some() {
         return None;
     }
-    let pair = String::from_utf8(STANDARD.decode(word.trim()).ok()?).ok()?;
+    let pair = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
     pair.split_once(':').map(|(_user, password)| password.to_owned())
 }
 
-/// The header wins over the certificate: it was sent for this request.
+/// Selects the credential of a request. The `Authorization` header takes precedence over the
+/// certificate, because it is specific to this request.
 pub(crate) fn credentials<'a>(
     header: Option<&'a str>,
     peer: Option<&'a Peer>,
@@ -43,8 +46,8 @@ pub(crate) fn credentials<'a>(
         return Ok(certificate.map_or(ShownCredential::Nothing, ShownCredential::Certificate));
     };
     match header.split_once(' ') {
-        Some((scheme, word)) if scheme.eq_ignore_ascii_case("bearer") => {
-            Ok(ShownCredential::Key(word))
+        Some((scheme, value)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Ok(ShownCredential::Key(value))
         }
         Some(_) | None => Err(ServiceError::Unauthenticated(
             "the Authorization header has to be `Bearer` and one access token".to_owned(),
@@ -57,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_may_be_the_password_of_any_user() {
+    fn basic_password_is_extracted_for_any_user() {
         let password = |header: &'static str| {
             let header = [(AUTHORIZATION, axum::http::HeaderValue::from_static(header))];
             password_of(&header.into_iter().collect())
         };
-        // `ci:word:1`, `:word` and `word`.
+        // Base64 of `ci:word:1`, `:word` and `word`.
         assert_eq!(password("Basic Y2k6d29yZDox").as_deref(), Some("word:1"));
         assert_eq!(password("basic OndvcmQ=").as_deref(), Some("word"));
         for other in ["Basic d29yZA==", "Basic ?", "Bearer Y2k6d29yZDox", "Basic"] {

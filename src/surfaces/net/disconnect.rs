@@ -1,17 +1,19 @@
-//! Whether the client of a connection is still there. This file alone decides it, and cancels the requests of a client
-//! that has left.
+//! Detects that a client has disconnected, and cancels its requests. No other module makes this
+//! decision.
 //!
-//! TCP does not tell a client that is gone from one that closed its sending side and reads on, as `nc -N` does. The
-//! second kind closes it together with its request.
-//!
-//! | the input ends | the request |
+//! An acquire that completes after its client has disconnected leaves a lock that stays held until
+//! its TTL expires. But end of file (EOF) on the socket is ambiguous: the client may be gone, or it
+//! may have half-closed the connection and still be reading, as `nc -N` does. TCP shows no
+//! difference. The timing does: a client that half-closes does so right after sending its request.
+//! | the input ends | the request is |
 //! |---|---|
-//! | by a reset, or after a silence of [`GIVES_UP_AFTER`] | is cancelled |
-//! | while the node catches up after a pause, so that the silence is unknown | is cancelled |
-//! | together with the request | is answered |
-//! | in any way, under a place in a queue, a watch or a hold | is dropped with its connection |
+//! | with a reset, or after [`HALF_CLOSE_WINDOW`] without data | cancelled |
+//! | while the node catches up after a process pause, so the timing is unknown | cancelled |
+//! | right after the request | served |
+//! | in any way, during a queue wait, a watch or a hold | dropped with its connection |
 //!
-//! A protocol reads from a [`WatchedStream`], also while it answers.
+//! For this to work, a protocol must read through a [`WatchedStream`], and must keep reading while
+//! it handles a request.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,24 +33,26 @@ use tokio::time::{Instant, sleep};
 
 use super::protocol::ClientStream;
 
-/// A client that closes its side this long after its last bytes reads no answer. The shortest timeout of common
-/// clients is 100 ms; tools that read on close their side within a few milliseconds.
-const GIVES_UP_AFTER: Duration = Duration::from_millis(75);
-/// How long a request waits after a pause of the node, so that the end of its input is read first.
-const READ_AFTER_PAUSE: Duration = Duration::from_millis(20);
+/// EOF within this time after the last data is a half-close. A later EOF is a disconnect.
+///
+/// Tools that half-close do so within a few milliseconds, while the shortest timeout of common
+/// clients is 100 ms.
+const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(75);
+/// Delay of a request after a process pause, so that a pending EOF is read before the request runs.
+const DELAY_AFTER_PAUSE: Duration = Duration::from_millis(20);
 
-/// The client of one connection. Clones share the state.
+/// Tracks whether the client of one connection is still connected. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client(Arc<ClientState>);
 
 #[derive(Debug, Default)]
 struct ClientState {
-    /// Counts starts and ends of requests: even while idle, odd while a request is served.
+    /// Incremented when a request starts and when it ends: even while idle, odd during a request.
     phase: AtomicU64,
-    /// Whether the present request is dropped at the end of the input.
-    needs_input: AtomicBool,
+    /// Set if the current request must be dropped at EOF, even after a half-close.
+    aborts_on_eof: AtomicBool,
     is_eof: AtomicBool,
-    input_ends: Notify,
+    eof_signal: Notify,
     cancellation: Cancellation,
     pauses: Arc<Pauses>,
 }
@@ -58,73 +62,76 @@ impl Client {
         Self(Arc::new(ClientState { pauses: Arc::clone(pauses), ..ClientState::default() }))
     }
 
-    /// A request of this client.
+    /// Creates a service request that is cancelled when this client disconnects.
     pub(crate) fn request(&self, caller: Caller) -> Request {
         Request::new(caller).until(&self.0.cancellation)
     }
 
-    /// Starts a request, or several that are answered together. The client has read the answers before them.
+    /// Marks the start of a request, or of a batch of pipelined requests. All earlier responses are
+    /// treated as delivered from here on.
     pub(crate) fn start_request(&self) {
         self.0.cancellation.take_may_hold();
         self.0.phase.fetch_add(1, Ordering::AcqRel);
     }
 
     pub(crate) fn end_request(&self) {
-        self.0.needs_input.store(false, Ordering::Release);
+        self.0.aborts_on_eof.store(false, Ordering::Release);
         self.0.phase.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Even while idle, odd while a request is served.
+    /// Returns a counter that is even while the connection is idle and odd during a request.
     pub(crate) fn phase(&self) -> u64 {
         self.0.phase.load(Ordering::Acquire)
     }
 
-    /// Whether a request is being served.
     pub(crate) fn has_active_request(&self) -> bool {
         self.phase() % 2 == 1
     }
 
-    /// Whether a request that is read now may have waited while the node stood still. Its client may have given up.
+    /// Returns true while the node catches up after a process pause. A request that is read now may
+    /// have been in the socket for so long that its client has timed out.
     pub(crate) fn may_have_timed_out(&self) -> bool {
         self.0.pauses.is_catching_up()
     }
 
-    /// Returns once the reader had time to notice a client that gave up during a pause of the node; usually at once.
+    /// After a process pause, waits until the reader has had time to see a pending EOF. Otherwise
+    /// returns immediately.
     pub(crate) async fn wait_for_disconnect_check(&self) {
         if self.may_have_timed_out() {
-            Box::pin(sleep(READ_AFTER_PAUSE)).await;
+            Box::pin(sleep(DELAY_AFTER_PAUSE)).await;
         }
     }
 
-    /// Has the present request dropped at the end of the input.
+    /// Marks the current request to be dropped at EOF, even if the client only half-closed.
     pub(crate) fn abort_on_eof(&self) {
-        self.0.needs_input.store(true, Ordering::Release);
+        self.0.aborts_on_eof.store(true, Ordering::Release);
     }
 
-    /// Whether the present request has to be dropped.
+    /// Returns true if EOF was reached and [`Self::abort_on_eof`] applies to the current request.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.is_eof() && self.0.needs_input.load(Ordering::Acquire)
+        self.is_eof() && self.0.aborts_on_eof.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_eof(&self) -> bool {
         self.0.is_eof.load(Ordering::Acquire)
     }
 
-    /// Returns at the end of the input.
     pub(crate) async fn wait_for_eof(&self) {
-        // Created before the check, so that it notices an end after the check.
-        let input_ends = self.0.input_ends.notified();
+        // Register before checking the flag, so that an EOF right after the check is not missed.
+        let eof_signal = self.0.eof_signal.notified();
         if !self.is_eof() {
-            input_ends.await;
+            eof_signal.await;
         }
     }
 
-    /// Cancels the requests of a client that reads no more answers.
+    /// Cancels all requests of this client, which will read no more responses.
     pub(crate) fn cancel(&self) {
         self.0.cancellation.cancel();
     }
 
-    /// Reports a connection that broke before the client had read its last answers, if these may name a new lock.
+    /// Records that the connection broke before the client read its last responses. If one of them
+    /// may have carried a grant, this is counted and logged: the client may hold a lock without
+    /// knowing.
     pub(crate) fn report_unread_responses(&self, peer: SocketAddr, observer: &dyn Observer) {
         if self.0.cancellation.take_may_hold() {
             observer.grant_unread();
@@ -135,29 +142,29 @@ impl Client {
         }
     }
 
-    fn end_input(&self, has_left: bool) {
+    fn record_eof(&self, is_disconnect: bool) {
         if self.is_eof() {
             return;
         }
-        if has_left || self.may_have_timed_out() {
+        if is_disconnect || self.may_have_timed_out() {
             self.cancel();
         }
         self.0.is_eof.store(true, Ordering::Release);
-        self.0.input_ends.notify_waiters();
+        self.0.eof_signal.notify_waiters();
     }
 }
 
-/// The stream of a client, which reports the end of its input to the [`Client`].
+/// A client connection that reports EOF and read errors to its [`Client`].
 pub(crate) struct WatchedStream {
     stream: ClientStream,
     client: Client,
-    /// When a read first found nothing behind the last bytes.
-    silent_since: Option<Instant>,
+    /// Time of the first read that returned `Pending` since data last arrived.
+    idle_since: Option<Instant>,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: ClientStream, client: Client) -> Self {
-        Self { stream, client, silent_since: None }
+        Self { stream, client, idle_since: None }
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -171,22 +178,23 @@ impl AsyncRead for WatchedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
+        let capacity = buffer.remaining();
         let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
-            self.silent_since.get_or_insert_with(Instant::now);
+            self.idle_since.get_or_insert_with(Instant::now);
             return Poll::Pending;
         };
         match read {
-            Ok(()) if room == 0 || buffer.remaining() < room => self.silent_since = None,
+            Ok(()) if capacity == 0 || buffer.remaining() < capacity => self.idle_since = None,
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                self.client.end_input(true);
+                self.client.record_eof(true);
                 return Poll::Ready(Err(error));
             }
-            // A TLS client may close its side without `close_notify`. No request ends by the end of the input, so none
-            // can be cut short unnoticed.
+            // A TLS client may close without `close_notify`, which is reported as `UnexpectedEof`.
+            // Treating that as a normal EOF is safe: no request is delimited by EOF, so a truncated
+            // request is still detected.
             Ok(()) | Err(_) => {
-                let is_long = |since| Instant::now() >= since + GIVES_UP_AFTER;
-                self.client.end_input(self.silent_since.is_some_and(is_long));
+                let is_long = |since| Instant::now() >= since + HALF_CLOSE_WINDOW;
+                self.client.record_eof(self.idle_since.is_some_and(is_long));
             }
         }
         Poll::Ready(Ok(()))

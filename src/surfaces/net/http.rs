@@ -1,7 +1,8 @@
-//! What protocols over HTTP share: the listener of the native API, credentials, bodies and answers.
+//! Helpers for HTTP-based protocols: authentication, request bodies and responses.
 //!
+//! These protocols share the listener of the native API:
 //! ```text
-//!  native API ─> path of another protocol ─> caller ─> HttpProtocol, such as `lockgate`
+//!  native API ─> match path prefix ─> authenticate ─> HttpProtocol, such as `lockgate`
 //! ```
 
 use std::fmt;
@@ -32,50 +33,51 @@ pub type HttpRequest = axum::http::Request<Body>;
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// The request of a known caller, or why the caller is refused.
+/// Result of authentication: a service request for the authenticated caller, or the denial.
 pub type AuthResult = Result<Request, ServiceError>;
 
-/// A protocol over HTTP, below paths of its own.
+/// A protocol that is served under dedicated path prefixes of the native API's listener.
 pub trait HttpProtocol: Send + Sync {
-    /// The paths at which it begins. They name its requests in metrics and traces.
+    /// The path prefixes of this protocol. They also label its requests in metrics and traces.
     fn prefixes(&self) -> &'static [&'static str];
 
-    /// Whether some of its clients speak HTTP/2 alone.
+    /// Returns true if some clients of this protocol support only HTTP/2.
     fn needs_http2(&self) -> bool {
         false
     }
 
-    /// Answers a request. A refused caller gets an error in the form of the protocol.
+    /// Handles a request. An authentication failure is passed in as `request`, so that the protocol
+    /// can report it in its own error format.
     fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response>;
 }
 
-/// Identifies the caller of a request, which `asked` names for the audit log: by a token after
-/// `Bearer`, by a token as the password of `Basic`, or by the certificate of the connection.
+/// Authenticates a request by a bearer token, by a token sent as the Basic password, or by the
+/// client certificate. `action` describes the request in the audit log.
 pub(crate) fn identify<R: Replicator>(
     service: &Service<R>,
     request: &HttpRequest,
-    asked: fmt::Arguments<'_>,
+    action: fmt::Arguments<'_>,
 ) -> Result<Caller, ServiceError> {
     if let Some(token) = password_of(request.headers()) {
-        return service.identify(ShownCredential::Key(&token), asked);
+        return service.identify(ShownCredential::Key(&token), action);
     }
     let peer = request.extensions().get::<Peer>();
-    service.identify(credentials_of(request.headers(), peer)?, asked)
+    service.identify(credentials_of(request.headers(), peer)?, action)
 }
 
-/// Bounds of a request body.
+/// Size and time limits for reading a request body.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimits {
     pub(crate) bytes_max: usize,
-    /// So much of a body that is too large is read and thrown away, so that its sender reads the answer
-    /// instead of a broken pipe. Beyond it the connection is closed.
+    /// An oversized body is read and discarded up to this size, so that the client receives the
+    /// error response instead of a broken pipe. Beyond this size the connection is closed.
     pub(crate) drained_bytes_max: u64,
-    /// How long a body may take to arrive.
+    /// Time limit for receiving the whole body.
     pub(crate) timeout: Duration,
 }
 
 impl BodyLimits {
-    /// For calls about locks: the longest texts fit well, escaped.
+    /// Limits for lock requests. The longest valid strings fit easily, even when escaped.
     pub(crate) const SMALL: Self = Self {
         bytes_max: 64 * 1024,
         drained_bytes_max: 1024 * 1024,
@@ -83,15 +85,16 @@ impl BodyLimits {
     };
 }
 
-/// Why a body was not read.
+/// Failure to read a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyError {
-    /// It has more bytes than it may, and was drained.
+    /// The body exceeded the given limit and was drained. The connection remains usable.
     TooLarge(usize),
-    /// The body is too large, and the client may still be sending it.
+    /// The body exceeded the given limit and is too large to drain. The client may still be
+    /// sending.
     FarTooLarge(usize),
     TooSlow,
-    /// The client closed its side before the end, or sent a malformed chunk.
+    /// The client closed the connection before the end of the body, or sent a malformed chunk.
     Broken,
 }
 
@@ -104,17 +107,18 @@ impl BodyError {
         }
     }
 
-    /// Whether the rest of the input cannot be read as another request.
+    /// Returns true if part of the body is unread, so the start of the next request cannot be
+    /// found.
     pub(crate) fn closes_connection(self) -> bool {
         !matches!(self, Self::TooLarge(_))
     }
 
-    /// The answer, which closes the connection if it has to end.
-    pub(crate) fn close_if_needed(self, mut answer: Response) -> Response {
+    /// Adds `Connection: close` to the error response if the connection cannot be reused.
+    pub(crate) fn close_if_needed(self, mut response: Response) -> Response {
         if self.closes_connection() {
-            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        answer
+        response
     }
 }
 
@@ -135,7 +139,7 @@ impl fmt::Display for BodyError {
     }
 }
 
-/// Reads a whole body.
+/// Reads a complete request body within `limits`.
 pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
     use axum::body::HttpBody;
     if body.is_end_stream() {
@@ -144,52 +148,53 @@ pub(crate) async fn read(body: Body, limits: BodyLimits) -> Result<Bytes, BodyEr
     if body.size_hint().lower() > limits.drained_bytes_max {
         return Err(BodyError::FarTooLarge(limits.bytes_max));
     }
-    timeout(limits.timeout, gather(body, limits)).await.unwrap_or(Err(BodyError::TooSlow))
+    timeout(limits.timeout, collect_frames(body, limits)).await.unwrap_or(Err(BodyError::TooSlow))
 }
 
-async fn gather(mut body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
-    let mut whole = Bytes::new();
-    let mut gathered: Vec<u8> = Vec::new();
-    let mut seen: u64 = 0;
+async fn collect_frames(mut body: Body, limits: BodyLimits) -> Result<Bytes, BodyError> {
+    let mut first_frame = Bytes::new();
+    let mut joined: Vec<u8> = Vec::new();
+    let mut received_bytes: u64 = 0;
     let bytes_max = u64::try_from(limits.bytes_max).unwrap_or(u64::MAX);
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(|_| BodyError::Broken)?.into_data() else { continue };
-        seen = seen.saturating_add(u64::try_from(data.len()).unwrap_or(u64::MAX));
-        if seen > limits.drained_bytes_max {
+        received_bytes =
+            received_bytes.saturating_add(u64::try_from(data.len()).unwrap_or(u64::MAX));
+        if received_bytes > limits.drained_bytes_max {
             return Err(BodyError::FarTooLarge(limits.bytes_max));
         }
-        if seen > bytes_max {
-            gathered.clear();
-        } else if whole.is_empty() && gathered.is_empty() {
-            // Nearly every body comes in one piece, which then is not copied.
-            whole = data;
+        if received_bytes > bytes_max {
+            joined.clear();
+        } else if first_frame.is_empty() && joined.is_empty() {
+            // Almost every body arrives in a single frame, which is returned without copying.
+            first_frame = data;
         } else {
-            if gathered.is_empty() {
-                gathered.extend_from_slice(&whole);
+            if joined.is_empty() {
+                joined.extend_from_slice(&first_frame);
             }
-            gathered.extend_from_slice(&data);
+            joined.extend_from_slice(&data);
         }
     }
-    if seen > bytes_max {
+    if received_bytes > bytes_max {
         return Err(BodyError::TooLarge(limits.bytes_max));
     }
-    Ok(if gathered.is_empty() { whole } else { gathered.into() })
+    Ok(if joined.is_empty() { first_frame } else { joined.into() })
 }
 
-/// Encodes a type of ours, which has string keys only and so cannot fail.
+/// Serializes a response type as JSON. This cannot fail, because all map keys are strings.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // A lease fits, so that most answers are not moved while they are written.
+    // Large enough for a lease, so that most responses need no reallocation.
     let mut text = Vec::with_capacity(512);
     let _ = serde_json::to_writer(&mut text, value);
     text
 }
 
-/// A successful answer in JSON.
+/// Builds a `200 OK` response with a JSON body.
 pub(crate) fn json_response<T: Serialize>(value: &T) -> Response {
     typed_response(StatusCode::OK, JSON, encode(value))
 }
 
-/// An answer of one content type; hyper adds its length.
+/// Builds a response with the given status and content type. hyper adds `Content-Length`.
 pub(crate) fn typed_response(
     status: StatusCode,
     content_type: &'static str,
@@ -201,16 +206,17 @@ pub(crate) fn typed_response(
     response
 }
 
-/// A wall clock for people.
+/// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp.
 pub(crate) fn rfc3339(wall_ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(wall_ms.min(WALL_MS_MAX));
     humantime::format_rfc3339_millis(at).to_string()
 }
 
-/// The end of the year 9999: the formatter refuses later years, and a wall clock may lie.
+/// The end of the year 9999. The formatter fails on later times, which a faulty clock can report.
 const WALL_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Adds the fencing token of a grant. Clients of other protocols ignore the header; scripts can use it.
+/// Adds the fencing token of a grant as the `oarlock-token` header. Clients of other protocols
+/// ignore it, but scripts can use it.
 pub(crate) fn add_fencing_token(headers: &mut HeaderMap, token: Token) {
     headers.insert("oarlock-token", token.0.into());
 }
@@ -220,7 +226,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_body_is_read_up_to_its_limit_and_drained_beyond_it() {
+    async fn oversized_body_is_drained_up_to_drain_limit() {
         let limits = BodyLimits { bytes_max: 4, drained_bytes_max: 8, ..BodyLimits::SMALL };
         let pieces = |count: usize| {
             let pieces = (0..count).map(|_| Ok::<_, std::io::Error>("ab"));

@@ -1,8 +1,10 @@
-//! Accepts connections: their limit, keep-alive, TLS, and an orderly stop.
+//! The accept loop: connection limit, TCP keep-alive, TLS and graceful shutdown.
 //!
+//! A node at its connection limit must still respond to health probes. Connections over the limit
+//! are therefore accepted too, but only briefly:
 //! ```text
-//!  accept -> below the limit -> TLS -> surface
-//!        \-> above it -> TLS -> surface, for a second: it answers probes and refuses all others
+//!  accept -> within the limit -> TLS -> protocol
+//!        \-> over the limit   -> TLS -> protocol, for 1 s: serves probes, rejects other requests
 //! ```
 
 use std::collections::VecDeque;
@@ -11,54 +13,57 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oarlock_tls::cert_store::Material;
+use oarlock_tls::cert_store::CertStore;
 use oarlock_tls::explain::explain;
 use oarlock_tls::name::client_in;
-use oarlock_tls::rejection_log::named;
+use oarlock_tls::rejection_log::with_rejected_name;
 use oarlock_tls::validity::now_s;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::protocol::{CloseReason, EXTRA_TIMEOUT, Peer, Protocol};
+use super::protocol::{CloseReason, OVER_LIMIT_TIMEOUT, Peer, Protocol};
 use super::slow_reader::{DEAD_PEER_MS, WriteTimeoutMode, WriteTimeoutSocket};
 
-/// Pause after a failed accept, which mostly means that file descriptors ran out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Silence after which the kernel sends the first keep-alive probe.
-const PROBE_AFTER: Duration = Duration::from_secs(4);
-/// Time between two keep-alive probes.
-const PROBE_EVERY: Duration = Duration::from_secs(2);
-/// Probes without an answer that end a connection.
-const PROBES_LOST: u32 = 3;
-/// A TLS handshake takes a few round trips.
+/// Backoff after a failed accept, which usually means that no file descriptors are left.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Idle time after which the kernel sends the first keep-alive probe.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(4);
+/// Interval between keep-alive probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of unacknowledged keep-alive probes after which the connection is closed.
+const KEEPALIVE_PROBES: u32 = 3;
+/// Generous, since a TLS handshake takes only a few round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections above the limit that are served at once, for probes. With more, the oldest one is closed: a
-/// probe is answered within milliseconds, so that a flood of silent connections does not keep it out.
-const EXTRA_MAX: usize = 64;
+/// Maximum number of concurrent connections over the limit.
+///
+/// When another one arrives, the oldest is closed. A health probe completes within milliseconds, so
+/// a flood of idle connections cannot lock it out.
+const OVER_LIMIT_MAX: usize = 64;
 
-/// Bounds of one listener.
+/// Connection and shutdown limits of a listener.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Connections open at once; each costs a task, a file descriptor and about 20 KiB.
+    /// Maximum number of open connections. Each costs a task, a file descriptor and about 20 KiB.
     pub connections_max: usize,
-    /// How long requests may run on after the stop.
+    /// Time that in-flight requests get to finish during shutdown.
     pub stop_grace: Duration,
 }
 
-/// Serves until `stop` is ready, then lets requests end within the grace.
+/// Accepts connections until `stop` completes. Then waits up to `limits.stop_grace` for in-flight
+/// requests, and closes the remaining connections.
 pub async fn serve<S: Protocol>(
     listener: TcpListener,
     protocol: S,
     limits: Limits,
-    tls: Option<Arc<Material>>,
+    tls: Option<Arc<CertStore>>,
     stop: impl Future<Output = ()>,
 ) {
     let slots = Arc::new(Semaphore::new(limits.connections_max));
     let (stopping, _) = watch::channel(false);
     let mut connections = JoinSet::new();
-    let mut extra = VecDeque::new();
+    let mut over_limit = VecDeque::new();
     tokio::pin!(stop);
     loop {
         let accepted = tokio::select! {
@@ -85,12 +90,12 @@ pub async fn serve<S: Protocol>(
                 let serving = connection(stream, protocol, peer, tls.clone(), stopping, slot);
                 let task = connections.spawn(serving);
                 if is_over_limit {
-                    add_extra(&mut extra, task);
+                    track_over_limit(&mut over_limit, task);
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -103,33 +108,36 @@ pub async fn serve<S: Protocol>(
     connections.shutdown().await;
 }
 
-/// Adds a connection to those above the limit, the oldest of which may have to end for it.
-fn add_extra(extra: &mut VecDeque<AbortHandle>, connection: AbortHandle) {
-    extra.retain(|task| !task.is_finished());
-    if extra.len() >= EXTRA_MAX
-        && let Some(oldest) = extra.pop_front()
+/// Tracks a new over-limit connection, and aborts the oldest one if there are too many.
+fn track_over_limit(over_limit: &mut VecDeque<AbortHandle>, connection: AbortHandle) {
+    over_limit.retain(|task| !task.is_finished());
+    if over_limit.len() >= OVER_LIMIT_MAX
+        && let Some(oldest) = over_limit.pop_front()
     {
         oldest.abort();
     }
-    extra.push_back(connection);
+    over_limit.push_back(connection);
 }
 
-/// Has the kernel end a connection whose peer is lost. While a call waits nothing is sent, so that only
-/// probes show that the client's machine is gone; one lost probe must not end a healthy connection.
+/// Configures TCP keep-alive, so that the kernel closes the connection to a dead peer.
+///
+/// No data flows while a request waits for a lock, so only keep-alive probes reveal that the
+/// client's host is down. Multiple probes are sent, because one lost packet must not close a
+/// healthy connection.
 fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     use rustix::net::sockopt;
     sockopt::set_tcp_user_timeout(stream, DEAD_PEER_MS)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    sockopt::set_tcp_keepcnt(stream, PROBES_LOST)
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)
 }
 
 async fn connection<S: Protocol>(
     stream: TcpStream,
     protocol: S,
     mut peer: Peer,
-    tls: Option<Arc<Material>>,
+    tls: Option<Arc<CertStore>>,
     stopping: watch::Receiver<bool>,
     _slot: Option<OwnedSemaphorePermit>,
 ) {
@@ -141,39 +149,40 @@ async fn connection<S: Protocol>(
         tracing::debug!(peer = %address, %error, "probe a silent connection");
     }
     let stream = WriteTimeoutSocket::new(stream, peer.write_timeout.clone());
-    let expire = || tokio::time::sleep(EXTRA_TIMEOUT).map(|()| CloseReason::Extra).boxed();
-    let extra = peer.is_over_limit.then(expire);
+    let expire = || tokio::time::sleep(OVER_LIMIT_TIMEOUT).map(|()| CloseReason::OverLimit).boxed();
+    let over_limit = peer.is_over_limit.then(expire);
     let Some(tls) = tls else {
-        let end = CloseReason::wait_for(extra, stopping);
+        let end = CloseReason::wait_for(over_limit, stopping);
         return protocol.connection(Box::new(stream), peer, end).await;
     };
-    let handshake_max = if peer.is_over_limit { EXTRA_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+    let handshake_max = if peer.is_over_limit { OVER_LIMIT_TIMEOUT } else { HANDSHAKE_TIMEOUT };
     if let Ok(true) = tokio::time::timeout(handshake_max, is_plaintext::<S>(stream.socket())).await
     {
         return Box::pin(protocol.reject_plaintext(Box::new(stream))).await;
     }
     let changes = tls.changes();
-    let shaking = TlsAcceptor::from(tls.server()).accept(stream);
-    let (shaken, refused) = named(tokio::time::timeout(handshake_max, shaking)).await;
-    match shaken {
+    let handshake = TlsAcceptor::from(tls.server()).accept(stream);
+    let (handshake_result, rejected_name) =
+        with_rejected_name(tokio::time::timeout(handshake_max, handshake)).await;
+    match handshake_result {
         Ok(Ok(stream)) => {
             let chain = stream.get_ref().1.peer_certificates();
             let name = chain.and_then(|chain| client_in(chain.first()?));
             peer.certificate = name.map(Into::into);
             tls.clients.note(chain.unwrap_or_default());
-            let shown = chain.map(|chain| changes.over(chain.to_vec()));
-            let Some(over) = shown.map_or(Some(None), |over| over.map(Some)) else {
+            let watched_cert = chain.map(|chain| changes.over(chain.to_vec()));
+            let Some(over) = watched_cert.map_or(Some(None), |over| over.map(Some)) else {
                 tracing::warn!(peer = %address, "a client's certificate does not say how long it is good");
                 return;
             };
             let over = over.map(|over| over.map(CloseReason::Certificate).boxed());
-            let end = CloseReason::wait_for(extra.or(over), stopping);
+            let end = CloseReason::wait_for(over_limit.or(over), stopping);
             Box::pin(protocol.connection(Box::new(stream), peer, end)).await;
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             let why = explain(&error);
-            let name = refused.unwrap_or_default();
-            if let Some(unlogged) = tls.refusals.note(&name, &why, now_s()) {
+            let name = rejected_name.unwrap_or_default();
+            if let Some(unlogged) = tls.rejections.note(&name, &why, now_s()) {
                 tracing::warn!(
                     peer = %address, name, why, unlogged,
                     "a client was refused at the TLS handshake"
@@ -185,7 +194,7 @@ async fn connection<S: Protocol>(
     }
 }
 
-/// Whether a client of a listener with TLS begins in clear text.
+/// Peeks at the first byte to detect a client that sends plaintext to a TLS listener.
 async fn is_plaintext<S: Protocol>(stream: &TcpStream) -> bool {
     let mut first = [0];
     stream.peek(&mut first).await.is_ok_and(|read| read == 1 && S::is_plaintext(first[0]))
@@ -198,7 +207,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_peer_is_lost_after_three_probes_and_not_after_one() {
+    async fn keep_alive_closes_connection_after_three_lost_probes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
@@ -206,12 +215,15 @@ mod tests {
         keep_alive(&stream).expect("options of a socket");
         assert!(sockopt::socket_keepalive(&stream).expect("an option"));
         let first = sockopt::tcp_keepidle(&stream).expect("an option");
-        let between = sockopt::tcp_keepintvl(&stream).expect("an option");
-        let given_up = sockopt::tcp_user_timeout(&stream).expect("an option");
-        let given_up = Duration::from_millis(given_up.into());
-        // Linux looks at this time alone, at each probe that is due.
-        assert!(first + between * 2 < given_up, "two lost probes end the connection");
-        assert_eq!(first + between * sockopt::tcp_keepcnt(&stream).expect("a count"), given_up);
-        assert_eq!(given_up, Duration::from_secs(10), "as P3 promises");
+        let interval = sockopt::tcp_keepintvl(&stream).expect("an option");
+        let user_timeout = sockopt::tcp_user_timeout(&stream).expect("an option");
+        let user_timeout = Duration::from_millis(user_timeout.into());
+        // Linux ignores the probe count here. It checks the user timeout whenever a probe is due.
+        assert!(first + interval * 2 < user_timeout, "two lost probes end the connection");
+        assert_eq!(
+            first + interval * sockopt::tcp_keepcnt(&stream).expect("a count"),
+            user_timeout
+        );
+        assert_eq!(user_timeout, Duration::from_secs(10), "as P3 promises");
     }
 }

@@ -1,20 +1,44 @@
-//! What all protocols for clients share: connections, timeouts, credentials and names of locks.
+//! Networking code that all client protocols share.
 //!
+//! A node runs one listener for each client address. The listener owns everything below the
+//! protocol: accepting connections, the connection limit, TCP keep-alive, TLS and graceful
+//! shutdown. It passes each connection to a [`protocol::Protocol`]. Protocols that run over HTTP do
+//! not need a listener. They implement [`http::HttpProtocol`], and the native API forwards their
+//! path prefixes to them.
 //! ```text
-//!  listener ─> TLS ─> Surface: one protocol, such as `http`
-//!                        └─> HttpProtocol: another one below paths of its own, such as `lockgate`
+//!  listener ─> TLS ─> Protocol: the native API (`http`), or `redis`
+//!                        └─> HttpProtocol: `lockgate`, `terraform`, `tracker`
 //! ```
 //!
-//! It knows no protocol; `node` gives each listener its surface.
+//! This module depends on no particular protocol. The `node` package chooses the protocol of each
+//! listener.
+//!
+//! # Connections
+//!
+//! A lock that is granted to a client that has disconnected stays held until its TTL expires, so
+//! dead clients have to be detected early. Three modules cooperate:
+//!
+//! - `disconnect` decides whether the client is still there, and cancels its requests if it is not.
+//! - `timeouts` limits how long a client may stay idle, take to send a request head, or leave a
+//!   response unread.
+//! - [`slow_reader`] relaxes the write timeout for backups and watches, on which no lock depends.
+//!
+//! # Requests
+//!
+//! - `credentials` extracts the access token or the client certificate.
+//! - [`csrf`] rejects requests that another website makes a browser send.
+//! - `names` converts URL paths and the keys of other protocols to lock names.
+//! - `name_validation` rejects new lock names that look like other names.
+//! - `owner` builds the owner string for clients of other protocols.
 
+pub(crate) mod credentials;
 pub mod csrf;
 pub(crate) mod disconnect;
-pub(crate) mod credentials;
 pub mod http;
 pub mod listener;
-pub(crate) mod names;
 pub(crate) mod name_validation;
+pub(crate) mod names;
 pub(crate) mod owner;
-pub mod slow_reader;
 pub mod protocol;
+pub mod slow_reader;
 pub(crate) mod timeouts;

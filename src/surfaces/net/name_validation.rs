@@ -1,16 +1,21 @@
-//! Rules for the name of a lock that is taken: two names that look the same are one lock, or one of them is
-//! refused.
+//! Rejects lock names that are visually confusable with other names.
 //!
-//! They hold only where a lock is taken. A lock that already exists under such a name can be inspected,
-//! watched, renewed and released. Letters of different scripts that resemble each other are not compared.
+//! If `prod` and `prod` followed by a zero-width space were both valid, two clients could each hold
+//! what looks like the same lock. Names with invisible characters, with spaces around a segment, or
+//! in a Unicode form other than NFC are therefore rejected.
+//!
+//! These rules apply only when a lock is acquired. An existing lock with such a name can still be
+//! inspected, watched, renewed and released. Similar letters from different scripts (homoglyphs)
+//! are not detected.
 
 use oarlock_core::ids::Invalid;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::canonical_combining_class;
 
-/// Characters that people cannot see, or take for an ordinary space, with their names.
+/// Ranges of characters that are invisible or look like an ordinary space, with the names used in
+/// error messages.
 #[rustfmt::skip]
-const HIDDEN: &[(char, char, &str)] = &[
+const INVISIBLE: &[(char, char, &str)] = &[
     ('\u{a0}', '\u{a0}', "NO-BREAK SPACE"),
     ('\u{ad}', '\u{ad}', "SOFT HYPHEN"),
     ('\u{34f}', '\u{34f}', "COMBINING GRAPHEME JOINER"),
@@ -47,58 +52,60 @@ const HIDDEN: &[(char, char, &str)] = &[
 
 const NON_JOINER: char = '\u{200c}';
 const JOINER: char = '\u{200d}';
-/// Shows the symbol before it as an emoji.
+/// Variation selector that renders the preceding symbol as an emoji.
 const EMOJI_STYLE: char = '\u{fe0f}';
-/// Draws a key around the digit before it.
+/// Combining character that draws a keycap around the preceding digit.
 const KEYCAP: char = '\u{20e3}';
 
-/// Emoji that are shown as plain symbols unless `EMOJI_STYLE` follows (Unicode 14: `Emoji` without
-/// `Emoji_Presentation`).
+/// Emoji that render as plain symbols unless `EMOJI_STYLE` follows. In Unicode 14, these have the
+/// property `Emoji` but not `Emoji_Presentation`.
 const SYMBOLS: &str = "\
     ©®‼⁉™ℹ↔↕↖↗↘↙↩↪⌨⏏⏭⏮⏯⏱⏲⏸⏹⏺Ⓜ▪▫▶◀◻◼☀☁☂☃☄☎☑☘☝☠☢☣☦☪☮☯☸☹☺♀♂♟♠♣♥♦♨♻♾⚒⚔⚕⚖⚗⚙⚛⚜⚠⚧⚰⚱⛈⛏⛑⛓⛩⛰⛱⛴⛷⛸⛹\
     ✂✈✉✌✍✏✒✔✖✝✡✳✴❄❇❣❤➡⤴⤵⬅⬆⬇〰〽㊗㊙🅰🅱🅾🅿🈂🈷🌡🌤🌥🌦🌧🌨🌩🌪🌫🌬🌶🍽🎖🎗🎙🎚🎛🎞🎟🏋🏌🏍🏎🏔🏕🏖🏗🏘🏙🏚🏛🏜🏝🏞🏟\
     🏳🏵🏷🐿👁📽🕉🕊🕯🕰🕳🕴🕵🕶🕷🕸🕹🖇🖊🖋🖌🖍🖐🖥🖨🖱🖲🖼🗂🗃🗄🗑🗒🗓🗜🗝🗞🗡🗣🗨🗯🗳🗺🛋🛍🛎🛏🛠🛡🛢🛣🛤🛥🛩🛰🛳";
 
-/// Refuses a name that people could take for another one.
+/// Rejects a name that a reader could mistake for another name.
 pub(crate) fn check(name: &str) -> Result<(), Invalid> {
-    // Most names are plain ASCII without spaces.
+    // Fast path: most names are printable ASCII without spaces.
     if name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
     }
     let characters: Vec<char> = name.chars().collect();
     for (at, &character) in characters.iter().enumerate() {
-        let place = format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
-        if character == ' ' && is_at_an_end(&characters, at) {
+        let position =
+            format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
+        if character == ' ' && is_at_segment_edge(&characters, at) {
             return Err(Invalid(format!(
-                "{place} SPACE at the beginning or end of a segment; remove it"
+                "{position} SPACE at the beginning or end of a segment; remove it"
             )));
         }
-        let is_it = |(first, last, _): &&(char, char, &str)| (*first..=*last).contains(&character);
-        if let Some((_, _, hidden)) = HIDDEN.iter().find(is_it)
-            && !is_shown(&characters, at)
+        let contains_character =
+            |(first, last, _): &&(char, char, &str)| (*first..=*last).contains(&character);
+        if let Some((_, _, unicode_name)) = INVISIBLE.iter().find(contains_character)
+            && !affects_rendering(&characters, at)
         {
-            let instead = if character.is_whitespace() {
+            let advice = if character.is_whitespace() {
                 "write an ordinary space, or none"
             } else {
                 "people cannot see it there, so remove it"
             };
-            return Err(Invalid(format!("{place} {hidden}; {instead}")));
+            return Err(Invalid(format!("{position} {unicode_name}; {advice}")));
         }
     }
-    check_form(&characters)
+    check_nfc(&characters)
 }
 
-/// Whether a segment, between slashes, begins or ends with that character.
-fn is_at_an_end(characters: &[char], at: usize) -> bool {
+/// Returns true if the character at index `at` is the first or last of its segment.
+fn is_at_segment_edge(characters: &[char], at: usize) -> bool {
     let is_slash = |at: Option<usize>| {
         at.and_then(|at| characters.get(at)).is_none_or(|character| *character == '/')
     };
     is_slash(at.checked_sub(1)) || is_slash(at.checked_add(1))
 }
 
-/// Refuses a name that is not in NFC, the form that keyboards and most systems write. macOS writes file
-/// names with letters and accents apart.
-fn check_form(characters: &[char]) -> Result<(), Invalid> {
+/// Rejects a name that is not in NFC, the form that keyboards and most systems produce. A common
+/// source of other forms is macOS, which decomposes accented letters in file names.
+fn check_nfc(characters: &[char]) -> Result<(), Invalid> {
     let mut composed = characters.iter().copied().nfc();
     for (at, character) in characters.iter().enumerate() {
         let expected = composed.next();
@@ -115,9 +122,10 @@ fn check_form(characters: &[char]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Whether an invisible character changes what people see: joiners in the words of several scripts and in
-/// emoji, and the selector that makes a symbol an emoji.
-fn is_shown(characters: &[char], at: usize) -> bool {
+/// Returns true if the invisible character at index `at` changes how its neighbors render. This is
+/// the case for joiners in some scripts and in emoji sequences, and for the selector that turns a
+/// symbol into an emoji.
+fn affects_rendering(characters: &[char], at: usize) -> bool {
     let near = |at: Option<usize>| at.and_then(|at| characters.get(at)).copied().unwrap_or('/');
     let before = near(at.checked_sub(1));
     let after = near(at.checked_add(1));
@@ -142,7 +150,7 @@ fn is_shown(characters: &[char], at: usize) -> bool {
     }
 }
 
-/// Whether the character is the sign that joins two consonants in scripts of South Asia.
+/// Returns true for a virama, the sign that joins two consonants in South Asian scripts.
 fn is_virama(character: char) -> bool {
     const VIRAMA: u8 = 9;
     canonical_combining_class(character) == VIRAMA
@@ -153,13 +161,14 @@ fn is_emoji(character: char) -> bool {
         || SYMBOLS.contains(character)
 }
 
-/// Whether a letter is of the Arabic script and joins a neighbour at all.
+/// Returns true for an Arabic letter that joins the preceding letter.
 fn joins_previous(letter: char) -> bool {
     let stands_alone = matches!(letter, '\u{621}' | '\u{674}' | '\u{6e5}' | '\u{6e6}');
     matches!(letter, '\u{620}'..='\u{6ff}') && letter.is_alphabetic() && !stands_alone
 }
 
-/// Whether a letter of the Arabic script joins the one after it, so that a non-joiner changes its shape.
+/// Returns true for an Arabic letter that joins the following letter, so that a non-joiner after it
+/// changes its shape.
 fn joins_next(letter: char) -> bool {
     let joins_only_previous = matches!(
         letter,
@@ -186,12 +195,12 @@ fn joins_next(letter: char) -> bool {
 mod tests {
     use super::*;
 
-    fn why(name: &str) -> String {
+    fn error_message(name: &str) -> String {
         check(name).expect_err(&format!("{name:?} is refused")).0
     }
 
     #[test]
-    fn ordinary_names_of_all_languages_are_accepted() {
+    fn ordinary_names_in_any_script_are_accepted() {
         for name in [
             "deploy/prod",
             "nightly build 7/east coast",
@@ -215,8 +224,8 @@ mod tests {
     }
 
     #[test]
-    fn a_character_that_misleads_is_named_with_its_place() {
-        for (name, named) in [
+    fn invisible_character_is_rejected_with_its_position() {
+        for (name, expected_text) in [
             ("prod ", "character 5 of the lock name is U+0020 SPACE"),
             (" prod", "character 1 of the lock name is U+0020 SPACE"),
             ("a /b", "character 2 of the lock name is U+0020 SPACE"),
@@ -235,29 +244,29 @@ mod tests {
             ("a\u{fe0f}", "U+FE0F VARIATION SELECTOR"),
             ("a\u{e0100}", "U+E0100"),
             ("\u{3164}", "U+3164 HANGUL FILLER"),
-            // Without effect on what is shown there.
+            // In these positions the character does not affect rendering.
             ("در\u{200c}ها", "U+200C"),
             ("🚀\u{fe0f}", "U+FE0F"),
             ("v1\u{fe0f}", "U+FE0F"),
             ("❤\u{200d}🔥", "U+200D"),
             ("🚀\u{200d}", "U+200D"),
         ] {
-            let detail = why(name);
-            assert!(detail.contains(named), "{name:?}: {detail}");
+            let detail = error_message(name);
+            assert!(detail.contains(expected_text), "{name:?}: {detail}");
         }
     }
 
     #[test]
-    fn a_name_in_another_normalization_form_is_refused_with_the_right_character() {
-        for (name, named) in [
+    fn non_nfc_name_is_rejected_with_composed_character() {
+        for (name, expected_text) in [
             ("cafe\u{301}", "character 4 as U+00E9 é"),
             ("\u{212b}ngstrom", "character 1 as U+00C5 Å"),
             ("\u{1112}\u{1161}\u{11ab}", "character 1 as U+D55C 한"),
             ("が/か\u{3099}", "character 3 as U+304C が"),
             ("q\u{307}\u{323}", "character 2 as U+0323"),
         ] {
-            let detail = why(name);
-            assert!(detail.contains(named) && detail.contains("NFC"), "{name:?}: {detail}");
+            let detail = error_message(name);
+            assert!(detail.contains(expected_text) && detail.contains("NFC"), "{name:?}: {detail}");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Lock names as clients send them: in paths, percent-encoded, or as text.
+//! Converts URL paths, strings and the keys of other protocols to lock names.
 //!
-//! Proxies and clients rewrite paths: they collapse `//`, resolve `.` and `..`, and decode `%2F` or not. A name
-//! is refused when its path form would not survive that, so a name means the same however it is sent.
+//! Proxies and HTTP clients normalize paths: they collapse `//`, resolve `.` and `..`, and may or
+//! may not decode `%2F`. A name that this would change is rejected, so that a name identifies the
+//! same lock however it is sent.
 //!
-//! Other protocols name a lock by a key, which may be any bytes. [`from_key`] finds a name for each key, and
-//! no two keys share one.
+//! Other protocols identify a lock by a key, which can be arbitrary bytes. [`from_key`] escapes
+//! such keys, and distinct keys always get distinct names.
 
 use oarlock_core::ids::{Invalid, LockName};
 use percent_encoding::{percent_decode, percent_decode_str};
@@ -12,9 +13,10 @@ use smallvec::SmallVec;
 
 use super::name_validation;
 
-/// The name at the end of a path, percent-decoded exactly once; `+` is literal.
+/// Parses the lock name at the end of a path. It is percent-decoded exactly once, and `+` is not a
+/// space.
 pub(crate) fn from_path(raw: &str) -> Result<LockName, Invalid> {
-    if !escapes_are_whole(raw) {
+    if !has_valid_escapes(raw) {
         return Err(Invalid(
             "a % in a path needs two hexadecimal digits after it; write the character % as %25"
                 .to_owned(),
@@ -28,9 +30,10 @@ pub(crate) fn from_path(raw: &str) -> Result<LockName, Invalid> {
     }
 }
 
-/// Checks a name from a body by the rules for paths, so that every lock has a path.
+/// Validates a name from a request body by the rules for paths, so that every lock can be addressed
+/// by a URL.
 pub(crate) fn checked(name: &str) -> Result<LockName, Invalid> {
-    if !is_lasting_path(name) {
+    if !survives_normalization(name) {
         let why = "a segment of the lock name, between slashes, is empty, `.` or `..`; proxies and clients \
                    rewrite such paths";
         return Err(Invalid(why.to_owned()));
@@ -38,71 +41,73 @@ pub(crate) fn checked(name: &str) -> Result<LockName, Invalid> {
     LockName::new(name)
 }
 
-/// Whether proxies and clients leave the path as it is.
-fn is_lasting_path(name: &str) -> bool {
+/// Returns true if path normalization leaves `name` unchanged.
+fn survives_normalization(name: &str) -> bool {
     let mut segments = name.as_bytes().split(|byte| *byte == b'/');
     !segments.any(|segment| matches!(segment, b"" | b"." | b".."))
 }
 
-fn escapes_are_whole(raw: &str) -> bool {
+fn has_valid_escapes(raw: &str) -> bool {
     raw.split('%').skip(1).all(|rest| {
         let mut digits = rest.bytes();
         (0..2).all(|_| digits.next().is_some_and(|b| b.is_ascii_hexdigit()))
     })
 }
 
-/// The segment that stands for an empty one.
-const EMPTY: &str = "%";
+/// Encoding of an empty segment. No other segment encodes to a bare `%`.
+const EMPTY_SEGMENT: &str = "%";
 
-/// The name of the lock with this key: `prefix`, which ends in a slash, and the key. A key that makes no
-/// proper name has its unusual characters as `%XX`.
+/// Returns the lock name for `key` under `prefix`, which must end in a slash.
+///
+/// A key that is already a valid name and contains no `%` is used unchanged. Otherwise its special
+/// bytes are escaped as `%XX`: `100%` becomes `100%25`, and `a//b` becomes `a/%/b`.
 pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, Invalid> {
     if let Ok(key) = std::str::from_utf8(key)
         && !key.contains('%')
-        && is_lasting_path(key)
+        && survives_normalization(key)
         && name_validation::check(key).is_ok()
     {
-        // Takes no memory of its own for a usual key.
+        // Avoids a heap allocation for keys of typical length.
         let mut name = SmallVec::<[u8; 128]>::from_slice(prefix.as_bytes());
         name.extend_from_slice(key.as_bytes());
         if let Ok(Ok(name)) = std::str::from_utf8(&name).map(LockName::new) {
             return Ok(name);
         }
     }
-    let segments: Vec<String> = key.split(|byte| *byte == b'/').map(escaped).collect();
+    let segments: Vec<String> = key.split(|byte| *byte == b'/').map(escape_segment).collect();
     LockName::new(&[prefix, &segments.join("/")].concat())
 }
 
-/// The name of the lock with these parts behind `prefix`, which ends in a slash. Each part becomes one
-/// segment, so a slash in it is escaped as well.
+/// Joins `parts` into a lock name under `prefix`, which must end in a slash. Each part becomes
+/// exactly one segment, so slashes within a part are escaped too.
 pub(crate) fn from_parts(prefix: &str, parts: &[&str]) -> Result<LockName, Invalid> {
     let segments: Vec<String> = parts.iter().map(|part| segment(part)).collect();
     LockName::new(&[prefix, &segments.join("/")].concat())
 }
 
-/// A text as one segment of a name, escaped as in [`from_key`].
+/// Encodes a string as a single name segment, with the escapes of [`from_key`].
 pub(crate) fn segment(text: &str) -> String {
     let is_plain =
         !text.contains(['%', '/']) && name_validation::check(text).is_ok() && checked(text).is_ok();
-    if is_plain { text.to_owned() } else { escaped(text.as_bytes()) }
+    if is_plain { text.to_owned() } else { escape_segment(text.as_bytes()) }
 }
 
-/// The key whose name ends so, behind the prefix.
+/// Inverse of [`from_key`]. `rest` is the lock name without its prefix.
 pub(crate) fn to_key(rest: &str) -> Vec<u8> {
     let segments = rest.split('/').map(|segment| match segment {
-        EMPTY => Vec::new(),
+        EMPTY_SEGMENT => Vec::new(),
         segment => percent_decode(segment.as_bytes()).collect(),
     });
     segments.collect::<Vec<Vec<u8>>>().join(&b'/')
 }
 
-fn escaped(segment: &[u8]) -> String {
+fn escape_segment(segment: &[u8]) -> String {
     if segment.is_empty() {
-        return EMPTY.to_owned();
+        return EMPTY_SEGMENT.to_owned();
     }
     let is_plain = |byte: u8| match byte {
         b'%' | b'/' => false,
-        // Of the segments `.` and `..`, which paths give another meaning.
+        // Escape dots in short segments, since `.` and `..` have a special meaning in paths.
         b'.' => segment.len() > 2,
         byte => byte.is_ascii_graphic(),
     };
@@ -118,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_has_a_name_of_its_own_from_which_it_can_be_read() {
+    fn key_round_trips_through_lock_name() {
         let named = |key: &[u8]| from_key("redis/0/", key).expect("a name").as_str().to_owned();
         for (key, name) in [
             (&b"gitops:lock:a b"[..], "redis/0/gitops:lock:a b"),
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_is_one_segment() {
+    fn each_part_encodes_to_one_segment() {
         let parts = ["a/b", "größe", "", "..", "x%2Fy", " c"].map(segment);
         assert_eq!(parts.join("/"), "a%2Fb/größe/%/%2E%2E/x%252Fy/%20c");
     }

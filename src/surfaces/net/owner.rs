@@ -1,19 +1,22 @@
-//! What people see as the owner of a lock that a client of another protocol takes.
+//! Builds the owner string that is displayed for locks of Redis, Terraform and other foreign
+//! clients.
 
 use std::net::SocketAddr;
 
 use oarlock_core::ids::Owner;
 use oarlock_service::caller::Caller;
 
-/// Longest part that a client chooses.
+/// Maximum length of the client-supplied part of an owner.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The owner of a lock whose client names none: its credential, or else the `kind` of client.
-pub(crate) fn unnamed(caller: &Caller, kind: &str, address: Option<SocketAddr>) -> Owner {
+/// Returns the owner for a client that supplied no name: the name of its credential or, if it has
+/// none, `kind` (such as "lockgate client").
+pub(crate) fn default_owner(caller: &Caller, kind: &str, address: Option<SocketAddr>) -> Owner {
     owner(if caller.name() == "-" { kind } else { caller.name() }, address)
 }
 
-/// A name, shortened and without control characters, and the address if it is known.
+/// Builds an owner from `name` and, if known, the client's address. Control characters are removed
+/// and the name is truncated, so this accepts any input.
 pub(crate) fn owner(name: &str, address: Option<SocketAddr>) -> Owner {
     let mut short: String = name.chars().filter(|it| !it.is_control()).collect();
     short.truncate(short.floor_char_boundary(NAME_BYTES_MAX));
@@ -28,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_of_a_client_makes_an_owner() {
+    fn any_client_name_yields_valid_owner() {
         let address = "127.0.0.1:5".parse().ok();
         assert_eq!(owner("\r\n", address).as_str(), "127.0.0.1:5");
         assert_eq!(owner(" ", None).as_str(), "unknown");

@@ -1,4 +1,4 @@
-//! What a listener and the protocol that it serves know of each other.
+//! The interface between a listener and the protocol that it serves.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,49 +6,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
-use oarlock_tls::crl::Over;
+use oarlock_tls::crl::CertInvalid;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 
 use super::slow_reader::WriteTimeoutMode;
 
-/// Time to finish the current answer after the client's certificate has expired or was revoked.
+/// Time to finish the current response after the client's certificate expires or is revoked.
 const CERTIFICATE_GRACE: Duration = Duration::from_secs(1);
 
-/// How long a connection above the limit may take to send its request, and again to be answered.
-pub(super) const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that an over-limit connection gets to send its request, and again to receive the response.
+pub(super) const OVER_LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The client of a connection.
+/// Information about the client end of a connection.
 #[derive(Debug, Clone)]
 pub struct Peer {
     pub address: SocketAddr,
-    /// The address of this node.
+    /// The local address on which this node accepted the connection.
     pub local_address: Option<SocketAddr>,
-    /// The name in the client certificate.
+    /// The client name in the TLS client certificate, if one was presented.
     pub certificate: Option<Arc<str>>,
-    /// The listener has more connections than its limit: the surface answers probes
-    /// and refuses all other requests.
+    /// True if the connection exceeds the listener's limit. The protocol must then reject
+    /// everything except health probes.
     pub is_over_limit: bool,
     pub write_timeout: WriteTimeoutMode,
 }
 
-/// What a client and a surface talk over: TCP, with TLS or without.
+/// A client connection: TCP, with or without TLS.
 pub type ClientStream = Box<dyn ReadWrite>;
 
 pub trait ReadWrite: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> ReadWrite for S {}
 
-/// Closes the sending side. Fails if the connection was reset before: the client had not read everything.
+/// Shuts down the write half. Fails if the peer has reset the connection, which means that it did
+/// not read everything that was sent.
 pub(crate) async fn close<S: AsyncWrite + Unpin>(stream: &mut S) -> io::Result<()> {
-    // A shutdown hides that. A write without bytes only reports it.
+    // `shutdown` does not report a reset. An empty write does, without sending anything.
     let _ = stream.write(&[]).await?;
     stream.shutdown().await
 }
 
-/// One protocol, as a listener serves it.
+/// A client protocol that a listener can serve, such as HTTP or Redis.
 pub trait Protocol: Clone + Send + Sync + 'static {
-    /// Serves a connection. Once `end` is ready, it finishes the current answer and closes.
+    /// Serves one connection. When `end` completes, the implementation must finish the current
+    /// response and close the connection.
     fn connection(
         self,
         stream: ClientStream,
@@ -56,49 +58,55 @@ pub trait Protocol: Clone + Send + Sync + 'static {
         end: impl Future<Output = CloseReason> + Send,
     ) -> impl Future<Output = ()> + Send;
 
-    /// Whether a request without TLS may begin with this byte. A TLS handshake begins with 22.
+    /// Returns true if a plaintext request can start with this byte. A TLS handshake starts with
+    /// 22.
     fn is_plaintext(first: u8) -> bool;
 
-    /// Answers a client that sends clear text to a listener with TLS.
+    /// Sends an error to a client that sent plaintext to a TLS listener.
     fn reject_plaintext(self, stream: ClientStream) -> impl Future<Output = ()> + Send;
 }
 
-/// Why the listener closes a connection.
+/// The reason for which the listener closes a connection.
 pub enum CloseReason {
+    /// The listener is shutting down.
     Stop,
-    /// The client's certificate has expired or was revoked.
-    Certificate(Over),
-    /// The connection is above the limit, and had its time.
-    Extra,
+    /// The client's certificate expired or was revoked.
+    Certificate(CertInvalid),
+    /// The connection exceeded the limit, and its time is up.
+    OverLimit,
 }
 
 impl CloseReason {
-    /// Returns when the connection has to end: at the stop of the listener, or when `over` is ready.
+    /// Waits until the connection must be closed: when `expiry` completes, or the listener shuts
+    /// down.
     pub(super) async fn wait_for(
-        over: Option<BoxFuture<'static, Self>>,
+        expiry: Option<BoxFuture<'static, Self>>,
         mut stopping: watch::Receiver<bool>,
     ) -> Self {
         tokio::select! {
-            Some(why) = OptionFuture::from(over) => why,
+            Some(why) = OptionFuture::from(expiry) => why,
             _ = stopping.wait_for(|stopping| *stopping) => Self::Stop,
         }
     }
 
-    /// Finishes the current answer, within the time that is left.
+    /// Runs `responding` within the grace period for this close reason, and returns `None` on
+    /// timeout. There is no limit here for `Stop`, because the listener enforces its own.
     pub(crate) async fn finish_response<T>(
         self,
         peer: SocketAddr,
-        answering: impl Future<Output = T>,
+        responding: impl Future<Output = T>,
     ) -> Option<T> {
         let why = match self {
-            Self::Stop => return Some(answering.await),
-            Self::Extra => return tokio::time::timeout(EXTRA_TIMEOUT, answering).await.ok(),
-            Self::Certificate(Over::RanOut) => "ran out",
-            Self::Certificate(Over::Revoked) => "was revoked",
+            Self::Stop => return Some(responding.await),
+            Self::OverLimit => {
+                return tokio::time::timeout(OVER_LIMIT_TIMEOUT, responding).await.ok();
+            }
+            Self::Certificate(CertInvalid::Expired) => "ran out",
+            Self::Certificate(CertInvalid::Revoked) => "was revoked",
         };
         tracing::info!(%peer, "a client's certificate {why}: its connection ends");
-        // What streams or waits does not end by itself.
-        tokio::time::timeout(CERTIFICATE_GRACE, answering).await.ok()
+        // A stream or a queue wait would otherwise continue indefinitely.
+        tokio::time::timeout(CERTIFICATE_GRACE, responding).await.ok()
     }
 }
 
@@ -110,18 +118,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_close_tells_of_a_client_that_left_before_its_answer() {
+    async fn close_fails_if_client_left_response_unread() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        for has_answer in [false, true] {
+        for has_response in [false, true] {
             let client = TcpStream::connect(address).await.expect("connected");
             let (mut stream, _) = listener.accept().await.expect("accepted");
             drop(client);
             assert_eq!(stream.read(&mut [0]).await.expect("the end"), 0);
-            if has_answer {
+            if has_response {
                 stream.write_all(b"+OK\r\n").await.expect("the kernel takes it");
             }
-            assert_eq!(close(&mut stream).await.is_err(), has_answer);
+            assert_eq!(close(&mut stream).await.is_err(), has_response);
         }
     }
 }

@@ -1,7 +1,9 @@
-//! How long a client may read nothing of an answer.
+//! Extends the write timeout for responses that a client may read slowly.
 //!
-//! The kernel ends a connection whose peer takes no data for some time, whether that peer is lost or only reads slowly. A lock
-//! may hang on a connection, so that time is short. No lock hangs on a backup or a watch, whose readers get a longer one.
+//! The kernel closes a connection whose peer accepts no data for some time, whether the peer is
+//! dead or only slow. That timeout is normally short, because a lock may be tied to the connection.
+//! No lock is tied to a backup or a watch, so these responses switch the connection to a longer
+//! timeout.
 
 use std::io;
 use std::pin::Pin;
@@ -14,46 +16,50 @@ use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// How long a peer may leave data or probes unacknowledged, in milliseconds. Linux ends a silent
-/// connection by this time and not by the number of probes (`TCP_USER_TIMEOUT` in tcp(7)), so that both
-/// have to agree; P3 promises the sum.
+/// Time for which a peer may leave data or keep-alive probes unacknowledged.
+///
+/// This is `TCP_USER_TIMEOUT` (see tcp(7)). When it is set, Linux closes an unresponsive connection
+/// by this time instead of the probe count. It must therefore match the keep-alive settings in
+/// `listener`, whose total guarantee P3 states.
 pub(super) const DEAD_PEER_MS: u32 = 10_000;
-/// How long the reader of a backup or a watch may pause, in milliseconds. A lost one keeps its stream for as long.
+/// Time for which the reader of a backup or a watch may stall. A dead reader occupies its stream
+/// for just as long.
 const SLOW_READER_MS: u32 = 300_000;
 
-/// Marks a response whose reader may pause.
+/// Response extension that enables the long write timeout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SlowReaderAllowed;
 
-/// Whether the client of a connection may pause now. Clones share the state.
+/// Selects the short or the long write timeout for a connection. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct WriteTimeoutMode(Arc<AtomicBool>);
 
 impl WriteTimeoutMode {
-    pub(crate) fn allow_slow_reader(&self, are_allowed: bool) {
-        self.0.store(are_allowed, Ordering::Release);
+    pub(crate) fn allow_slow_reader(&self, is_allowed: bool) {
+        self.0.store(is_allowed, Ordering::Release);
     }
 
-    fn allows_pauses(&self) -> bool {
+    fn allows_slow_reader(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 
-    /// How long the client may pause, if it may.
-    pub(super) fn pause_max(&self) -> Option<Duration> {
-        self.allows_pauses().then(|| Duration::from_millis(SLOW_READER_MS.into()))
+    /// Returns the long timeout if it is enabled.
+    pub(super) fn slow_reader_timeout(&self) -> Option<Duration> {
+        self.allows_slow_reader().then(|| Duration::from_millis(SLOW_READER_MS.into()))
     }
 }
 
-/// A socket whose timeout follows a [`Patience`], from its next read or write on.
+/// A socket whose `TCP_USER_TIMEOUT` follows a [`WriteTimeoutMode`]. A change takes effect at the
+/// next read or write.
 pub(super) struct WriteTimeoutSocket {
     socket: TcpStream,
     write_timeout: WriteTimeoutMode,
-    /// Whether the socket has the long timeout.
+    /// True if the long timeout is currently set on the socket.
     is_long: bool,
 }
 
 impl WriteTimeoutSocket {
-    /// Takes a socket with the short timeout.
+    /// Wraps a socket on which the short timeout is already set.
     pub(super) fn new(socket: TcpStream, write_timeout: WriteTimeoutMode) -> Self {
         Self { socket, write_timeout, is_long: false }
     }
@@ -62,8 +68,8 @@ impl WriteTimeoutSocket {
         &self.socket
     }
 
-    fn adjusted(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        let is_long = self.write_timeout.allows_pauses();
+    fn sync_timeout(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        let is_long = self.write_timeout.allows_slow_reader();
         if is_long != self.is_long {
             set_tcp_user_timeout(
                 &self.socket,
@@ -81,7 +87,7 @@ impl AsyncRead for WriteTimeoutSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.adjusted()?.poll_read(context, buffer)
+        self.sync_timeout()?.poll_read(context, buffer)
     }
 }
 
@@ -91,7 +97,7 @@ impl AsyncWrite for WriteTimeoutSocket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.adjusted()?.poll_write(context, bytes)
+        self.sync_timeout()?.poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -99,7 +105,7 @@ impl AsyncWrite for WriteTimeoutSocket {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.adjusted()?.poll_write_vectored(context, slices)
+        self.sync_timeout()?.poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -124,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_kernel_waits_long_only_while_pauses_are_allowed() {
+    async fn socket_timeout_follows_write_timeout_mode() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let mut client = TcpStream::connect(address).await.expect("connected");
@@ -134,7 +140,7 @@ mod tests {
         write_timeout.allow_slow_reader(true);
         socket.write_all(b"a backup").await.expect("a write");
         assert_eq!(tcp_user_timeout(socket.socket()), Ok(SLOW_READER_MS));
-        // A request that waits for a lock writes nothing.
+        // A request that waits for a lock writes nothing, so a read must apply the change too.
         write_timeout.allow_slow_reader(false);
         client.write_all(b"x").await.expect("a write");
         socket.read_u8().await.expect("a byte");

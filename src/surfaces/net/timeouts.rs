@@ -1,13 +1,14 @@
-//! A stream that fails when its client takes too long, by what the connection is doing.
-//!
+//! Read and write timeouts that depend on the state of an HTTP connection.
 //! ```text
-//!  idle  -> bytes -> head -> request complete -> serving -> answered -> idle
-//!  `IDLE_TIMEOUT`    `HEAD_TIMEOUT`              (its own deadlines)
+//!  idle -> first byte -> reading head -> serving -> response sent -> idle
+//!  `IDLE_TIMEOUT`        `HEAD_TIMEOUT`  (the request's own deadlines)
 //! ```
 //!
-//! hyper's own header timeout would count the idle time between two requests, too. Resetting a tokio
-//! timer is not free. A busy connection only moves `gives_up_at`; the timer is reset when it fires early or
-//! has to fire sooner.
+//! hyper's header timeout cannot be used, because it includes the idle time between requests.
+//!
+//! Resetting a tokio timer for every request has a cost, so a busy connection only updates
+//! `read_deadline`. The timer is reset when it fires before that deadline, or when the deadline
+//! moves earlier.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -19,34 +20,36 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::disconnect::{Client, WatchedStream};
-use super::slow_reader::WriteTimeoutMode;
 use super::protocol::ClientStream;
+use super::slow_reader::WriteTimeoutMode;
 
-/// How long a client may take between two requests.
+/// Maximum idle time between two requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// How long it may take from the first byte of a request to the end of its head.
+/// Maximum time from the first byte of a request to the end of its head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it may take to read more of an answer, unless it may pause.
+/// Maximum time for which a write may block, unless slow readers are allowed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Space for one read, on the stack.
+/// Size of the stack buffer for one read.
 pub(crate) const READ_BYTES: usize = 4 * 1024;
-/// How much a client may send ahead of its answer. The rest stays in the socket, which fills up.
-const AHEAD_BYTES_MAX: usize = 64 * 1024;
+/// Maximum amount of pipelined input that is buffered during a request. The rest stays in the
+/// socket, which applies backpressure.
+const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// A stream whose reads and writes fail when they take too long.
+/// A client connection whose reads and writes fail with `TimedOut` when the client is too slow.
 pub(crate) struct TimeoutStream {
     stream: WatchedStream,
-    /// The request phase in which bytes of a head were read.
-    head_began: Option<u64>,
-    /// The request phase in which the read timer runs, and whether it waits for the rest of a head.
-    awaits: (u64, bool),
-    /// When patience ends; the timer rings then or earlier.
-    gives_up_at: Instant,
+    /// The [`Client::phase`] in which bytes of a request head were last read.
+    head_phase: Option<u64>,
+    /// The phase for which `read_deadline` was set, and whether it is the deadline for a partial
+    /// head.
+    deadline_state: (u64, bool),
+    /// The current read deadline. `read_timer` fires at this time or earlier.
+    read_deadline: Instant,
     read_timer: Pin<Box<Sleep>>,
     write_timer: Option<Pin<Box<Sleep>>>,
     write_timeout: WriteTimeoutMode,
-    /// Bytes that were read ahead of their reader.
-    ahead: Vec<u8>,
+    /// Input that was read from the socket but has not been consumed yet.
+    read_ahead: Vec<u8>,
 }
 
 impl TimeoutStream {
@@ -54,17 +57,17 @@ impl TimeoutStream {
         let read_timer = Box::pin(sleep(IDLE_TIMEOUT));
         Self {
             stream: WatchedStream::new(stream, client),
-            head_began: None,
-            awaits: (0, false),
-            gives_up_at: read_timer.deadline(),
+            head_phase: None,
+            deadline_state: (0, false),
+            read_deadline: read_timer.deadline(),
             read_timer,
             write_timer: None,
             write_timeout: WriteTimeoutMode::default(),
-            ahead: Vec::new(),
+            read_ahead: Vec::new(),
         }
     }
 
-    /// Waits longer for a client while it may pause.
+    /// Makes the write timeout follow the connection's [`WriteTimeoutMode`].
     pub(crate) fn with_write_timeout(self, write_timeout: &WriteTimeoutMode) -> Self {
         Self { write_timeout: write_timeout.clone(), ..self }
     }
@@ -73,46 +76,46 @@ impl TimeoutStream {
         self.stream.client()
     }
 
-    /// Has the next reader begin with these bytes, before those that were read ahead.
+    /// Pushes `bytes` back, so that the next read returns them before any buffered input.
     pub(crate) fn put_back(&mut self, mut bytes: Vec<u8>) {
         self.take_read_ahead(&mut bytes);
-        self.ahead = bytes;
+        self.read_ahead = bytes;
     }
 
-    /// Appends what was read ahead.
+    /// Moves the buffered input to the end of `bytes`.
     pub(crate) fn take_read_ahead(&mut self, bytes: &mut Vec<u8>) {
-        bytes.extend_from_slice(&std::mem::take(&mut self.ahead));
+        bytes.extend_from_slice(&std::mem::take(&mut self.read_ahead));
     }
 
-    /// Whether a read has failed because the head of a request did not end in time.
+    /// Returns true if a read failed because the request head did not arrive in time.
     pub(crate) fn has_head_timed_out(&self) -> bool {
-        self.awaits == (self.client().phase(), true) && self.read_timer.is_elapsed()
+        self.deadline_state == (self.client().phase(), true) && self.read_timer.is_elapsed()
     }
 
-    fn wait_for_more(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let phase = self.client().phase();
         if phase % 2 == 1 {
             return Poll::Pending;
         }
-        let in_head = self.head_began == Some(phase);
-        if self.awaits != (phase, in_head) {
-            self.awaits = (phase, in_head);
+        let in_head = self.head_phase == Some(phase);
+        if self.deadline_state != (phase, in_head) {
+            self.deadline_state = (phase, in_head);
             let timeout = if in_head { HEAD_TIMEOUT } else { IDLE_TIMEOUT };
-            self.gives_up_at = Instant::now() + timeout;
-            if self.gives_up_at < self.read_timer.deadline() {
-                self.read_timer.as_mut().reset(self.gives_up_at);
+            self.read_deadline = Instant::now() + timeout;
+            if self.read_deadline < self.read_timer.deadline() {
+                self.read_timer.as_mut().reset(self.read_deadline);
             }
         }
         while self.read_timer.as_mut().poll(context).is_ready() {
-            if self.read_timer.deadline() >= self.gives_up_at {
+            if self.read_timer.deadline() >= self.read_deadline {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
-            self.read_timer.as_mut().reset(self.gives_up_at);
+            self.read_timer.as_mut().reset(self.read_deadline);
         }
         Poll::Pending
     }
 
-    fn bound_write<T>(
+    fn apply_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         wrote: Poll<io::Result<T>>,
@@ -121,24 +124,24 @@ impl TimeoutStream {
             self.write_timer = None;
             return wrote;
         }
-        let timeout = self.write_timeout.pause_max().unwrap_or(WRITE_TIMEOUT);
+        let timeout = self.write_timeout.slow_reader_timeout().unwrap_or(WRITE_TIMEOUT);
         let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
         timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Reads ahead while a request is served, so that the end of the input is noticed. Ready when the request has to be
-    /// dropped.
+    /// Reads ahead while a request is being served, in order to detect EOF. Returns `Ready` if the
+    /// request must be dropped (see [`Client::is_abandoned`]).
     pub(crate) fn poll_abandoned(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.client().has_active_request()
             && !self.client().is_eof()
-            && self.ahead.len() < AHEAD_BYTES_MAX
+            && self.read_ahead.len() < READ_AHEAD_BYTES_MAX
         {
-            let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
-            let mut buffer = ReadBuf::uninit(&mut space);
+            let mut stack_buffer = [const { MaybeUninit::uninit() }; READ_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut stack_buffer);
             if Pin::new(&mut self.stream).poll_read(context, &mut buffer).is_pending() {
                 break;
             }
-            self.ahead.extend_from_slice(buffer.filled());
+            self.read_ahead.extend_from_slice(buffer.filled());
         }
         if self.client().is_abandoned() { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -151,20 +154,20 @@ impl AsyncRead for TimeoutStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = if self.ahead.is_empty() {
+        let read = if self.read_ahead.is_empty() {
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
-            let length = self.ahead.len().min(buffer.remaining());
-            let rest = self.ahead.split_off(length);
-            buffer.put_slice(&std::mem::replace(&mut self.ahead, rest));
+            let length = self.read_ahead.len().min(buffer.remaining());
+            let rest = self.read_ahead.split_off(length);
+            buffer.put_slice(&std::mem::replace(&mut self.read_ahead, rest));
             Poll::Ready(Ok(()))
         };
         if read.is_pending() {
-            return self.wait_for_more(context);
+            return self.poll_read_timeout(context);
         }
         let phase = self.client().phase();
         if phase.is_multiple_of(2) && buffer.filled().len() > before {
-            self.head_began = Some(phase);
+            self.head_phase = Some(phase);
         }
         read
     }
@@ -177,7 +180,7 @@ impl AsyncWrite for TimeoutStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let wrote = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.bound_write(context, wrote)
+        self.apply_write_timeout(context, wrote)
     }
 
     fn poll_write_vectored(
@@ -186,7 +189,7 @@ impl AsyncWrite for TimeoutStream {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let wrote = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.bound_write(context, wrote)
+        self.apply_write_timeout(context, wrote)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -195,12 +198,12 @@ impl AsyncWrite for TimeoutStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        self.bound_write(context, flushed)
+        self.apply_write_timeout(context, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.bound_write(context, closed)
+        self.apply_write_timeout(context, closed)
     }
 }
 
@@ -211,9 +214,9 @@ mod tests {
 
     use super::*;
 
-    /// A request at 0, 40 and 80 s, silence for 74 s more, and one byte of a head.
+    /// Sends requests at 0, 40 and 80 s. After 74 s of idle time, it sends one byte of a head.
     #[tokio::test(start_paused = true)]
-    async fn a_busy_connection_outlives_its_timer_and_a_silent_one_does_not() {
+    async fn requests_reset_idle_timeout_and_partial_head_times_out() {
         let (mut client, server) = duplex(64);
         let client_state = Client::default();
         let mut server = TimeoutStream::new(Box::new(server), client_state.clone());
@@ -231,7 +234,7 @@ mod tests {
                 }
             }
         });
-        let began = Instant::now();
+        let started = Instant::now();
         for pause_s in [0, 40, 40, 74] {
             advance(Duration::from_secs(pause_s)).await;
             client.write_all(b"x").await.expect("somebody listens");
@@ -239,24 +242,25 @@ mod tests {
         }
         let (read, kind, at) = reading.await.expect("a reader");
         assert_eq!((read, kind), (4, io::ErrorKind::TimedOut));
-        let (head_began, patient) = (Duration::from_secs(154), HEAD_TIMEOUT);
-        let gave_up = at - began;
+        let (head_start, head_timeout) = (Duration::from_secs(154), HEAD_TIMEOUT);
+        let elapsed = at - started;
         assert!(
-            (head_began + patient..head_began + patient + IDLE_TIMEOUT / 10).contains(&gave_up)
+            (head_start + head_timeout..head_start + head_timeout + IDLE_TIMEOUT / 10)
+                .contains(&elapsed)
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_may_pause_has_five_minutes() {
-        for (may_pause, expected_s) in [(false, 30), (true, 300)] {
+    async fn slow_reader_gets_five_minute_write_timeout() {
+        for (is_slow_reader, expected_s) in [(false, 30), (true, 300)] {
             let (_client, server) = duplex(1);
             let write_timeout = WriteTimeoutMode::default();
-            let mut server =
-                TimeoutStream::new(Box::new(server), Client::default()).with_write_timeout(&write_timeout);
-            write_timeout.allow_slow_reader(may_pause);
-            let began = Instant::now();
+            let mut server = TimeoutStream::new(Box::new(server), Client::default())
+                .with_write_timeout(&write_timeout);
+            write_timeout.allow_slow_reader(is_slow_reader);
+            let started = Instant::now();
             server.write_all(b"too much").await.expect_err("the client reads nothing");
-            assert_eq!(began.elapsed().as_secs(), expected_s);
+            assert_eq!(started.elapsed().as_secs(), expected_s);
         }
     }
 
@@ -268,14 +272,14 @@ mod tests {
         let mut context = Context::from_waker(std::task::Waker::noop());
         server.client().start_request();
         assert!(server.poll_abandoned(&mut context).is_pending(), "the client is there");
-        let mut ahead = b"y".to_vec();
-        server.take_read_ahead(&mut ahead);
-        let bounds = AHEAD_BYTES_MAX..AHEAD_BYTES_MAX + READ_BYTES;
-        assert!(bounds.contains(&(ahead.len() - 1)), "{} bytes", ahead.len());
+        let mut read_ahead = b"y".to_vec();
+        server.take_read_ahead(&mut read_ahead);
+        let bounds = READ_AHEAD_BYTES_MAX..READ_AHEAD_BYTES_MAX + READ_BYTES;
+        assert!(bounds.contains(&(read_ahead.len() - 1)), "{} bytes", read_ahead.len());
     }
 
     #[tokio::test]
-    async fn what_is_put_back_comes_before_what_was_read_ahead() {
+    async fn put_back_bytes_precede_read_ahead_bytes() {
         let (mut client, mut context) = (duplex(64), Context::from_waker(std::task::Waker::noop()));
         client.0.write_all(b"cd").await.expect("a write");
         let mut server = TimeoutStream::new(Box::new(client.1), Client::default());

@@ -1,4 +1,4 @@
-//! Reads the arguments of commands, with the errors of a Redis server.
+//! Parses command arguments, with the same error replies as Redis.
 
 use bytes::Bytes;
 use oarlock_core::command::NewTtl;
@@ -15,71 +15,72 @@ pub(super) fn not_an_integer() -> Reply {
     Reply::error("ERR value is not an integer or out of range")
 }
 
-pub(super) fn wrong_count(command: &[u8]) -> Reply {
+pub(super) fn wrong_arity(command: &[u8]) -> Reply {
     let command = String::from_utf8_lossy(command).to_lowercase();
     Reply::Error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
-/// A whole number in an argument.
+/// Parses an integer argument, or returns Redis's error for it.
 pub(super) fn integer(text: &[u8]) -> Result<i64, Reply> {
-    written_integer(text).ok_or_else(not_an_integer)
+    canonical_integer(text).ok_or_else(not_an_integer)
 }
 
-/// A whole number as Redis writes it: no sign but a minus, no space, no zero in front.
-pub(super) fn written_integer(text: &[u8]) -> Option<i64> {
+/// Parses an integer in canonical form: no plus sign, no whitespace and no leading zeros.
+pub(super) fn canonical_integer(text: &[u8]) -> Option<i64> {
     let (sign, digits) = match text {
         [b'-', digits @ ..] => (-1, digits),
         digits => (1, digits),
     };
-    let is_as_written = text == b"0" || matches!(digits, [b'1'..=b'9', ..]);
+    let is_canonical = text == b"0" || matches!(digits, [b'1'..=b'9', ..]);
     let append = |number: i64, digit: &u8| {
         let digit = digit.checked_sub(b'0').filter(|digit| *digit < 10)?;
         number.checked_mul(10)?.checked_add(sign * i64::from(digit))
     };
     let number = digits.iter().try_fold(0, append);
-    if is_as_written { number } else { None }
+    if is_canonical { number } else { None }
 }
 
-/// Whether an argument is this word, in any case.
+/// Compares an argument with a keyword, ignoring ASCII case.
 pub(super) fn is(argument: &Bytes, word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// A decimal number or `inf`; never NaN.
+/// Parses a float argument. Accepts `inf`, but rejects NaN and finite numbers that overflow.
 pub(super) fn float(text: &[u8]) -> Option<f64> {
     let number: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     let is_too_large = number.is_infinite() && text.iter().any(u8::is_ascii_digit);
     (!number.is_nan() && !is_too_large).then_some(number)
 }
 
-/// Decimal places that Redis writes of a sum.
-const PLACES: usize = 17;
+/// Number of decimal places with which Redis formats a sum.
+const DECIMAL_PLACES: usize = 17;
 
-/// The exact sum of two decimal numbers, as Redis writes it. `None` if one has more decimal places or is very large.
+/// Adds two decimal numbers in fixed point, so that 0.1 + 0.2 is 0.3, as in Redis. Returns `None`
+/// if an operand has more than [`DECIMAL_PLACES`] decimal places or is too large.
 pub(super) fn exact_sum(one: &[u8], other: &[u8]) -> Option<String> {
-    let sum = scaled(one)?.checked_add(scaled(other)?)?;
-    let digits = format!("{:0>1$}", sum.unsigned_abs(), PLACES + 1);
-    let (whole, places) = digits.split_at(digits.len() - PLACES);
-    let places = places.trim_end_matches('0');
+    let sum = to_fixed_point(one)?.checked_add(to_fixed_point(other)?)?;
+    let digits = format!("{:0>1$}", sum.unsigned_abs(), DECIMAL_PLACES + 1);
+    let (integer_part, fraction) = digits.split_at(digits.len() - DECIMAL_PLACES);
+    let fraction = fraction.trim_end_matches('0');
     let sign = if sum < 0 { "-" } else { "" };
-    let point = if places.is_empty() { "" } else { "." };
-    Some([sign, whole, point, places].concat())
+    let point = if fraction.is_empty() { "" } else { "." };
+    Some([sign, integer_part, point, fraction].concat())
 }
 
-fn scaled(text: &[u8]) -> Option<i128> {
+fn to_fixed_point(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
-    // Without an exponent.
+    // Expand scientific notation first.
     let plain = if text.contains(['e', 'E']) {
         float(text.as_bytes())?.to_string()
     } else {
         text.to_owned()
     };
-    let (whole, places) = plain.split_once('.').unwrap_or((&plain, ""));
-    let digits = format!("{whole}{places:0<PLACES$}");
-    if places.len() > PLACES { None } else { digits.parse().ok() }
+    let (integer_part, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
+    let digits = format!("{integer_part}{fraction:0<DECIMAL_PLACES$}");
+    if fraction.len() > DECIMAL_PLACES { None } else { digits.parse().ok() }
 }
 
-/// A decimal number as replies have it: the shortest text that stands for it.
+/// Formats a float for a reply, as the shortest string that parses back to it.
 pub(super) fn decimal(number: f64) -> String {
     if number.is_finite() && number.abs() >= 1e21 {
         return format!("{number:e}").replace('e', "e+");
@@ -87,18 +88,17 @@ pub(super) fn decimal(number: f64) -> String {
     number.to_string()
 }
 
-/// How a command gives the time to live of a key.
+/// The way a command specifies an expiry: as a duration or as a Unix timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unit {
+pub(super) enum ExpiryUnit {
     Seconds,
     Milliseconds,
-    /// Unix time.
     AtSeconds,
     AtMilliseconds,
 }
 
-impl Unit {
-    /// The unit that an option of SET or GETEX names.
+impl ExpiryUnit {
+    /// Parses the expiry option of SET or GETEX.
     pub(super) fn of(option: &Bytes) -> Option<Self> {
         let units = [
             ("EX", Self::Seconds),
@@ -109,26 +109,26 @@ impl Unit {
         units.into_iter().find(|(word, _)| is(option, word)).map(|(_, unit)| unit)
     }
 
-    /// The time that is left, in milliseconds; not positive if the moment has passed. `None` if the
-    /// number is too large.
-    pub(super) fn left_ms(self, number: i64, wall_ms: u64) -> Option<i64> {
+    /// Converts an expiry argument to the remaining milliseconds, which are zero or negative if the
+    /// time has passed. Returns `None` on overflow.
+    pub(super) fn remaining_ms(self, number: i64, wall_ms: u64) -> Option<i64> {
         let wall_ms = i64::try_from(wall_ms).ok()?;
-        let (ms, is_moment) = match self {
+        let (ms, is_absolute) = match self {
             Self::Seconds => (number.checked_mul(1_000)?, false),
             Self::Milliseconds => (number, false),
             Self::AtSeconds => (number.checked_mul(1_000)?, true),
             Self::AtMilliseconds => (number, true),
         };
-        // Redis stores the moment, which has to be a number too.
-        let moment = if is_moment { ms } else { ms.checked_add(wall_ms)? };
-        moment.checked_sub(wall_ms)
+        // Redis stores the absolute time, so it rejects a duration for which that overflows.
+        let timestamp = if is_absolute { ms } else { ms.checked_add(wall_ms)? };
+        timestamp.checked_sub(wall_ms)
     }
 }
 
-/// A time to live; `None` if it is over. Longer ones than the core knows become its longest, ten
-/// years.
-pub(super) fn ttl(left_ms: i64) -> Option<NewTtl> {
-    let ms = u64::try_from(left_ms).ok()?.min(PAYLOAD_TTL_MS_MAX);
+/// Converts remaining milliseconds to a TTL, capped at the state machine's maximum of ten years.
+/// Returns `None` if the time has already passed.
+pub(super) fn ttl(remaining_ms: i64) -> Option<NewTtl> {
+    let ms = u64::try_from(remaining_ms).ok()?.min(PAYLOAD_TTL_MS_MAX);
     PayloadTtl::new(ms).ok().map(NewTtl::Ms)
 }
 
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_of_decimal_numbers_are_exact() {
+    fn decimal_sums_are_exact() {
         for (one, other, sum) in [
             ("0.1", "0.2", Some("0.3")),
             ("-1.5", ".5", Some("-1")),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_are_read_as_redis_does() {
+    fn integer_parsing_matches_redis() {
         for number in [0, -7, 10, i64::MIN, i64::MAX] {
             assert_eq!(integer(number.to_string().as_bytes()), Ok(number));
         }

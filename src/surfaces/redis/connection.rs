@@ -1,4 +1,5 @@
-//! Serves a connection: reads what has arrived, answers all of it, and writes the replies at once.
+//! The connection loop. It parses all commands that have arrived, executes them as one batch, and
+//! sends their replies in one write.
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -17,32 +18,32 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::arguments::is;
-use super::clients::registry::Listed;
+use super::clients::registry::RegisteredClient;
 use super::parse::{Parser, RawCommand};
-use super::reply::{Reply, Version};
+use super::reply::{Reply, RespVersion};
 use super::session::{ListenerState, Session};
 use crate::net::disconnect::WatchedStream;
 use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol, close};
 
-/// How long a client may take to send the rest of a command.
+/// Time limit for receiving the rest of a partially received command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client may leave replies unread.
+/// Maximum time for which a write of replies may block.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client may go on sending behind bytes that are no command. It reads the error afterwards; a connection that
-/// closed at once would be reset, and the error lost.
-const REST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Space for one read.
+/// Time for which input is drained after a protocol error. Closing a socket with unread input
+/// resets the connection, and the client would not receive the error.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Buffer size for one read.
 const READ_BYTES: usize = 16 * 1024;
-/// Space for replies that a connection keeps.
-const USUAL_REPLY_BYTES: usize = 64;
-/// Commands that are answered together; the next ones wait in the buffer.
+/// Capacity of the reply buffer that a connection retains between batches.
+const RETAINED_REPLY_BYTES: usize = 64;
+/// Maximum number of commands per batch. Further commands stay in the input buffer.
 const BATCH_MAX: usize = 1_024;
-/// How much a client may send while it leaves replies unread. Beyond that the rest stays in the socket.
-const AHEAD_BYTES_MAX: usize = 1024 * 1024;
-/// The limit of unread input, and of a command, for a client that still has to authenticate.
-const STRANGER_BYTES_MAX: usize = 16 * 1024;
+/// Maximum input that is buffered while replies are pending. The rest stays in the socket.
+const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
+/// Limit on buffered input, and thus on command size, until the client has authenticated.
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 
-/// The Redis protocol of one node.
+/// Serves the Redis protocol. Clones share the state of the listener.
 pub struct Redis<R: Replicator>(Arc<ListenerState<R>>);
 
 impl<R: Replicator> Clone for Redis<R> {
@@ -52,7 +53,8 @@ impl<R: Replicator> Clone for Redis<R> {
 }
 
 impl<R: Replicator> Redis<R> {
-    /// `wall_ms` is the wall clock in milliseconds since 1970: clients may give the end of a key by it.
+    /// `wall_ms` returns milliseconds since the Unix epoch. It is needed for absolute expiry times,
+    /// as in EXPIREAT.
     pub fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
         Self(Arc::new(ListenerState::new(service, wall_ms)))
     }
@@ -67,20 +69,20 @@ impl<R: Replicator> Protocol for Redis<R> {
     ) {
         let address = peer.address;
         if peer.is_over_limit {
-            return refuse(stream, "ERR max number of clients reached").await;
+            return reject(stream, "ERR max number of clients reached").await;
         }
         let mut session = Session::new(self.0, peer);
         let mut stream = WatchedStream::new(stream, session.client.clone());
         let mut parser = Parser::default();
-        let mut input = Input::default();
-        let listed = Arc::clone(session.listed());
-        let mut end = pin!(end_or_kill(end, &listed));
+        let mut input = InputBuffer::default();
+        let registration = Arc::clone(session.registration());
+        let mut end = pin!(end_or_kill(end, &registration));
         let mut out = Vec::new();
         loop {
             out.clear();
-            // Idle connections keep no memory of long replies.
-            out.shrink_to(USUAL_REPLY_BYTES);
-            input.is_of_stranger = session.lacks_credential();
+            // Do not let an idle connection retain the buffer of a large reply.
+            out.shrink_to(RETAINED_REPLY_BYTES);
+            input.is_unauthenticated = session.must_authenticate();
             let batch = tokio::select! {
                 biased;
                 batch = next_batch(&mut stream, &mut parser, &mut input) => Some(batch),
@@ -98,29 +100,30 @@ impl<R: Replicator> Protocol for Redis<R> {
                     Err(_client_is_gone) => return,
                 }
             };
-            let (requests, problem) = match batch {
+            let (requests, protocol_error) = match batch {
                 Ok(batch) => batch,
                 Err(error) => {
                     tracing::debug!(peer = %address, %error, "read Redis commands");
-                    // Fails if the client had not read its last replies.
+                    // Closing fails if the client did not read its last replies.
                     if !matches!(timeout(WRITE_TIMEOUT, close(&mut stream)).await, Ok(Ok(()))) {
-                        session.miss_replies();
+                        session.report_unread_replies();
                     }
                     return;
                 }
             };
             let reading = read_ahead(&mut stream, &mut input);
-            let ending = answer(&mut session, requests, &mut out, reading, end.as_mut()).await;
-            if let Some(problem) = &problem {
-                problem.write(session.facts.version, &mut out);
+            let ending =
+                execute_batch(&mut session, requests, &mut out, reading, end.as_mut()).await;
+            if let Some(protocol_error) = &protocol_error {
+                protocol_error.write(session.info.version, &mut out);
             }
             let written = write(&mut stream, &mut input, &out).await;
             if let Err(error) = written {
-                session.miss_replies();
+                session.report_unread_replies();
                 return tracing::debug!(peer = %address, %error, "write Redis replies");
             }
-            if ending || session.is_over || problem.is_some() {
-                return hang_up(&mut stream, input.bytes, problem.is_some()).await;
+            if ending || session.is_closing || protocol_error.is_some() {
+                return shut_down(&mut stream, input.bytes, protocol_error.is_some()).await;
             }
         }
     }
@@ -130,28 +133,32 @@ impl<R: Replicator> Protocol for Redis<R> {
     }
 
     async fn reject_plaintext(self, stream: ClientStream) {
-        refuse(stream, "ERR this port needs TLS: connect with rediss:// or --tls").await;
+        reject(stream, "ERR this port needs TLS: connect with rediss:// or --tls").await;
     }
 }
 
-/// Returns when the listener ends the connection, or another client kills it.
-async fn end_or_kill(end: impl Future<Output = CloseReason>, listed: &Listed) -> CloseReason {
+/// Completes when the listener closes the connection, or another client runs CLIENT KILL on it.
+async fn end_or_kill(
+    end: impl Future<Output = CloseReason>,
+    registration: &RegisteredClient,
+) -> CloseReason {
     tokio::select! {
         why = end => why,
-        () = listed.killed.notified() => CloseReason::Extra,
+        () = registration.killed.notified() => CloseReason::OverLimit,
     }
 }
 
-/// What has arrived from a client, and is no part of a command that was read.
+/// Input that has been received from a client but not yet consumed by the parser.
 #[derive(Default)]
-struct Input {
+struct InputBuffer {
     bytes: BytesMut,
-    /// Whether the client still has to authenticate.
-    is_of_stranger: bool,
+    /// True until the client authenticates, if the cluster requires credentials.
+    is_unauthenticated: bool,
 }
 
-/// Answers commands. Returns whether the connection ends, because `end` became ready meanwhile.
-async fn answer<R: Replicator>(
+/// Executes a batch of commands. Returns true if `end` completed meanwhile, in which case the
+/// connection must be closed.
+async fn execute_batch<R: Replicator>(
     session: &mut Session<R>,
     requests: OneOrMany<RawCommand>,
     out: &mut Vec<u8>,
@@ -159,71 +166,73 @@ async fn answer<R: Replicator>(
     end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
 ) -> bool {
     let address = session.peer.address;
-    let mut answering = pin!(async {
+    let mut executing = pin!(async {
         session.client.start_request();
         tokio::select! {
             biased;
-            () = session.answer(requests, out) => {}
+            () = session.execute(requests, out) => {}
             never = reading => match never {},
         }
         session.client.end_request();
     });
     tokio::select! {
         biased;
-        () = answering.as_mut() => false,
+        () = executing.as_mut() => false,
         why = end => {
-            let _ = why.finish_response(address, answering).await;
+            let _ = why.finish_response(address, executing).await;
             true
         }
     }
 }
 
-/// Reads on while commands are answered, so that the end of the input is noticed.
-async fn read_ahead(stream: &mut WatchedStream, input: &mut Input) -> Infallible {
-    while let Ok(1..) = poll_fn(|context| poll_ahead(stream, input, context)).await {}
+/// Keeps reading while a batch executes, so that a disconnect is detected. Never returns.
+async fn read_ahead(stream: &mut WatchedStream, input: &mut InputBuffer) -> Infallible {
+    while let Ok(1..) = poll_fn(|context| poll_read_ahead(stream, input, context)).await {}
     std::future::pending().await
 }
 
-/// Reads what a client sends before it has read its replies; 0 bytes at the end of the input.
-fn poll_ahead<S: AsyncRead + Unpin>(
+/// Buffers pipelined input, up to a limit. Returns the number of bytes read, which is 0 at EOF.
+fn poll_read_ahead<S: AsyncRead + Unpin>(
     stream: &mut S,
-    input: &mut Input,
+    input: &mut InputBuffer,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    let bytes_max = if input.is_of_stranger { STRANGER_BYTES_MAX } else { AHEAD_BYTES_MAX };
+    let bytes_max =
+        if input.is_unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { READ_AHEAD_BYTES_MAX };
     if input.bytes.len() >= bytes_max {
         return Poll::Pending;
     }
-    // Most clients send nothing, so no space is kept for it.
-    let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
-    let mut read = ReadBuf::uninit(&mut space);
+    // Most clients send nothing while they wait, so read onto the stack instead of reserving heap.
+    let mut buffer = [const { MaybeUninit::uninit() }; READ_BYTES];
+    let mut read = ReadBuf::uninit(&mut buffer);
     ready!(Pin::new(stream).poll_read(context, &mut read))?;
     input.bytes.extend_from_slice(read.filled());
     Poll::Ready(Ok(read.filled().len()))
 }
 
-/// Closes the sending side. Behind bytes that are no command, it then reads what the client still sends.
-async fn hang_up<S: AsyncRead + AsyncWrite + Unpin>(
+/// Shuts down the write half. With `drains_input`, it then discards the client's remaining input
+/// for up to [`DRAIN_TIMEOUT`].
+async fn shut_down<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    mut space: BytesMut,
-    reads_rest: bool,
+    mut buffer: BytesMut,
+    drains_input: bool,
 ) {
     let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
-    if !reads_rest {
+    if !drains_input {
         return;
     }
     let rest = async {
-        while matches!(stream.read_buf(&mut space).await, Ok(1..)) {
-            space.clear();
-            space.reserve(READ_BYTES);
+        while matches!(stream.read_buf(&mut buffer).await, Ok(1..)) {
+            buffer.clear();
+            buffer.reserve(READ_BYTES);
         }
     };
-    let _ = timeout(REST_TIMEOUT, rest).await;
+    let _ = timeout(DRAIN_TIMEOUT, rest).await;
 }
 
-async fn refuse<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
+async fn reject<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
     let mut out = Vec::new();
-    Reply::error(why).write(Version::Two, &mut out);
+    Reply::error(why).write(RespVersion::Resp2, &mut out);
     let sending = async {
         stream.write_all(&out).await?;
         stream.shutdown().await
@@ -231,38 +240,39 @@ async fn refuse<S: AsyncWrite + Unpin>(mut stream: S, why: &str) {
     let _ = timeout(Duration::from_secs(1), sending).await;
 }
 
-/// Waits for commands and takes all that have arrived, with the error if the bytes behind them are no command.
-/// Fails at the end of the input.
+/// Waits for at least one command, and returns the complete commands that have arrived. If a
+/// protocol error follows them, its reply is returned too. Fails at EOF.
 async fn next_batch<S: AsyncRead + Unpin>(
     stream: &mut S,
     parser: &mut Parser,
-    input: &mut Input,
+    input: &mut InputBuffer,
 ) -> io::Result<(OneOrMany<RawCommand>, Option<Reply>)> {
     let mut requests = OneOrMany::new();
-    let mut gives_up_at: Option<Instant> = None;
+    let mut deadline: Option<Instant> = None;
     loop {
         while requests.len() < BATCH_MAX {
             match parser.next(&mut input.bytes) {
-                // A web page can make a browser send these lines. None of what came with them is done.
+                // A web page can make a browser send an HTTP request to this port, whose body would
+                // parse as inline commands. Drop the whole batch.
                 Ok(Some(request)) if is(&request[0], "POST") || is(&request[0], "Host:") => {
                     return Err(io::Error::other("a browser sent it"));
                 }
                 Ok(Some(request)) => requests.push(request),
                 Ok(None) => break,
-                Err(problem) => return Ok((requests, Some(problem))),
+                Err(protocol_error) => return Ok((requests, Some(protocol_error))),
             }
         }
         if !requests.is_empty() {
             return Ok((requests, None));
         }
-        if input.is_of_stranger && input.bytes.len() > STRANGER_BYTES_MAX {
-            let problem = Reply::error("ERR Protocol error: too long a command before AUTH");
-            return Ok((requests, Some(problem)));
+        if input.is_unauthenticated && input.bytes.len() > UNAUTHENTICATED_BYTES_MAX {
+            let protocol_error = Reply::error("ERR Protocol error: too long a command before AUTH");
+            return Ok((requests, Some(protocol_error)));
         }
         input.bytes.reserve(READ_BYTES);
-        // Clients keep idle connections for hours, so only a command that has begun has a deadline.
-        let read = if parser.is_inside() || !input.bytes.is_empty() {
-            let until = *gives_up_at.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
+        // Clients keep idle connections open for hours, so only a partial command has a deadline.
+        let read = if parser.is_mid_command() || !input.bytes.is_empty() {
+            let until = *deadline.get_or_insert_with(|| Instant::now() + COMMAND_TIMEOUT);
             timeout_at(until, stream.read_buf(&mut input.bytes)).await?
         } else {
             stream.read_buf(&mut input.bytes).await
@@ -273,11 +283,11 @@ async fn next_batch<S: AsyncRead + Unpin>(
     }
 }
 
-/// Writes the replies. A client may send many commands before it reads the first reply, so this also reads
-/// what the client sends.
+/// Writes the replies, and keeps reading while the write is blocked. A pipelining client may send
+/// all its commands before it reads a reply, and both sides would otherwise deadlock.
 async fn write<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    input: &mut Input,
+    input: &mut InputBuffer,
     mut out: &[u8],
 ) -> io::Result<()> {
     while !out.is_empty() {
@@ -285,8 +295,8 @@ async fn write<S: AsyncRead + AsyncWrite + Unpin>(
             if let Poll::Ready(written) = Pin::new(&mut *stream).poll_write(context, out) {
                 return Poll::Ready(written);
             }
-            // The next read reports the end or the error.
-            while matches!(poll_ahead(stream, input, context), Poll::Ready(Ok(1..))) {}
+            // EOF or a read error is ignored here. The next read reports it.
+            while matches!(poll_read_ahead(stream, input, context), Poll::Ready(Ok(1..))) {}
             Poll::Pending
         });
         match timeout(WRITE_TIMEOUT, step).await? {

@@ -1,15 +1,15 @@
-//! Error replies for what the service and the core refuse. Clients decide by the first word whether they
-//! repeat a command.
+//! Converts service errors and state machine rejections to error replies. Clients decide by the
+//! first word of an error, its code, whether to retry.
 
 use bytes::Bytes;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
-use super::arguments::{is, wrong_count};
+use super::arguments::{is, wrong_arity};
 use super::reply::Reply;
 
-/// The codes with which errors begin.
+/// The error codes that get their own metric label.
 const CODES: [&str; 10] = [
     "ERR",
     "LOADING",
@@ -23,16 +23,16 @@ const CODES: [&str; 10] = [
     "EXECABORT",
 ];
 
-/// The code of an error, for metrics; `none` for any other reply, and `other` for errors that a script
-/// made up.
+/// Returns the metric label of a reply: its error code, `other` for an unlisted code such as one
+/// from a script, or `none` if it is not an error.
 pub(super) fn code(reply: &Reply) -> &'static str {
     let Reply::Error(text) = reply else { return "none" };
     let code = text.split(' ').next().unwrap_or_default();
     CODES.into_iter().find(|known| *known == code).unwrap_or("other")
 }
 
-/// Common clients repeat a command after `LOADING`, and no command after `ERR`. So `LOADING` says that
-/// nothing was done.
+/// Common clients retry after `LOADING`, but never after `ERR`. `LOADING` is therefore used only
+/// for transient errors after which the command was certainly not applied.
 impl From<ServiceError> for Reply {
     fn from(error: ServiceError) -> Self {
         Self::Error(match error {
@@ -54,7 +54,7 @@ pub(super) fn unauthenticated() -> Reply {
     Reply::error("NOAUTH Authentication required.")
 }
 
-/// A command that the core refused for another reason than the state of its keys.
+/// Builds the reply for a rejection other than a failed precondition, such as an exceeded limit.
 pub(super) fn rejected(rejection: &Rejection) -> Reply {
     Reply::Error(match rejection {
         Rejection::PayloadsFull { limit } => {
@@ -68,25 +68,26 @@ pub(super) fn rejected(rejection: &Rejection) -> Reply {
     })
 }
 
-/// The error reply to a write that the core rejected.
-pub(super) fn refused(outcome: &Outcome) -> Reply {
+/// Builds the error reply for a write whose outcome is not a success.
+pub(super) fn failed_write(outcome: &Outcome) -> Reply {
     match outcome {
         Outcome::Rejected(rejection) => rejected(rejection),
         _ => Reply::error("ERR the outcome is unknown: the answer is of another kind"),
     }
 }
 
-/// The error for a word behind CLIENT or another such command: it is unknown, or lacks arguments.
+/// Builds the error for a subcommand that did not match, as in `CLIENT FOO`: a wrong argument count
+/// if `word` is in `known`, and an unknown subcommand otherwise.
 pub(super) fn subcommand(command: &str, known: &[&str], word: &[u8]) -> Reply {
     if let Some(known) = known.iter().find(|known| word.eq_ignore_ascii_case(known.as_bytes())) {
-        return wrong_count(format!("{command}|{known}").as_bytes());
+        return wrong_arity(format!("{command}|{known}").as_bytes());
     }
     let word = String::from_utf8_lossy(word);
     Reply::Error(format!("ERR unknown subcommand '{word}'. Try {command} HELP."))
 }
 
-/// What does the job of a command with which operators look after Redis.
-fn done_by(request: &[Bytes]) -> Option<&'static str> {
+/// Suggests the oarlock equivalent of an unsupported Redis administration command.
+fn suggested_alternative(request: &[Bytes]) -> Option<&'static str> {
     let name = request.first()?;
     Some(match name {
         name if is(name, "MONITOR") => "`oarlock watch redis/` shows what happens to keys",
@@ -96,23 +97,26 @@ fn done_by(request: &[Bytes]) -> Option<&'static str> {
     })
 }
 
-/// The error for a command that this server does not know, in the words on which clients fall back.
+/// Builds the error for an unknown command. It uses Redis's wording, which clients match in order
+/// to fall back to other commands.
 pub(super) fn unknown(request: &[Bytes]) -> Reply {
-    const SHOWN_MAX: usize = 128;
-    if let Some(instead) = done_by(request) {
+    const ECHOED_BYTES_MAX: usize = 128;
+    if let Some(alternative) = suggested_alternative(request) {
         let name = String::from_utf8_lossy(&request[0]).to_uppercase();
-        return Reply::Error(format!("ERR unknown command '{name}': {instead}"));
+        return Reply::Error(format!("ERR unknown command '{name}': {alternative}"));
     }
-    let shown = |text: &[u8], room: usize| {
-        String::from_utf8_lossy(text.get(..room).unwrap_or(text)).into_owned()
+    let truncate = |text: &[u8], capacity: usize| {
+        String::from_utf8_lossy(text.get(..capacity).unwrap_or(text)).into_owned()
     };
     let mut arguments = String::new();
     for argument in request.iter().skip(1) {
-        let Some(room) = SHOWN_MAX.checked_sub(arguments.len()).filter(|room| *room > 0) else {
+        let Some(capacity) =
+            ECHOED_BYTES_MAX.checked_sub(arguments.len()).filter(|capacity| *capacity > 0)
+        else {
             break;
         };
-        arguments = format!("{arguments}'{}' ", shown(argument, room));
+        arguments = format!("{arguments}'{}' ", truncate(argument, capacity));
     }
-    let command = request.first().map(|name| shown(name, SHOWN_MAX)).unwrap_or_default();
+    let command = request.first().map(|name| truncate(name, ECHOED_BYTES_MAX)).unwrap_or_default();
     Reply::Error(format!("ERR unknown command '{command}', with args beginning with: {arguments}"))
 }

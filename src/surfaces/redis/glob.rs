@@ -1,11 +1,12 @@
-//! Patterns for keys and channels.
+//! Redis glob patterns for keys and channels.
 
-/// Whether a text matches a pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`. Takes at most as many steps as
-/// the product of both lengths.
+/// Matches `key` against a pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`. It backtracks only to
+/// the last star, so the number of steps is bounded by the product of the two lengths.
 pub(super) fn is_match(pattern: &[u8], key: &[u8]) -> bool {
     let mut at = 0;
     let mut read = 0;
-    // Where the last star stands, and the first byte that it does not cover yet.
+    // Backtracking point: the index of the last star, and of the first key byte that it has not
+    // consumed.
     let mut star: Option<(usize, usize)> = None;
     while read < key.len() {
         if pattern.get(at) == Some(&b'*') {
@@ -13,8 +14,9 @@ pub(super) fn is_match(pattern: &[u8], key: &[u8]) -> bool {
             at += 1;
             continue;
         }
-        let one = pattern.get(at..).zip(key.get(read)).and_then(|(rest, byte)| one(rest, *byte));
-        match (one, star) {
+        let matched =
+            pattern.get(at..).zip(key.get(read)).and_then(|(rest, byte)| match_byte(rest, *byte));
+        match (matched, star) {
             (Some(length), _) => (at, read) = (at + length, read + 1),
             (None, Some((star_at, covered))) => {
                 star = Some((star_at, covered + 1));
@@ -26,19 +28,19 @@ pub(super) fn is_match(pattern: &[u8], key: &[u8]) -> bool {
     pattern.get(at..).is_none_or(|rest| rest.iter().all(|byte| *byte == b'*'))
 }
 
-/// The length of the part of a pattern that matches this one byte; `None` if it does not.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
+/// Matches one byte against the first element of `pattern`, and returns that element's length.
+fn match_byte(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
         [b'?', ..] => Some(1),
         [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
-        [b'[', set @ ..] => class(set, byte).map(|length| length + 1),
+        [b'[', set @ ..] => match_class(set, byte).map(|length| length + 1),
         [plain, ..] => (*plain == byte).then_some(1),
     }
 }
 
-/// The length of a set of bytes with its closing bracket, if the byte is in it.
-fn class(set: &[u8], byte: u8) -> Option<usize> {
+/// Matches one byte against a character class, and returns the class's length including `]`.
+fn match_class(set: &[u8], byte: u8) -> Option<usize> {
     let is_inverted = set.first() == Some(&b'^');
     let mut at = usize::from(is_inverted);
     let mut is_in = false;
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_as_in_redis() {
+    fn glob_matching_follows_redis() {
         for (pattern, matches, differs) in [
             ("*", "anything", ""),
             ("gitops:lock:*", "gitops:lock:a", "gitops:loc"),
@@ -88,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_of_many_stars_ends_soon() {
+    fn glob_with_many_stars_terminates() {
         let (pattern, key) = ("*a".repeat(2_000), "a".repeat(1_900));
         assert!(!is_match(pattern.as_bytes(), key.as_bytes()));
     }

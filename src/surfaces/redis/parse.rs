@@ -1,59 +1,65 @@
-//! Reads commands from the bytes of a client: arrays of bulk strings, and lines that people type.
+//! Incremental parser for commands: RESP arrays of bulk strings, and inline commands as typed into
+//! telnet.
 //!
-//! Nothing is copied but lines: arguments share the memory of the read buffer. A parser keeps its place,
-//! so that a command that arrives in many pieces is read once.
+//! The arguments of an array are slices of the read buffer, so only inline commands are copied. The
+//! parser keeps its position between calls, so a command that arrives in many pieces is scanned
+//! only once.
 
 use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::arguments::written_integer;
+use super::arguments::canonical_integer;
 use super::reply::Reply;
 
-/// Maximum number of arguments of a command, its name included. Clean-up scripts name thousands of keys at once.
+/// Maximum number of arguments, including the command name. Cleanup scripts pass thousands of keys
+/// in one command.
 const ARGUMENTS_MAX: usize = 16 * 1_024;
-/// Redis refuses more arguments.
+/// Redis's own limit on the argument count. Above it, Redis's error message is used.
 const COUNT_MAX: usize = 0x7fff_ffff;
-/// Arguments that take no memory of their own.
-const USUAL_ARGUMENTS: usize = 8;
-/// Maximum size of a command: a value of 1 MiB, and what belongs to it. Keys and values have limits of their own.
+/// Number of argument ranges that are stored without a heap allocation.
+const INLINE_ARGUMENTS: usize = 8;
+/// Maximum total size of a command's arguments: a value of 1 MiB plus 64 KiB for the rest. Keys and
+/// values have separate limits.
 const COMMAND_BYTES_MAX: usize = (1024 + 64) * 1024;
-/// Redis refuses more in one argument.
+/// Redis's own limit on the size of an argument.
 const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// Longest line: a typed command, or a length.
+/// Maximum length of an inline command or a length header.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// A command with its arguments. Never empty.
+/// A command name followed by its arguments. Never empty.
 pub(super) type RawCommand = Vec<Bytes>;
 
-/// The place in a command that has not arrived as a whole.
+/// Incremental RESP parser. It holds the position within a partially received command.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
-    /// Arguments that are still to come; `None` between two commands.
-    missing: Option<usize>,
-    /// The length of the next argument, once that is read.
+    /// Number of arguments still to be parsed, or `None` between commands.
+    remaining: Option<usize>,
+    /// Length of the next argument, once its header has been parsed.
     length: Option<usize>,
-    /// Where the arguments stand in the buffer.
-    arguments: SmallVec<[Range<usize>; USUAL_ARGUMENTS]>,
-    /// Bytes of the buffer that are read.
+    /// Buffer ranges of the arguments parsed so far.
+    arguments: SmallVec<[Range<usize>; INLINE_ARGUMENTS]>,
+    /// Offset of the first unparsed byte in the buffer.
     at: usize,
-    /// Bytes of all arguments.
+    /// Total size of the arguments so far.
     bytes: usize,
 }
 
 impl Parser {
-    /// Whether a part of a command is read.
-    pub(super) fn is_inside(&self) -> bool {
-        self.missing.is_some()
+    /// Returns true if a command has been partially parsed.
+    pub(super) fn is_mid_command(&self) -> bool {
+        self.remaining.is_some()
     }
 
-    /// Takes the next whole command from the buffer; `None` if more bytes have to come. The connection has to end
-    /// after an error, because the bytes behind it cannot be told apart.
+    /// Removes the next complete command from `buffer`, or returns `None` if more input is needed.
+    ///
+    /// After an error the connection must be closed, because the start of the next command is
+    /// unknown.
     pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
         loop {
             let rest = buffer.get(self.at..).unwrap_or_default();
-            let Some(missing) = self.missing else {
+            let Some(remaining) = self.remaining else {
                 match rest.first() {
                     None => return Ok(None),
                     Some(b'*') => {
@@ -64,16 +70,16 @@ impl Parser {
                         self.at += length;
                         self.begin(count, buffer)?;
                     }
-                    Some(_) => match typed(buffer)? {
+                    Some(_) => match inline_command(buffer)? {
                         None => return Ok(None),
-                        // An empty line, as some clients send to keep a connection alive.
+                        // Some clients send empty lines to keep the connection alive.
                         Some(words) if words.is_empty() => {}
                         Some(words) => return Ok(Some(words)),
                     },
                 }
                 continue;
             };
-            if missing == 0 {
+            if remaining == 0 {
                 return Ok(Some(self.end(buffer)));
             }
             let Some(length) = self.length else {
@@ -90,13 +96,13 @@ impl Parser {
                 }
                 continue;
             };
-            // The line end after the argument counts too, whatever it is.
+            // The two terminator bytes after the argument are skipped without being checked.
             if rest.len() < length + 2 {
                 return Ok(None);
             }
             self.arguments.push(self.at..self.at + length);
             self.at += length + 2;
-            (self.length, self.missing) = (None, Some(missing - 1));
+            (self.length, self.remaining) = (None, Some(remaining - 1));
         }
     }
 
@@ -110,10 +116,10 @@ impl Parser {
         }
         self.bytes = 0;
         if count == 0 {
-            // A command without arguments has no reply.
+            // An empty array is ignored and gets no reply.
             buffer.advance(std::mem::take(&mut self.at));
         } else {
-            self.missing = Some(count);
+            self.remaining = Some(count);
         }
         Ok(())
     }
@@ -130,9 +136,9 @@ impl Parser {
         Ok(())
     }
 
-    /// Takes the command that has arrived from the buffer.
+    /// Splits the completed command off the buffer.
     fn end(&mut self, buffer: &mut BytesMut) -> RawCommand {
-        self.missing = None;
+        self.remaining = None;
         let command = buffer.split_to(std::mem::take(&mut self.at)).freeze();
         let arguments = std::mem::take(&mut self.arguments);
         arguments.into_iter().map(|argument| command.slice(argument)).collect()
@@ -143,7 +149,8 @@ fn error(why: &str) -> Reply {
     Reply::Error(format!("ERR Protocol error: {why}"))
 }
 
-/// The first line without its end, and its length with it. `None` if its end has not arrived.
+/// Returns the first line without its terminator, and its length including the terminator. Returns
+/// `None` if the line is incomplete.
 fn line<'a>(text: &'a [u8], too_long: &str) -> Result<Option<(&'a [u8], usize)>, Reply> {
     let begin = &text[..text.len().min(LINE_BYTES_MAX)];
     let Some(end) = begin.iter().position(|byte| *byte == b'\n') else {
@@ -154,15 +161,15 @@ fn line<'a>(text: &'a [u8], too_long: &str) -> Result<Option<(&'a [u8], usize)>,
     Ok(Some((line.strip_suffix(b"\r").unwrap_or(line), end + 1)))
 }
 
-/// The number behind the first byte of the first line, and the length of the line.
+/// Parses a header such as `*3` or `$5`. Returns the number and the length of the line.
 fn number(text: &[u8], invalid: &str) -> Result<Option<(i64, usize)>, Reply> {
     let Some((line, length)) = line(text, invalid)? else { return Ok(None) };
-    let number = line.get(1..).and_then(written_integer).ok_or_else(|| error(invalid))?;
+    let number = line.get(1..).and_then(canonical_integer).ok_or_else(|| error(invalid))?;
     Ok(Some((number, length)))
 }
 
-/// Takes a typed command: words between spaces, with quotes as in a shell.
-fn typed(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
+/// Parses an inline command: words separated by spaces, with shell-like quoting.
+fn inline_command(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
     let Some((line, length)) = line(buffer, "too big inline request")? else { return Ok(None) };
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -175,8 +182,8 @@ fn typed(buffer: &mut BytesMut) -> Result<Option<RawCommand>, Reply> {
     Ok(Some(words))
 }
 
-/// Splits off the first word. `None` if a quote is not closed, or a closed one is not followed by a
-/// space.
+/// Splits off the first word. Returns `None` if a quote is unterminated, or if a closing quote is
+/// not followed by whitespace.
 fn word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut word = Vec::new();
     let mut quote = None;
@@ -206,7 +213,7 @@ fn word(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     quote.is_none().then(|| (word, text.get(at..).unwrap_or_default()))
 }
 
-/// The byte that stands behind a backslash, and the length of its name.
+/// Decodes the escape sequence after a backslash. Returns the byte and the sequence's length.
 fn escaped(text: &[u8]) -> Option<(u8, usize)> {
     let digit = |at: usize| {
         let digit = char::from(*text.get(at)?).to_digit(16)?;
@@ -243,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_the_same_however_they_arrive() {
+    fn parsing_is_independent_of_fragmentation() {
         let bytes = b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\n\r\n*0\r\nping  'a b'\r\n*1\r\n$0\r\n\r\nGET \"\\x41\\n\"\n";
         let expected = [vec!["GET", "a\r\nb"], vec!["ping", "a b"], vec![""], vec!["GET", "A\n"]];
         for pieces_of in [1, 2, 3, 7, 1_000] {
@@ -252,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_commands_are_refused_before_they_take_memory() {
+    fn invalid_input_is_rejected_before_buffering() {
         let long = "x".repeat(LINE_BYTES_MAX);
         for (bytes, why) in [
             ("*3000000000\r\n", "invalid multibulk length"),
@@ -266,8 +273,8 @@ mod tests {
             ("GET 'a'b\r\n", "unbalanced quotes in request"),
             (long.as_str(), "too big inline request"),
         ] {
-            let refused = all(bytes.as_bytes(), 4_096).expect_err(why);
-            assert_eq!(refused, error(why));
+            let rejection = all(bytes.as_bytes(), 4_096).expect_err(why);
+            assert_eq!(rejection, error(why));
         }
     }
 }

@@ -1,40 +1,41 @@
-//! Replies, and their bytes in both versions of the protocol (RESP2 and RESP3).
+//! Replies and their encoding in RESP2 and RESP3.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
-/// An answer to a command.
+/// A Redis reply, independent of the protocol version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reply {
     Status(Cow<'static, str>),
-    /// Begins with a code such as `ERR`.
+    /// The message starts with an error code such as `ERR`.
     Error(String),
     Integer(i64),
     Bulk(Bytes),
-    /// A decimal number.
+    /// A formatted float. RESP2 sends it as a bulk string.
     Double(String),
     Nil,
-    /// Nil where an array is expected.
-    NoArray,
+    /// Nil in place of an array, which RESP2 encodes differently from a nil string.
+    NilArray,
     Array(Vec<Self>),
     Set(Vec<Self>),
     Map(Vec<(Self, Self)>),
-    /// A list of pairs, which the older version has one after the other.
+    /// An array of pairs in RESP3, and a flat array in RESP2.
     Pairs(Vec<(Self, Self)>),
-    /// An array that no command asked for.
+    /// An out-of-band message, such as one from a subscription.
     Push(Vec<Self>),
 }
 
-/// The reply to a command, or why it is refused.
-pub(super) type Done = Result<Reply, Reply>;
+/// The result of a Redis command. Both variants are sent to the client; `Err` allows the use of
+/// `?`.
+pub(super) type CommandResult = Result<Reply, Reply>;
 
-/// The version that a client speaks.
+/// The RESP version of a connection, which a client selects with HELLO.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
+pub(super) enum RespVersion {
     #[default]
-    Two,
-    Three,
+    Resp2,
+    Resp3,
 }
 
 impl Reply {
@@ -50,12 +51,13 @@ impl Reply {
         Self::Bulk(Bytes::copy_from_slice(bytes))
     }
 
-    /// A number of things.
+    /// Builds an integer reply from a count.
     pub(super) fn count(number: usize) -> Self {
         Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
     }
 
-    /// The reply to a command that was done in two parts: the sum, or the first error.
+    /// Merges the replies of a command that was split into two transactions. Counts are summed, and
+    /// the first error takes precedence.
     pub(super) fn and(self, next: Self) -> Self {
         match (self, next) {
             (Self::Integer(one), Self::Integer(other)) => Self::Integer(one + other),
@@ -63,8 +65,8 @@ impl Reply {
         }
     }
 
-    /// Appends the bytes of the reply.
-    pub(super) fn write(&self, version: Version, out: &mut Vec<u8>) {
+    /// Appends the encoded reply to `out`.
+    pub(super) fn write(&self, version: RespVersion, out: &mut Vec<u8>) {
         match self {
             Self::Status(text) => line(b'+', text.as_bytes(), out),
             Self::Error(text) => line(b'-', text.as_bytes(), out),
@@ -74,17 +76,17 @@ impl Reply {
                 out.extend_from_slice(bytes);
                 out.extend_from_slice(b"\r\n");
             }
-            Self::Double(text) if version == Version::Three => line(b',', text.as_bytes(), out),
+            Self::Double(text) if version == RespVersion::Resp3 => line(b',', text.as_bytes(), out),
             Self::Double(text) => Self::bulk(text.as_bytes()).write(version, out),
-            Self::Nil | Self::NoArray if version == Version::Three => {
+            Self::Nil | Self::NilArray if version == RespVersion::Resp3 => {
                 out.extend_from_slice(b"_\r\n");
             }
             Self::Nil => out.extend_from_slice(b"$-1\r\n"),
-            Self::NoArray => out.extend_from_slice(b"*-1\r\n"),
+            Self::NilArray => out.extend_from_slice(b"*-1\r\n"),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => {
                 let kind = match self {
-                    Self::Set(_) if version == Version::Three => b'~',
-                    Self::Push(_) if version == Version::Three => b'>',
+                    Self::Set(_) if version == RespVersion::Resp3 => b'~',
+                    Self::Push(_) if version == RespVersion::Resp3 => b'>',
                     _ => b'*',
                 };
                 line(kind, items.len().to_string().as_bytes(), out);
@@ -93,11 +95,11 @@ impl Reply {
                 }
             }
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                let is_list = matches!(self, Self::Pairs(_)) && version == Version::Three;
+                let is_list = matches!(self, Self::Pairs(_)) && version == RespVersion::Resp3;
                 let (kind, length) = match version {
-                    Version::Two => (b'*', 2 * pairs.len()),
-                    Version::Three if is_list => (b'*', pairs.len()),
-                    Version::Three => (b'%', pairs.len()),
+                    RespVersion::Resp2 => (b'*', 2 * pairs.len()),
+                    RespVersion::Resp3 if is_list => (b'*', pairs.len()),
+                    RespVersion::Resp3 => (b'%', pairs.len()),
                 };
                 line(kind, length.to_string().as_bytes(), out);
                 for (key, value) in pairs {
@@ -112,7 +114,8 @@ impl Reply {
     }
 }
 
-/// One line. A line end in the text would begin another reply, so it becomes a space.
+/// Appends one protocol line. CR and LF in `text` become spaces, since they would otherwise allow a
+/// client to inject a reply.
 fn line(kind: u8, text: &[u8], out: &mut Vec<u8>) {
     out.push(kind);
     out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
@@ -123,32 +126,32 @@ fn line(kind: u8, text: &[u8], out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    fn written(reply: &Reply, version: Version) -> String {
+    fn written(reply: &Reply, version: RespVersion) -> String {
         let mut out = Vec::new();
         reply.write(version, &mut out);
         String::from_utf8(out).expect("text")
     }
 
     #[test]
-    fn both_versions_have_their_own_types() {
+    fn replies_encode_in_resp2_and_resp3() {
         let pair = (Reply::bulk(b"a\r\n"), Reply::Nil);
         let reply = Reply::Array(vec![Reply::Integer(-7), Reply::ok(), Reply::Map(vec![pair])]);
         let two = "*3\r\n:-7\r\n+OK\r\n*2\r\n$3\r\na\r\n\r\n$-1\r\n";
-        assert_eq!(written(&reply, Version::Two), two);
+        assert_eq!(written(&reply, RespVersion::Resp2), two);
         let three = "*3\r\n:-7\r\n+OK\r\n%1\r\n$3\r\na\r\n\r\n_\r\n";
-        assert_eq!(written(&reply, Version::Three), three);
+        assert_eq!(written(&reply, RespVersion::Resp3), three);
         let pair = (Reply::bulk(b"a"), Reply::Double("1.5".to_owned()));
         let reply =
-            Reply::Array(vec![Reply::NoArray, Reply::Set(vec![]), Reply::Pairs(vec![pair])]);
+            Reply::Array(vec![Reply::NilArray, Reply::Set(vec![]), Reply::Pairs(vec![pair])]);
         let two = "*3\r\n*-1\r\n*0\r\n*2\r\n$1\r\na\r\n$3\r\n1.5\r\n";
-        assert_eq!(written(&reply, Version::Two), two);
+        assert_eq!(written(&reply, RespVersion::Resp2), two);
         let three = "*3\r\n_\r\n~0\r\n*1\r\n*2\r\n$1\r\na\r\n,1.5\r\n";
-        assert_eq!(written(&reply, Version::Three), three);
+        assert_eq!(written(&reply, RespVersion::Resp3), three);
     }
 
     #[test]
-    fn the_text_of_a_client_cannot_begin_another_reply() {
+    fn line_breaks_in_error_cannot_inject_reply() {
         let reply = Reply::error("ERR unknown command 'a\r\n+OK'");
-        assert_eq!(written(&reply, Version::Two), "-ERR unknown command 'a  +OK'\r\n");
+        assert_eq!(written(&reply, RespVersion::Resp2), "-ERR unknown command 'a  +OK'\r\n");
     }
 }

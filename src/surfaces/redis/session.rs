@@ -1,4 +1,4 @@
-//! What a connection remembers of its client, and what all connections of a node share.
+//! Per-connection state, and the state that all connections of a listener share.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -18,49 +18,52 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 
-use super::clients::peer_queries::answer_here;
-use super::clients::registry::{Clients, Entry, Facts, Listed};
-use super::clients::subscribe::{Followers, Subscription};
+use super::clients::peer_queries::query_handler;
+use super::clients::registry::{ClientInfo, ClientRegistry, RegisteredClient, RegistrationGuard};
+use super::clients::subscribe::{SubscriberCounts, Subscription};
 use super::parse::RawCommand;
 use super::plans::commands::{Context, LeaseIds};
-use super::reply::{Reply, Version};
+use super::reply::{Reply, RespVersion};
 use super::script::Script;
 use crate::net::disconnect::Client;
 use crate::net::owner::owner;
 use crate::net::protocol::Peer;
 
-/// How long a call to the leader may take. It covers a fail-over, which takes about 0.9 s. Common clients give up
-/// after 2 s, and repeat what was not done.
+/// Deadline of a request to the leader.
+///
+/// It is long enough for a failover, which takes about 0.9 s. It is shorter than the 2 s timeout of
+/// common clients, so that they receive `LOADING` and retry.
 pub(super) const DEADLINE: Duration = Duration::from_millis(1_800);
-/// Entries of each memory below; the oldest one makes room.
-const REMEMBERED_MAX: usize = 1_000;
+/// Capacity of each [`LruCache`].
+const CACHE_ENTRIES_MAX: usize = 1_000;
 
-/// Where the id of a client has that of its node. Every JSON reader keeps it exact.
+/// Bit position of the node id within a client id. It is low enough for JSON parsers to represent
+/// client ids exactly.
 const NODE_ID_SHIFT: u32 = 40;
 
-/// What all connections of a listener share.
+/// State that all Redis connections of a listener share.
 pub(super) struct ListenerState<R: Replicator> {
     pub(super) service: Arc<Service<R>>,
-    /// The wall clock in milliseconds since 1970.
+    /// Returns milliseconds since the Unix epoch.
     pub(super) wall_ms: fn() -> u64,
-    /// What quotas are counted by.
+    /// Monotonic clock for request quotas and latency metrics.
     pub(super) clock: Stopwatch,
     next_id: AtomicI64,
     next_cursor: AtomicU64,
-    /// Where scans continue, by cursor.
-    pub(super) cursors: Memory<u64, LockName>,
-    /// By digest.
-    pub(super) scripts: Memory<String, Script>,
-    pub(super) followers: Arc<Followers>,
-    pub(super) clients: Arc<Clients>,
+    /// Maps each SCAN cursor to the last lock name that it covered.
+    pub(super) cursors: LruCache<u64, LockName>,
+    /// Scripts by SHA-1 digest.
+    pub(super) scripts: LruCache<String, Script>,
+    pub(super) subscribers: Arc<SubscriberCounts>,
+    pub(super) clients: Arc<ClientRegistry>,
 }
 
 impl<R: Replicator> ListenerState<R> {
     pub(super) fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
-        let followers = Arc::default();
+        let subscribers = Arc::default();
         let clients = Arc::default();
-        service.on_question(answer_here(&followers, &clients));
-        // The ids of clients differ from node to node, so that one can end a client of another.
+        service.on_question(query_handler(&subscribers, &clients));
+        // Client ids include the node id, so that CLIENT KILL can address a client of another node.
         let first = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
         Self {
             service,
@@ -68,9 +71,9 @@ impl<R: Replicator> ListenerState<R> {
             clock: Stopwatch::start(),
             next_id: AtomicI64::new(first + 1),
             next_cursor: AtomicU64::new(1),
-            cursors: Memory::default(),
-            scripts: Memory::default(),
-            followers,
+            cursors: LruCache::default(),
+            scripts: LruCache::default(),
+            subscribers,
             clients,
         }
     }
@@ -80,29 +83,30 @@ impl<R: Replicator> ListenerState<R> {
     }
 }
 
-/// A bounded memory. Clients recover when an entry is gone.
+/// A bounded map that evicts the least recently used entry. It holds only data whose loss clients
+/// can recover from: scripts and SCAN cursors.
 #[derive(Debug)]
-pub(super) struct Memory<K, V>(Mutex<Entries<K, V>>);
+pub(super) struct LruCache<K, V>(Mutex<Entries<K, V>>);
 
 #[derive(Debug)]
 struct Entries<K, V> {
-    /// With the number of its last use.
+    /// Each value is stored with the value of `uses` at its last access.
     by_key: BTreeMap<K, (u64, V)>,
     uses: u64,
 }
 
-impl<K, V> Default for Memory<K, V> {
+impl<K, V> Default for LruCache<K, V> {
     fn default() -> Self {
         Self(Mutex::new(Entries { by_key: BTreeMap::new(), uses: 0 }))
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Memory<K, V> {
+impl<K: Ord + Clone, V: Clone> LruCache<K, V> {
     pub(super) fn insert(&self, key: K, value: V) {
         let Entries { by_key, uses } = &mut *self.entries();
         *uses += 1;
         by_key.insert(key, (*uses, value));
-        if by_key.len() > REMEMBERED_MAX {
+        if by_key.len() > CACHE_ENTRIES_MAX {
             let oldest = by_key.iter().min_by_key(|(_, (used, _))| *used);
             if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
                 by_key.remove(&oldest);
@@ -130,43 +134,43 @@ impl<K: Ord + Clone, V: Clone> Memory<K, V> {
     }
 }
 
-/// What a client has announced with MULTI and WATCH.
+/// A connection's MULTI and WATCH state.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    pub(super) queue: Option<Queue>,
+    pub(super) queue: Option<CommandQueue>,
     pub(super) watched: BTreeMap<LockName, KeyView>,
 }
 
-/// The commands behind MULTI.
+/// The commands queued since MULTI.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct CommandQueue {
     pub(super) requests: Vec<RawCommand>,
     pub(super) bytes: usize,
-    /// A command was refused, so none will be done.
-    pub(super) is_refused: bool,
+    /// Set if a command was rejected while queueing. EXEC then aborts the transaction.
+    pub(super) has_error: bool,
 }
 
-/// One client.
+/// The state of one Redis connection. This is unrelated to oarlock sessions, which group leases.
 pub(super) struct Session<R: Replicator> {
     pub(super) shared: Arc<ListenerState<R>>,
-    /// Travels with the calls for the present commands.
+    /// Caller, deadline and cancellation for the service requests of this connection.
     pub(super) request: Request,
     pub(super) client: Client,
-    /// Whether the client has shown a valid credential.
-    is_known: bool,
+    /// True once the client has presented a valid credential.
+    is_authenticated: bool,
     pub(super) peer: Peer,
     pub(super) id: i64,
-    /// Shows `facts` to other clients.
-    listed: Entry,
-    pub(super) facts: Facts,
-    /// What people see as the owner of the locks of this client.
+    /// Makes `info` visible to other clients, until the connection closes.
+    registration: RegistrationGuard,
+    pub(super) info: ClientInfo,
+    /// The owner that is displayed for this client's locks.
     owner: Owner,
     pub(super) subscription: Option<Subscription>,
     pub(super) transaction: Transaction,
-    /// When the present commands were read, by the shared clock.
-    pub(super) began: Duration,
-    /// Whether the connection ends after the present reply.
-    pub(super) is_over: bool,
+    /// Start time of the current batch, on [`ListenerState::clock`].
+    pub(super) started: Duration,
+    /// Set by QUIT: the connection closes after the current reply.
+    pub(super) is_closing: bool,
 }
 
 impl<R: Replicator> LeaseIds for Session<R> {
@@ -181,16 +185,16 @@ impl<R: Replicator> Session<R> {
         let client = Client::new(&shared.service.pauses);
         let mut session = Self {
             owner: owner("redis client", Some(peer.address)),
-            listed: shared.clients.add(id, peer.address, peer.local_address),
+            registration: shared.clients.add(id, peer.address, peer.local_address),
             request: client.request(Caller::default()).within(DEADLINE),
             client,
-            is_known: false,
+            is_authenticated: false,
             id,
-            facts: Facts::default(),
+            info: ClientInfo::default(),
             subscription: None,
             transaction: Transaction::default(),
-            began: Duration::ZERO,
-            is_over: false,
+            started: Duration::ZERO,
+            is_closing: false,
             shared,
             peer,
         };
@@ -198,98 +202,104 @@ impl<R: Replicator> Session<R> {
         session
     }
 
-    /// What other clients see of this one.
-    pub(super) fn listed(&self) -> &Arc<Listed> {
-        &self.listed.0
+    /// Returns this client's entry in the registry.
+    pub(super) fn registration(&self) -> &Arc<RegisteredClient> {
+        &self.registration.0
     }
 
-    /// Shows other clients what has changed about this one.
-    pub(super) fn list(&mut self) {
-        self.facts.topics = self.subscription.as_ref().map_or((0, 0), Subscription::count);
-        self.listed().change(self.facts.clone());
+    /// Copies this client's current state to the registry, for CLIENT LIST.
+    pub(super) fn update_registry(&mut self) {
+        self.info.topics = self.subscription.as_ref().map_or((0, 0), Subscription::count);
+        self.registration().change(self.info.clone());
     }
 
-    /// As the connection began.
+    /// Restores the initial state of the connection, as RESET does. The library name is kept.
     pub(super) fn reset(&mut self) {
-        self.facts = Facts { library: self.facts.library.take(), ..Facts::default() };
+        self.info = ClientInfo { library: self.info.library.take(), ..ClientInfo::default() };
         self.request.caller = Caller::default();
-        (self.is_known, self.subscription) = (false, None);
+        (self.is_authenticated, self.subscription) = (false, None);
         self.transaction = Transaction::default();
         if let Some(certificate) = self.peer.certificate.clone() {
-            // Without a right of its own, the client may still show a token.
+            // If the certificate matches no credential, the client can still authenticate with a
+            // token.
             let _ = self.identify(ShownCredential::Certificate(&certificate));
         }
-        self.rename();
+        self.update_owner();
     }
 
-    pub(super) fn identify(&mut self, shown: ShownCredential<'_>) -> Result<(), ServiceError> {
-        let asked = format_args!("AUTH from {}", self.peer.address);
-        self.request.caller = self.shared.service.identify(shown, asked)?;
-        self.is_known = self.shared.service.requires_credentials();
-        self.rename();
+    pub(super) fn identify(&mut self, credential: ShownCredential<'_>) -> Result<(), ServiceError> {
+        let action = format_args!("AUTH from {}", self.peer.address);
+        self.request.caller = self.shared.service.identify(credential, action)?;
+        self.is_authenticated = self.shared.service.requires_credentials();
+        self.update_owner();
         Ok(())
     }
 
-    /// Checks the right over all names of this protocol.
+    /// Checks that the caller has this permission for the whole `redis/` prefix.
     pub(super) fn permit(&self, verb: Verb) -> Result<(), Reply> {
         Ok(self.shared.service.permit(&self.request.caller, verb, Scope::Prefix("redis/"))?)
     }
 
-    /// Whether the client has to identify itself first.
-    pub(super) fn lacks_credential(&self) -> bool {
-        !self.is_known && self.shared.service.requires_credentials()
+    /// Returns true if the client must authenticate before it can run commands.
+    pub(super) fn must_authenticate(&self) -> bool {
+        !self.is_authenticated && self.shared.service.requires_credentials()
     }
 
-    /// The reply to a command that belongs to a transaction. Commands that need a credential, or have
-    /// no place among messages, are refused elsewhere.
-    pub(super) fn refuse(&mut self, request: &[Bytes]) -> Option<Reply> {
-        let is_among_messages = self.subscription.is_some() && self.facts.version == Version::Two;
-        if self.lacks_credential() || is_among_messages {
+    /// Handles a command that starts or discards a transaction, or is queued in one. Returns `None`
+    /// if the command should be dispatched normally.
+    ///
+    /// That includes commands of an unauthenticated client or a RESP2 subscriber, which normal
+    /// dispatch rejects.
+    pub(super) fn intercept_for_transaction(&mut self, request: &[Bytes]) -> Option<Reply> {
+        let is_resp2_subscriber =
+            self.subscription.is_some() && self.info.version == RespVersion::Resp2;
+        if self.must_authenticate() || is_resp2_subscriber {
             return None;
         }
-        self.transaction.answer(request)
+        self.transaction.intercept(request)
     }
 
     pub(super) fn set_name(&mut self, name: &Bytes) {
-        self.facts.name = Some(name.clone()).filter(|name| !name.is_empty());
-        self.rename();
+        self.info.name = Some(name.clone()).filter(|name| !name.is_empty());
+        self.update_owner();
     }
 
     pub(super) fn set_library(&mut self, library: &Bytes) {
-        self.facts.library = Some(library.clone());
-        self.rename();
+        self.info.library = Some(library.clone());
+        self.update_owner();
     }
 
-    /// Waits for messages of the topics that the client follows, and appends them. The error says why
-    /// there will be no more.
+    /// Waits for messages on the client's subscriptions and appends them to `out`. Never returns if
+    /// there is no subscription. An error gives the reason why the subscription ended.
     pub(super) async fn messages(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         match &mut self.subscription {
             Some(subscription) => {
-                subscription.next(&self.shared.service, self.facts.version, out).await
+                subscription.next(&self.shared.service, self.info.version, out).await
             }
             None => std::future::pending().await,
         }
     }
 
-    /// The client was gone before it had read its last replies.
-    pub(super) fn miss_replies(&self) {
+    /// Records that the client disconnected before reading its last replies.
+    pub(super) fn report_unread_replies(&self) {
         self.client.report_unread_responses(self.peer.address, self.shared.service.observer());
     }
 
-    /// What commands of this client need besides their arguments.
+    /// Returns the connection state that is needed to plan a command.
     pub(super) fn context(&self) -> Context<'_> {
         Context {
-            database: self.facts.database,
+            database: self.info.database,
             owner: &self.owner,
             lease_ids: self,
             wall_ms: (self.shared.wall_ms)(),
-            followers: &self.shared.followers,
+            subscribers: &self.shared.subscribers,
         }
     }
 
-    fn rename(&mut self) {
-        let chosen = self.facts.name.as_ref().or(self.facts.library.as_ref());
-        let name = if self.is_known {
+    /// Recomputes the owner from the credential's name or, without one, the client or library name.
+    fn update_owner(&mut self) {
+        let chosen = self.info.name.as_ref().or(self.info.library.as_ref());
+        let name = if self.is_authenticated {
             Some(self.request.caller.name().to_owned())
         } else {
             chosen.map(|name| String::from_utf8_lossy(name).into_owned())
@@ -303,13 +313,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_memory_forgets_what_was_not_used_for_longest() {
-        let memory = Memory::default();
-        for key in 0..REMEMBERED_MAX {
-            memory.insert(key, key);
+    fn lru_cache_evicts_least_recently_used_entry() {
+        let cache = LruCache::default();
+        for key in 0..CACHE_ENTRIES_MAX {
+            cache.insert(key, key);
         }
-        assert_eq!(memory.get(&0), Some(0));
-        memory.insert(REMEMBERED_MAX, 7);
-        assert_eq!((memory.get(&0), memory.get(&1)), (Some(0), None));
+        assert_eq!(cache.get(&0), Some(0));
+        cache.insert(CACHE_ENTRIES_MAX, 7);
+        assert_eq!((cache.get(&0), cache.get(&1)), (Some(0), None));
     }
 }

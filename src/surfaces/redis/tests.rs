@@ -1,10 +1,10 @@
-//! Conversations with the surface as clients have them, on a cluster of one node in memory.
+//! Protocol-level tests against an in-memory single-node cluster.
 
 mod disconnects;
 mod large_values;
-mod unauthenticated;
 mod structures;
 mod transactions;
+mod unauthenticated;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct Node {
     redis: Redis<Solo>,
 }
 
-/// Must be called in a runtime whose time is paused.
+/// Must be called in a runtime with paused time.
 fn node() -> Node {
     let solo = Solo::new();
     let service = solo::serve(&solo);
@@ -58,21 +58,21 @@ impl Client {
         self.0.write_all(bytes).await.expect("the connection is open");
     }
 
-    /// Sends typed commands, and checks the replies byte by byte.
-    async fn says(&mut self, commands: &str, replies: &str) {
+    /// Sends inline commands and asserts the exact bytes of the replies.
+    async fn assert_replies(&mut self, commands: &str, replies: &str) {
         self.send(commands.as_bytes()).await;
-        self.hears(replies, commands).await;
+        self.assert_receives(replies, commands).await;
     }
 
-    async fn hears(&mut self, replies: &str, to: &str) {
-        let mut heard = vec![0; replies.len()];
-        let read = timeout(Duration::from_mins(1), self.0.read_exact(&mut heard)).await;
+    async fn assert_receives(&mut self, replies: &str, to: &str) {
+        let mut received = vec![0; replies.len()];
+        let read = timeout(Duration::from_mins(1), self.0.read_exact(&mut received)).await;
         read.expect("a reply in time").expect("a whole reply");
-        assert_eq!(String::from_utf8_lossy(&heard), replies, "to {to}");
+        assert_eq!(String::from_utf8_lossy(&received), replies, "to {to}");
     }
 
-    /// What is read until the node closes the connection.
-    async fn last(&mut self) -> String {
+    /// Reads until the node closes the connection.
+    async fn read_until_closed(&mut self) -> String {
         let mut rest = String::new();
         self.0.read_to_string(&mut rest).await.expect("an end");
         rest
@@ -80,41 +80,47 @@ impl Client {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_held_by_one_client_until_it_is_deleted_or_runs_out() {
+async fn set_nx_excludes_others_until_delete_or_expiry() {
     let node = node();
     let (mut one, mut other) = (node.connect(), node.connect());
-    one.says("set job a nx px 30000\r\n", "+OK\r\n").await;
-    other.says("set job b nx px 30000\r\n", "$-1\r\n").await;
-    other.says("set job a nx ex 30\r\n", "$-1\r\n").await;
-    other.says("get job\r\nttl job\r\nexists job job\r\n", "$1\r\na\r\n:30\r\n:2\r\n").await;
-    other.says("delifeq job b\r\ndelex job ifeq a\r\ndel job\r\n", ":0\r\n:1\r\n:0\r\n").await;
-    other.says("set job b nx px 500\r\n", "+OK\r\n").await;
+    one.assert_replies("set job a nx px 30000\r\n", "+OK\r\n").await;
+    other.assert_replies("set job b nx px 30000\r\n", "$-1\r\n").await;
+    other.assert_replies("set job a nx ex 30\r\n", "$-1\r\n").await;
+    other
+        .assert_replies("get job\r\nttl job\r\nexists job job\r\n", "$1\r\na\r\n:30\r\n:2\r\n")
+        .await;
+    other
+        .assert_replies("delifeq job b\r\ndelex job ifeq a\r\ndel job\r\n", ":0\r\n:1\r\n:0\r\n")
+        .await;
+    other.assert_replies("set job b nx px 500\r\n", "+OK\r\n").await;
     sleep(Duration::from_millis(501)).await;
-    one.says("set job a nx\r\nttl job\r\n", "+OK\r\n:-1\r\n").await;
+    one.assert_replies("set job a nx\r\nttl job\r\n", "+OK\r\n:-1\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_that_arrive_together_are_answered_in_their_order() {
+async fn pipelined_commands_reply_in_order() {
     let node = node();
     let mut client = node.connect();
     let commands = "set a 1\r\nget a\r\nincr a\r\nincr a\r\nget a\r\nsetnx a 2\r\nnone\r\ndel a b\r\nget a\r\n";
     let replies = "+OK\r\n$1\r\n1\r\n:2\r\n:3\r\n$1\r\n3\r\n:0\r\n\
                    -ERR unknown command 'none', with args beginning with: \r\n:1\r\n$-1\r\n";
-    client.says(commands, replies).await;
+    client.assert_replies(commands, replies).await;
     let many = "set k v\r\n".repeat(10_000);
-    client.says(&many, &"+OK\r\n".repeat(10_000)).await;
+    client.assert_replies(&many, &"+OK\r\n".repeat(10_000)).await;
     let keys: Vec<String> = (0..200).map(|key| format!("key-{key}")).collect();
     for key in &keys {
-        client.says(&format!("set {key} v\r\n"), "+OK\r\n").await;
+        client.assert_replies(&format!("set {key} v\r\n"), "+OK\r\n").await;
     }
-    // Takes more than one read.
+    // This many keys need more than one read.
     let replies = format!("*201\r\n$-1\r\n{}", "$1\r\nv\r\n".repeat(200));
-    client.says(&format!("mget none {}\r\n", keys.join(" ")), &replies).await;
-    client.says(&format!("del {} k none\r\ndbsize\r\n", keys.join(" ")), ":201\r\n:0\r\n").await;
+    client.assert_replies(&format!("mget none {}\r\n", keys.join(" ")), &replies).await;
+    client
+        .assert_replies(&format!("del {} k none\r\ndbsize\r\n", keys.join(" ")), ":201\r\n:0\r\n")
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_ends_at_bytes_that_are_no_command() {
+async fn protocol_error_closes_connection() {
     let node = node();
     for (bytes, reply) in [
         ("ping\r\n*1\r\n:1\r\n", "+PONG\r\n-ERR Protocol error: expected '$', got ':'\r\n"),
@@ -124,31 +130,33 @@ async fn a_connection_ends_at_bytes_that_are_no_command() {
     ] {
         let mut client = node.connect();
         client.send(bytes.as_bytes()).await;
-        assert_eq!(client.last().await, reply);
+        assert_eq!(client.read_until_closed().await, reply);
     }
     let mut silent = node.connect();
     silent.send(b"*2\r\n$3\r\nget\r\n").await;
-    assert_eq!(silent.last().await, "", "half a command has a deadline");
+    assert_eq!(silent.read_until_closed().await, "", "half a command has a deadline");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_an_ordinary_lock() {
+async fn key_is_visible_as_native_lock() {
     let node = node();
     let mut client = node.connect();
-    client.says("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
+    client.assert_replies("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
     let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("a name");
     let read = oarlock_service::ask::lock(name, 0);
     let lock = node.service.read_stale(&Caller::default(), read).await.expect("allowed").0.body;
     assert_eq!(lock.holders[0].owner.as_str(), "me 127.0.0.1:5");
     let token = lock.holders[0].token.0;
-    client.says("oarlock.token a/b\r\n", &format!(":{token}\r\n")).await;
-    client.says("keys a*\r\nkeys a/*\r\n", &"*1\r\n$3\r\na/b\r\n".repeat(2)).await;
-    client.says("scan 0 match a* count 1\r\n", "*2\r\n$1\r\n0\r\n*1\r\n$3\r\na/b\r\n").await;
-    client.says("flushdb\r\nkeys *\r\n", "+OK\r\n*0\r\n").await;
+    client.assert_replies("oarlock.token a/b\r\n", &format!(":{token}\r\n")).await;
+    client.assert_replies("keys a*\r\nkeys a/*\r\n", &"*1\r\n$3\r\na/b\r\n".repeat(2)).await;
+    client
+        .assert_replies("scan 0 match a* count 1\r\n", "*2\r\n$1\r\n0\r\n*1\r\n$3\r\na/b\r\n")
+        .await;
+    client.assert_replies("flushdb\r\nkeys *\r\n", "+OK\r\n*0\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_script_of_an_owner_is_answered_in_its_order() {
+async fn release_script_keeps_pipeline_order() {
     let node = node();
     let mut client = node.connect();
     let release = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
@@ -156,33 +164,39 @@ async fn a_script_of_an_owner_is_answered_in_its_order() {
         "-WRONGTYPE Operation against a key holding the wrong kind of value script: {}, on @user_script:1.",
         script::digest(release.as_bytes())
     );
-    // Lua runs the first time, and later only where the key has another value.
+    // The first call runs Lua. Later calls run it only if the key has a different value.
     for _ in 0..2 {
         let commands = format!(
             "set k a nx px 9000\r\neval \"{release}\" 1 k b\r\nset k b xx\r\neval \"{release}\" 1 k b\r\n\
              eval \"{release}\" 1 k b\r\nhset k f 1\r\neval \"{release}\" 1 k b\r\ndel k\r\n"
         );
         let replies = format!("+OK\r\n:0\r\n+OK\r\n:1\r\n:0\r\n:1\r\n{wrong_type}\r\n:1\r\n");
-        client.says(&commands, &replies).await;
+        client.assert_replies(&commands, &replies).await;
     }
     let commands =
         format!("set k a\r\neval \"{release}\" 1 k b\r\nset other a\r\nset k b xx\r\nget k\r\n");
-    client.says(&commands, "+OK\r\n:0\r\n+OK\r\n+OK\r\n$1\r\nb\r\n").await;
+    client.assert_replies(&commands, "+OK\r\n:0\r\n+OK\r\n+OK\r\n$1\r\nb\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_key_is_a_lock_of_its_own_and_found_by_what_is_listed() {
+async fn long_key_is_distinct_and_addressable_by_shortened_form() {
     let node = node();
     let mut client = node.connect();
     let (one, other) = ("é/".repeat(1_000) + "1", "é/".repeat(1_000) + "2");
-    client.says(&format!("set {one} a nx\r\nset {other} b nx\r\n"), "+OK\r\n+OK\r\n").await;
-    client.says(&format!("mget {one} {other}\r\n"), "*2\r\n$1\r\na\r\n$1\r\nb\r\n").await;
-    let listed = "for _, key in ipairs(KEYS) do if redis.call('get', key) then return key end end";
     client
-        .says(&format!("eval \"{listed}\" 1 {one}\r\n"), &format!("${}\r\n{one}\r\n", one.len()))
+        .assert_replies(&format!("set {one} a nx\r\nset {other} b nx\r\n"), "+OK\r\n+OK\r\n")
+        .await;
+    client.assert_replies(&format!("mget {one} {other}\r\n"), "*2\r\n$1\r\na\r\n$1\r\nb\r\n").await;
+    let script_source =
+        "for _, key in ipairs(KEYS) do if redis.call('get', key) then return key end end";
+    client
+        .assert_replies(
+            &format!("eval \"{script_source}\" 1 {one}\r\n"),
+            &format!("${}\r\n{one}\r\n", one.len()),
+        )
         .await;
     client.send(b"del none\r\nkeys *\r\n").await;
-    client.hears(":0\r\n*2\r\n$", "keys").await;
+    client.assert_receives(":0\r\n*2\r\n$", "keys").await;
     let mut line = Vec::new();
     while !line.ends_with(b"\r\n") {
         line.push(client.0.read_u8().await.expect("a length"));
@@ -192,26 +206,26 @@ async fn a_long_key_is_a_lock_of_its_own_and_found_by_what_is_listed() {
     client.0.read_exact(&mut key).await.expect("a key");
     let key = String::from_utf8(key).expect("text");
     assert!(key.starts_with("é/é/") && key.contains("~sha256:") && key.len() < 512, "{key}");
-    client.hears("\r\n$", "keys").await;
+    client.assert_receives("\r\n$", "keys").await;
     while client.0.read_u8().await.expect("a key") != b'\n' {}
     while client.0.read_u8().await.expect("a key") != b'\n' {}
-    client.says(&format!("del {key}\r\nexists {one} {other}\r\n"), ":1\r\n:1\r\n").await;
-    let refused = "-ERR a key has at most 4096 bytes here, this one has 5000\r\n";
-    client.says(&format!("get {}\r\n", "k".repeat(5_000)), refused).await;
+    client.assert_replies(&format!("del {key}\r\nexists {one} {other}\r\n"), ":1\r\n:1\r\n").await;
+    let rejection = "-ERR a key has at most 4096 bytes here, this one has 5000\r\n";
+    client.assert_replies(&format!("get {}\r\n", "k".repeat(5_000)), rejection).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_may_name_thousands_of_keys() {
+async fn command_accepts_thousands_of_keys() {
     let node = node();
     let mut client = node.connect();
     let keys = (0..1_500).map(|key| format!("key-{key}")).collect::<Vec<_>>().join(" ");
-    client.says("set key-7 a\r\nset key-1400 a\r\n", "+OK\r\n+OK\r\n").await;
-    client.says(&format!("exists {keys}\r\n"), ":2\r\n").await;
+    client.assert_replies("set key-7 a\r\nset key-1400 a\r\n", "+OK\r\n+OK\r\n").await;
+    client.assert_replies(&format!("exists {keys}\r\n"), ":2\r\n").await;
     let count = "return #ARGV + select('#', unpack(ARGV))";
-    client.says(&format!("eval \"{count}\" 0 {keys}\r\n"), ":3000\r\n").await;
+    client.assert_replies(&format!("eval \"{count}\" 0 {keys}\r\n"), ":3000\r\n").await;
     client.send(b"*1501\r\n$3\r\nDEL\r\n").await;
     for key in keys.split(' ') {
         client.send(format!("${}\r\n{key}\r\n", key.len()).as_bytes()).await;
     }
-    client.hears(":2\r\n", "DEL").await;
+    client.assert_receives(":2\r\n", "DEL").await;
 }

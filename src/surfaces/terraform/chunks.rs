@@ -1,49 +1,62 @@
-//! Large states: as many payloads as they need, in locks of their own. The payload of the state then names its parts.
+//! Splits a state that does not fit into one payload. Each chunk is the payload of a dedicated
+//! lock, and the state's own payload becomes a manifest: `parts <id> <count>`.
 //!
-//! Parts are stored one after the other and run out soon, so that a client that gives up leaves nothing behind. The step
-//! that writes the state makes them last, and deletes those of the state before it.
+//! Chunks are first written one by one with a TTL, so that an aborted upload leaves nothing behind.
+//! A final transaction writes the manifest, removes the TTLs, and deletes the chunks of the
+//! previous state. The new state therefore becomes visible atomically.
 
 use oarlock_core::ids::{Invalid, LeaseId, LockName, Payload};
 use oarlock_core::limits::{PAYLOAD_BYTES_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5};
 
-/// Before the id and the number of the parts. Another first byte than that of a packed state.
-const IN_PARTS: &[u8] = b"parts ";
-/// One step changes the parts of two states, the state and its lock.
-const PARTS_MAX: usize = (STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 - 2) / 2;
-/// Maximum size of a packed state.
-pub(super) const PACKED_BYTES_MAX: usize = PARTS_MAX * PAYLOAD_BYTES_MAX;
+/// Start of a stored manifest. Its first byte differs from that of a compressed state.
+const MANIFEST_PREFIX: &[u8] = b"parts ";
+/// One transaction must cover the chunks of the old and the new state, the manifest and the lock.
+const CHUNKS_MAX: usize = (STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 - 2) / 2;
+/// Maximum size of a compressed state.
+pub(super) const COMPRESSED_BYTES_MAX: usize = CHUNKS_MAX * PAYLOAD_BYTES_MAX;
 
-/// The payload of a state, and its parts if it has any.
-pub(super) struct Stored {
+/// A state in its stored form. `payload` is the compressed state itself if `chunks` is empty, and
+/// the manifest otherwise.
+pub(super) struct ChunkedState {
     pub(super) payload: Payload,
-    pub(super) parts: Vec<(LockName, Payload)>,
+    pub(super) chunks: Vec<(LockName, Payload)>,
 }
 
-/// Divides a packed state. The id sets its parts apart from those of other versions.
-pub(super) fn divide(state: &LockName, packed: &[u8], id: LeaseId) -> Result<Stored, Invalid> {
-    if packed.len() <= PAYLOAD_BYTES_MAX {
-        return Ok(Stored { payload: Payload::new(packed)?, parts: Vec::new() });
+/// Splits a compressed state into chunks if necessary. `id` makes the chunk names differ from those
+/// of other versions of the state.
+pub(super) fn split_state(
+    state: &LockName,
+    compressed: &[u8],
+    id: LeaseId,
+) -> Result<ChunkedState, Invalid> {
+    if compressed.len() <= PAYLOAD_BYTES_MAX {
+        return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
     }
-    let chunks = packed.chunks(PAYLOAD_BYTES_MAX);
-    let head = [IN_PARTS, &id.digits(), b" ", chunks.len().to_string().as_bytes()].concat();
-    let payload = Payload::new(&head)?;
+    let slices = compressed.chunks(PAYLOAD_BYTES_MAX);
+    let manifest =
+        [MANIFEST_PREFIX, &id.digits(), b" ", slices.len().to_string().as_bytes()].concat();
+    let payload = Payload::new(&manifest)?;
     let names = names(state, &payload);
-    let part = |(name, chunk): (LockName, &[u8])| Ok((name, Payload::new(chunk)?));
-    let parts: Vec<_> =
-        names.into_iter().zip(chunks.clone()).map(part).collect::<Result<_, Invalid>>()?;
-    if parts.len() < chunks.len() {
+    let to_chunk = |(name, chunk): (LockName, &[u8])| Ok((name, Payload::new(chunk)?));
+    let chunks: Vec<_> =
+        names.into_iter().zip(slices.clone()).map(to_chunk).collect::<Result<_, Invalid>>()?;
+    if chunks.len() < slices.len() {
         return Err(Invalid("a state of this size needs a shorter name".to_owned()));
     }
-    Ok(Stored { payload, parts })
+    Ok(ChunkedState { payload, chunks })
 }
 
-/// The locks with the parts of a state; none if it has no parts.
+/// Returns the names of the chunks that a manifest refers to, or nothing if `payload` is not a
+/// manifest.
 pub(super) fn names(state: &LockName, payload: &Payload) -> Vec<LockName> {
-    let text =
-        payload.as_bytes().strip_prefix(IN_PARTS).and_then(|text| std::str::from_utf8(text).ok());
+    let text = payload
+        .as_bytes()
+        .strip_prefix(MANIFEST_PREFIX)
+        .and_then(|text| std::str::from_utf8(text).ok());
     let Some((id, count)) = text.and_then(|text| text.split_once(' ')) else { return Vec::new() };
-    let count = count.parse::<usize>().unwrap_or_default().min(PARTS_MAX);
-    // A name that a client chooses has two digits behind each `%`.
+    let count = count.parse::<usize>().unwrap_or_default().min(CHUNKS_MAX);
+    // This cannot collide with a client's name, in which `%` is never followed by a non-hex
+    // character within a segment.
     let name = |part| LockName::new(&format!("{}%part-{id}-{part}", state.as_str())).ok();
     (0..count).filter_map(name).collect()
 }

@@ -1,24 +1,27 @@
-//! States as they are stored: in the zlib format, which has a checksum. Changing it needs another first byte.
+//! Compresses states for storage.
+//!
+//! The stored format is zlib, which includes a checksum. A future format must start with a
+//! different first byte.
 
 use miniz_oxide::deflate::compress_to_vec_zlib;
 use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
 
-use super::chunks::PACKED_BYTES_MAX;
+use super::chunks::COMPRESSED_BYTES_MAX;
 
-/// Bytes of a state as clients send it.
+/// Maximum size of an uncompressed state.
 pub(super) const STATE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The usual level: a higher one saves a few percent for twice the time.
+/// zlib's default level. Higher levels save a few percent and take twice as long.
 const LEVEL: u8 = 6;
 
-/// `None` if the state is too large even so.
-pub(super) async fn pack(state: bytes::Bytes) -> Option<Vec<u8>> {
-    // Megabytes take long enough to hold up the other requests of this thread.
-    let packed = tokio::task::spawn_blocking(move || compress_to_vec_zlib(&state, LEVEL));
-    packed.await.ok().filter(|packed| packed.len() <= PACKED_BYTES_MAX)
+/// Compresses a state. Returns `None` if the result is still too large to store.
+pub(super) async fn compress(state: bytes::Bytes) -> Option<Vec<u8>> {
+    // Compressing megabytes would block the other requests on this runtime thread.
+    let compressed = tokio::task::spawn_blocking(move || compress_to_vec_zlib(&state, LEVEL));
+    compressed.await.ok().filter(|compressed| compressed.len() <= COMPRESSED_BYTES_MAX)
 }
 
-/// `None` if this is no state.
-pub(super) async fn unpack(packed: Vec<u8>) -> Option<Vec<u8>> {
-    let unpack = move || decompress_to_vec_zlib_with_limit(&packed, STATE_BYTES_MAX).ok();
-    tokio::task::spawn_blocking(unpack).await.ok().flatten()
+/// Decompresses a stored state. Returns `None` if the data is not a valid state.
+pub(super) async fn decompress(compressed: Vec<u8>) -> Option<Vec<u8>> {
+    let decompress = move || decompress_to_vec_zlib_with_limit(&compressed, STATE_BYTES_MAX).ok();
+    tokio::task::spawn_blocking(decompress).await.ok().flatten()
 }

@@ -1,5 +1,7 @@
-//! Answers to requests that fail. Clients wait for a lock only after 423 with the description of its holder,
-//! and repeat every request after a 5xx.
+//! Error responses.
+//!
+//! The status code controls what a client does next. It waits for a lock only after a 423 with the
+//! holder's lock info, and it retries any request after a 5xx.
 
 use axum::http::StatusCode;
 use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -9,43 +11,44 @@ use oarlock_core::outcome::Rejection;
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
-use super::lock_info::of_refusal;
-use crate::net::http::{JSON, TEXT, BodyError, typed_response};
+use super::lock_info::error_info;
+use crate::net::http::{BodyError, JSON, TEXT, typed_response};
 
-/// The answer to a request that failed.
+/// A failed Terraform request, as the HTTP response to send.
 #[derive(Debug)]
-pub(super) struct Failed(pub(super) Box<Response>);
+pub(super) struct TerraformError(pub(super) Box<Response>);
 
-impl Failed {
+impl TerraformError {
     pub(super) fn new(status: StatusCode, why: &str) -> Self {
         Self(Box::new(typed_response(status, TEXT, format!("{why}\n"))))
     }
 
-    /// Refuses a lock so that the user reads why: clients show the body of no other refusal.
-    pub(super) fn explained(why: &str) -> Self {
-        Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, of_refusal(why))))
+    /// Rejects a lock request with a reason that the user will see. The reason is formatted as lock
+    /// info, because clients display the body of no other error.
+    pub(super) fn with_visible_reason(why: &str) -> Self {
+        Self(Box::new(typed_response(StatusCode::CONFLICT, JSON, error_info(why))))
     }
 
-    /// The lock or the state is held with this description.
+    /// Reports that the lock or the state is held. `info` is the holder's lock info.
     pub(super) fn held(info: Vec<u8>) -> Self {
         Self(Box::new(typed_response(StatusCode::LOCKED, JSON, info)))
     }
 }
 
-impl From<Invalid> for Failed {
+impl From<Invalid> for TerraformError {
     fn from(invalid: Invalid) -> Self {
         Self::new(StatusCode::BAD_REQUEST, &invalid.0)
     }
 }
 
-impl From<BodyError> for Failed {
-    fn from(unread: BodyError) -> Self {
-        let Self(answer) = Self::new(unread.status(), &unread.to_string());
-        Self(Box::new(unread.close_if_needed(*answer)))
+impl From<BodyError> for TerraformError {
+    fn from(body_error: BodyError) -> Self {
+        let Self(response) = Self::new(body_error.status(), &body_error.to_string());
+        Self(Box::new(body_error.close_if_needed(*response)))
     }
 }
 
-impl From<ServiceError> for Failed {
+impl From<ServiceError> for TerraformError {
     fn from(error: ServiceError) -> Self {
         let status = match error {
             ServiceError::NoLeader
@@ -53,31 +56,31 @@ impl From<ServiceError> for Failed {
             | ServiceError::Overloaded(_)
             | ServiceError::ShuttingDown
             | ServiceError::NotUpgraded => StatusCode::SERVICE_UNAVAILABLE,
-            // All calls may be repeated.
+            // The outcome is unknown, but every request of this protocol is safe to retry.
             ServiceError::Unknown(_) | ServiceError::Leaving => StatusCode::GATEWAY_TIMEOUT,
             ServiceError::Unauthenticated(_) | ServiceError::Revoked => StatusCode::UNAUTHORIZED,
             ServiceError::Forbidden(_) => StatusCode::FORBIDDEN,
             ServiceError::OverQuota { .. } => StatusCode::TOO_MANY_REQUESTS,
         };
-        let mut failed = Self::new(status, &error.to_string());
-        let headers = failed.0.headers_mut();
+        let mut failure = Self::new(status, &error.to_string());
+        let headers = failure.0.headers_mut();
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"oarlock\""));
         } else if status != StatusCode::FORBIDDEN {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        failed
+        failure
     }
 }
 
-impl From<Rejection> for Failed {
+impl From<Rejection> for TerraformError {
     fn from(rejection: Rejection) -> Self {
         if let Rejection::Unexpected { .. } = rejection {
             let why = "other clients use this state; try again";
             return Self::new(StatusCode::SERVICE_UNAVAILABLE, why);
         }
         if rejection == Rejection::HolderUnknown {
-            return Self::explained(
+            return Self::with_visible_reason(
                 "the holder in `?as=` of the address has no lock: run this under `oarlock run LOCK --as NAME` with the \
                  same name, and with an access token of the same name",
             );

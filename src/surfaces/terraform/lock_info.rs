@@ -1,4 +1,5 @@
-//! The description that a client sends with its lock, and gets back when the lock is taken.
+//! Lock info: the JSON object that a client sends with a lock request. Other clients receive it
+//! while the lock is held.
 
 use oarlock_client::wire;
 use oarlock_core::ids::Invalid;
@@ -8,23 +9,24 @@ use serde_json::json;
 
 use crate::net::http::rfc3339;
 
-/// Begins the field that names the credential of the holder.
-const CREDENTIAL: &str = r#","OarlockCredential":""#;
+/// Start of the JSON field that records the holder's credential id. It is stored in payloads.
+const CREDENTIAL_FIELD: &str = r#","OarlockCredential":""#;
 
-/// What matters of it here. The rest goes back to clients as it came.
+/// The fields of Terraform's lock info that the server uses. Other fields are passed through
+/// unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Info {
-    /// A client repeats a lost request under the same id.
+pub(super) struct LockInfo {
+    /// Chosen by the client. A retry has the same id.
     #[serde(rename = "ID")]
     pub(super) id: String,
     #[serde(rename = "Who", default)]
     pub(super) who: String,
-    /// The id of the credential that locked. A cluster without credentials has none.
+    /// Id of the credential that acquired the lock. `None` if the cluster had no credentials.
     #[serde(rename = "OarlockCredential", default)]
     credential: Option<String>,
 }
 
-impl Info {
+impl LockInfo {
     pub(super) fn read(body: &[u8]) -> Result<Self, Invalid> {
         match serde_json::from_slice::<Self>(body) {
             Ok(info) if info.id.is_empty() => {
@@ -35,51 +37,56 @@ impl Info {
         }
     }
 
-    /// Whether another credential locked. Locks from before the first credential belong to all.
-    pub(super) fn is_of_other(&self, credential: Option<&str>) -> bool {
+    /// Returns true if a different credential acquired the lock. A lock from before authentication
+    /// was enabled belongs to every caller.
+    pub(super) fn has_other_credential(&self, credential: Option<&str>) -> bool {
         self.credential.as_deref().zip(credential).is_some_and(|(holder, caller)| holder != caller)
     }
 }
 
-/// The info as a lock keeps it: with the credential of the client, because a refusal tells the id to every client.
-pub(super) fn signed(body: &[u8], credential: Option<&str>) -> Vec<u8> {
+/// Appends the caller's credential id to the lock info, for storage.
+///
+/// The lock id alone cannot prove ownership, because every client that finds the lock held receives
+/// it.
+pub(super) fn with_credential(body: &[u8], credential: Option<&str>) -> Vec<u8> {
     match (body.trim_ascii_end().strip_suffix(b"}"), credential) {
         (Some(fields), Some(id)) => {
-            [fields, CREDENTIAL.as_bytes(), id.as_bytes(), br#""}"#].concat()
+            [fields, CREDENTIAL_FIELD.as_bytes(), id.as_bytes(), br#""}"#].concat()
         }
         _ => body.to_vec(),
     }
 }
 
-/// The info as the client sent it.
-pub(super) fn as_sent(payload: &[u8]) -> Vec<u8> {
-    let field = CREDENTIAL.as_bytes();
+/// Removes the field that [`with_credential`] added, restoring the info that the client sent.
+pub(super) fn without_credential(payload: &[u8]) -> Vec<u8> {
+    let field = CREDENTIAL_FIELD.as_bytes();
     match payload.windows(field.len()).rposition(|window| window == field) {
         Some(at) => [&payload[..at], b"}"].concat(),
         None => payload.to_vec(),
     }
 }
 
-/// Describes a lock that is held through another protocol, or is closed. Clients go on waiting only if the
-/// answer has an id and a date.
-pub(super) fn of_other(contention: &Contention) -> Vec<u8> {
+/// Builds lock info for a lock that is held through another protocol, or is otherwise unavailable.
+/// Clients keep waiting only if the info has an id and a date.
+pub(super) fn foreign_holder_info(contention: &Contention) -> Vec<u8> {
     let held = "held through another protocol: see `oarlock inspect`";
     let closed = "closed, or another client waits for it: see `oarlock inspect`";
     match contention.holders.first() {
         Some(it) => {
             let who = wire::who(it.owner.as_str(), &it.metadata.clone().into());
-            described(&format!("token-{}", it.token.0), &who, held, it.since_wall_ms)
+            encode_info(&format!("token-{}", it.token.0), &who, held, it.since_wall_ms)
         }
-        None => described("none", "-", closed, 0),
+        None => encode_info("none", "-", closed, 0),
     }
 }
 
-/// Describes why a lock is refused. The reason is also the id, because Terraform prints no other field.
-pub(super) fn of_refusal(why: &str) -> Vec<u8> {
-    described(why, "-", why, 0)
+/// Builds lock info that carries an error message. The message is also used as the id, because
+/// Terraform prints no other field.
+pub(super) fn error_info(why: &str) -> Vec<u8> {
+    encode_info(why, "-", why, 0)
 }
 
-fn described(id: &str, who: &str, info: &str, since_ms: u64) -> Vec<u8> {
+fn encode_info(id: &str, who: &str, info: &str, since_ms: u64) -> Vec<u8> {
     let created = rfc3339(since_ms);
     json!({
         "ID": id, "Operation": "", "Info": info, "Who": who, "Version": "", "Created": created, "Path": "",

@@ -1,23 +1,32 @@
-//! The `http` backend of Terraform: locks, and the states that they protect.
-//!
+//! The `http` backend of Terraform and `OpenTofu`: state locking and state storage.
 //! ```text
-//!  surface ─┬─> error   answers to requests that fail
-//!           ├─> info    who locks, as the clients describe it
-//!           ├─> packed  states, compressed
-//!           ├─> parts   and divided, if they are large
-//!           └─> states ─> service::keys
+//!  routes ─┬─> error        error responses
+//!          ├─> lock_info    the JSON that describes a lock's holder
+//!          ├─> compression  zlib encoding of states
+//!          ├─> chunks       splits large states
+//!          └─> states ─> service::keys
 //! ```
 //!
-//! The lock of `/terraform/NAME` is `terraform/NAME`, held with the description of its client as payload. The
-//! state is the payload of `terraform-state/NAME`. The log accepts a state only while its writer still has
-//! the lock.
+//! # Mapping to locks
+//!
+//! The address `/terraform/NAME` uses two locks. `terraform/NAME` is the lock that Terraform
+//! acquires, and its payload is the client's lock info. `terraform-state/NAME` only serves as
+//! storage: its payload is the compressed state. Neither has a TTL, because Terraform does not
+//! renew. With `?as=` in the address, the lock is bound to a named holder and is released when that
+//! holder's run ends.
+//!
+//! # Fencing
+//!
+//! A client whose lock was force-released may still try to write its state, and would overwrite the
+//! work of the next holder. The lock check and the write are therefore one transaction, which
+//! commits only if the writer still holds the lock.
 
+mod chunks;
+mod compression;
 mod error;
 mod lock_info;
-mod compression;
-mod chunks;
-mod states;
 mod routes;
+mod states;
 
 #[cfg(test)]
 mod tests;

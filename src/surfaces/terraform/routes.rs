@@ -1,4 +1,4 @@
-//! Paths and methods of the backend.
+//! Maps the paths and methods of the backend to lock and state operations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,23 +13,23 @@ use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
 
-use super::error::Failed;
-use super::lock_info::Info;
+use super::chunks::COMPRESSED_BYTES_MAX;
 use super::compression::{self, STATE_BYTES_MAX};
-use super::chunks::PACKED_BYTES_MAX;
+use super::error::TerraformError;
+use super::lock_info::LockInfo;
 use super::states::Backend;
 use crate::net::http::{
-    self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, JSON, TEXT, typed_response,
+    self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, JSON, TEXT, typed_response,
 };
 use crate::net::names;
-use crate::net::owner::unnamed;
+use crate::net::owner::default_owner;
 use crate::net::protocol::Peer;
 
-/// Locks and states.
+/// Prefix for both locks and states.
 const STATES: &str = "/terraform";
-/// Locks alone, for networks that let only usual methods pass.
+/// Prefix for locks only, for proxies that reject the `LOCK` and `UNLOCK` methods.
 const LOCKS: &str = "/terraform-lock";
-/// The other half, for networks that drop the body of DELETE.
+/// Prefix for unlocking with POST or PUT, for proxies that drop the body of a DELETE.
 const UNLOCKS: &str = "/terraform-unlock";
 const STATE_LIMITS: BodyLimits = BodyLimits {
     bytes_max: STATE_BYTES_MAX,
@@ -37,7 +37,7 @@ const STATE_LIMITS: BodyLimits = BodyLimits {
     timeout: Duration::from_secs(30),
 };
 
-/// The `http` backend at one node.
+/// Serves Terraform's `http` backend.
 pub struct Terraform<R: Replicator>(pub(super) Arc<Service<R>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,21 +54,26 @@ impl<R: Replicator> Terraform<R> {
         Self(service)
     }
 
-    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Result<Response, Failed> {
+    async fn respond(
+        &self,
+        request: AuthResult,
+        http: HttpRequest,
+    ) -> Result<Response, TerraformError> {
         let (parts, body) = http.into_parts();
         let path = parts.uri.path();
-        let below = |prefix| Some((prefix, path.strip_prefix(prefix)?));
-        let found = below(LOCKS).or_else(|| below(UNLOCKS)).or_else(|| below(STATES));
+        let strip = |prefix| Some((prefix, path.strip_prefix(prefix)?));
+        let found = strip(LOCKS).or_else(|| strip(UNLOCKS)).or_else(|| strip(STATES));
         let (prefix, name) = found.unwrap_or((STATES, ""));
         let name = name.trim_matches('/');
         if name.is_empty() {
             let why = format!("the address ends in {prefix}/NAME");
-            return Err(Failed::new(StatusCode::NOT_FOUND, &why));
+            return Err(TerraformError::new(StatusCode::NOT_FOUND, &why));
         }
-        let kind = kind(prefix, parts.method.as_str()).ok_or_else(|| no_method(prefix))?;
-        let lock = named("terraform/", name)?;
-        let state = named("terraform-state/", name)?;
-        // Only a lock is of no use without its client: a late unlock or state names the lock that it is for.
+        let kind = kind(prefix, parts.method.as_str()).ok_or_else(|| method_not_allowed(prefix))?;
+        let lock = lock_name("terraform/", name)?;
+        let state = lock_name("terraform-state/", name)?;
+        // Only a lock request is cancelled when its client disconnects. A late unlock or state
+        // write is safe to complete, because it specifies the lock that it applies to.
         let request = if kind == StateAction::Lock { request? } else { request?.detached() };
         let backend = Backend { service: &self.0, request: &request, lock, state };
         match kind {
@@ -80,7 +85,7 @@ impl<R: Replicator> Terraform<R> {
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
-                let writer = unnamed(&request.caller, "terraform client", address);
+                let writer = default_owner(&request.caller, "terraform client", address);
                 write(&backend, &parts.uri, &writer, body).await?;
             }
             StateAction::Delete => backend.delete().await?,
@@ -96,8 +101,8 @@ impl<R: Replicator> HttpProtocol for Terraform<R> {
 
     fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
-            let answer = self.respond(request, http).await;
-            answer.unwrap_or_else(|Failed(answer)| *answer)
+            let response = self.respond(request, http).await;
+            response.unwrap_or_else(|TerraformError(response)| *response)
         })
     }
 }
@@ -113,38 +118,38 @@ fn kind(prefix: &str, method: &str) -> Option<StateAction> {
     })
 }
 
-fn no_method(prefix: &str) -> Failed {
+fn method_not_allowed(prefix: &str) -> TerraformError {
     let allowed = match prefix {
         LOCKS => "POST, PUT, DELETE, LOCK, UNLOCK",
         UNLOCKS => "POST, PUT, UNLOCK",
         _ => "GET, HEAD, POST, PUT, DELETE, LOCK, UNLOCK",
     };
     let why = format!("this path supports {allowed}");
-    let mut failed = Failed::new(StatusCode::METHOD_NOT_ALLOWED, &why);
-    failed.0.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
-    failed
+    let mut failure = TerraformError::new(StatusCode::METHOD_NOT_ALLOWED, &why);
+    failure.0.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    failure
 }
 
-fn named(prefix: &str, name: &str) -> Result<LockName, Invalid> {
+fn lock_name(prefix: &str, name: &str) -> Result<LockName, Invalid> {
     names::from_key(prefix, &percent_decode_str(name).collect::<Vec<u8>>())
 }
 
-async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(), Failed> {
+async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(), TerraformError> {
     let body = http::read(body, BodyLimits::SMALL).await?;
-    // `terraform force-unlock` sends nothing.
+    // `terraform force-unlock` sends an empty body.
     if body.trim_ascii().is_empty() {
         return backend.unlock(None).await;
     }
-    backend.unlock(Some(&Info::read(&body)?.id)).await
+    backend.unlock(Some(&LockInfo::read(&body)?.id)).await
 }
 
-async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, Failed> {
-    let Some(packed) = backend.read().await? else {
+async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {
+    let Some(compressed) = backend.read().await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
-    let state = compression::unpack(packed).await.ok_or_else(|| {
+    let state = compression::decompress(compressed).await.ok_or_else(|| {
         let why = "a client of another protocol wrote this; it is no state";
-        Failed::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+        TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, why)
     })?;
     Ok(typed_response(StatusCode::OK, JSON, state))
 }
@@ -154,34 +159,36 @@ async fn write<R: Replicator>(
     uri: &Uri,
     writer: &Owner,
     body: Body,
-) -> Result<(), Failed> {
+) -> Result<(), TerraformError> {
     let state = http::read(body, STATE_LIMITS).await?;
-    let packed = compression::pack(state).await.ok_or_else(|| {
+    let compressed = compression::compress(state).await.ok_or_else(|| {
         let why = format!(
-            "the state has more than {PACKED_BYTES_MAX} bytes when it is compressed; keep it elsewhere, and use \
+            "the state has more than {COMPRESSED_BYTES_MAX} bytes when it is compressed; keep it elsewhere, and use \
              this address as lock_address alone"
         );
-        Failed::new(StatusCode::PAYLOAD_TOO_LARGE, &why)
+        TerraformError::new(StatusCode::PAYLOAD_TOO_LARGE, &why)
     })?;
-    backend.write(lock_id(uri).as_deref(), &packed, writer).await
+    backend.write(lock_id(uri).as_deref(), &compressed, writer).await
 }
 
-/// The id of the lock that the writer has, from the query.
+/// Returns the writer's lock id from the `ID` query parameter.
 fn lock_id(uri: &Uri) -> Option<String> {
     let id = percent_decode_str(parameter(uri, "ID")?).decode_utf8_lossy();
     Some(id.into_owned()).filter(|id| !id.is_empty())
 }
 
-/// The name of the holder whose run the lock belongs to, from the query. `+` is a space there.
-fn holder_name(uri: &Uri) -> Result<Option<HolderName>, Failed> {
+/// Returns the named holder from the `as` query parameter, in which `+` encodes a space.
+fn holder_name(uri: &Uri) -> Result<Option<HolderName>, TerraformError> {
     let Some(encoded) = parameter(uri, "as").map(|text| text.replace('+', " ")) else {
         return Ok(None);
     };
     let name = HolderName::new(&percent_decode_str(&encoded).decode_utf8_lossy());
-    name.map(Some).map_err(|why| Failed::explained(&format!("`?as=` in the address: {why}")))
+    name.map(Some).map_err(|why| {
+        TerraformError::with_visible_reason(&format!("`?as=` in the address: {why}"))
+    })
 }
 
-/// The value of a parameter in the query, as it was sent.
+/// Returns the value of a query parameter without decoding it.
 fn parameter<'a>(uri: &'a Uri, key: &str) -> Option<&'a str> {
     let mut pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
     pairs.find(|(name, _)| *name == key).map(|(_, value)| value)

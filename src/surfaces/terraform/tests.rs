@@ -1,4 +1,4 @@
-//! Exchanges as Terraform has them, on a cluster of one node in memory.
+//! Tests with the requests that Terraform sends, against an in-memory single-node cluster.
 
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
@@ -44,9 +44,9 @@ impl Node {
     ) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(body.into()).expect("a request");
-        let answer = self.0.handle(Ok(Request::new(caller.clone())), request).await;
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let response = self.0.handle(Ok(Request::new(caller.clone())), request).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
     }
 }
@@ -58,15 +58,15 @@ fn info(id: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_taken_lock_names_its_holder_and_a_repeat_succeeds() {
+async fn held_lock_returns_holder_info_and_retries_succeed() {
     let node = node();
     let (one, two) = (info("one"), info("two"));
     assert_eq!(node.send("LOCK", NAME, one.clone()).await.0, 200);
-    assert_eq!(node.send("LOCK", NAME, one.clone()).await.0, 200, "the first answer was lost");
+    assert_eq!(node.send("LOCK", NAME, one.clone()).await.0, 200, "retry after a lost response");
     assert_eq!(node.send("LOCK", NAME, two.clone()).await, (423, one.clone()));
     assert_eq!(node.send("UNLOCK", NAME, two.clone()).await, (423, one.clone()));
     assert_eq!(node.send("UNLOCK", NAME, one.clone()).await.0, 200);
-    assert_eq!(node.send("UNLOCK", NAME, one.clone()).await.0, 200, "the first answer was lost");
+    assert_eq!(node.send("UNLOCK", NAME, one.clone()).await.0, 200, "retry after a lost response");
     let by_usual_methods = "/terraform-lock/prod/network";
     assert_eq!(node.send("POST", by_usual_methods, two.clone()).await.0, 200);
     assert_eq!(node.send("LOCK", NAME, one).await, (423, two.clone()));
@@ -77,8 +77,8 @@ async fn a_taken_lock_names_its_holder_and_a_repeat_succeeds() {
     assert_eq!(node.send("LOCK", NAME, info("one")).await.0, 200);
 }
 
-/// Takes a lock as `oarlock run --as "run 17"` does, for ten seconds without a renewal.
-async fn begin_run(node: &Node) {
+/// Acquires a lock as `oarlock run --as "run 17"` does, with a TTL of 10 s and no renewal.
+async fn start_run(node: &Node) {
     let service = &node.0.0;
     let claim = Claim {
         lease_id: service.mint_lease_id(),
@@ -109,17 +109,17 @@ async fn begin_run(node: &Node) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_of_a_state_ends_with_its_run_and_a_late_write_is_refused() {
+async fn bound_lock_expires_with_run_and_late_write_is_rejected() {
     let node = node();
     let service = std::sync::Arc::clone(&node.0.0);
     tokio::spawn(async move { service.expire().await });
     let address = format!("{NAME}?as=run%2017");
-    let (status, refusal) = node.send("LOCK", &address, info("one")).await;
-    assert!(status == 409 && refusal.contains("oarlock run"), "{status} {refusal}");
+    let (status, rejection) = node.send("LOCK", &address, info("one")).await;
+    assert!(status == 409 && rejection.contains("oarlock run"), "{status} {rejection}");
     let (_, empty) = node.send("LOCK", &format!("{NAME}?as="), info("one")).await;
     assert!(empty.contains("`?as=` in the address"), "{empty}");
 
-    begin_run(&node).await;
+    start_run(&node).await;
     assert_eq!(node.send("LOCK", &address, info("one")).await.0, 200);
     let write = format!("{NAME}?ID=one&as=run+17");
     assert_eq!(node.send("POST", &write, "{\"serial\":1}").await.0, 200);
@@ -130,34 +130,34 @@ async fn the_lock_of_a_state_ends_with_its_run_and_a_late_write_is_refused() {
     assert_eq!(node.send("GET", &address, "").await, (200, "{\"serial\":1}".to_owned()));
 }
 
-/// A caller with a new token.
+/// Creates an access token with these permissions, and authenticates with it.
 async fn caller(node: &Node, by: &Caller, rights: Vec<Right>) -> Caller {
     let service = &node.0.0;
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
     let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
     let made = service.create_credential(&Request::new(by.clone()), wanted, is_first).await;
-    let (_, key) = made.expect("an answer").expect("made");
+    let (_, key) = made.expect("a response").expect("made");
     let word = key.expect("a key").word();
     service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known")
 }
 
 #[tokio::test]
-async fn only_the_right_to_force_breaks_the_lock_of_another_credential() {
+async fn unlocking_other_credential_requires_force_permission() {
     let node = node();
     let admin = caller(&node, &Caller::default(), Right::all()).await;
     let right = || vec!["acquire:terraform".parse().expect("a right")];
     let (one, two) = (caller(&node, &admin, right()).await, caller(&node, &admin, right()).await);
     assert_eq!(node.send_as(&one, "LOCK", NAME, info("one")).await.0, 200);
-    let refused = node.send_as(&two, "LOCK", NAME, info("two")).await;
-    assert_eq!(refused, (423, info("one")), "the info is as its client sent it");
-    // OpenTofu's `force-unlock` sends the id alone, which the refusal told.
+    let rejected = node.send_as(&two, "LOCK", NAME, info("two")).await;
+    assert_eq!(rejected, (423, info("one")), "the info is as its client sent it");
+    // OpenTofu's `force-unlock` sends only the id, which it got from the 423 response.
     assert_eq!(node.send_as(&two, "UNLOCK", NAME, r#"{"ID":"one"}"#).await.0, 403);
     assert_eq!(node.send_as(&two, "UNLOCK", NAME, "").await.0, 403);
     assert_eq!(node.send_as(&two, "LOCK", NAME, info("one")).await.0, 423);
     assert_eq!(node.send_as(&two, "POST", &format!("{NAME}?ID=one"), "{}").await.0, 423);
     assert_eq!(node.send_as(&one, "POST", &format!("{NAME}?ID=one"), "{}").await.0, 200);
-    assert_eq!(node.send_as(&one, "LOCK", NAME, info("one")).await.0, 200, "a repeat");
+    assert_eq!(node.send_as(&one, "LOCK", NAME, info("one")).await.0, 200, "a retry");
     assert_eq!(node.send_as(&one, "UNLOCK", NAME, info("one")).await.0, 200);
     assert_eq!(node.send_as(&two, "LOCK", NAME, info("two")).await.0, 200);
     assert_eq!(node.send_as(&admin, "UNLOCK", NAME, r#"{"ID":"two"}"#).await.0, 200);
@@ -166,7 +166,7 @@ async fn only_the_right_to_force_breaks_the_lock_of_another_credential() {
 }
 
 #[tokio::test]
-async fn a_state_is_written_by_the_holder_of_its_lock_alone() {
+async fn only_lock_holder_can_write_state() {
     let node = node();
     let write = |query: &str, state: &'static str| {
         let path = format!("{NAME}{query}");
@@ -188,7 +188,7 @@ async fn a_state_is_written_by_the_holder_of_its_lock_alone() {
 }
 
 #[tokio::test]
-async fn a_state_has_a_size_limit_before_and_after_compression() {
+async fn state_size_is_limited_before_and_after_compression() {
     let node = node();
     let large = "0".repeat(STATE_BYTES_MAX);
     assert_eq!(node.send("POST", NAME, large.clone()).await.0, 200);
@@ -199,7 +199,7 @@ async fn a_state_has_a_size_limit_before_and_after_compression() {
     assert_eq!((status, why.contains("lock_address")), (413, true), "{why}");
 }
 
-/// A text that hardly gets shorter.
+/// Returns a pseudo-random string that compresses poorly.
 fn noise(length: usize) -> String {
     let mut number = 7_u64;
     let next = || {
@@ -210,7 +210,7 @@ fn noise(length: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_large_state_has_parts_which_end_with_it() {
+async fn chunks_of_large_state_are_deleted_with_it() {
     use oarlock_service::call::{Call, Query, REQUEST_DEADLINE, ReplyBody};
 
     let node = node();
@@ -218,7 +218,7 @@ async fn a_large_state_has_parts_which_end_with_it() {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
         let call = Call::Read(Query::Locks { prefix, after, limit: 1_000 });
         let reply = node.0.0.call(call, REQUEST_DEADLINE).await;
-        let ReplyBody::Locks(page) = reply.expect("an answer").body else { panic!("locks") };
+        let ReplyBody::Locks(page) = reply.expect("a response").body else { panic!("locks") };
         page.locks.len()
     };
     for (length, locks) in [(300_000, 5), (200_000, 4), (10, 1), (300_000, 5)] {
@@ -232,12 +232,12 @@ async fn a_large_state_has_parts_which_end_with_it() {
     assert_eq!(node.send("GET", NAME, "").await, (200, noise(300_000)));
     node.send("UNLOCK", NAME, info("one")).await;
     assert_eq!(node.send("DELETE", NAME, "").await.0, 200);
-    // Those of the refused state run out.
+    // The chunks of the rejected state remain until their TTL expires.
     assert_eq!(count().await, 5);
 }
 
 #[tokio::test]
-async fn bad_requests_are_told_what_is_wrong() {
+async fn bad_requests_get_descriptive_errors() {
     let node = node();
     for (method, path, body, status) in [
         ("LOCK", NAME, "", 400),
@@ -248,8 +248,8 @@ async fn bad_requests_are_told_what_is_wrong() {
         ("PATCH", NAME, "", 405),
         ("GET", "/terraform-lock/a", "", 405),
     ] {
-        let (told, why) = node.send(method, path, body).await;
-        assert_eq!(told, status, "{method} {path} {body}: {why}");
+        let (actual, why) = node.send(method, path, body).await;
+        assert_eq!(actual, status, "{method} {path} {body}: {why}");
         assert!(why.len() > 10, "{why}");
     }
     let long = format!("/terraform/{}", "x".repeat(600));
@@ -257,7 +257,7 @@ async fn bad_requests_are_told_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_held_through_another_protocol_is_described_as_well() {
+async fn lock_held_through_another_protocol_returns_holder_info() {
     use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
     use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Wait};

@@ -1,4 +1,5 @@
-//! Locks and requests as Tracker writes them: fields in camel case or with underscores, unknown ones ignored.
+//! Tracker's JSON representation of locks and lock requests. Requests may use camel case or snake
+//! case, and unknown fields are ignored.
 
 use oarlock_core::ids::{Invalid, LockName};
 use serde::{Deserialize, Serialize};
@@ -6,16 +7,17 @@ use serde::{Deserialize, Serialize};
 use crate::net::http::rfc3339;
 use crate::net::names;
 
-/// The beginning of the name of every lock.
+/// Prefix of all Tracker lock names.
 pub(super) const PREFIX: &str = "tracker/";
 
-/// Locks in one answer; further pages have the others.
-const LISTED_MAX: usize = 10_000;
+/// Maximum page size of a list response.
+const PAGE_SIZE_MAX: usize = 10_000;
 
-/// A lock. It is stored as JSON, so that fields may be added.
+/// A Tracker lock, as returned to clients and as stored in the payload. It is stored as JSON so
+/// that fields can be added. Existing fields must keep their names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Document {
+pub(super) struct LockDocument {
     pub(super) id: String,
     pub(super) service: String,
     pub(super) who: String,
@@ -25,7 +27,7 @@ pub(super) struct Document {
     pub(super) event_id: String,
 }
 
-/// What a client wants to lock. An absent field is empty.
+/// The fields of a create or update request. A missing field is an empty string.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(super) struct LockRequest {
@@ -41,26 +43,26 @@ pub(super) struct LockRequest {
     pub(super) event_id: String,
 }
 
-/// A text; `null` is an absent field.
+/// Deserializes a string, treating `null` as empty.
 fn text<'de, D: serde::Deserializer<'de>>(value: D) -> Result<String, D::Error> {
     Option::<String>::deserialize(value).map(Option::unwrap_or_default)
 }
 
 impl LockRequest {
-    /// Reads the body of a request; an empty one wishes nothing.
+    /// Parses a request body. An empty body is a request with all fields empty.
     pub(super) fn read(body: &[u8]) -> Result<Self, String> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
-        // serde would read a struct from an array, too.
+        // serde would also accept an array for a struct.
         if !body.trim_ascii_start().starts_with(b"{") {
             return Err("the body is not a JSON object".to_owned());
         }
         serde_json::from_slice(body).map_err(|error| error.to_string())
     }
 
-    pub(super) fn document(self, id: u128, wall_ms: u64) -> Document {
-        Document {
+    pub(super) fn document(self, id: u128, wall_ms: u64) -> LockDocument {
+        LockDocument {
             id: uuid::Builder::from_random_bytes(id.to_be_bytes()).into_uuid().to_string(),
             service: self.service,
             who: self.who,
@@ -72,32 +74,32 @@ impl LockRequest {
     }
 }
 
-impl Document {
+impl LockDocument {
     pub(super) fn read(payload: &[u8]) -> Option<Self> {
         serde_json::from_slice(payload).ok()
     }
 
     pub(super) fn write(&self) -> Vec<u8> {
-        // A struct of texts cannot fail to encode.
+        // Serializing a struct of strings cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The document with the fields that are not empty in an update.
-    pub(super) fn updated(&self, wanted: &LockRequest) -> Self {
+    /// Returns a copy with the non-empty fields of `fields` applied.
+    pub(super) fn updated(&self, fields: &LockRequest) -> Self {
         let or = |new: &String, old: &String| if new.is_empty() { old } else { new }.clone();
         Self {
             id: self.id.clone(),
-            service: or(&wanted.service, &self.service),
-            who: or(&wanted.who, &self.who),
+            service: or(&fields.service, &self.service),
+            who: or(&fields.who, &self.who),
             created_at: self.created_at.clone(),
-            environment: or(&wanted.environment, &self.environment),
-            resource: or(&wanted.resource, &self.resource),
-            event_id: or(&wanted.event_id, &self.event_id),
+            environment: or(&fields.environment, &self.environment),
+            resource: or(&fields.resource, &self.resource),
+            event_id: or(&fields.event_id, &self.event_id),
         }
     }
 
-    /// The lock that excludes others from the same service, environment and resource. Without a service a
-    /// document excludes no other.
+    /// Returns the lock name for this service, environment and resource. A document without a
+    /// service conflicts with no other, so its name is derived from its id.
     pub(super) fn lock(&self) -> Result<LockName, Invalid> {
         let parts = match (self.environment.as_str(), self.resource.as_str()) {
             _ if self.service.is_empty() => vec!["", &self.id],
@@ -109,9 +111,13 @@ impl Document {
     }
 }
 
-/// One page, counted from 1, and how many locks a page has.
-pub(super) fn page_of(all: &[Document], page: usize, size: Option<usize>) -> (&[Document], usize) {
-    let size = size.filter(|size| *size > 0).unwrap_or(all.len()).clamp(1, LISTED_MAX);
+/// Returns the page with this 1-based number, and the effective page size.
+pub(super) fn page_of(
+    all: &[LockDocument],
+    page: usize,
+    size: Option<usize>,
+) -> (&[LockDocument], usize) {
+    let size = size.filter(|size| *size > 0).unwrap_or(all.len()).clamp(1, PAGE_SIZE_MAX);
     (all.chunks(size).nth(page.saturating_sub(1)).unwrap_or_default(), size)
 }
 
@@ -120,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_named_by_service_environment_and_resource() {
+    fn lock_name_combines_service_environment_and_resource() {
         let name = |body: &str| {
             let document = LockRequest::read(body.as_bytes()).expect(body).document(0, 0);
             document.lock().expect(body).as_str().to_owned()
@@ -133,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_read_in_both_spellings() {
-        let event = |body: &str| LockRequest::read(body.as_bytes()).map(|wanted| wanted.event_id);
+    fn request_accepts_camel_and_snake_case() {
+        let event = |body: &str| LockRequest::read(body.as_bytes()).map(|fields| fields.event_id);
         assert_eq!(event(r#"{"event_id":"7"}"#), Ok("7".to_owned()));
         assert_eq!(event(r#"{"eventId":"7"}"#), Ok("7".to_owned()));
         for wrong in [r#"{"event_id":7}"#, "[]", "{", "lock"] {

@@ -1,5 +1,7 @@
-//! Why a call fails, with the codes of gRPC and their status in HTTP. Clients tell errors of this system by
-//! their text, and a taken lock is an error of the unknown kind.
+//! Errors, with their gRPC codes and HTTP statuses.
+//!
+//! Clients distinguish Tracker's errors by their messages, which must therefore not change. Even a
+//! held lock has the generic code `UNKNOWN`.
 
 use axum::http::StatusCode;
 use oarlock_core::ids::Invalid;
@@ -7,14 +9,13 @@ use oarlock_core::outcome::Rejection;
 use oarlock_service::error::ServiceError;
 use oarlock_service::labels;
 
-use super::document::Document;
+use super::document::LockDocument;
 use crate::net::http::BodyError;
 
-/// A code of gRPC, and its status in HTTP.
+/// A gRPC status code and the corresponding HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Code(pub(super) u8, pub(super) StatusCode);
 
-/// Those that occur here.
 impl Code {
     pub(super) const UNKNOWN: Self = Self(2, StatusCode::INTERNAL_SERVER_ERROR);
     pub(super) const INVALID_ARGUMENT: Self = Self(3, StatusCode::BAD_REQUEST);
@@ -27,28 +28,29 @@ impl Code {
     pub(super) const UNAUTHENTICATED: Self = Self(16, StatusCode::UNAUTHORIZED);
 }
 
+/// A failed Tracker request, which can be rendered for REST or gRPC.
 #[derive(Debug)]
-pub(super) struct Failed {
+pub(super) struct TrackerError {
     pub(super) code: Code,
     pub(super) message: String,
-    /// The lock that is in the way.
-    pub(super) existing: Option<Box<Document>>,
-    /// Why the body was not read.
-    pub(super) unread: Option<BodyError>,
+    /// The conflicting lock, if the request failed because the lock is held.
+    pub(super) existing: Option<Box<LockDocument>>,
+    /// Set if the request body could not be read. The connection may then have to be closed.
+    pub(super) body_error: Option<BodyError>,
 }
 
-impl Failed {
+impl TrackerError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), existing: None, unread: None }
+        Self { code, message: message.into(), existing: None, body_error: None }
     }
 
-    /// No lock has this id. Tracker speaks of events here, too.
+    /// No lock has this id. The message says "event" because Tracker's does.
     pub(super) fn unknown_id(id: &str) -> Self {
         Self::new(Code::UNKNOWN, format!("no event found in tracker for id {id}"))
     }
 
-    pub(super) fn taken(by: Document) -> Self {
-        let Document { id, service, who, environment, resource, event_id, .. } = &by;
+    pub(super) fn already_locked(by: LockDocument) -> Self {
+        let LockDocument { id, service, who, environment, resource, event_id, .. } = &by;
         let message = format!(
             "service {service} is already locked for {resource} in {environment} by {who} (lock_id: {id}, \
              event_id: {event_id})"
@@ -57,19 +59,22 @@ impl Failed {
     }
 }
 
-impl From<BodyError> for Failed {
-    fn from(unread: BodyError) -> Self {
-        Self { unread: Some(unread), ..Self::new(Code::INVALID_ARGUMENT, unread.to_string()) }
+impl From<BodyError> for TrackerError {
+    fn from(body_error: BodyError) -> Self {
+        Self {
+            body_error: Some(body_error),
+            ..Self::new(Code::INVALID_ARGUMENT, body_error.to_string())
+        }
     }
 }
 
-impl From<Invalid> for Failed {
+impl From<Invalid> for TrackerError {
     fn from(invalid: Invalid) -> Self {
         Self::new(Code::INVALID_ARGUMENT, invalid.0)
     }
 }
 
-impl From<ServiceError> for Failed {
+impl From<ServiceError> for TrackerError {
     fn from(error: ServiceError) -> Self {
         let code = match error {
             ServiceError::NoLeader
@@ -86,7 +91,7 @@ impl From<ServiceError> for Failed {
     }
 }
 
-impl From<Rejection> for Failed {
+impl From<Rejection> for TrackerError {
     fn from(rejection: Rejection) -> Self {
         if let Rejection::Unexpected { .. } = rejection {
             return Self::new(Code::UNAVAILABLE, "other clients change this lock; try again");

@@ -1,4 +1,5 @@
-//! The same calls by gRPC: a message in, a message out, and the result in the trailers.
+//! The lock service over gRPC. All methods are unary: one request message, one response message,
+//! and the status in the trailers.
 
 use std::convert::Infallible;
 
@@ -13,54 +14,57 @@ use hyper::body::Frame;
 use oarlock_service::replicator::Replicator;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
-use super::document::{Document, LockRequest, page_of};
-use super::error::{Code, Failed};
+use super::document::{LockDocument, LockRequest, page_of};
+use super::error::{Code, TrackerError};
 use super::locks::TrackerLocks;
 use super::protobuf::{Message, Value, fields};
 
-/// A message begins with a flag for compression and its length.
+/// Each gRPC message is prefixed with a compression flag (1 byte) and its length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
-/// Takes the first message from what has arrived; `None` if it is not complete.
-pub(super) fn take_message(arrived: &mut BytesMut) -> Result<Option<BytesMut>, Failed> {
-    let Some([flag, length @ ..]) = arrived.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+/// Removes the first message from `buffer`. Returns `None` if it is incomplete.
+pub(super) fn take_message(buffer: &mut BytesMut) -> Result<Option<BytesMut>, TrackerError> {
+    let Some([flag, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if *flag != 0 {
-        return Err(Failed::new(Code::UNIMPLEMENTED, "this server reads no compressed messages"));
+        return Err(TrackerError::new(
+            Code::UNIMPLEMENTED,
+            "this server reads no compressed messages",
+        ));
     }
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     let end = length.saturating_add(PREFIX_BYTES);
-    if arrived.len() < end {
+    if buffer.len() < end {
         return Ok(None);
     }
-    Ok(Some(arrived.split_to(end).split_off(PREFIX_BYTES)))
+    Ok(Some(buffer.split_to(end).split_off(PREFIX_BYTES)))
 }
 
-/// Answers one call of the lock service.
+/// Handles one RPC of the lock service. The field numbers match the descriptors in `reflection`.
 pub(super) async fn call<R: Replicator>(
     locks: &TrackerLocks<'_, R>,
     method: &str,
     body: &[u8],
-) -> Result<Message, Failed> {
+) -> Result<Message, TrackerError> {
     let malformed =
-        || Failed::new(Code::INVALID_ARGUMENT, "the request is no message of this call");
+        || TrackerError::new(Code::INVALID_ARGUMENT, "the request is no message of this call");
     let message = take_message(&mut BytesMut::from(body))?.ok_or_else(malformed)?;
     let fields = fields(&message).ok_or_else(malformed)?;
-    let text = |number: u64| -> Result<String, Failed> {
+    let text = |number: u64| -> Result<String, TrackerError> {
         let field = fields.iter().rev().find(|(found, _)| *found == number);
         let bytes = field.map_or(&[][..], |(_, value)| value.bytes());
         String::from_utf8(bytes.to_vec()).map_err(|_| malformed())
     };
-    let wanted = || -> Result<LockRequest, Failed> {
+    let lock_request = || -> Result<LockRequest, TrackerError> {
         let service = text(2)?;
         let who = text(3)?;
         let environment = text(4)?;
         Ok(LockRequest { service, who, environment, resource: text(5)?, event_id: text(6)? })
     };
-    let in_answer = |document: &Document| Message::default().message(1, &lock(document));
+    let lock_response = |document: &LockDocument| Message::default().message(1, &lock(document));
     Ok(match method {
-        "CreateLock" => in_answer(&locks.create(wanted()?).await?),
-        "GetLock" => in_answer(&locks.get(&text(1)?).await?),
-        "UpdateLock" => in_answer(&locks.update(&text(1)?, &wanted()?).await?),
+        "CreateLock" => lock_response(&locks.create(lock_request()?).await?),
+        "GetLock" => lock_response(&locks.get(&text(1)?).await?),
+        "UpdateLock" => lock_response(&locks.update(&text(1)?, &lock_request()?).await?),
         "UnLock" => {
             let id = text(1)?;
             locks.unlock(&id).await?;
@@ -76,7 +80,9 @@ pub(super) async fn call<R: Replicator>(
             let total = documents.len() as u64;
             Message::default().each(1, page.iter().map(lock)).number(2, total)
         }
-        _ => return Err(Failed::new(Code::UNIMPLEMENTED, format!("unknown method {method}"))),
+        _ => {
+            return Err(TrackerError::new(Code::UNIMPLEMENTED, format!("unknown method {method}")));
+        }
     })
 }
 
@@ -85,7 +91,7 @@ fn wrapped_number(wrapper: &[u8]) -> Option<usize> {
     usize::try_from(number).ok()
 }
 
-fn lock(document: &Document) -> Message {
+fn lock(document: &LockDocument) -> Message {
     let created_at = humantime::parse_rfc3339(&document.created_at).ok();
     let since =
         created_at.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
@@ -101,7 +107,7 @@ fn lock(document: &Document) -> Message {
         .text(7, &document.event_id)
 }
 
-/// A message as it travels.
+/// Adds the gRPC length prefix to a message.
 pub(super) fn framed(Message(message): &Message) -> Frame<Bytes> {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + message.len());
@@ -111,13 +117,13 @@ pub(super) fn framed(Message(message): &Message) -> Frame<Bytes> {
     Frame::data(bytes.into())
 }
 
-/// The end of an answer: 0 and nothing, or why the call failed.
-pub(super) fn trailers(failed: Option<&Failed>) -> HeaderMap {
+/// Builds the trailers: `grpc-status` 0 on success, or the error's code and message.
+pub(super) fn trailers(failure: Option<&TrackerError>) -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    let code = failed.map_or(0, |failed| u16::from(failed.code.0));
+    let code = failure.map_or(0, |failure| u16::from(failure.code.0));
     trailers.insert("grpc-status", code.into());
-    if let Some(failed) = failed {
-        let escaped = failed.message.replace('%', "%25");
+    if let Some(failure) = failure {
+        let escaped = failure.message.replace('%', "%25");
         let encoded = utf8_percent_encode(&escaped, CONTROLS).to_string();
         if let Ok(message) = HeaderValue::try_from(encoded) {
             trailers.insert("grpc-message", message);
@@ -126,28 +132,28 @@ pub(super) fn trailers(failed: Option<&Failed>) -> HeaderMap {
     trailers
 }
 
-/// An answer with these frames.
-pub(super) fn streamed(
+/// Builds a gRPC response from a stream of frames.
+pub(super) fn streaming_response(
     frames: impl Stream<Item = Result<Frame<Bytes>, Infallible>> + Send + 'static,
 ) -> Response {
-    let mut answer = Response::new(Body::new(StreamBody::new(frames)));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    answer
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }
 
-/// The answer to a call.
-pub(super) fn answered(result: Result<Message, Failed>) -> Response {
+/// Builds the response to a unary RPC. An error is sent in the headers, without a body.
+pub(super) fn unary_response(result: Result<Message, TrackerError>) -> Response {
     match result {
         Ok(message) => {
             let frames = [framed(&message), Frame::trailers(trailers(None))];
-            streamed(stream::iter(frames.map(Ok)))
+            streaming_response(stream::iter(frames.map(Ok)))
         }
-        Err(failed) => {
-            let mut answer = Response::new(Body::empty());
-            *answer.headers_mut() = trailers(Some(&failed));
+        Err(failure) => {
+            let mut response = Response::new(Body::empty());
+            *response.headers_mut() = trailers(Some(&failure));
             let content_type = HeaderValue::from_static("application/grpc");
-            answer.headers_mut().insert(CONTENT_TYPE, content_type);
-            answer
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
+            response
         }
     }
 }

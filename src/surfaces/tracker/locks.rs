@@ -1,4 +1,7 @@
-//! The calls of Tracker, as functions over the locks that they read, whose result the log checks.
+//! Tracker's lock operations.
+//!
+//! Each change is a read-modify-write closure. The service commits its writes only if the locks
+//! that it read are unchanged, and otherwise runs it again.
 
 use std::collections::BTreeSet;
 
@@ -11,30 +14,30 @@ use oarlock_service::called::keys::{Age, Keys};
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::Request;
 
-use super::document::{Document, LockRequest, PREFIX};
-use super::error::{Code, Failed};
+use super::document::{LockDocument, LockRequest, PREFIX};
+use super::error::{Code, TrackerError};
 use crate::net::owner::owner;
 
-/// Locks that are read at once.
-const PAGE: u32 = 1_000;
+/// Number of locks per read when scanning.
+const SCAN_PAGE_SIZE: u32 = 1_000;
 
-/// The locks of Tracker, for one caller.
+/// Performs lock operations on behalf of one Tracker request.
 pub(super) struct TrackerLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
     pub(super) request: &'a Request,
-    /// The wall clock in milliseconds since 1970, for the date of a lock.
+    /// Wall-clock time in milliseconds since the Unix epoch, used as a new lock's creation time.
     pub(super) wall_ms: u64,
 }
 
 impl<R: Replicator> TrackerLocks<'_, R> {
-    pub(super) async fn create(&self, wanted: LockRequest) -> Result<Document, Failed> {
+    pub(super) async fn create(&self, fields: LockRequest) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
-        let document = wanted.document(self.service.mint_lease_id().0, self.wall_ms);
+        let document = fields.document(self.service.mint_lease_id().0, self.wall_ms);
         let name = document.lock()?;
         let payload = Payload::new(&document.write())?;
         let changed = service.change(request, [name.clone()], |keys, changes| {
             if let Some(holder) = holder(keys, &name) {
-                return Err(Failed::taken(holder));
+                return Err(TrackerError::already_locked(holder));
             }
             changes.insert(name.clone(), self.put(&document, payload.clone()));
             Ok(())
@@ -43,36 +46,46 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         Ok(document)
     }
 
-    pub(super) async fn get(&self, id: &str) -> Result<Document, Failed> {
+    pub(super) async fn get(&self, id: &str) -> Result<LockDocument, TrackerError> {
         let found = self.find(id).await?;
-        found.map(|(_, document)| document).ok_or_else(|| Failed::unknown_id(id))
+        found.map(|(_, document)| document).ok_or_else(|| TrackerError::unknown_id(id))
     }
 
-    /// Releases the lock, also for clients that have not taken it.
-    pub(super) async fn unlock(&self, id: &str) -> Result<(), Failed> {
-        // Scripts unlock when they end, and may not wait for the answer.
+    /// Releases the lock with this id. The caller need not be the client that created it.
+    pub(super) async fn unlock(&self, id: &str) -> Result<(), TrackerError> {
+        // Scripts unlock as they exit and may not wait for the response, so a disconnect must not
+        // cancel the request.
         let service = self.service;
         let request = &self.request.detached();
         let locks = TrackerLocks { service, request, wall_ms: self.wall_ms };
-        let Some((name, _)) = locks.find(id).await? else { return Err(Failed::unknown_id(id)) };
+        let Some((name, _)) = locks.find(id).await? else {
+            return Err(TrackerError::unknown_id(id));
+        };
         let changed = service.change(request, [name.clone()], |keys, changes| {
-            holder(keys, &name).filter(|it| it.id == id).ok_or_else(|| Failed::unknown_id(id))?;
+            holder(keys, &name)
+                .filter(|it| it.id == id)
+                .ok_or_else(|| TrackerError::unknown_id(id))?;
             changes.insert(name.clone(), Change::Release);
             Ok(())
         });
         changed.await
     }
 
-    /// Changes the fields that are not empty, and returns the document as it was.
-    pub(super) async fn update(&self, id: &str, wanted: &LockRequest) -> Result<Document, Failed> {
+    /// Applies the non-empty fields and returns the previous document, as Tracker does. If the lock
+    /// name changes, the lock is moved atomically, provided that the new name is free.
+    pub(super) async fn update(
+        &self,
+        id: &str,
+        fields: &LockRequest,
+    ) -> Result<LockDocument, TrackerError> {
         let Self { service, request, .. } = self;
         let unknown =
-            || Failed::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"));
+            || TrackerError::new(Code::UNKNOWN, format!("no lock found in tracker for id {id}"));
         let Some((name, found)) = self.find(id).await? else { return Err(unknown()) };
-        let new_name = found.updated(wanted).lock()?;
+        let new_name = found.updated(fields).lock()?;
         let changed = service.change(request, [name.clone(), new_name.clone()], |keys, changes| {
             let before = holder(keys, &name).filter(|it| it.id == id).ok_or_else(unknown)?;
-            let after = before.updated(wanted);
+            let after = before.updated(fields);
             let payload = Payload::new(&after.write())?;
             if name == new_name {
                 let write = Change::Write { payload: Some(payload), ttl: NewTtl::Keep };
@@ -80,7 +93,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
                 return Ok(before);
             }
             if let Some(holder) = holder(keys, &new_name) {
-                return Err(Failed::taken(holder));
+                return Err(TrackerError::already_locked(holder));
             }
             changes.insert(name.clone(), Change::Release);
             changes.insert(new_name.clone(), self.put(&after, payload));
@@ -89,8 +102,8 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         changed.await
     }
 
-    /// All locks, in the order of their names.
-    pub(super) async fn list(&self) -> Result<Vec<Document>, Failed> {
+    /// Returns all locks, ordered by name.
+    pub(super) async fn list(&self) -> Result<Vec<LockDocument>, TrackerError> {
         let mut documents = Vec::new();
         let mut after = None;
         loop {
@@ -103,20 +116,27 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         }
     }
 
-    /// The lock with this id. An id says nothing of the name, so this looks through all locks: first those of
-    /// this node, which costs no way to the leader.
-    async fn find(&self, id: &str) -> Result<Option<(LockName, Document)>, Failed> {
-        if let Some((name, _)) = self.look_for(id, Age::Any).await? {
+    /// Finds the lock with this id.
+    ///
+    /// The name cannot be derived from the id, so this scans all locks. It first scans this node's
+    /// possibly stale state, which needs no round trip, and confirms a match with the leader. Only
+    /// if that fails does it scan at the leader.
+    async fn find(&self, id: &str) -> Result<Option<(LockName, LockDocument)>, TrackerError> {
+        if let Some((name, _)) = self.scan_for_id(id, Age::Any).await? {
             let names = BTreeSet::from([name.clone()]);
             let keys = self.service.read_keys(self.request, names).await?;
             if let Some(found) = holder(&keys, &name).filter(|holder| holder.id == id) {
                 return Ok(Some((name, found)));
             }
         }
-        self.look_for(id, Age::Current).await
+        self.scan_for_id(id, Age::Current).await
     }
 
-    async fn look_for(&self, id: &str, age: Age) -> Result<Option<(LockName, Document)>, Failed> {
+    async fn scan_for_id(
+        &self,
+        id: &str,
+        age: Age,
+    ) -> Result<Option<(LockName, LockDocument)>, TrackerError> {
         let mut after = None;
         loop {
             let page = self.page(after, age).await?;
@@ -134,38 +154,39 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         }
     }
 
-    async fn page(&self, after: Option<String>, age: Age) -> Result<KeyPage, Failed> {
-        let read = ask::key_page(PREFIX.to_owned(), after, PAGE);
+    async fn page(&self, after: Option<String>, age: Age) -> Result<KeyPage, TrackerError> {
+        let read = ask::key_page(PREFIX.to_owned(), after, SCAN_PAGE_SIZE);
         Ok(match age {
             Age::Any => self.service.read_stale(&self.request.caller, read).await?.0.body,
             Age::Leader | Age::Current => self.service.ask(self.request, read).await?.body,
         })
     }
 
-    fn put(&self, document: &Document, payload: Payload) -> Change {
+    fn put(&self, document: &LockDocument, payload: Payload) -> Change {
         self.service.put_payload(owner(&document.who, None), payload)
     }
 }
 
-fn document(view: &KeyView) -> Option<Document> {
+fn document(view: &KeyView) -> Option<LockDocument> {
     match view {
-        KeyView::Held { payload, .. } => Document::read(payload.as_bytes()),
+        KeyView::Held { payload, .. } => LockDocument::read(payload.as_bytes()),
         KeyView::Free | KeyView::Other(_) => None,
     }
 }
 
-/// Whether an id occurs in a lock: to find that out is much cheaper than to read the document.
+/// Returns true if the payload contains `id`. This filter is much cheaper than parsing the JSON.
 fn mentions(view: &KeyView, id: &str) -> bool {
     let KeyView::Held { payload, .. } = view else { return false };
     std::str::from_utf8(payload.as_bytes()).is_ok_and(|text| text.contains(id))
 }
 
-/// Who has a lock. A holder through another protocol has no id.
-fn holder(keys: &Keys, name: &LockName) -> Option<Document> {
+/// Returns the document of the lock's current holder. For a lock that is held through another
+/// protocol, it returns a placeholder without an id.
+fn holder(keys: &Keys, name: &LockName) -> Option<LockDocument> {
     match keys.views.get(name)? {
         KeyView::Free => None,
         KeyView::Held { payload, owner, .. } => {
-            let document = Document::read(payload.as_bytes());
+            let document = LockDocument::read(payload.as_bytes());
             Some(document.unwrap_or_else(|| foreign(name, owner.as_str())))
         }
         KeyView::Other(contention) => {
@@ -175,7 +196,7 @@ fn holder(keys: &Keys, name: &LockName) -> Option<Document> {
     }
 }
 
-fn foreign(name: &LockName, who: &str) -> Document {
+fn foreign(name: &LockName, who: &str) -> LockDocument {
     let service = name.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned();
-    Document { service, who: who.to_owned(), ..Document::default() }
+    LockDocument { service, who: who.to_owned(), ..LockDocument::default() }
 }

@@ -1,12 +1,12 @@
-//! The binary form of messages: the few kinds of fields that the calls about locks need.
+//! A minimal Protocol Buffers codec with only the wire types that the lock service needs.
 
-/// The value of a field.
+/// The decoded value of a protobuf field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Value<'a> {
     Number(u64),
-    /// A text or a message.
+    /// A length-delimited value: a string or a nested message.
     Bytes(&'a [u8]),
-    /// A number of fixed width, which no field here has.
+    /// A fixed-width number. No field of the lock service uses one, so the value is skipped.
     Fixed,
 }
 
@@ -16,7 +16,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// The fields of a message with their numbers; `None` if these bytes are no message.
+/// Decodes a message into field numbers and values. Returns `None` if it is malformed.
 pub(super) fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
@@ -42,7 +42,7 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Seven bits in each byte, the lowest first.
+/// Decodes a varint: seven bits per byte, least significant group first.
 fn number(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
@@ -55,7 +55,8 @@ fn number(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Writes a message. A field with an empty value is left out, as the format asks for.
+/// Builder for an encoded protobuf message. Zero numbers and empty strings are omitted, as in
+/// proto3.
 #[derive(Debug, Default)]
 pub(super) struct Message(pub(super) Vec<u8>);
 
@@ -72,7 +73,7 @@ impl Message {
         if text.is_empty() { self } else { self.bytes(field, text.as_bytes()) }
     }
 
-    /// A message in a field, also an empty one.
+    /// Appends a nested message, even if it is empty.
     pub(super) fn message(self, field: u64, message: &Self) -> Self {
         self.bytes(field, &message.0)
     }
@@ -84,7 +85,7 @@ impl Message {
         self
     }
 
-    /// One field for each of the messages.
+    /// Appends a repeated message field.
     pub(super) fn each(self, field: u64, messages: impl IntoIterator<Item = Self>) -> Self {
         messages.into_iter().fold(self, |whole, message| whole.message(field, &message))
     }
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn message_round_trips() {
         let inner = Message::default().number(1, 300);
         let bytes =
             Message::default().text(2, "ab").text(3, "").number(16, u64::MAX).message(4, &inner);
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_end_too_early_are_no_message() {
+    fn truncated_message_is_rejected() {
         for bytes in [&[0x12][..], &[0x12, 5, 1], &[8, 0x80], &[0x0b], &[0x09, 1], &[0xff; 20]] {
             assert_eq!(fields(bytes), None, "{bytes:?}");
         }

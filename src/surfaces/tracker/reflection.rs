@@ -1,5 +1,5 @@
-//! Tells gRPC clients without a proto file what the lock service looks like: the reflection service, in its two
-//! versions, which differ in their names alone.
+//! gRPC server reflection, which describes the lock service to clients that have no proto file.
+//! Versions `v1` and `v1alpha` differ only in their names, so this serves both.
 
 use std::convert::Infallible;
 
@@ -10,63 +10,64 @@ use futures_util::stream;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
 
-use super::error::{Code, Failed};
-use super::grpc::{framed, streamed, take_message, trailers};
+use super::error::{Code, TrackerError};
+use super::grpc::{framed, streaming_response, take_message, trailers};
 use super::protobuf::{Message, fields};
 
-/// The longest name in a question is far shorter.
-const QUESTION_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of a reflection request. Valid requests are far shorter.
+const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 const LOCK_SERVICE: &str = "tracker.lock.v1alpha1.LockService";
 
-/// Types of fields by their numbers in a descriptor.
+/// Values of `FieldDescriptorProto.Type`.
 const INT64: u64 = 3;
 const INT32: u64 = 5;
-const TEXT: u64 = 9;
+const STRING: u64 = 9;
 const MESSAGE: u64 = 11;
 const UINT32: u64 = 13;
 
-/// Name, number, type, and the name of the type if it is a message.
+/// A message field: name, number, type and, for a nested message, its type name.
 type Field = (&'static str, u64, u64, &'static str);
 
-struct File {
+/// A proto file that reflection can describe.
+struct ProtoFile {
     name: &'static str,
     package: &'static str,
     imports: &'static [&'static str],
     messages: &'static [(&'static str, &'static [Field])],
-    /// Name, request and answer of each method.
+    /// Name, request type and response type of each method.
     methods: &'static [(&'static str, &'static str, &'static str)],
 }
 
 const LOCK: &str = ".tracker.lock.v1alpha1.Lock";
-const WISH: [Field; 5] = [
-    ("service", 2, TEXT, ""),
-    ("who", 3, TEXT, ""),
-    ("environment", 4, TEXT, ""),
-    ("resource", 5, TEXT, ""),
-    ("event_id", 6, TEXT, ""),
+const REQUEST_FIELDS: [Field; 5] = [
+    ("service", 2, STRING, ""),
+    ("who", 3, STRING, ""),
+    ("environment", 4, STRING, ""),
+    ("resource", 5, STRING, ""),
+    ("event_id", 6, STRING, ""),
 ];
 
 #[rustfmt::skip]
-const FILES: [File; 3] = [
-    File {
+const FILES: [ProtoFile; 3] = [
+    ProtoFile {
         name: "proto/lock/v1alpha1/lock.proto",
         package: "tracker.lock.v1alpha1",
         imports: &["google/protobuf/timestamp.proto", "google/protobuf/wrappers.proto"],
         messages: &[
             ("Lock", &[
-                ("id", 1, TEXT, ""), ("service", 2, TEXT, ""), ("who", 3, TEXT, ""),
+                ("id", 1, STRING, ""), ("service", 2, STRING, ""), ("who", 3, STRING, ""),
                 ("created_at", 4, MESSAGE, ".google.protobuf.Timestamp"),
-                ("environment", 5, TEXT, ""), ("resource", 6, TEXT, ""), ("event_id", 7, TEXT, ""),
+                ("environment", 5, STRING, ""), ("resource", 6, STRING, ""), ("event_id", 7, STRING, ""),
             ]),
-            ("CreateLockRequest", &WISH),
+            ("CreateLockRequest", &REQUEST_FIELDS),
             ("CreateLockResponse", &[("lock", 1, MESSAGE, LOCK)]),
-            ("GetLockRequest", &[("id", 1, TEXT, "")]),
+            ("GetLockRequest", &[("id", 1, STRING, "")]),
             ("GetLockResponse", &[("lock", 1, MESSAGE, LOCK)]),
-            ("UpdateLockRequest", &[("id", 1, TEXT, ""), WISH[0], WISH[1], WISH[2], WISH[3], WISH[4]]),
+            ("UpdateLockRequest", &[("id", 1, STRING, ""), REQUEST_FIELDS[0], REQUEST_FIELDS[1], REQUEST_FIELDS[2], REQUEST_FIELDS[3], REQUEST_FIELDS[4]]),
             ("UpdateLockResponse", &[("lock", 1, MESSAGE, LOCK)]),
-            ("UnLockRequest", &[("id", 1, TEXT, "")]),
-            ("UnLockResponse", &[("message", 1, TEXT, ""), ("id", 2, TEXT, ""), ("count", 10, INT64, "")]),
+            ("UnLockRequest", &[("id", 1, STRING, "")]),
+            ("UnLockResponse", &[("message", 1, STRING, ""), ("id", 2, STRING, ""), ("count", 10, INT64, "")]),
             ("ListLocksRequest", &[
                 ("per_page", 1, MESSAGE, ".google.protobuf.UInt32Value"),
                 ("page", 2, MESSAGE, ".google.protobuf.Int32Value"),
@@ -81,14 +82,14 @@ const FILES: [File; 3] = [
             ("ListLocks", "ListLocksRequest", "ListLocksResponse"),
         ],
     },
-    File {
+    ProtoFile {
         name: "google/protobuf/timestamp.proto",
         package: "google.protobuf",
         imports: &[],
         messages: &[("Timestamp", &[("seconds", 1, INT64, ""), ("nanos", 2, INT32, "")])],
         methods: &[],
     },
-    File {
+    ProtoFile {
         name: "google/protobuf/wrappers.proto",
         package: "google.protobuf",
         imports: &[],
@@ -100,8 +101,8 @@ const FILES: [File; 3] = [
     },
 ];
 
-impl File {
-    fn has(&self, symbol: &str) -> bool {
+impl ProtoFile {
+    fn defines(&self, symbol: &str) -> bool {
         let Some(symbol) = symbol.strip_prefix(self.package) else { return false };
         let symbol = symbol.trim_start_matches('.');
         let is_method = |method: &str| self.methods.iter().any(|(name, ..)| *name == method);
@@ -112,10 +113,10 @@ impl File {
         }
     }
 
-    /// The file as a `FileDescriptorProto`.
+    /// Encodes the file as a `FileDescriptorProto`.
     fn descriptor(&self) -> Message {
         let field = |(name, number, kind, of): &Field| {
-            // The list of locks is the one field that repeats.
+            // Label 3 is "repeated" and 1 is "optional". Only `locks` is repeated.
             let label = if *name == "locks" { 3 } else { 1 };
             let field = Message::default().text(1, name).number(3, *number).number(4, label);
             field.number(5, *kind).text(6, of)
@@ -124,8 +125,8 @@ impl File {
             Message::default().text(1, name).each(2, fields.iter().map(field))
         };
         let full = |name: &str| format!(".{}.{name}", self.package);
-        let method = |(name, request, answer): &(&str, &str, &str)| {
-            Message::default().text(1, name).text(2, &full(request)).text(3, &full(answer))
+        let method = |(name, request, response): &(&str, &str, &str)| {
+            Message::default().text(1, name).text(2, &full(request)).text(3, &full(response))
         };
         let mut file = Message::default().text(1, self.name).text(2, self.package);
         for import in self.imports {
@@ -140,66 +141,74 @@ impl File {
     }
 }
 
-/// The answer to one question.
-fn reply(question: &[u8]) -> Message {
-    let asked = fields(question).unwrap_or_default();
-    let answer = Message::default().bytes(2, question);
-    let asked = asked.iter().find(|(number, _)| (3..=7).contains(number));
-    let Some((number, value)) = asked else {
-        return answer.message(7, &unknown(Code::INVALID_ARGUMENT, "the question is empty"));
+/// Builds the response to one `ServerReflectionRequest`. The request's field number selects the
+/// query: 3 is file by name, 4 is file by symbol, and 7 lists the services.
+fn reply(request: &[u8]) -> Message {
+    let query = fields(request).unwrap_or_default();
+    let response = Message::default().bytes(2, request);
+    let query = query.iter().find(|(number, _)| (3..=7).contains(number));
+    let Some((number, value)) = query else {
+        return response
+            .message(7, &error_response(Code::INVALID_ARGUMENT, "the question is empty"));
     };
     let name = String::from_utf8_lossy(value.bytes());
     let file = match number {
         3 => FILES.iter().find(|file| file.name == name),
-        4 => FILES.iter().find(|file| file.has(&name)),
+        4 => FILES.iter().find(|file| file.defines(&name)),
         7 => {
-            // Clients ask next for a description of each service that is listed.
+            // Clients then request a description of each listed service, so list only services that
+            // have one.
             let services = [Message::default().text(1, LOCK_SERVICE)];
-            return answer.message(6, &Message::default().each(1, services));
+            return response.message(6, &Message::default().each(1, services));
         }
-        // There are no extensions.
+        // The remaining queries are about extensions, and there are none.
         _ => None,
     };
     match file {
-        Some(file) => answer.message(4, &Message::default().message(1, &file.descriptor())),
-        None => answer.message(7, &unknown(Code::NOT_FOUND, &format!("{name} is unknown"))),
+        Some(file) => response.message(4, &Message::default().message(1, &file.descriptor())),
+        None => {
+            response.message(7, &error_response(Code::NOT_FOUND, &format!("{name} is unknown")))
+        }
     }
 }
 
-fn unknown(code: Code, why: &str) -> Message {
+fn error_response(code: Code, why: &str) -> Message {
     Message::default().number(1, code.0.into()).text(2, why)
 }
 
-struct Questions {
+struct RequestStream {
     body: Body,
-    arrived: BytesMut,
+    buffer: BytesMut,
 }
 
-/// Answers questions one by one, until the client has no more.
-pub(super) fn answer(body: Body) -> Response {
-    let questions = Questions { body, arrived: BytesMut::new() };
-    streamed(stream::unfold(Some(questions), |questions| async {
-        let mut questions = questions?;
-        let (frame, rest) = match questions.next().await {
-            Ok(Some(question)) => (framed(&reply(&question)), Some(questions)),
+/// Serves a reflection stream, responding to each request until the client closes its side.
+pub(super) fn serve(body: Body) -> Response {
+    let requests = RequestStream { body, buffer: BytesMut::new() };
+    streaming_response(stream::unfold(Some(requests), |requests| async {
+        let mut requests = requests?;
+        let (frame, rest) = match requests.next().await {
+            Ok(Some(request)) => (framed(&reply(&request)), Some(requests)),
             ended => (Frame::trailers(trailers(ended.err().as_ref())), None),
         };
         Some((Ok::<Frame<Bytes>, Infallible>(frame), rest))
     }))
 }
 
-impl Questions {
-    async fn next(&mut self) -> Result<Option<BytesMut>, Failed> {
+impl RequestStream {
+    async fn next(&mut self) -> Result<Option<BytesMut>, TrackerError> {
         loop {
-            if let Some(question) = take_message(&mut self.arrived)? {
-                return Ok(Some(question));
+            if let Some(request) = take_message(&mut self.buffer)? {
+                return Ok(Some(request));
             }
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
             let Ok(data) = frame.into_data() else { continue };
-            if self.arrived.len() + data.len() > QUESTION_BYTES_MAX {
-                return Err(Failed::new(Code::RESOURCE_EXHAUSTED, "the question is too long"));
+            if self.buffer.len() + data.len() > REQUEST_BYTES_MAX {
+                return Err(TrackerError::new(
+                    Code::RESOURCE_EXHAUSTED,
+                    "the question is too long",
+                ));
             }
-            self.arrived.extend_from_slice(&data);
+            self.buffer.extend_from_slice(&data);
         }
     }
 }

@@ -1,5 +1,7 @@
-//! The paths of both protocols, and the REST calls below `/api/v1alpha1`. Answers have the fields of the real
-//! server and those of its guide, which differ: clients of both find what they read.
+//! Routes REST and gRPC requests, and implements the REST API under `/api/v1alpha1`.
+//!
+//! The real Tracker server and its documentation disagree about the response fields. Responses
+//! contain both sets, so that clients written against either one work.
 
 use std::sync::Arc;
 
@@ -13,26 +15,26 @@ use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::document::{Document, LockRequest, page_of};
-use super::error::{Code, Failed};
+use super::document::{LockDocument, LockRequest, page_of};
+use super::error::{Code, TrackerError};
 use super::locks::TrackerLocks;
 use super::protobuf::Message;
 use super::{grpc, reflection};
 use crate::net::csrf;
-use crate::net::http::{self, BodyLimits, HttpRequest, HttpProtocol, AuthResult, json_response};
+use crate::net::http::{self, AuthResult, BodyLimits, HttpProtocol, HttpRequest, json_response};
 
 const PREFIX: &str = "/api/v1alpha1";
-const LOCKS_BY_GRPC: &str = "/tracker.lock.v1alpha1.LockService";
+const GRPC_LOCK_SERVICE: &str = "/tracker.lock.v1alpha1.LockService";
 const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection";
-const OLD_REFLECTION: &str = "/grpc.reflection.v1alpha.ServerReflection";
+const REFLECTION_V1ALPHA: &str = "/grpc.reflection.v1alpha.ServerReflection";
 
-/// Tracker's REST calls about locks at one node.
+/// Serves Tracker's lock API over REST and gRPC.
 pub struct Tracker<R: Replicator> {
     service: Arc<Service<R>>,
     wall_ms: fn() -> u64,
 }
 
-/// What a path and method ask for.
+/// The REST operation that a method and path select.
 #[derive(Debug, PartialEq, Eq)]
 enum TrackerRoute {
     Create,
@@ -42,27 +44,27 @@ enum TrackerRoute {
     List,
 }
 
-/// A lock by itself, and its fields beside it.
+/// A lock response. The document appears twice: nested under `lock`, and at the top level.
 #[derive(Serialize)]
-struct LockAnswer<'a> {
-    lock: &'a Document,
+struct LockResponse<'a> {
+    lock: &'a LockDocument,
     #[serde(flatten)]
-    fields: &'a Document,
+    fields: &'a LockDocument,
 }
 
 #[derive(Serialize)]
-struct Unlocked<'a> {
+struct UnlockResponse<'a> {
     message: &'static str,
     id: &'a str,
-    /// A 64-bit number, which is a text in the JSON of gRPC.
+    /// A 64-bit integer, which protobuf's JSON mapping encodes as a string.
     count: &'static str,
     success: bool,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ListAnswer<'a> {
-    locks: &'a [Document],
+struct ListResponse<'a> {
+    locks: &'a [LockDocument],
     total_count: usize,
     total: usize,
     page: usize,
@@ -71,55 +73,64 @@ struct ListAnswer<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Refused<'a> {
+struct ErrorResponse<'a> {
     code: u8,
     message: &'a str,
     details: [u8; 0],
     error: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    existing_lock: Option<&'a Document>,
+    existing_lock: Option<&'a LockDocument>,
 }
 
 impl<R: Replicator> Tracker<R> {
-    /// `wall_ms` is the wall clock in milliseconds since 1970, which locks show as their date.
+    /// `wall_ms` returns milliseconds since the Unix epoch, for the creation time of locks.
     pub fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
         Self { service, wall_ms }
     }
 
-    async fn respond(&self, request: AuthResult, http: HttpRequest) -> Result<Response, Failed> {
+    async fn respond(
+        &self,
+        request: AuthResult,
+        http: HttpRequest,
+    ) -> Result<Response, TrackerError> {
         let (parts, body) = http.into_parts();
-        let asked = asked(&parts.method, parts.uri.path())?;
+        let route = parse_route(&parts.method, parts.uri.path())?;
         let request = request?;
-        if matches!(asked, TrackerRoute::Unlock(_)) && !csrf::allows_side_effects(&parts.headers) {
+        if matches!(route, TrackerRoute::Unlock(_)) && !csrf::allows_side_effects(&parts.headers) {
             let why = "a link or a page of another site can have caused this request in a browser";
-            return Err(Failed::new(Code::PERMISSION_DENIED, why));
+            return Err(TrackerError::new(Code::PERMISSION_DENIED, why));
         }
         let locks =
             TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
-        let wanted = async {
+        let fields = async {
             let body = http::read(body, BodyLimits::SMALL).await?;
-            LockRequest::read(&body).map_err(|why| Failed::new(Code::INVALID_ARGUMENT, why))
+            LockRequest::read(&body).map_err(|why| TrackerError::new(Code::INVALID_ARGUMENT, why))
         };
-        Ok(match asked {
-            TrackerRoute::Create => lock(&locks.create(wanted.await?).await?),
-            TrackerRoute::Update(id) => lock(&locks.update(&id, &wanted.await?).await?),
+        Ok(match route {
+            TrackerRoute::Create => lock(&locks.create(fields.await?).await?),
+            TrackerRoute::Update(id) => lock(&locks.update(&id, &fields.await?).await?),
             TrackerRoute::Get(id) => lock(&locks.get(&id).await?),
             TrackerRoute::Unlock(id) => {
                 locks.unlock(&id).await?;
                 let message = "lock deleted";
                 let count = "1";
                 let success = true;
-                json_response(&Unlocked { message, id: &id, count, success })
+                json_response(&UnlockResponse { message, id: &id, count, success })
             }
             TrackerRoute::List => {
-                let (page, per_page) = pages(parts.uri.query().unwrap_or_default())?;
+                let (page, per_page) = parse_pagination(parts.uri.query().unwrap_or_default())?;
                 list(&locks.list().await?, page, per_page)
             }
         })
     }
 
-    /// Answers a call by gRPC.
-    async fn call(&self, request: AuthResult, method: &str, body: Body) -> Result<Message, Failed> {
+    /// Handles a gRPC request to the lock service.
+    async fn call(
+        &self,
+        request: AuthResult,
+        method: &str,
+        body: Body,
+    ) -> Result<Message, TrackerError> {
         let request = request?;
         let locks =
             TrackerLocks { service: &self.service, request: &request, wall_ms: (self.wall_ms)() };
@@ -129,7 +140,7 @@ impl<R: Replicator> Tracker<R> {
 
 impl<R: Replicator> HttpProtocol for Tracker<R> {
     fn prefixes(&self) -> &'static [&'static str] {
-        &[PREFIX, LOCKS_BY_GRPC, REFLECTION, OLD_REFLECTION]
+        &[PREFIX, GRPC_LOCK_SERVICE, REFLECTION, REFLECTION_V1ALPHA]
     }
 
     fn needs_http2(&self) -> bool {
@@ -139,49 +150,54 @@ impl<R: Replicator> HttpProtocol for Tracker<R> {
     fn handle(&self, request: AuthResult, http: HttpRequest) -> BoxFuture<'_, Response> {
         Box::pin(async {
             let path = http.uri().path();
-            if let Some(method) = path.strip_prefix(LOCKS_BY_GRPC) {
+            if let Some(method) = path.strip_prefix(GRPC_LOCK_SERVICE) {
                 let method = method.trim_start_matches('/').to_owned();
-                return grpc::answered(self.call(request, &method, http.into_body()).await);
+                return grpc::unary_response(self.call(request, &method, http.into_body()).await);
             }
             if !path.starts_with(PREFIX) {
-                return reflection::answer(http.into_body());
+                return reflection::serve(http.into_body());
             }
-            let mut answer =
-                self.respond(request, http).await.unwrap_or_else(|failed| refused(&failed));
-            // A GET unlocks, and no list stays true.
-            answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-            answer
+            let mut response = self
+                .respond(request, http)
+                .await
+                .unwrap_or_else(|failure| error_response(&failure));
+            // Nothing may be cached: unlock is a GET, and lists go stale.
+            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            response
         })
     }
 }
 
-fn asked(method: &Method, path: &str) -> Result<TrackerRoute, Failed> {
+fn parse_route(method: &Method, path: &str) -> Result<TrackerRoute, TrackerError> {
     let path = path.strip_prefix(PREFIX).unwrap_or_default().trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let decoded = |id: &str| percent_decode_str(id).decode_utf8_lossy().into_owned();
-    let (asked, wanted) = match segments.as_slice() {
+    let (route, allowed_method) = match segments.as_slice() {
         ["lock"] => (TrackerRoute::Create, Method::POST),
         ["lock", id] if method == Method::PUT => (TrackerRoute::Update(decoded(id)), Method::PUT),
         ["locks", "list"] => (TrackerRoute::List, Method::GET),
         ["lock" | "locks", id] => (TrackerRoute::Get(decoded(id)), Method::GET),
         ["unlock", id] => (TrackerRoute::Unlock(decoded(id)), Method::GET),
-        _ => return Err(Failed::new(Code::NOT_FOUND, "Not Found")),
+        _ => return Err(TrackerError::new(Code::NOT_FOUND, "Not Found")),
     };
-    if *method == wanted {
-        Ok(asked)
+    if *method == allowed_method {
+        Ok(route)
     } else {
-        Err(Failed::new(Code::UNIMPLEMENTED, "Method Not Allowed"))
+        Err(TrackerError::new(Code::UNIMPLEMENTED, "Method Not Allowed"))
     }
 }
 
-/// The number of the page, from 1 on, and how many locks a page has.
-fn pages(query: &str) -> Result<(usize, Option<usize>), Failed> {
+/// Parses the 1-based page number and the page size from a query string.
+fn parse_pagination(query: &str) -> Result<(usize, Option<usize>), TrackerError> {
     let mut page = 1;
     let mut per_page = None;
     for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
         let number = || {
             value.parse::<usize>().map_err(|_| {
-                Failed::new(Code::INVALID_ARGUMENT, format!("{name} has to be a whole number"))
+                TrackerError::new(
+                    Code::INVALID_ARGUMENT,
+                    format!("{name} has to be a whole number"),
+                )
             })
         };
         match name {
@@ -193,24 +209,25 @@ fn pages(query: &str) -> Result<(usize, Option<usize>), Failed> {
     Ok((page, per_page))
 }
 
-fn lock(document: &Document) -> Response {
-    json_response(&LockAnswer { lock: document, fields: document })
+fn lock(document: &LockDocument) -> Response {
+    json_response(&LockResponse { lock: document, fields: document })
 }
 
-fn list(documents: &[Document], page: usize, per_page: Option<usize>) -> Response {
+fn list(documents: &[LockDocument], page: usize, per_page: Option<usize>) -> Response {
     let total = documents.len();
     let (locks, per_page) = page_of(documents, page, per_page);
-    json_response(&ListAnswer { locks, total_count: total, total, page, per_page })
+    json_response(&ListResponse { locks, total_count: total, total, page, per_page })
 }
 
-fn refused(failed: &Failed) -> Response {
-    let message = failed.message.as_str();
-    let existing_lock = failed.existing.as_deref();
-    let body = Refused { code: failed.code.0, message, details: [], error: message, existing_lock };
-    let mut answer = json_response(&body);
-    *answer.status_mut() = failed.code.1;
-    let headers = answer.headers_mut();
-    match failed.code {
+fn error_response(failure: &TrackerError) -> Response {
+    let message = failure.message.as_str();
+    let existing_lock = failure.existing.as_deref();
+    let body =
+        ErrorResponse { code: failure.code.0, message, details: [], error: message, existing_lock };
+    let mut response = json_response(&body);
+    *response.status_mut() = failure.code.1;
+    let headers = response.headers_mut();
+    match failure.code {
         Code::UNAUTHENTICATED => {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -219,8 +236,8 @@ fn refused(failed: &Failed) -> Response {
         }
         _ => {}
     }
-    match failed.unread {
-        Some(unread) => unread.close_if_needed(answer),
-        None => answer,
+    match failure.body_error {
+        Some(body_error) => body_error.close_if_needed(response),
+        None => response,
     }
 }

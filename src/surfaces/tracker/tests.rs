@@ -1,4 +1,5 @@
-//! Calls as the guide, the web page and the scripts of Tracker make them, on a cluster of one node in memory.
+//! Tests with the requests that Tracker's documentation, web UI and scripts use, against an
+//! in-memory single-node cluster.
 
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
@@ -20,56 +21,63 @@ impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let request = HttpRequest::builder().method(method).uri(format!("/api/v1alpha1{path}"));
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let answer = self.0.handle(Ok(Request::default()), request).await;
-        assert_eq!(answer.headers()["cache-control"], "no-store");
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let response = self.0.handle(Ok(Request::default()), request).await;
+        assert_eq!(response.headers()["cache-control"], "no-store");
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
         (status, serde_json::from_slice(&body).expect("JSON"))
     }
 
-    async fn create(&self, wanted: &Value) -> (u16, Value) {
-        self.send("POST", "/lock", &wanted.to_string()).await
+    async fn create(&self, fields: &Value) -> (u16, Value) {
+        self.send("POST", "/lock", &fields.to_string()).await
     }
 }
 
 #[tokio::test]
-async fn a_second_deployment_is_refused_until_the_first_unlocks() {
+async fn second_create_is_rejected_until_unlock() {
     let node = node();
-    let wanted = json!({ "service": "api", "environment": "prod", "resource": "db", "who": "ci", "event_id": "7" });
-    let (status, created) = node.create(&wanted).await;
+    let fields = json!({ "service": "api", "environment": "prod", "resource": "db", "who": "ci", "event_id": "7" });
+    let (status, created) = node.create(&fields).await;
     assert_eq!((status, &created["lock"]["id"]), (200, &created["id"]));
     assert_eq!(created["lock"]["eventId"], "7");
     assert_eq!(created["createdAt"], "2027-01-15T08:00:00.000Z");
     let id = created["id"].as_str().expect("an id");
-    let (status, refused) = node.create(&wanted).await;
+    let (status, rejected) = node.create(&fields).await;
     let message =
         format!("service api is already locked for db in prod by ci (lock_id: {id}, event_id: 7)");
-    assert_eq!((status, &refused["code"], &refused["message"]), (500, &json!(2), &json!(message)));
-    assert_eq!(refused["existingLock"], created["lock"]);
-    assert_eq!(refused["id"], Value::Null, "scripts tell the refusal by it");
+    assert_eq!(
+        (status, &rejected["code"], &rejected["message"]),
+        (500, &json!(2), &json!(message))
+    );
+    assert_eq!(rejected["existingLock"], created["lock"]);
+    assert_eq!(rejected["id"], Value::Null, "scripts detect a rejection by the missing id");
     let other = json!({ "service": "api", "environment": "test", "resource": "db" });
     assert_eq!(node.create(&other).await.0, 200);
     for path in [format!("/lock/{id}"), format!("/locks/{id}")] {
         assert_eq!(node.send("GET", &path, "").await, (200, created.clone()));
     }
     let unlock = format!("/unlock/{id}");
-    assert_eq!(node.send("HEAD", &unlock, "").await.0, 501, "a look does not unlock");
+    assert_eq!(node.send("HEAD", &unlock, "").await.0, 501, "HEAD must not unlock");
     let unlocked = json!({ "message": "lock deleted", "id": id, "count": "1", "success": true });
     assert_eq!(node.send("GET", &unlock, "").await, (200, unlocked));
     let (status, gone) = node.send("GET", &unlock, "").await;
     let message = format!("no event found in tracker for id {id}");
     assert_eq!((status, &gone["message"]), (500, &json!(message)));
-    assert_eq!(node.create(&wanted).await.0, 200);
+    assert_eq!(node.create(&fields).await.0, 200);
 }
 
 #[tokio::test]
-async fn the_list_has_pages() {
+async fn list_is_paginated() {
     let node = node();
     assert_eq!(node.send("GET", "/locks/list", "").await.1["locks"], json!([]));
     for service in ["a", "b", "c", ""] {
         assert_eq!(node.create(&json!({ "service": service })).await.0, 200);
     }
-    assert_eq!(node.send("POST", "/lock", "").await.0, 200, "nothing excludes no other");
+    assert_eq!(
+        node.send("POST", "/lock", "").await.0,
+        200,
+        "a lock without a service conflicts with none"
+    );
     let all = node.send("GET", "/locks/list", "").await.1;
     assert_eq!((all["locks"].as_array().map(Vec::len), &all["totalCount"]), (Some(5), &json!(5)));
     let page = node.send("GET", "/locks/list?per_page=2&page=2&other=x", "").await.1;
@@ -85,14 +93,14 @@ async fn the_list_has_pages() {
 }
 
 #[tokio::test]
-async fn an_update_changes_what_it_names_and_may_move_the_lock() {
+async fn update_changes_given_fields_and_can_move_lock() {
     let node = node();
     let created = node.create(&json!({ "service": "api", "who": "ci" })).await.1;
     let path = format!("/lock/{}", created["id"].as_str().expect("an id"));
     let before = node.send("PUT", &path, r#"{"who":"me"}"#).await;
     assert_eq!(before, (200, created.clone()), "the real server returns the lock as it was");
     assert_eq!(node.send("PUT", &path, r#"{"service":"web"}"#).await.1["who"], "me");
-    assert_eq!(node.create(&json!({ "service": "api" })).await.0, 200, "its place is free");
+    assert_eq!(node.create(&json!({ "service": "api" })).await.0, 200, "the old name is free");
     assert_eq!(node.create(&json!({ "service": "web" })).await.0, 500);
     assert_eq!(node.send("PUT", &path, r#"{"service":"api"}"#).await.0, 500, "it is taken");
     assert_eq!(node.send("GET", &path, "").await.1["service"], "web");
@@ -102,7 +110,7 @@ async fn an_update_changes_what_it_names_and_may_move_the_lock() {
 }
 
 #[tokio::test]
-async fn bad_requests_get_the_codes_of_the_gateway() {
+async fn bad_requests_get_grpc_gateway_codes() {
     let node = node();
     for (method, path, body, status, code) in [
         ("POST", "/lock", "{", 400, 3),
@@ -112,31 +120,31 @@ async fn bad_requests_get_the_codes_of_the_gateway() {
         ("GET", "/events", "", 404, 5),
         ("GET", "", "", 404, 5),
     ] {
-        let refused = node.send(method, path, body).await;
-        assert_eq!((refused.0, &refused.1["code"]), (status, &json!(code)), "{method} {path}");
-        assert_eq!(refused.1["details"], json!([]));
+        let rejected = node.send(method, path, body).await;
+        assert_eq!((rejected.0, &rejected.1["code"]), (status, &json!(code)), "{method} {path}");
+        assert_eq!(rejected.1["details"], json!([]));
     }
     let long = json!({ "service": "x".repeat(600) });
     assert_eq!(node.create(&long).await.0, 400);
 }
 
 #[tokio::test]
-async fn the_calls_exist_by_grpc_as_well() {
+async fn grpc_and_rest_share_the_same_locks() {
     let node = node();
     let call = async |method: &str, message: &[u8]| {
         let length = u8::try_from(message.len()).expect("a short message");
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
         let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
-        let answer = node.0.handle(Ok(Request::default()), request.expect("a request")).await;
-        assert_eq!(answer.status(), 200);
-        let (head, body) = answer.into_parts();
+        let response = node.0.handle(Ok(Request::default()), request.expect("a request")).await;
+        assert_eq!(response.status(), 200);
+        let (head, body) = response.into_parts();
         let body = body.collect().await.expect("a body");
         let trailers = body.trailers().cloned().unwrap_or(head.headers);
         let status = trailers["grpc-status"].to_str().expect("a number").to_owned();
         (status, body.to_bytes())
     };
-    // The service `a`.
+    // A request with `service` set to "a".
     let (status, created) = call("CreateLock", &[0x12, 1, b'a']).await;
     assert_eq!((status.as_str(), created[..5].len()), ("0", 5));
     assert_eq!(call("CreateLock", &[0x12, 1, b'a']).await.0, "2");

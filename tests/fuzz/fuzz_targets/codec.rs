@@ -1,5 +1,6 @@
-//! Bytes from the disk are rejected, or decode to a value that encodes to an equal one. Any decoded
-//! commands can be applied, because the core accepts every command.
+//! Fuzzes the storage codec. Input is either rejected or decodes to a value that survives a round
+//! trip. Any decoded log entry must be safe to apply, because the state machine accepts every
+//! command.
 
 use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
@@ -29,7 +30,7 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-/// An entry with commands of several kinds, and a frame with that entry.
+/// Returns a log entry with various commands, and a frame that contains it.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let acquire = |id: u128| {
         Command::Acquire(Acquire {

@@ -1,5 +1,5 @@
-//! A configuration is usable or rejected with messages. A usable one is unchanged when it is
-//! written out and read again.
+//! Fuzzes the configuration parser. Input is either rejected with error messages, or yields a
+//! configuration that survives a round trip.
 
 use oarlock_node::config::Config;
 

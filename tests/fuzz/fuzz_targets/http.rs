@@ -1,5 +1,6 @@
-//! The API answers every request and describes each error as a problem with its outcome. The first
-//! line of the input is method and path, the rest is the body.
+//! Fuzzes the HTTP API. Every request must get a response, and every error must be a problem
+//! document with an `outcome`. The first line of the input is the method and path, and the rest is
+//! the body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use oarlock_service::solo::{self, Solo};
 use oarlock_surfaces::http::{Api, App};
 use serde_json::Value;
 
-/// Longer than any call may take, waits included. The runtime's time is paused, so the test does
-/// not wait.
+/// Longer than any request can take, including lock waits. Time is paused, so the test does not
+/// actually wait.
 const DEADLINE: Duration = Duration::from_secs(4_000);
 
 pub(crate) fn run(data: &[u8]) {
@@ -29,44 +30,46 @@ pub(crate) fn run(data: &[u8]) {
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
         let request = Request::builder().method(method).uri(uri).body(Body::from(body));
-        let call = answer(request.expect("a request"));
+        let call = check_response(request.expect("a request"));
         tokio::time::timeout(DEADLINE, call).await.expect("every call ends");
     });
 }
 
-/// Sends requests to one node, one after the other. Each has a path, and a body if it is a POST.
-/// Returns the responses, or `None` if a path is invalid.
-pub(super) fn asked(requests: &[(String, Option<&str>)]) -> Option<Vec<(StatusCode, Value)>> {
+/// Sends requests sequentially to one node. A request with a body is a POST, and one without is a
+/// GET. Returns the responses, or `None` if a path is invalid.
+pub(super) fn send_requests(
+    requests: &[(String, Option<&str>)],
+) -> Option<Vec<(StatusCode, Value)>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
-        let (api, mut answers) = (alone(), Vec::new());
+        let (api, mut responses) = (single_node_api(), Vec::new());
         for (path, body) in requests {
             let uri = path.parse::<Uri>().ok()?;
             let method = if body.is_some() { Method::POST } else { Method::GET };
             let body = Body::from(body.unwrap_or_default().to_owned());
             let request = Request::builder().method(method).uri(uri).body(body);
-            let response: Response = api.answer(request.expect("a request")).await;
+            let response: Response = api.handle(request.expect("a request")).await;
             let (head, body) = response.into_parts();
             let bytes = body.collect().await.expect("a body").to_bytes();
-            answers.push((head.status, serde_json::from_slice(&bytes).expect("JSON")));
+            responses.push((head.status, serde_json::from_slice(&bytes).expect("JSON")));
         }
-        Some(answers)
+        Some(responses)
     })
 }
 
-/// The API of a node that forms a cluster alone.
-fn alone() -> Api<Solo> {
+/// Creates the API of an in-memory single-node cluster.
+fn single_node_api() -> Api<Solo> {
     Api::new(App::new(solo::service(), Arc::new(|_: &_| String::new())))
 }
 
-async fn answer(request: Request<Body>) {
+async fn check_response(request: Request<Body>) {
     let is_head = request.method() == Method::HEAD;
-    let response: Response = alone().answer(request).await;
+    let response: Response = single_node_api().handle(request).await;
     let (head, mut body) = response.into_parts();
     let is_json = |kind: &str| head.headers.get("content-type").is_some_and(|it| it == kind);
     if head.status == StatusCode::OK {
-        // A stream may never end, so its first frame is enough.
+        // An event stream may never end, so read only its first frame.
         if is_json("text/event-stream") {
             let _first = body.frame().await;
             return;
@@ -76,7 +79,7 @@ async fn answer(request: Request<Body>) {
     }
     let bytes = body.collect().await.expect("a body").to_bytes();
     if is_head {
-        return assert!(bytes.is_empty(), "the answer to HEAD has no body");
+        return assert!(bytes.is_empty(), "the response to HEAD has no body");
     }
     assert!(is_json("application/problem+json"), "{head:?} {bytes:?}");
     let problem: Value = serde_json::from_slice(&bytes).expect("a problem in JSON");

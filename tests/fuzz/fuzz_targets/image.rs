@@ -1,6 +1,6 @@
-//! Rows are rejected, or they form a state machine that keeps its invariants. Even a backup with
-//! correct checksums may contain rows that no machine wrote, so a restore also checks the rows that
-//! it can decode.
+//! Fuzzes the import of serialized state. Rows are either rejected, or form a state machine that
+//! keeps its invariants. Even a backup with valid checksums can contain rows that no state machine
+//! wrote, so a restore also validates the decoded rows.
 
 use oarlock_core::command::{Command, Entry, LEVEL};
 use oarlock_core::image::{Row, RowKey};
@@ -12,7 +12,7 @@ pub(crate) fn run(data: &[u8]) {
     let Ok(rows) = codec::decode::<Vec<(RowKey, Row)>>(data) else { return };
     let mut machine = match Machine::from_rows(rows) {
         Ok(machine) => machine,
-        Err(refused) => return assert!(refused.0.len() > 5, "{refused}"),
+        Err(error) => return assert!(error.0.len() > 5, "{error}"),
     };
     if let Err(broken) = machine.check() {
         return assert!(!broken.is_empty());
@@ -25,7 +25,7 @@ pub(crate) fn run(data: &[u8]) {
     machine.check().expect("and stays whole");
 }
 
-/// Images after the first one, two and three commands of an entry, and after all of them.
+/// Returns the serialized state after one, two, three and all commands of an entry.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let entry = super::codec::seeds().swap_remove(0);
     let whole: Entry = codec::decode(&entry).expect("an entry");

@@ -1,5 +1,5 @@
-//! A log segment is rejected, or its entries are a prefix of those written. A log that opens also
-//! accepts new entries.
+//! Fuzzes log recovery. A segment is either rejected, or yields a prefix of the entries that were
+//! written. A log that opens must also accept new entries.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,19 +27,19 @@ fn entry(term: u64, index: u64) -> LogEntry {
     LogEntry::new_blank(LogId::new(leader, index))
 }
 
-fn now<T>(future: impl Future<Output = T>) -> T {
+fn run_blocking<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.build().expect("a runtime").block_on(future)
 }
 
-/// The log needs the vote of a term before it accepts entries of that term.
+/// Saves a vote. The log accepts entries of a term only after the vote for that term.
 fn vote(store: &mut LogStore, term: u64) {
     let vote = Vote::from_leader_id(LeaderId::new(term, 1), true);
-    now(store.save_vote(&vote)).expect("a vote");
+    run_blocking(store.save_vote(&vote)).expect("a vote");
 }
 
 fn entries(store: &mut LogStore) -> Vec<LogEntry> {
-    now(store.try_get_log_entries(..)).expect("what is there can be read")
+    run_blocking(store.try_get_log_entries(..)).expect("what is there can be read")
 }
 
 pub(crate) fn run(data: &[u8]) {
@@ -48,8 +48,8 @@ pub(crate) fn run(data: &[u8]) {
     let files = MemoryFiles::with_file(SEGMENT, segment.clone());
     let mut store = match open(&files) {
         Ok(store) => store,
-        Err(refused) => {
-            assert!(refused.to_string().len() > 20, "{refused}");
+        Err(error) => {
+            assert!(error.to_string().len() > 20, "{error}");
             assert_eq!(files.image()[SEGMENT], segment, "a refused log was changed");
             return;
         }
@@ -60,13 +60,13 @@ pub(crate) fn run(data: &[u8]) {
     }
     let next = found.len() as u64;
     vote(&mut store, 2);
-    now(store.blocking_append([entry(2, next)])).expect("it goes on");
+    run_blocking(store.blocking_append([entry(2, next)])).expect("it goes on");
     drop(store);
     let again = entries(&mut open(&files).expect("it opens again"));
     assert_eq!(again.len() as u64, next + 1);
 }
 
-/// A segment with some entries.
+/// Returns a valid segment with a few entries.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     static SEED: OnceLock<Vec<u8>> = OnceLock::new();
     let written = || {
@@ -74,7 +74,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         let mut store = open(&files).expect("a new log");
         vote(&mut store, 1);
         for index in 0..WRITTEN {
-            now(store.blocking_append([entry(1, index)])).expect("it is written");
+            run_blocking(store.blocking_append([entry(1, index)])).expect("it is written");
         }
         drop(store);
         let mut bytes = files.image()[SEGMENT].clone();

@@ -1,4 +1,5 @@
-//! A name in a path is rejected, or it identifies one lock, however the path is encoded.
+//! Fuzzes lock names in paths. A name is either rejected, or identifies the same lock under every
+//! percent-encoding.
 
 use axum::http::StatusCode;
 use oarlock_core::ids::LockName;
@@ -18,15 +19,15 @@ pub(crate) fn run(data: &[u8]) {
         percent_decode(encoded.as_bytes()).decode_utf8_lossy(),
         String::from_utf8_lossy(data)
     );
-    is_found_again(&encoded);
+    check_name_round_trip(&encoded);
     for path in [encoded.as_str(), &String::from_utf8_lossy(data)] {
         http::run(format!("GET /v1/locks/{path}").as_bytes());
     }
 }
 
-/// A lock that was acquired under a path is shown under every encoding of it, and under the name in
-/// the reply. An invalid name is always rejected.
-fn is_found_again(encoded: &str) {
+/// Checks that a lock acquired under one encoding is visible under another, and that responses
+/// report the decoded name. An invalid name must not create a lock.
+fn check_name_round_trip(encoded: &str) {
     let path = format!("/v1/locks/{encoded}");
     let acquire = Some(r#"{"owner": "fuzz", "ttl_ms": 60000}"#);
     let lower = format!("/v1/locks/{}", encoded.to_ascii_lowercase().replace("%2f", "/"));
@@ -35,12 +36,15 @@ fn is_found_again(encoded: &str) {
     } else {
         path.clone()
     };
-    let asked = http::asked(&[(path, acquire), (again, None), ("/v1/locks".to_owned(), None)]);
-    let Some(answers) = asked else { return };
-    let [(taken, lease), (seen, lock), (_, all)] = answers.as_slice() else { return };
-    if *taken != StatusCode::OK {
-        // Some names are valid only if they are encoded, so the plain path may be rejected.
-        assert!(!seen.is_success() || lock["held"] == false, "{lease} {lock}");
+    let sent =
+        http::send_requests(&[(path, acquire), (again, None), ("/v1/locks".to_owned(), None)]);
+    let Some(responses) = sent else { return };
+    let [(acquire_status, lease), (get_status, lock), (_, all)] = responses.as_slice() else {
+        return;
+    };
+    if *acquire_status != StatusCode::OK {
+        // Some names are valid only when encoded, so the unencoded path may be rejected.
+        assert!(!get_status.is_success() || lock["held"] == false, "{lease} {lock}");
         return assert_eq!(all["locks"].as_array().map(Vec::len), Some(0), "{lease} {all}");
     }
     assert_eq!(lock["lock"], lease["lock"]);

@@ -1,8 +1,9 @@
-//! A peer sends a valid hello and then arbitrary data. The node replies or closes the connection,
-//! none of its tasks panics, and the listener goes on. The first byte of the input selects the
-//! purpose of the connection, and the rest is the message. Its frame is valid, so that the node
-//! decodes the message. Two values of the first byte stand for peers without a valid hello: one
-//! sends a hello frame with arbitrary content, the other arbitrary bytes.
+//! Fuzzes the peer transport. The node must respond or close the connection, none of its tasks may
+//! panic, and the listener must keep running.
+//!
+//! The first byte of the input selects the purpose of the connection, and the rest is the message.
+//! The target sends a valid handshake and wraps the message in a valid frame, so that the node gets
+//! as far as decoding it. Two values of the first byte fuzz the handshake instead.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,18 +30,19 @@ use tokio::runtime::Runtime;
 const HELLO: u8 = 0x68;
 const REQUEST: u8 = 0x71;
 const CLUSTER: u128 = 7;
-/// First bytes of inputs without a valid hello: a hello frame with arbitrary content, or arbitrary
-/// bytes.
+/// First bytes that replace the valid handshake: with a handshake frame of arbitrary content, or
+/// with unframed bytes.
 const ANY_HELLO: u8 = 0xfe;
 const ANY_BYTES: u8 = 0xff;
 
-/// Name of the node's threads. Their panics do not reach the test, so a panic hook counts them.
+/// Name of the node's threads. Their panics do not propagate to the test, so a panic hook counts
+/// them.
 const NODE_THREADS: &str = "the node of peers";
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
-/// Far longer than a reply takes.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Far longer than a response takes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn identity() -> Identity {
     let member = |instance_id| Member { instance_id, ..Member::default() };
@@ -61,12 +63,12 @@ fn frame(kind: u8, message: &[u8]) -> Vec<u8> {
 fn node() -> &'static (Runtime, SocketAddr) {
     static NODE: OnceLock<(Runtime, SocketAddr)> = OnceLock::new();
     NODE.get_or_init(|| {
-        let tells = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if std::thread::current().name() == Some(NODE_THREADS) {
                 PANICS.fetch_add(1, Ordering::SeqCst);
             }
-            tells(info);
+            previous_hook(info);
         }));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.thread_name(NODE_THREADS);
@@ -92,8 +94,8 @@ fn hello(purpose: Purpose) -> Hello {
     }
 }
 
-/// The bytes that the peer sends, and whether they begin with a valid hello.
-fn said(data: &[u8]) -> (Vec<u8>, bool) {
+/// Returns the bytes to send, and whether they start with a valid handshake.
+fn build_input(data: &[u8]) -> (Vec<u8>, bool) {
     let (purpose, message) = data.split_first().unwrap_or((&0, &[]));
     if *purpose == ANY_BYTES {
         return (message.to_vec(), false);
@@ -115,24 +117,25 @@ fn said(data: &[u8]) -> (Vec<u8>, bool) {
 }
 
 pub(crate) fn run(data: &[u8]) {
-    let (sent, is_peer) = said(data);
+    let (sent, is_peer) = build_input(data);
     let (runtime, address) = node();
     let panics = PANICS.load(Ordering::SeqCst);
-    let heard = runtime.block_on(async {
+    let received = runtime.block_on(async {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         let _may_be_cut = stream.write_all(&sent).await;
         let _may_be_cut = stream.shutdown().await;
-        let mut heard = Vec::new();
-        let _may_be_cut =
-            tokio::time::timeout(PATIENCE, stream.read_to_end(&mut heard)).await.expect("an end");
-        heard
+        let mut received = Vec::new();
+        let _may_be_cut = tokio::time::timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut received))
+            .await
+            .expect("an end");
+        received
     });
-    assert!(!is_peer || !heard.is_empty(), "at least the hello is answered");
-    // The panic hook runs before the connection ends.
+    assert!(!is_peer || !received.is_empty(), "at least the hello is answered");
+    // The panic hook runs before the connection closes, so the count is up to date.
     assert_eq!(PANICS.load(Ordering::SeqCst), panics, "a task of the node panicked");
 }
 
-/// One message of each shape. The byte after the purpose is the variant of the request.
+/// Returns one message of each shape. The byte after the purpose is the request's variant index.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let with = |purpose: u8, variant: u8, body: Vec<u8>| [vec![purpose, variant], body].concat();
     let lease_time = LeaseTime(5);

@@ -1,4 +1,5 @@
-//! A connection of a Redis client: whatever it sends, it hears whole replies, and other clients are served.
+//! Fuzzes the Redis protocol. Whatever a client sends, it must receive only well-formed replies,
+//! and other clients must still be served.
 
 use std::time::Duration;
 
@@ -7,37 +8,39 @@ use oarlock_surfaces::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_surfaces::redis::Redis;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-/// Longer than any connection lasts once its client has sent all. The runtime's time is paused, so the test
-/// does not wait.
+/// Longer than a connection can last after its client has finished sending. Time is paused, so the
+/// test does not actually wait.
 const DEADLINE: Duration = Duration::from_mins(10);
 
 pub(crate) fn run(data: &[u8]) {
     let others = "*3\r\n$3\r\nSET\r\n$6\r\nothers\r\n$1\r\n1\r\n*1\r\n$4\r\nPING\r\n";
-    let heard = conversations(&[data, others.as_bytes()]);
-    assert_eq!(heard[1], b"+OK\r\n+PONG\r\n");
+    let received = run_connections(&[data, others.as_bytes()]);
+    assert_eq!(received[1], b"+OK\r\n+PONG\r\n");
 }
 
-/// Sends each input on a connection of its own, one after the other, to one node. Returns what each heard.
-pub(super) fn conversations(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
+/// Sends each input to the same node on a new connection, sequentially. Returns the bytes received
+/// on each connection.
+pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
         let redis = Redis::new(solo::service(), || 1_800_000_000_000);
         let mut all = Vec::new();
         for input in inputs {
-            let heard = tokio::time::timeout(DEADLINE, conversation(redis.clone(), input)).await;
-            let heard = heard.expect("the connection ends");
-            let mut rest = heard.as_slice();
+            let received =
+                tokio::time::timeout(DEADLINE, run_connection(redis.clone(), input)).await;
+            let received = received.expect("the connection ends");
+            let mut rest = received.as_slice();
             while !rest.is_empty() {
-                rest = after_reply(rest).expect("whole replies");
+                rest = skip_reply(rest).expect("whole replies");
             }
-            all.push(heard);
+            all.push(received);
         }
         all
     })
 }
 
-async fn conversation(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
+async fn run_connection(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
     let (client, server) = duplex(1 << 20);
     let address = "127.0.0.1:5".parse().expect("an address");
     let peer = Peer {
@@ -50,25 +53,25 @@ async fn conversation(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
     let never = std::future::pending::<CloseReason>();
     let serve = redis.connection(Box::new(server), peer, never);
     let (mut reader, mut writer) = tokio::io::split(client);
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     let write = async {
-        // The node may close the connection before it has read all.
+        // The node may close the connection before it has read all input.
         let _may_be_closed = writer.write_all(input).await;
         let _may_be_closed = writer.shutdown().await;
     };
-    let (read, (), ()) = tokio::join!(reader.read_to_end(&mut heard), write, serve);
+    let (read, (), ()) = tokio::join!(reader.read_to_end(&mut received), write, serve);
     read.expect("an end");
-    heard
+    received
 }
 
-/// What follows the first reply, of RESP2 or RESP3. `None` if it is none.
-fn after_reply(bytes: &[u8]) -> Option<&[u8]> {
+/// Skips one RESP2 or RESP3 reply and returns the rest. Returns `None` if the reply is malformed.
+fn skip_reply(bytes: &[u8]) -> Option<&[u8]> {
     let end = bytes.windows(2).position(|it| it == b"\r\n")?;
     let (line, rest) = (&bytes[1..end], &bytes[end + 2..]);
     let count = || std::str::from_utf8(line).ok()?.parse::<i64>().ok();
-    let several = |per_item: usize| {
+    let skip_items = |per_item: usize| {
         let items = usize::try_from(count()?).unwrap_or(0) * per_item;
-        (0..items).try_fold(rest, |rest, _| after_reply(rest))
+        (0..items).try_fold(rest, |rest, _| skip_reply(rest))
     };
     match bytes[0] {
         b'+' | b'-' | b'_' | b'#' | b',' | b'(' => Some(rest),
@@ -77,8 +80,8 @@ fn after_reply(bytes: &[u8]) -> Option<&[u8]> {
             Ok(length) => rest.get(length..)?.strip_prefix(b"\r\n"),
             Err(_null) => Some(rest),
         },
-        b'*' | b'~' | b'>' => several(1),
-        b'%' => several(2),
+        b'*' | b'~' | b'>' => skip_items(1),
+        b'%' => skip_items(2),
         _ => None,
     }
 }

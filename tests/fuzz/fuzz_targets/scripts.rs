@@ -1,6 +1,7 @@
-//! Lua scripts of Redis clients: each ends with one reply, and changes nothing for the next script.
+//! Fuzzes Lua scripts. Every script must terminate with a reply, and must not affect the next
+//! script.
 
-use super::redis::conversations;
+use super::redis::run_connections;
 
 const RELEASE: &[u8] =
     b"if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end \
@@ -13,10 +14,10 @@ pub(crate) fn run(data: &[u8]) {
         command(&[b"EVAL", RELEASE, b"1", b"lock", b"mine"]),
         command(&[b"EVAL", RELEASE, b"1", b"lock", b"mine"]),
     ];
-    let heard = conversations(&[&script, &next.concat()]);
-    assert!(!heard[0].is_empty(), "a script has a reply");
+    let received = run_connections(&[&script, &next.concat()]);
+    assert!(!received[0].is_empty(), "a script has a reply");
     let expected = "+OK\r\n:1\r\n*3\r\n$8\r\nfunction\r\n:1\r\n$1\r\n1\r\n";
-    assert_eq!(String::from_utf8_lossy(&heard[1]), expected);
+    assert_eq!(String::from_utf8_lossy(&received[1]), expected);
 }
 
 fn command(arguments: &[&[u8]]) -> Vec<u8> {

@@ -1,4 +1,5 @@
-//! A snapshot file is rejected, or its rows are those that were written.
+//! Fuzzes the snapshot reader. A file is either rejected, or yields exactly the rows that were
+//! written.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub(crate) fn run(data: &[u8]) {
     let files = MemoryFiles::with_file(NAME, data.to_vec());
     let opened = match SnapshotFile::open(&files, NAME, CLUSTER) {
         Ok(opened) => opened,
-        Err(refused) => return assert!(refused.to_string().len() > 5, "{refused}"),
+        Err(error) => return assert!(error.to_string().len() > 5, "{error}"),
     };
     let read: Vec<(RowKey, Row)> =
         opened.rows().expect("its rows").map(|row| row.expect("a row")).collect();

@@ -1,4 +1,5 @@
-//! The clients of this node: who is connected, which channels they follow, and what other nodes ask about them.
+//! Tracks the Redis clients of this node and their subscriptions, and serves queries about them
+//! from other nodes.
 
 pub(super) mod peer_queries;
 pub(super) mod registry;

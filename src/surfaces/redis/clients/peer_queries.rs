@@ -1,33 +1,37 @@
-//! What nodes ask each other about their clients.
+//! Queries that nodes send each other about their Redis clients. The query names are part of the
+//! peer protocol and must not change.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use oarlock_service::observer::OfClients;
 
-use super::registry::Clients;
-use super::subscribe::Followers;
+use super::registry::ClientRegistry;
+use super::subscribe::SubscriberCounts;
 use crate::redis::arguments::integer;
 
-/// How many follow each of these channels.
+/// Counts the subscribers of each given channel.
 pub(crate) const COUNT: &[u8] = b"count";
-/// How many get a message of this channel, by its name or by a pattern.
+/// Counts the subscriptions that match a channel, by name or by pattern.
 pub(crate) const REACH: &[u8] = b"reach";
-/// The lines of CLIENT LIST.
+/// Returns the node's lines of CLIENT LIST.
 pub(crate) const LIST: &[u8] = b"list";
-/// Ends clients. The id of the one that asks comes first.
+/// Closes matching connections. The first argument is the id of the requesting client.
 pub(crate) const KILL: &[u8] = b"kill";
 
-/// Answers for the clients of this node.
-pub(crate) fn answer_here(followers: &Arc<Followers>, clients: &Arc<Clients>) -> OfClients {
-    let followers = Arc::clone(followers);
+/// Returns the handler that serves these queries for this node's clients.
+pub(crate) fn query_handler(
+    subscribers: &Arc<SubscriberCounts>,
+    clients: &Arc<ClientRegistry>,
+) -> OfClients {
+    let subscribers = Arc::clone(subscribers);
     let clients = Arc::clone(clients);
-    Box::new(move |question| {
-        let words: Vec<Bytes> = question.iter().map(|word| Bytes::copy_from_slice(word)).collect();
+    Box::new(move |query| {
+        let words: Vec<Bytes> = query.iter().map(|word| Bytes::copy_from_slice(word)).collect();
         match words.split_first() {
-            Some((word, channels)) if word == COUNT => followers.count(channels).into_bytes(),
+            Some((word, channels)) if word == COUNT => subscribers.count(channels).into_bytes(),
             Some((word, [channel])) if word == REACH => {
-                followers.of(channel).to_string().into_bytes()
+                subscribers.matching(channel).to_string().into_bytes()
             }
             Some((word, filters)) if word == LIST => {
                 clients.list(filters).unwrap_or_default().into_bytes()

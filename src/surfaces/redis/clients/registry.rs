@@ -1,5 +1,7 @@
-//! The clients of this node. Some locks are held by being connected, and their next holder
-//! ends the connection of one that hangs.
+//! Registry of this node's connections, for CLIENT LIST and CLIENT KILL.
+//!
+//! Some lock libraries treat a lock as held while its holder is connected, and kill the connection
+//! of a holder that hangs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,47 +12,47 @@ use oarlock_observe::stopwatch::Stopwatch;
 use tokio::sync::Notify;
 
 use crate::redis::arguments::{integer, is, syntax};
-use crate::redis::reply::{Reply, Version};
+use crate::redis::reply::{Reply, RespVersion};
 
-/// What others may see of a client.
+/// The mutable attributes of a connection that CLIENT LIST displays.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct ClientInfo {
     pub(crate) name: Option<Bytes>,
     pub(crate) library: Option<Bytes>,
     pub(crate) database: u8,
-    pub(crate) version: Version,
-    /// Channels and patterns that it follows.
+    pub(crate) version: RespVersion,
+    /// Number of subscribed channels and of subscribed patterns.
     pub(crate) topics: (usize, usize),
 }
 
-/// One client.
+/// A Redis connection as other clients see it.
 #[derive(Debug)]
-pub(crate) struct Listed {
+pub(crate) struct RegisteredClient {
     id: i64,
     address: SocketAddr,
     local_address: Option<SocketAddr>,
     since: Stopwatch,
-    facts: Mutex<Facts>,
-    /// Tells that another client ends this one.
+    info: Mutex<ClientInfo>,
+    /// Notified when CLIENT KILL selects this connection.
     pub(crate) killed: Notify,
-    clients: Arc<Clients>,
+    clients: Arc<ClientRegistry>,
 }
 
-/// All clients by their ids.
+/// All Redis connections of this node, by client id.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<BTreeMap<i64, Arc<Listed>>>);
+pub(crate) struct ClientRegistry(Mutex<BTreeMap<i64, Arc<RegisteredClient>>>);
 
-/// A place in the list, which ends with the connection.
-pub(crate) struct Entry(pub(crate) Arc<Listed>);
+/// Removes a connection from the [`ClientRegistry`] when dropped.
+pub(crate) struct RegistrationGuard(pub(crate) Arc<RegisteredClient>);
 
-impl Drop for Entry {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.0.clients.all().remove(&self.0.id);
     }
 }
 
-impl Clients {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<i64, Arc<Listed>>> {
+impl ClientRegistry {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<i64, Arc<RegisteredClient>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -59,19 +61,21 @@ impl Clients {
         id: i64,
         address: SocketAddr,
         local_address: Option<SocketAddr>,
-    ) -> Entry {
+    ) -> RegistrationGuard {
         let since = Stopwatch::start();
         let clients = Arc::clone(self);
-        let facts = Mutex::default();
+        let info = Mutex::default();
         let killed = Notify::new();
-        let listed = Arc::new(Listed { id, address, local_address, since, facts, killed, clients });
-        self.all().insert(id, Arc::clone(&listed));
-        Entry(listed)
+        let registration =
+            Arc::new(RegisteredClient { id, address, local_address, since, info, killed, clients });
+        self.all().insert(id, Arc::clone(&registration));
+        RegistrationGuard(registration)
     }
 
-    /// The clients that a filter of CLIENT LIST or CLIENT KILL names, and what is behind it.
-    fn find(&self, filters: &[Bytes]) -> Result<Vec<Arc<Listed>>, Reply> {
-        let mut found: Vec<Arc<Listed>> = self.all().values().cloned().collect();
+    /// Returns the clients that match all filters of CLIENT LIST or CLIENT KILL. Each filter is a
+    /// keyword followed by a value.
+    fn find(&self, filters: &[Bytes]) -> Result<Vec<Arc<RegisteredClient>>, Reply> {
+        let mut found: Vec<Arc<RegisteredClient>> = self.all().values().cloned().collect();
         for filter in filters.chunks(2) {
             let [word, value] = filter else { return Err(syntax()) };
             if is(word, "ID") {
@@ -80,15 +84,15 @@ impl Clients {
             } else if is(word, "ADDR") {
                 found.retain(|client| value == client.address.to_string().as_bytes());
             } else if is(word, "LADDR") {
-                let of = |client: &Listed| client.local_address.map(|it| it.to_string());
+                let of = |client: &RegisteredClient| client.local_address.map(|it| it.to_string());
                 found.retain(|client| of(client).is_some_and(|it| value == it.as_bytes()));
             } else if is(word, "TYPE") {
-                let follows = is(value, "PUBSUB");
-                if !follows && !is(value, "NORMAL") {
+                let is_subscriber = is(value, "PUBSUB");
+                if !is_subscriber && !is(value, "NORMAL") {
                     let value = String::from_utf8_lossy(value);
                     return Err(Reply::Error(format!("ERR Unknown client type '{value}'")));
                 }
-                found.retain(|client| (client.facts().topics != (0, 0)) == follows);
+                found.retain(|client| (client.info().topics != (0, 0)) == is_subscriber);
             } else {
                 return Err(syntax());
             }
@@ -96,60 +100,62 @@ impl Clients {
         Ok(found)
     }
 
-    /// What CLIENT LIST says of the clients that a filter names.
+    /// Returns the CLIENT LIST lines of the matching clients.
     pub(crate) fn list(&self, filters: &[Bytes]) -> Result<String, Reply> {
         Ok(self.find(filters)?.iter().map(|client| client.line()).collect())
     }
 
-    /// Checks the arguments of CLIENT KILL.
+    /// Validates the arguments of CLIENT KILL without closing any connection.
     pub(crate) fn check(&self, arguments: &[Bytes]) -> Result<(), Reply> {
-        self.find(&Killing::new(arguments).filters).map(drop)
+        self.find(&KillFilter::new(arguments).filters).map(drop)
     }
 
-    /// Ends the clients that the arguments of CLIENT KILL name, and returns how many. `own` is the client that asks.
+    /// Closes the connections that match the arguments of CLIENT KILL, and returns their number.
+    /// `own` is the id of the requesting client.
     pub(crate) fn kill(&self, arguments: &[Bytes], own: i64) -> Result<usize, Reply> {
-        let Killing { filters, spares_own } = Killing::new(arguments);
+        let KillFilter { filters, skips_self } = KillFilter::new(arguments);
         let found = self.find(&filters)?;
-        let killed = found.iter().filter(|client| !(spares_own && client.id == own));
+        let killed = found.iter().filter(|client| !(skips_self && client.id == own));
         Ok(killed.inspect(|client| client.killed.notify_one()).count())
     }
 }
 
-/// The arguments of CLIENT KILL.
-struct Killing {
+/// Parsed arguments of CLIENT KILL, in either the filter form or the old form with a single
+/// address.
+struct KillFilter {
     filters: Vec<Bytes>,
-    spares_own: bool,
+    skips_self: bool,
 }
 
-impl Killing {
+impl KillFilter {
     fn new(arguments: &[Bytes]) -> Self {
         if let [address] = arguments {
             let filters = vec![Bytes::from_static(b"ADDR"), address.clone()];
-            return Self { filters, spares_own: false };
+            return Self { filters, skips_self: false };
         }
-        let mut killing = Self { filters: Vec::new(), spares_own: true };
+        let mut kill_filter = Self { filters: Vec::new(), skips_self: true };
         for filter in arguments.chunks(2) {
             match filter {
-                [word, value] if is(word, "SKIPME") => killing.spares_own = is(value, "YES"),
-                filter => killing.filters.extend_from_slice(filter),
+                [word, value] if is(word, "SKIPME") => kill_filter.skips_self = is(value, "YES"),
+                filter => kill_filter.filters.extend_from_slice(filter),
             }
         }
-        killing
+        kill_filter
     }
 }
 
-impl Listed {
-    fn facts(&self) -> MutexGuard<'_, Facts> {
-        self.facts.lock().unwrap_or_else(PoisonError::into_inner)
+impl RegisteredClient {
+    fn info(&self) -> MutexGuard<'_, ClientInfo> {
+        self.info.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn change(&self, facts: Facts) {
-        *self.facts() = facts;
+    pub(crate) fn change(&self, info: ClientInfo) {
+        *self.info() = info;
     }
 
-    /// What CLIENT LIST and CLIENT INFO say of it.
+    /// Formats this client's line for CLIENT LIST and CLIENT INFO.
     pub(crate) fn line(&self) -> String {
-        let Facts { name, library, database, version, topics } = self.facts().clone();
+        let ClientInfo { name, library, database, version, topics } = self.info().clone();
         let text = |text: Option<Bytes>| {
             String::from_utf8_lossy(&text.unwrap_or_default()).replace(char::is_whitespace, "_")
         };
@@ -158,7 +164,7 @@ impl Listed {
         let age = self.since.time().as_secs();
         let local_address = self.local_address.map(|it| it.to_string()).unwrap_or_default();
         let flags = if topics == (0, 0) { 'N' } else { 'P' };
-        let resp = if version == Version::Three { 3 } else { 2 };
+        let resp = if version == RespVersion::Resp3 { 3 } else { 2 };
         format!(
             "id={id} addr={address} laddr={local_address} name={} age={age} idle=0 flags={flags} db={database} \
              sub={} psub={} lib-name={} resp={resp}\n",

@@ -1,7 +1,8 @@
-//! Publish and subscribe: clients that wait for a lock learn of its release by a message.
+//! Pub/sub, which lock clients use to wake waiters when a lock is released.
 //!
-//! A message is a part of the log, so subscribers of all nodes get it. The cluster does not keep it. Messages about
-//! keys that end are made here, from the events of their locks.
+//! A published message goes through the Raft log, so subscribers on all nodes receive it. It is not
+//! stored in the state machine. Keyspace notifications (`expired` and `del`) are generated locally
+//! from lock events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -20,35 +21,37 @@ use oarlock_service::replicator::Replicator;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::net::names;
-use crate::redis::arguments::{is, wrong_count};
+use crate::redis::arguments::{is, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::is_match;
-use crate::redis::reply::{Reply, Version};
+use crate::redis::reply::{Reply, RespVersion};
 
-/// Longest message with its channel. Each node keeps thousands of them for its subscribers.
+/// Maximum size of a message plus its channel name. Each node buffers thousands of recent messages
+/// for its subscribers.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 * 1024;
-/// What the names of all keys begin with. Who has a right over none of them has nothing to hear.
+/// Prefix of all Redis lock names. Subscribing requires a permission for at least part of it.
 pub(crate) const KEYS: &str = "redis/";
-/// Channels and patterns that one client may follow.
+/// Maximum number of channels and patterns per client.
 const TOPICS_MAX: usize = 1_000;
 
-/// What a client follows: a channel, or all channels that match a pattern.
+/// The subject of a subscription: one channel, or all channels that match a pattern.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
     Channel(Bytes),
     Pattern(Bytes),
 }
 
-/// How many clients of this node follow each topic.
+/// The number of subscribers on this node for each channel and pattern.
 #[derive(Debug, Default)]
-pub(crate) struct Followers(Mutex<BTreeMap<Topic, usize>>);
+pub(crate) struct SubscriberCounts(Mutex<BTreeMap<Topic, usize>>);
 
-impl Followers {
+impl SubscriberCounts {
     fn topics(&self) -> MutexGuard<'_, BTreeMap<Topic, usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The numbers of clients of this node that follow each of these channels by its name, with spaces between them.
+    /// Returns the number of local subscribers of each channel, separated by spaces. Pattern
+    /// subscriptions are not included.
     pub(crate) fn count(&self, channels: &[Bytes]) -> String {
         let topics = self.topics();
         let of = |channel: &Bytes| topics.get(&Topic::Channel(channel.clone())).copied();
@@ -56,21 +59,25 @@ impl Followers {
         counts.collect::<Vec<_>>().join(" ")
     }
 
-    /// The number of clients of this node that get a message.
-    pub(crate) fn of(&self, channel: &Bytes) -> usize {
+    /// Returns the number of local subscriptions that match `channel`, by name or by pattern.
+    pub(crate) fn matching(&self, channel: &Bytes) -> usize {
         let topics = self.topics();
         let exact = topics.get(&Topic::Channel(channel.clone())).copied().unwrap_or_default();
         let patterns = topics.range(Topic::Pattern(Bytes::new())..);
-        let matching = patterns.filter(|(topic, _)| topic.has(channel));
+        let matching = patterns.filter(|(topic, _)| topic.matches_channel(channel));
         exact + matching.map(|(_, count)| count).sum::<usize>()
     }
 }
 
-/// The reply to PUBSUB but for NUMSUB, which tells about the clients of this node.
-pub(crate) fn look(followers: &Followers, name: &[u8], arguments: &[Bytes]) -> Reply {
-    let topics = followers.topics();
+/// Handles the PUBSUB subcommands that report only on this node, which is all except NUMSUB.
+pub(crate) fn local_pubsub(
+    subscribers: &SubscriberCounts,
+    name: &[u8],
+    arguments: &[Bytes],
+) -> Reply {
+    let topics = subscribers.topics();
     match arguments {
-        [] => wrong_count(name),
+        [] => wrong_arity(name),
         [word, pattern @ ..] if is(word, "CHANNELS") && pattern.len() < 2 => {
             let matches = |text: &Bytes| pattern.iter().all(|pattern| is_match(pattern, text));
             let channels = topics.keys().filter_map(|topic| match topic {
@@ -87,7 +94,7 @@ pub(crate) fn look(followers: &Followers, name: &[u8], arguments: &[Bytes]) -> R
 }
 
 impl Topic {
-    fn has(&self, channel: &[u8]) -> bool {
+    fn matches_channel(&self, channel: &[u8]) -> bool {
         match self {
             Self::Channel(name) => name == channel,
             Self::Pattern(pattern) => is_match(pattern, channel),
@@ -101,24 +108,24 @@ impl Topic {
     }
 }
 
-/// What a client follows, and the events that it has not seen.
+/// A client's subscribed topics and its position in the event stream.
 pub(crate) struct Subscription {
     topics: BTreeSet<Topic>,
     caller: Caller,
-    followers: Arc<Followers>,
-    /// The revision that is wanted next.
+    subscribers: Arc<SubscriberCounts>,
+    /// Revision of the next event to deliver.
     from: u64,
-    news: watch::Receiver<u64>,
-    /// Ready when the node cannot promise to see all messages. Never locked: the mutex lets threads share
-    /// a session.
+    new_events: watch::Receiver<u64>,
+    /// Completes when this node can no longer guarantee that it sees all messages. The mutex is
+    /// never locked; it only makes the session `Sync`.
     end: Mutex<Pin<Box<dyn Future<Output = &'static str> + Send>>>,
-    _place: (OwnedSemaphorePermit, Counted),
+    _stream_slot: (OwnedSemaphorePermit, Counted),
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
         for topic in std::mem::take(&mut self.topics) {
-            self.forget(&topic);
+            self.decrement_count(&topic);
         }
     }
 }
@@ -127,45 +134,45 @@ impl Subscription {
     pub(crate) fn new<R: Replicator>(
         service: &Arc<Service<R>>,
         caller: &Caller,
-        followers: &Arc<Followers>,
+        subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
         service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("SUBSCRIBE"))?;
-        let place = (service.stream_place()?, caller.count_stream()?);
-        // Subscribed before the range is read, so that no event falls in between.
-        let news = service.recent().news();
+        let stream_slot = (service.stream_place()?, caller.count_stream()?);
+        // Subscribe before reading the current revision, so that no event is missed in between.
+        let new_events = service.recent().news();
         let (_, from) = service.recent().range();
         let ending = Arc::clone(service);
         let caller = caller.clone();
-        let follower = caller.clone();
+        let subscriber = caller.clone();
         let end: Pin<Box<dyn Future<Output = _> + Send>> =
             Box::pin(async move { ending.streams_end(&caller).await });
-        let followers = Arc::clone(followers);
+        let subscribers = Arc::clone(subscribers);
         Ok(Self {
             topics: BTreeSet::new(),
-            caller: follower,
-            followers,
+            caller: subscriber,
+            subscribers,
             from,
-            news,
+            new_events,
             end: Mutex::new(end),
-            _place: place,
+            _stream_slot: stream_slot,
         })
     }
 
-    /// How many channels and patterns the client follows.
+    /// Returns the number of subscribed channels and of subscribed patterns.
     pub(crate) fn count(&self) -> (usize, usize) {
         let channels =
             self.topics.iter().filter(|topic| matches!(topic, Topic::Channel(_))).count();
         (channels, self.topics.len() - channels)
     }
 
-    fn follow(&mut self, topic: Topic) {
+    fn add_topic(&mut self, topic: Topic) {
         if self.topics.insert(topic.clone()) {
-            *self.followers.topics().entry(topic).or_default() += 1;
+            *self.subscribers.topics().entry(topic).or_default() += 1;
         }
     }
 
-    fn forget(&self, topic: &Topic) {
-        let mut topics = self.followers.topics();
+    fn decrement_count(&self, topic: &Topic) {
+        let mut topics = self.subscribers.topics();
         if let Some(count) = topics.get_mut(topic) {
             *count -= 1;
             if *count == 0 {
@@ -174,15 +181,16 @@ impl Subscription {
         }
     }
 
-    /// Waits for messages and appends them. The error says why there will be no more.
+    /// Waits for messages and appends them to `out`. An error gives the reason why the subscription
+    /// ended.
     pub(crate) async fn next<R: Replicator>(
         &mut self,
         service: &Service<R>,
-        version: Version,
+        version: RespVersion,
         out: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         loop {
-            self.news.borrow_and_update();
+            self.new_events.borrow_and_update();
             match service.recent().read(self.from) {
                 FoundEvents::Gap { .. } => return Err("the client reads too slowly"),
                 FoundEvents::Events(batch) => {
@@ -199,7 +207,7 @@ impl Subscription {
                     tokio::select! {
                         biased;
                         why = end => return Err(why),
-                        changed = self.news.changed() => {
+                        changed = self.new_events.changed() => {
                             changed.map_err(|_| "this node is shutting down")?;
                         }
                     }
@@ -208,29 +216,29 @@ impl Subscription {
         }
     }
 
-    fn send(&self, event: &Event, version: Version, out: &mut Vec<u8>) {
+    fn send(&self, event: &Event, version: RespVersion, out: &mut Vec<u8>) {
         match &event.kind {
             EventKind::Published(message) => {
                 let channel = message.channel.as_bytes();
                 let text = message.text.as_bytes();
                 self.send_message(channel, text, version, out);
             }
-            // A name may be a secret, so only those learn of its end who could ask for the lock.
+            // A key name may be secret, so notify only callers that are permitted to see the lock.
             EventKind::Ended { ended, .. } if self.caller.sees(&ended.name) => {
-                let Some((database, key, what)) = end_of_key(ended) else { return };
-                let [space, event] =
-                    [("space", &key[..]), ("event", what.as_bytes())].map(|(kind, subject)| {
+                let Some((database, key, event_name)) = keyspace_event(ended) else { return };
+                let [keyspace, event] = [("space", &key[..]), ("event", event_name.as_bytes())]
+                    .map(|(kind, subject)| {
                         [format!("__key{kind}@{database}__:").as_bytes(), subject].concat()
                     });
-                self.send_message(&space, what.as_bytes(), version, out);
+                self.send_message(&keyspace, event_name.as_bytes(), version, out);
                 self.send_message(&event, &key, version, out);
             }
             _ => {}
         }
     }
 
-    fn send_message(&self, channel: &[u8], text: &[u8], version: Version, out: &mut Vec<u8>) {
-        for topic in self.topics.iter().filter(|topic| topic.has(channel)) {
+    fn send_message(&self, channel: &[u8], text: &[u8], version: RespVersion, out: &mut Vec<u8>) {
+        for topic in self.topics.iter().filter(|topic| topic.matches_channel(channel)) {
             let mut parts = match topic {
                 Topic::Channel(_) => vec![Reply::bulk(b"message")],
                 Topic::Pattern(pattern) => {
@@ -243,21 +251,22 @@ impl Subscription {
     }
 }
 
-/// The database and key of a lock that has ended, and what Redis calls that.
-fn end_of_key(ended: &Ended) -> Option<(&str, Vec<u8>, &'static str)> {
-    let what = match ended.how {
+/// Returns the database, key and Redis event name for an ended lease, or `None` if it causes no
+/// keyspace notification.
+fn keyspace_event(ended: &Ended) -> Option<(&str, Vec<u8>, &'static str)> {
+    let event_name = match ended.how {
         EndReason::Expired => "expired",
         EndReason::Released | EndReason::Forced => "del",
         _ => return None,
     };
     let (database, key) = ended.name.as_str().strip_prefix("redis/")?.split_once('/')?;
     let is_key = ended.token.is_some() && database.parse::<u8>().is_ok();
-    is_key.then(|| (database, names::to_key(key), what))
+    is_key.then(|| (database, names::to_key(key), event_name))
 }
 
-/// The replies to SUBSCRIBE and its kin, one for each topic; `None` if this is another command. `begin`
-/// makes the subscription of a client that has none.
-pub(crate) fn answer(
+/// Handles SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE and PUNSUBSCRIBE, with one reply per topic. Returns
+/// `None` for other commands. `begin` creates the subscription if the client has none yet.
+pub(crate) fn handle(
     subscription: &mut Option<Subscription>,
     begin: impl FnOnce() -> Result<Subscription, Reply>,
     request: &[Bytes],
@@ -269,16 +278,16 @@ pub(crate) fn answer(
         ("unsubscribe", false, Topic::Channel),
         ("punsubscribe", false, Topic::Pattern),
     ];
-    let (word, follows, topic) = kinds.into_iter().find(|(word, ..)| is(name, word))?;
+    let (word, is_subscribe, topic) = kinds.into_iter().find(|(word, ..)| is(name, word))?;
     let confirmation = |text: Reply, left: usize| {
         Reply::Push(vec![Reply::bulk(word.as_bytes()), text, Reply::count(left)])
     };
     let mut topics: Vec<Topic> = arguments.iter().cloned().map(topic).collect();
-    if follows && topics.is_empty() {
-        return Some(vec![wrong_count(name)]);
+    if is_subscribe && topics.is_empty() {
+        return Some(vec![wrong_arity(name)]);
     }
-    let followed = subscription.as_ref().map_or(0, |it| it.topics.len());
-    if follows && followed + topics.len() > TOPICS_MAX {
+    let subscribed = subscription.as_ref().map_or(0, |it| it.topics.len());
+    if is_subscribe && subscribed + topics.len() > TOPICS_MAX {
         return Some(vec![Reply::Error(format!(
             "ERR a client follows at most {TOPICS_MAX} topics"
         ))]);
@@ -288,10 +297,10 @@ pub(crate) fn answer(
             "ERR a channel has at most {MESSAGE_BYTES_MAX} bytes"
         ))]);
     }
-    if follows && subscription.is_none() {
+    if is_subscribe && subscription.is_none() {
         match begin() {
             Ok(new) => *subscription = Some(new),
-            Err(refused) => return Some(vec![refused]),
+            Err(error_reply) => return Some(vec![error_reply]),
         }
     }
     if topics.is_empty() {
@@ -307,10 +316,10 @@ pub(crate) fn answer(
     for topic in topics {
         let text = Reply::Bulk(topic.text().clone());
         if let Some(subscription) = subscription {
-            if follows {
-                subscription.follow(topic);
+            if is_subscribe {
+                subscription.add_topic(topic);
             } else if subscription.topics.remove(&topic) {
-                subscription.forget(&topic);
+                subscription.decrement_count(&topic);
             }
         }
         replies.push(confirmation(text, subscription.as_ref().map_or(0, |it| it.topics.len())));

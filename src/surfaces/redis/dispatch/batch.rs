@@ -1,5 +1,8 @@
-//! Answers all commands that have arrived on a connection, in their order. Neighbours that only write, or
-//! only read, travel to the leader as one call.
+//! Executes the pipelined commands of a connection, in order.
+//!
+//! Consecutive writes are sent to the leader as one request, and so are consecutive reads. Any
+//! other command first flushes the pending batch, so that it sees the effects of earlier commands
+//! and the replies stay in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,73 +16,75 @@ use oarlock_service::called::keys::{Age, Computed, Keys, OneOrMany};
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
-use super::eval;
 use super::cluster_wide;
-use super::connection_commands;
-use super::large_values;
 use super::compare_scripts;
+use super::connection_commands;
+use super::eval;
+use super::large_values;
 use super::scan;
 use super::transaction;
 use crate::redis::arguments::is;
 use crate::redis::clients::subscribe::{self, Subscription};
 use crate::redis::error;
-use crate::redis::keys::write_reply::{WriteAnswer, wants_free_key};
-use crate::redis::keys::read_reply::Look;
-use crate::redis::keys::overlay::{Key, Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
+use crate::redis::keys::read_reply::ReadOp;
+use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
 use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
-use crate::redis::reply::{Reply, Version};
+use crate::redis::reply::{Reply, RespVersion};
 use crate::redis::session::Session;
 
-/// Commands in one call to the leader.
+/// Maximum number of writes per request to the leader.
 const WRITES_MAX: usize = 1_024;
-/// Keys in one read. Each may carry 64 KiB, and an answer between nodes has 16 MiB at most. A command with
-/// more keys takes several reads, each of its own moment.
+/// Maximum number of keys per read. Each may carry 64 KiB, and a response between nodes is limited
+/// to 16 MiB. A command with more keys uses multiple reads, and is then not atomic.
 const READS_MAX: usize = 128;
-/// Bytes of values in one call to the leader.
+/// Maximum total size of the values in one request to the leader.
 const BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of replies to commands that came together, beyond which no long value is added.
+/// Once the pending replies exceed this size, a GET of a large value fails with a retryable error.
 const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Neighbouring commands of one kind that wait for their call.
+/// Consecutive writes or consecutive reads that will be sent to the leader as one request.
 #[derive(Default)]
-struct Group {
-    writes: OneOrMany<Write>,
+struct Batch {
+    writes: OneOrMany<PendingWrite>,
     written_bytes: usize,
-    /// Keys of scripts that may have to run after the call, but for the last write. No later command of the
-    /// group writes to them.
+    /// Keys of the writes that replace a script, except for the last write.
+    ///
+    /// If such a write fails, its script runs after the whole batch. A later write to the same key
+    /// must therefore start a new batch, or the script would see its effect.
     scripted: BTreeSet<LockName>,
-    reads: Vec<(Vec<LockName>, Look)>,
+    reads: Vec<(Vec<LockName>, ReadOp)>,
     read_keys: usize,
 }
 
-struct Write {
+struct PendingWrite {
     steps: Vec<Step>,
-    /// Whether any other holder refuses the write, as [`wants_free_key`] tells.
+    /// The result of [`wants_free_key`] for the steps.
     wants_free: bool,
-    /// Transactions that the steps take.
-    parts: usize,
-    answer: WriteAnswer,
+    /// Number of transactions that the steps are split into.
+    transaction_count: usize,
+    reply_kind: WriteReply,
     request: RawCommand,
 }
 
-impl Write {
-    fn new(steps: Vec<Step>, answer: WriteAnswer, request: RawCommand) -> Self {
+impl PendingWrite {
+    fn new(steps: Vec<Step>, reply_kind: WriteReply, request: RawCommand) -> Self {
         let wants_free = wants_free_key(&steps);
-        let parts = steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
-        Self { steps, wants_free, parts, answer, request }
+        let transaction_count = steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
+        Self { steps, wants_free, transaction_count, reply_kind, request }
     }
 
-    /// The key, if the write stands for a script.
+    /// Returns the key if this write replaces a script.
     fn scripted(&self) -> Option<&LockName> {
         let step = self.steps.first()?;
-        (self.answer == WriteAnswer::Owned).then_some(&step.name)
+        (self.reply_kind == WriteReply::CompareScript).then_some(&step.name)
     }
 
-    /// Moves the steps into transactions.
+    /// Moves the steps into one or more transactions.
     fn take_transacts(&mut self, transacts: &mut OneOrMany<Transact>) {
-        // Only deletes have more steps than one transaction takes.
+        // Only DEL and UNLINK can have more steps than fit into one transaction.
         while self.steps.len() > STEPS_PER_TRANSACT_MAX {
             let steps = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
             transacts.push(Transact { steps, messages: Vec::new() });
@@ -90,63 +95,69 @@ impl Write {
 }
 
 impl<R: Replicator> Session<R> {
-    /// Answers the commands and appends the replies. Ends early if the client says goodbye.
-    pub(crate) async fn answer(&mut self, requests: OneOrMany<RawCommand>, out: &mut Vec<u8>) {
-        self.began = self.shared.clock.time();
+    /// Executes the commands and appends their replies to `out`. Stops early after QUIT.
+    pub(crate) async fn execute(&mut self, requests: OneOrMany<RawCommand>, out: &mut Vec<u8>) {
+        self.started = self.shared.clock.time();
         self.request.begin_series();
         self.client.wait_for_disconnect_check().await;
-        let mut group = Group::default();
+        let mut batch = Batch::default();
         for request in requests {
-            let refused = self.refuse(&request).map(Err);
-            let plan = match refused.or_else(|| self.plan(&request)) {
+            let intercepted = self.intercept_for_transaction(&request).map(Err);
+            let plan = match intercepted.or_else(|| self.plan(&request)) {
                 Some(Ok(plan)) => plan,
                 Some(Err(reply)) => {
-                    self.finish(&mut group, out).await;
+                    self.flush(&mut batch, out).await;
                     self.send(&reply, out);
                     continue;
                 }
                 None => {
-                    self.finish(&mut group, out).await;
-                    let replies = self.answer_alone(&request).await;
-                    self.list();
-                    for reply in &replies.unwrap_or_else(|refused| vec![refused]) {
+                    self.flush(&mut batch, out).await;
+                    let replies = self.execute_unplanned(&request).await;
+                    self.update_registry();
+                    for reply in &replies.unwrap_or_else(|error_reply| vec![error_reply]) {
                         self.send(reply, out);
                     }
-                    if self.is_over {
+                    if self.is_closing {
                         return;
                     }
                     continue;
                 }
             };
-            if !group.has_room(&plan) {
-                self.finish(&mut group, out).await;
+            if !batch.accepts(&plan) {
+                self.flush(&mut batch, out).await;
             }
             match plan {
-                Plan::Write(steps, answer) => group.write(Write::new(steps, answer, request)),
-                Plan::Look(names, look) => group.read(names, look),
+                Plan::Write(steps, reply_kind) => {
+                    batch.write(PendingWrite::new(steps, reply_kind, request));
+                }
+                Plan::Read(names, read_op) => batch.read(names, read_op),
                 Plan::Compute(..) => {
-                    let reply = match plan.waits() {
-                        Some(at_most) => Box::pin(self.compute_patiently(&plan, at_most)).await,
+                    let reply = match plan.blocking_timeout() {
+                        Some(timeout) => Box::pin(self.compute_blocking(&plan, timeout)).await,
                         None => self.compute(&plan).await,
                     };
-                    self.send(&cluster_wide::counted(self, &request, reply).await, out);
+                    self.send(
+                        &cluster_wide::add_remote_subscribers(self, &request, reply).await,
+                        out,
+                    );
                 }
             }
         }
-        self.finish(&mut group, out).await;
+        self.flush(&mut batch, out).await;
     }
 
-    /// Appends a reply, and counts it.
+    /// Appends a reply and records it in the metrics.
     fn send(&self, reply: &Reply, out: &mut Vec<u8>) {
-        let took = self.shared.clock.time().saturating_sub(self.began);
+        let took = self.shared.clock.time().saturating_sub(self.started);
         self.shared.service.observer().replied(error::code(reply), took);
-        reply.write(self.facts.version, out);
+        reply.write(self.info.version, out);
     }
 
-    /// The plan of a command on keys, or why it has none. `None`: the command is of another kind.
+    /// Plans a command on keys, after checking authentication and the request quota. Returns `None`
+    /// if the command has no plan and must be executed by [`Self::execute_unplanned`].
     fn plan(&self, request: &[Bytes]) -> Option<Result<Plan, Reply>> {
-        if let Some(refused) = self.misplaced(request) {
-            return Some(Err(refused));
+        if let Some(error_reply) = self.reject_while_subscribed(request) {
+            return Some(Err(error_reply));
         }
         if large_values::value_at(request).is_some() {
             return None;
@@ -154,7 +165,7 @@ impl<R: Replicator> Session<R> {
         let context = self.context();
         let plan = table::plan(&context, request)
             .or_else(|| compare_scripts::plan(&self.shared.scripts, &context, request).map(Ok))?;
-        if self.lacks_credential() {
+        if self.must_authenticate() {
             return Some(Err(error::unauthenticated()));
         }
         Some(plan.and_then(|plan| self.count_request().map(|()| plan)))
@@ -164,41 +175,41 @@ impl<R: Replicator> Session<R> {
         Ok(self.request.caller.count_request(self.shared.clock.time())?)
     }
 
-    async fn answer_alone(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
-        if self.lacks_credential() && connection_commands::needs_credential(request) {
+    async fn execute_unplanned(&mut self, request: &[Bytes]) -> Result<Vec<Reply>, Reply> {
+        if self.must_authenticate() && connection_commands::needs_credential(request) {
             return Err(error::unauthenticated());
         }
         self.count_request()?;
         let shared = &self.shared;
         let caller = &self.request.caller;
-        let begin = || Ok(Subscription::new(&shared.service, caller, &shared.followers)?);
-        if let Some(replies) = subscribe::answer(&mut self.subscription, begin, request) {
+        let begin = || Ok(Subscription::new(&shared.service, caller, &shared.subscribers)?);
+        if let Some(replies) = subscribe::handle(&mut self.subscription, begin, request) {
             return Ok(replies);
         }
-        let done = if let Some(done) = Box::pin(cluster_wide::answer(self, request)).await {
+        let done = if let Some(done) = Box::pin(cluster_wide::handle(self, request)).await {
             done
-        } else if let Some(done) = connection_commands::answer(self, request) {
+        } else if let Some(done) = connection_commands::handle(self, request) {
             done
-        } else if let Some(done) = Box::pin(transaction::answer(self, request)).await {
+        } else if let Some(done) = Box::pin(transaction::handle(self, request)).await {
             done
-        } else if let Some(done) = Box::pin(large_values::answer(self, request)).await {
+        } else if let Some(done) = Box::pin(large_values::handle(self, request)).await {
             done
-        } else if let Some(done) = Box::pin(eval::answer(self, request)).await {
+        } else if let Some(done) = Box::pin(eval::handle(self, request)).await {
             done
         } else {
-            let done = Box::pin(scan::answer(self, request)).await;
+            let done = Box::pin(scan::handle(self, request)).await;
             done.unwrap_or_else(|| Err(error::unknown(request)))
         };
         Ok(vec![done?])
     }
 
-    /// The error for a command that a client of the older protocol cannot send while it follows topics:
-    /// it could not tell the reply from a message.
-    fn misplaced(&self, request: &[Bytes]) -> Option<Reply> {
+    /// Rejects a command that a RESP2 client may not send while it is subscribed, because it could
+    /// not distinguish the reply from a message.
+    fn reject_while_subscribed(&self, request: &[Bytes]) -> Option<Reply> {
         const ALLOWED: [&str; 7] =
             ["SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE", "PING", "QUIT", "RESET"];
         let name = request.first()?;
-        if self.facts.version == Version::Three
+        if self.info.version == RespVersion::Resp3
             || self.subscription.is_none()
             || ALLOWED.iter().any(|allowed| is(name, allowed))
         {
@@ -211,9 +222,9 @@ impl<R: Replicator> Session<R> {
         )))
     }
 
-    /// Sends what waits in the group and appends the replies.
-    async fn finish(&self, group: &mut Group, out: &mut Vec<u8>) {
-        let Group { writes, reads, .. } = std::mem::take(group);
+    /// Sends the pending batch and appends its replies.
+    async fn flush(&self, batch: &mut Batch, out: &mut Vec<u8>) {
+        let Batch { writes, reads, .. } = std::mem::take(batch);
         if !writes.is_empty() {
             self.write(writes, out).await;
         }
@@ -222,33 +233,33 @@ impl<R: Replicator> Session<R> {
         }
     }
 
-    async fn write(&self, mut writes: OneOrMany<Write>, out: &mut Vec<u8>) {
+    async fn write(&self, mut writes: OneOrMany<PendingWrite>, out: &mut Vec<u8>) {
         let mut transacts = OneOrMany::with_capacity(writes.len());
         for write in &mut writes {
             write.take_transacts(&mut transacts);
         }
         let service = &self.shared.service;
         let mut results = service.propose_all(&self.request, transacts).await.into_iter();
-        for Write { wants_free, parts, answer, request, .. } in writes {
-            let mut has_to_run = false;
-            let replies = results.by_ref().take(parts).map(|result| match result {
+        for PendingWrite { wants_free, transaction_count, reply_kind, request, .. } in writes {
+            let mut must_run_script = false;
+            let replies = results.by_ref().take(transaction_count).map(|result| match result {
                 Ok(outcome) => {
-                    has_to_run |= answer == WriteAnswer::Owned
+                    must_run_script |= reply_kind == WriteReply::CompareScript
                         && matches!(outcome, Outcome::Rejected(Rejection::Unexpected { .. }));
-                    answer.of_outcome(wants_free, outcome)
+                    reply_kind.of_outcome(wants_free, outcome)
                 }
-                Err(refused) => refused.into(),
+                Err(error_reply) => error_reply.into(),
             });
             let mut reply = replies.reduce(Reply::and).unwrap_or(Reply::Nil);
-            if has_to_run {
-                let done = Box::pin(eval::answer(self, &request)).await.unwrap_or(Ok(reply));
-                reply = done.unwrap_or_else(|refused| refused);
+            if must_run_script {
+                let done = Box::pin(eval::handle(self, &request)).await.unwrap_or(Ok(reply));
+                reply = done.unwrap_or_else(|error_reply| error_reply);
             }
             self.send(&reply, out);
         }
     }
 
-    /// The present state of these keys.
+    /// Reads the current state of these keys, in multiple requests if there are too many.
     async fn read_keys(&self, names: BTreeSet<LockName>) -> Result<Keys, ServiceError> {
         let service = &self.shared.service;
         if names.len() <= READS_MAX {
@@ -267,31 +278,32 @@ impl<R: Replicator> Session<R> {
         }
     }
 
-    async fn read(&self, reads: Vec<(Vec<LockName>, Look)>, out: &mut Vec<u8>) {
+    async fn read(&self, reads: Vec<(Vec<LockName>, ReadOp)>, out: &mut Vec<u8>) {
         let names = reads.iter().flat_map(|(names, _)| names).cloned().collect();
         match self.read_keys(names).await {
             Ok(keys) => {
-                let key = |name| keys.views.get(name).map_or(Key::Free, Key::of);
-                for (names, look) in &reads {
-                    let keys_of: Vec<Key<'_>> = names.iter().map(key).collect();
+                let key = |name| keys.views.get(name).map_or(KeyState::Free, KeyState::of);
+                for (names, read_op) in &reads {
+                    let keys_of: Vec<KeyState<'_>> = names.iter().map(key).collect();
                     let mut reply =
-                        look.reply(&keys_of, keys.now).unwrap_or_else(|refused| refused);
-                    if let (Look::Value, Some(name)) = (look, names.first())
-                        && keys_of.iter().any(large_values::is_long)
+                        read_op.reply(&keys_of, keys.now).unwrap_or_else(|error_reply| error_reply);
+                    if let (ReadOp::Value, Some(name)) = (read_op, names.first())
+                        && keys_of.iter().any(large_values::is_large)
                     {
-                        reply = self.long_value(name, out.len()).await;
+                        reply = self.large_value_reply(name, out.len()).await;
                     }
                     self.send(&reply, out);
                 }
             }
-            Err(refused) if refused.is_denial() && reads.len() > 1 => {
-                // Some may be allowed.
+            Err(error_reply) if error_reply.is_denial() && reads.len() > 1 => {
+                // The caller may be permitted to read some of the keys, so retry each command
+                // separately.
                 for read in reads {
                     Box::pin(self.read(vec![read], out)).await;
                 }
             }
-            Err(refused) => {
-                let reply = Reply::from(refused);
+            Err(error_reply) => {
+                let reply = Reply::from(error_reply);
                 for _ in reads {
                     self.send(&reply, out);
                 }
@@ -299,42 +311,44 @@ impl<R: Replicator> Session<R> {
         }
     }
 
-    /// The reply to GET behind this many bytes of other replies.
-    async fn long_value(&self, name: &LockName, behind: usize) -> Reply {
-        if behind > REPLY_BYTES_MAX {
+    /// Builds the reply to GET for a large value. `pending_bytes` is the size of the earlier
+    /// replies.
+    async fn large_value_reply(&self, name: &LockName, pending_bytes: usize) -> Reply {
+        if pending_bytes > REPLY_BYTES_MAX {
             return Reply::error("LOADING the replies before this one are too long; ask again");
         }
         Box::pin(large_values::value(self, name)).await
     }
 
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {
-        self.compute_with(plan.names(), |space| plan.run(space)).await
+        self.compute_with(plan.names(), |overlay| plan.run(overlay)).await
     }
 
-    /// Runs a function over the state of these keys, and writes what it changes.
+    /// Runs a read-modify-write closure on an overlay of these keys, and commits its changes. The
+    /// closure runs again after a conflict, or if it needs a key that was not read.
     pub(crate) async fn compute_with(
         &self,
         names: BTreeSet<LockName>,
-        mut run: impl FnMut(&mut Space<'_>) -> Result<Reply, Missing> + Send,
+        mut run: impl FnMut(&mut KeyOverlay<'_>) -> Result<Reply, KeyNotLoaded> + Send,
     ) -> Reply {
         let run = |keys: &Keys| {
-            let mut space = Space::new(keys);
-            match run(&mut space) {
-                Ok(reply) => Computed::Done(reply, space.changes()),
-                Err(missing) => Computed::Reads(missing.0.into_iter().collect()),
+            let mut overlay = KeyOverlay::new(keys);
+            match run(&mut overlay) {
+                Ok(reply) => Computed::Done(reply, overlay.changes()),
+                Err(not_loaded) => Computed::Reads(not_loaded.0.into_iter().collect()),
             }
         };
         match self.shared.service.compute(&self.request, names, run).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(rejection)) => error::rejected(&rejection),
-            Err(refused) => refused.into(),
+            Err(error_reply) => error_reply.into(),
         }
     }
 }
 
-impl Group {
-    /// Whether the command may join the others.
-    fn has_room(&self, plan: &Plan) -> bool {
+impl Batch {
+    /// Returns true if the command can be handled without flushing the batch first.
+    fn accepts(&self, plan: &Plan) -> bool {
         match plan {
             Plan::Write(steps, _) => {
                 self.reads.is_empty()
@@ -342,7 +356,7 @@ impl Group {
                     && !steps.iter().any(|step| self.is_scripted(&step.name))
                     && self.written_bytes + bytes(steps) <= BYTES_MAX
             }
-            Plan::Look(names, _) => {
+            Plan::Read(names, _) => {
                 self.writes.is_empty() && self.read_keys + names.len() <= READS_MAX
             }
             Plan::Compute(..) => self.writes.is_empty() && self.reads.is_empty(),
@@ -350,18 +364,19 @@ impl Group {
     }
 
     fn is_scripted(&self, name: &LockName) -> bool {
-        self.scripted.contains(name) || self.writes.last().and_then(Write::scripted) == Some(name)
+        self.scripted.contains(name)
+            || self.writes.last().and_then(PendingWrite::scripted) == Some(name)
     }
 
-    fn write(&mut self, write: Write) {
+    fn write(&mut self, write: PendingWrite) {
         self.written_bytes += bytes(&write.steps);
-        self.scripted.extend(self.writes.last().and_then(Write::scripted).cloned());
+        self.scripted.extend(self.writes.last().and_then(PendingWrite::scripted).cloned());
         self.writes.push(write);
     }
 
-    fn read(&mut self, names: Vec<LockName>, look: Look) {
+    fn read(&mut self, names: Vec<LockName>, read_op: ReadOp) {
         self.read_keys += names.len();
-        self.reads.push((names, look));
+        self.reads.push((names, read_op));
     }
 }
 

@@ -1,7 +1,8 @@
-//! BLPOP and its kin: clients that sleep until a list has an item.
+//! BLPOP, BRPOP, BLMOVE and BRPOPLPUSH, which block until a list has an item.
 //!
-//! A list with items is a lock that is held. So the grant of the lock wakes the clients, from the log and on every
-//! node, and one of them takes the item.
+//! A non-empty list is a held lock, so pushing to an empty list produces a grant event. That event
+//! wakes the blocked clients on every node. Each of them retries its command, and one gets the
+//! item.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,41 +18,44 @@ use crate::redis::reply::Reply;
 use crate::redis::session::Session;
 
 impl<R: Replicator> Session<R> {
-    /// Runs a command again whenever one of its keys comes to life, until it has a reply or this time is over.
-    pub(crate) async fn compute_patiently(&self, plan: &Plan, at_most: Duration) -> Reply {
+    /// Runs a blocking command, and retries it whenever one of its keys is created, until it gets
+    /// an item or `timeout` elapses.
+    pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
-        let place = || Ok((service.stream_place()?, self.request.caller.count_stream()?));
+        let stream_slot = || Ok((service.stream_place()?, self.request.caller.count_stream()?));
         let names = plan.names();
-        let mut place_kept = None;
-        let mut over = std::pin::pin!(sleep(at_most));
+        let mut held_slot = None;
+        let mut deadline = std::pin::pin!(sleep(timeout));
         loop {
-            // Before the keys are read, so that no grant falls in between.
+            // Take the revision before reading the keys, so that no grant is missed in between.
             let (_, from) = service.recent().range();
             let reply = self.compute(plan).await;
-            if !matches!(reply, Reply::NoArray | Reply::Nil) {
+            if !matches!(reply, Reply::NilArray | Reply::Nil) {
                 return reply;
             }
-            if place_kept.is_none() {
-                match place() {
-                    Ok(place) => place_kept = Some(place),
-                    Err(refused) => return refused,
+            if held_slot.is_none() {
+                match stream_slot() {
+                    Ok(stream_slot) => held_slot = Some(stream_slot),
+                    Err(error_reply) => return error_reply,
                 }
             }
             tokio::select! {
                 biased;
-                // As in Redis, the wait ends with its client: it would take the next item all the same.
-                () = self.client.wait_for_eof() => return Reply::NoArray,
+                // As in Redis, EOF ends the wait. Otherwise a dead client would consume the next
+                // item.
+                () = self.client.wait_for_eof() => return Reply::NilArray,
                 why = service.streams_end(&self.request.caller) => {
                     return Reply::Error(format!("LOADING {why}"));
                 }
-                () = over.as_mut() => return Reply::NoArray,
-                () = self.granted(&names, from) => {}
+                () = deadline.as_mut() => return Reply::NilArray,
+                () = self.wait_for_grant(&names, from) => {}
             }
         }
     }
 
-    /// Waits until one of the locks was granted since a revision, or may have been.
-    async fn granted(&self, names: &BTreeSet<LockName>, mut from: u64) {
+    /// Waits for a grant of one of these locks at revision `from` or later. Also returns if events
+    /// were missed, since one of them may have been such a grant.
+    async fn wait_for_grant(&self, names: &BTreeSet<LockName>, mut from: u64) {
         let events = self.shared.service.recent();
         let mut news = events.news();
         loop {

@@ -1,5 +1,8 @@
-//! Commands about the clients of all nodes: `PUBSUB NUMSUB`, `CLIENT LIST` and `CLIENT KILL`, and the count of `PUBLISH`.
-//! Some clients take a lock by being the only one who follows its channel, or end a holder that hangs.
+//! Commands that involve the clients of all nodes: `PUBSUB NUMSUB`, `CLIENT LIST`, `CLIENT KILL`,
+//! and the subscriber count of `PUBLISH`.
+//!
+//! These must be cluster-wide because locks depend on them. Some libraries acquire a lock by being
+//! the only subscriber of its channel, or kill the connection of a holder that hangs.
 
 use std::str::from_utf8;
 use std::time::Duration;
@@ -11,15 +14,18 @@ use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::is;
 use crate::redis::clients::peer_queries::{COUNT, KILL, LIST, REACH};
-use crate::redis::clients::subscribe::{KEYS, look};
-use crate::redis::reply::{Done, Reply};
+use crate::redis::clients::subscribe::{KEYS, local_pubsub};
+use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::session::{DEADLINE, Session};
 
-/// How long PUBLISH waits for the counts of other nodes, after the message was sent.
+/// Time for which PUBLISH waits for the other nodes' subscriber counts after sending the message.
 const COUNT_DEADLINE: Duration = Duration::from_millis(250);
 
-/// The reply to such a command, and to the others of PUBSUB; `None` if this is another one.
-pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Option<Done> {
+/// Handles PUBSUB, CLIENT LIST and CLIENT KILL. Returns `None` for other commands.
+pub(crate) async fn handle<R: Replicator>(
+    session: &Session<R>,
+    request: &[Bytes],
+) -> Option<CommandResult> {
     match request {
         [name, arguments @ ..] if is(name, "PUBSUB") => {
             Some(pubsub(session, name, arguments).await)
@@ -36,19 +42,23 @@ pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes
     }
 }
 
-async fn pubsub<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
+async fn pubsub<R: Replicator>(
+    session: &Session<R>,
+    name: &[u8],
+    arguments: &[Bytes],
+) -> CommandResult {
     let service = &session.shared.service;
     let caller = &session.request.caller;
     service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("PUBSUB"))?;
     let [word, channels @ ..] = arguments else {
-        return Ok(look(&session.shared.followers, name, arguments));
+        return Ok(local_pubsub(&session.shared.subscribers, name, arguments));
     };
     if !is(word, "NUMSUB") {
-        return Ok(look(&session.shared.followers, name, arguments));
+        return Ok(local_pubsub(&session.shared.subscribers, name, arguments));
     }
     let mut counts = vec![0; channels.len()];
-    for answer in ask(session, COUNT, channels).await? {
-        let more = from_utf8(&answer).unwrap_or_default().split_whitespace();
+    for response in query_all_nodes(session, COUNT, channels).await? {
+        let more = from_utf8(&response).unwrap_or_default().split_whitespace();
         for (count, more) in counts.iter_mut().zip(more) {
             *count += more.parse::<i64>().unwrap_or_default();
         }
@@ -58,18 +68,18 @@ async fn pubsub<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[B
     Ok(Reply::Array(pairs.flat_map(|(channel, count)| [channel, count]).collect()))
 }
 
-async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> Done {
+async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
     session.permit(Verb::Inspect)?;
     session.shared.clients.list(filters)?;
-    Ok(Reply::Bulk(ask(session, LIST, filters).await?.concat().into()))
+    Ok(Reply::Bulk(query_all_nodes(session, LIST, filters).await?.concat().into()))
 }
 
-async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> Done {
+async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
     session.permit(Verb::Force)?;
     session.shared.clients.check(filters)?;
-    let mut question = vec![Bytes::from(session.id.to_string())];
-    question.extend_from_slice(filters);
-    let killed = ask(session, KILL, &question).await?;
+    let mut query = vec![Bytes::from(session.id.to_string())];
+    query.extend_from_slice(filters);
+    let killed = query_all_nodes(session, KILL, &query).await?;
     let count = killed.iter().filter_map(|it| from_utf8(it).ok()?.parse::<i64>().ok()).sum();
     Ok(match (filters, count) {
         ([_address], 0) => return Err(Reply::error("ERR No such client")),
@@ -78,9 +88,11 @@ async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> Done {
     })
 }
 
-/// The reply to a command of which this node has counted its own part. The count of PUBLISH leaves out nodes that do not
-/// answer: an error would make its client send the message again.
-pub(crate) async fn counted<R: Replicator>(
+/// Adds the other nodes' subscribers to the reply of PUBLISH. Other replies are returned unchanged.
+///
+/// Unresponsive nodes are left out of the count. The message has already been sent, and an error
+/// would make the client publish it again.
+pub(crate) async fn add_remote_subscribers<R: Replicator>(
     session: &Session<R>,
     request: &[Bytes],
     reply: Reply,
@@ -89,19 +101,19 @@ pub(crate) async fn counted<R: Replicator>(
     if !is(name, "PUBLISH") {
         return reply;
     }
-    let question = [REACH.to_vec(), channel.to_vec()];
-    let others = session.shared.service.ask_other_nodes(&question, COUNT_DEADLINE).await;
+    let query = [REACH.to_vec(), channel.to_vec()];
+    let others = session.shared.service.ask_other_nodes(&query, COUNT_DEADLINE).await;
     let counts =
         others.into_iter().flatten().filter_map(|it| from_utf8(&it).ok()?.parse::<i64>().ok());
     Reply::Integer(own + counts.sum::<i64>())
 }
 
-async fn ask<R: Replicator>(
+async fn query_all_nodes<R: Replicator>(
     session: &Session<R>,
     word: &[u8],
     arguments: &[Bytes],
 ) -> Result<Vec<Vec<u8>>, Reply> {
     let words = std::iter::once(word).chain(arguments.iter().map(Bytes::as_ref));
-    let question: Vec<Vec<u8>> = words.map(<[u8]>::to_vec).collect();
-    Ok(session.shared.service.ask_all_nodes(&question, DEADLINE).await?)
+    let query: Vec<Vec<u8>> = words.map(<[u8]>::to_vec).collect();
+    Ok(session.shared.service.ask_all_nodes(&query, DEADLINE).await?)
 }

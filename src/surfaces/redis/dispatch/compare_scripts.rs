@@ -1,24 +1,25 @@
-//! Calls of scripts that delete or renew a key of their caller, as [`Effect`] describes them.
+//! Fast path for the standard compare-and-delete and compare-and-expire scripts ([`ScriptEffect`]).
 //!
-//! Such a call becomes one conditional write. Lua does not run, nothing is read before, and the write
-//! travels to the leader with the neighbouring commands. If the condition fails, nothing has changed, and the
-//! script runs after all to find its reply.
+//! Such a script is replaced by one conditional write. This avoids both Lua and the preceding read,
+//! and lets the write be batched with neighboring commands. If the condition fails, nothing has
+//! changed, and the script runs normally to produce its reply.
 
 use bytes::Bytes;
 use oarlock_core::command::{Change, Expect};
 
 use crate::redis::arguments::{integer, is, ttl};
-use crate::redis::keys::write_reply::WriteAnswer;
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::payload;
+use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
-use crate::redis::script::{self, Effect, Script};
-use crate::redis::session::Memory;
+use crate::redis::script::{self, Script, ScriptEffect};
+use crate::redis::session::LruCache;
 
-/// The write that a call of such a script is. `None` if the command is another one, or Lua has to run.
+/// Returns the conditional write that is equivalent to this EVAL or EVALSHA. Returns `None` for
+/// other commands, and for scripts that must run in Lua.
 pub(crate) fn plan(
-    scripts: &Memory<String, Script>,
+    scripts: &LruCache<String, Script>,
     context: &Context<'_>,
     request: &[Bytes],
 ) -> Option<Plan> {
@@ -32,13 +33,13 @@ pub(crate) fn plan(
     };
     let effect = if count.as_ref() == b"1" { script?.effect? } else { return None };
     let change = match (effect, rest) {
-        (Effect::Delete, _) => Change::Release,
-        (Effect::Expire(unit), [time, ..]) => {
-            let left_ms = unit.left_ms(integer(time).ok()?, context.wall_ms)?;
-            Change::Write { payload: None, ttl: ttl(left_ms)? }
+        (ScriptEffect::Delete, _) => Change::Release,
+        (ScriptEffect::Expire(unit), [time, ..]) => {
+            let remaining_ms = unit.remaining_ms(integer(time).ok()?, context.wall_ms)?;
+            Change::Write { payload: None, ttl: ttl(remaining_ms)? }
         }
-        (Effect::Expire(_), []) => return None,
+        (ScriptEffect::Expire(_), []) => return None,
     };
     let step = step(context.name(key).ok()?, Expect::Is(payload(value).ok()?), change);
-    Some(Plan::Write(vec![step], WriteAnswer::Owned))
+    Some(Plan::Write(vec![step], WriteReply::CompareScript))
 }

@@ -1,47 +1,52 @@
-//! Commands about the connection and the server, which need no key.
+//! Connection and server commands that access no keys, such as HELLO, AUTH and INFO.
 
 use bytes::Bytes;
 use oarlock_service::access::ShownCredential;
 use oarlock_service::replicator::Replicator;
 
-use crate::redis::arguments::{integer, is, wrong_count};
+use crate::redis::arguments::{integer, is, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::is_match;
 use crate::redis::plans::commands::DATABASES;
 use crate::redis::plans::table;
-use crate::redis::reply::{Done, Reply, Version};
+use crate::redis::reply::{CommandResult, Reply, RespVersion};
 use crate::redis::session::Session;
 
-/// The version of Redis whose commands clients may expect. From 8.4 on they release locks with DELEX
-/// and not with transactions.
+/// The Redis version that is reported to clients. From 8.4 on, they release locks with DELEX
+/// instead of a transaction.
 const REDIS_VERSION: &str = "8.4.0";
 
-/// The setting that asks for messages about keys, and its value: those about ends are always sent.
+/// The setting for keyspace notifications and its fixed value. Notifications for deleted and
+/// expired keys are always enabled.
 const KEY_EVENTS: (&str, &str) = ("notify-keyspace-events", "gxKE");
 
-/// Commands that need no credential.
-const OPEN: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
+/// Commands that are allowed before authentication.
+const UNAUTHENTICATED_COMMANDS: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
 
 pub(crate) fn needs_credential(request: &[Bytes]) -> bool {
-    !request.first().is_some_and(|name| OPEN.iter().any(|open| is(name, open)))
+    !request.first().is_some_and(|name| UNAUTHENTICATED_COMMANDS.iter().any(|open| is(name, open)))
 }
 
-/// The reply to such a command; `None` if this is another one.
-pub(crate) fn answer<R: Replicator>(session: &mut Session<R>, request: &[Bytes]) -> Option<Done> {
+/// Handles a connection or server command. Returns `None` for other commands.
+pub(crate) fn handle<R: Replicator>(
+    session: &mut Session<R>,
+    request: &[Bytes],
+) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     if let Some(reply) = echo(request, (session.shared.wall_ms)()) {
-        // Among messages of the older protocol, a reply has to look like one.
-        let is_among = session.subscription.is_some() && session.facts.version == Version::Two;
-        return Some(Ok(if is_among { pong(arguments) } else { reply }));
+        // A subscribed RESP2 client expects the reply in the format of a message.
+        let is_resp2_subscriber =
+            session.subscription.is_some() && session.info.version == RespVersion::Resp2;
+        return Some(Ok(if is_resp2_subscriber { pong(arguments) } else { reply }));
     }
     Some(match (name.to_ascii_uppercase().as_slice(), arguments) {
         (b"HELLO", _) => hello(session, arguments),
-        // The user name is for Redis alone: a token says whose it is.
+        // The user name is ignored, because the token identifies the caller.
         (b"AUTH", [token] | [_, token]) => authenticate(session, token).map(|()| Reply::ok()),
         (b"SELECT", [database]) => select(session, database),
         (b"CLIENT", _) => client(session, name, arguments),
         (b"QUIT", _) => {
-            session.is_over = true;
+            session.is_closing = true;
             Ok(Reply::ok())
         }
         (b"RESET", _) => {
@@ -54,12 +59,12 @@ pub(crate) fn answer<R: Replicator>(session: &mut Session<R>, request: &[Bytes])
         (b"CONFIG", [word, patterns @ ..]) if is(word, "GET") && !patterns.is_empty() => {
             Ok(config(patterns))
         }
-        // Key events are always on.
+        // Accepted without effect, because keyspace notifications are always enabled.
         (b"CONFIG", [word, setting, _]) if is(word, "SET") && is(setting, KEY_EVENTS.0) => {
             Ok(Reply::ok())
         }
         (b"CONFIG", [word, ..]) => Err(error::subcommand("CONFIG", &["GET"], word)),
-        (b"AUTH" | b"SELECT" | b"CONFIG", _) => Err(wrong_count(name)),
+        (b"AUTH" | b"SELECT" | b"CONFIG", _) => Err(wrong_arity(name)),
         _ => return None,
     })
 }
@@ -69,7 +74,7 @@ fn pong(arguments: &[Bytes]) -> Reply {
     Reply::Push(vec![Reply::bulk(b"pong"), Reply::Bulk(text)])
 }
 
-/// Whether there is such a command, though not on keys.
+/// Returns true for a supported command that has no plan, and so cannot be queued by MULTI.
 pub(crate) fn is_known(request: &[Bytes]) -> bool {
     const OTHERS: [&str; 20] = [
         "PUBSUB",
@@ -96,14 +101,14 @@ pub(crate) fn is_known(request: &[Bytes]) -> bool {
     request.first().is_some_and(|name| OTHERS.iter().any(|other| is(name, other)))
 }
 
-/// PING, ECHO and TIME, which scripts may call too.
+/// Handles PING, ECHO and TIME, which scripts and transactions may also use.
 pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     let (name, arguments) = request.split_first()?;
     if is(name, "TIME") {
         let parts = [wall_ms / 1_000, wall_ms % 1_000 * 1_000];
         let text = |part: u64| Reply::bulk(part.to_string().as_bytes());
         let time = Reply::Array(parts.map(text).into());
-        return Some(if arguments.is_empty() { time } else { wrong_count(name) });
+        return Some(if arguments.is_empty() { time } else { wrong_arity(name) });
     }
     let is_ping = is(name, "PING");
     if !is_ping && !is(name, "ECHO") {
@@ -112,31 +117,30 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     Some(match arguments {
         [] if is_ping => Reply::Status("PONG".into()),
         [text] => Reply::Bulk(text.clone()),
-        _ => wrong_count(name),
+        _ => wrong_arity(name),
     })
 }
 
-/// Identifies the client by a token.
+/// Authenticates the connection with an access token.
 fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
     let word = std::str::from_utf8(token).unwrap_or_default().trim();
     let identified = session.identify(ShownCredential::Key(word));
-    identified.map_err(|refused| Reply::Error(format!("WRONGPASS {refused}")))
+    identified.map_err(|error_reply| Reply::Error(format!("WRONGPASS {error_reply}")))
 }
 
-fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> Done {
+fn select<R: Replicator>(session: &mut Session<R>, database: &[u8]) -> CommandResult {
     let database = u8::try_from(integer(database)?).ok().filter(|it| *it < DATABASES);
-    session.facts.database =
-        database.ok_or_else(|| Reply::error("ERR DB index is out of range"))?;
+    session.info.database = database.ok_or_else(|| Reply::error("ERR DB index is out of range"))?;
     Ok(Reply::ok())
 }
 
-fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
-    let mut version = session.facts.version;
+fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> CommandResult {
+    let mut version = session.info.version;
     let mut options = arguments.iter();
-    if let Some(asked) = options.next() {
-        version = match integer(asked) {
-            Ok(2) => Version::Two,
-            Ok(3) => Version::Three,
+    if let Some(requested) = options.next() {
+        version = match integer(requested) {
+            Ok(2) => RespVersion::Resp2,
+            Ok(3) => RespVersion::Resp3,
             Ok(_) => return Err(Reply::error("NOPROTO unsupported protocol version")),
             Err(_) => {
                 let why = "ERR Protocol version is not an integer or out of range";
@@ -161,7 +165,7 @@ fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
             return Err(wrong());
         }
     }
-    if session.lacks_credential() {
+    if session.must_authenticate() {
         return Err(Reply::error(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO \
              <proto> AUTH <user> <pass> option can be used to authenticate the client and select the \
@@ -171,9 +175,9 @@ fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
     if let Some(name) = name {
         session.set_name(&name);
     }
-    session.facts.version = version;
+    session.info.version = version;
     let text = |text: &str| Reply::bulk(text.as_bytes());
-    let proto = if version == Version::Three { 3 } else { 2 };
+    let proto = if version == RespVersion::Resp3 { 3 } else { 2 };
     Ok(Reply::Map(vec![
         (text("server"), text("redis")),
         (text("version"), text(REDIS_VERSION)),
@@ -185,11 +189,15 @@ fn hello<R: Replicator>(session: &mut Session<R>, arguments: &[Bytes]) -> Done {
     ]))
 }
 
-fn client<R: Replicator>(session: &mut Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
+fn client<R: Replicator>(
+    session: &mut Session<R>,
+    name: &[u8],
+    arguments: &[Bytes],
+) -> CommandResult {
     Ok(match arguments {
-        [] => return Err(wrong_count(name)),
+        [] => return Err(wrong_arity(name)),
         [word] if is(word, "ID") => Reply::Integer(session.id),
-        [word] if is(word, "GETNAME") => session.facts.name.clone().map_or(Reply::Nil, Reply::Bulk),
+        [word] if is(word, "GETNAME") => session.info.name.clone().map_or(Reply::Nil, Reply::Bulk),
         [word, name] if is(word, "SETNAME") => {
             if name.iter().any(|byte| !byte.is_ascii_graphic()) {
                 return Err(Reply::error(
@@ -208,7 +216,7 @@ fn client<R: Replicator>(session: &mut Session<R>, name: &[u8], arguments: &[Byt
             }
             Reply::ok()
         }
-        [word] if is(word, "INFO") => Reply::Bulk(session.listed().line().into()),
+        [word] if is(word, "INFO") => Reply::Bulk(session.registration().line().into()),
         [word, ..] => {
             let known = ["ID", "INFO", "GETNAME", "SETNAME", "SETINFO", "KILL"];
             return Err(error::subcommand("CLIENT", &known, word));
@@ -216,17 +224,17 @@ fn client<R: Replicator>(session: &mut Session<R>, name: &[u8], arguments: &[Byt
     })
 }
 
-/// The few settings that clients ask for.
+/// Handles CONFIG GET for the few settings that clients query.
 fn config(patterns: &[Bytes]) -> Reply {
     let databases = DATABASES.to_string();
     let settings =
         [("databases", databases.as_str()), ("timeout", "0"), ("maxmemory", "0"), KEY_EVENTS];
-    let is_wanted = |(name, _): &(&str, &str)| {
+    let is_requested = |(name, _): &(&str, &str)| {
         patterns.iter().any(|pattern| is_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
     };
     let pair =
         |(name, value): (&str, &str)| (Reply::bulk(name.as_bytes()), Reply::bulk(value.as_bytes()));
-    Reply::Map(settings.into_iter().filter(is_wanted).map(pair).collect())
+    Reply::Map(settings.into_iter().filter(is_requested).map(pair).collect())
 }
 
 fn info() -> Reply {
@@ -243,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_proves_who_calls_needs_no_credential() {
+    fn auth_and_hello_need_no_credential() {
         let request = |word: &'static str| vec![Bytes::from_static(word.as_bytes())];
         assert!(!needs_credential(&request("auth")) && !needs_credential(&request("HELLO")));
         assert!(needs_credential(&request("PING")) && needs_credential(&request("SET")));

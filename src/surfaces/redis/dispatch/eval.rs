@@ -1,10 +1,12 @@
-//! Scripts: EVAL, EVALSHA and SCRIPT.
+//! EVAL, EVALSHA and SCRIPT.
 //!
-//! A script runs on the node that received it, on keys that were read before. One transaction then writes
-//! all its changes, if no other client has changed the keys in between; otherwise the script runs again.
+//! A script runs on the node that received it, against keys that were read beforehand. One
+//! transaction then commits all its changes, provided that no other client has changed those keys.
+//! Otherwise the script runs again.
 //!
-//! Clients load a script once and then name it by its digest, perhaps on a connection to another node. So
-//! a loaded script is also kept as a lock, `redis/scripts/<digest>`.
+//! Clients load a script once and then refer to it by its digest, possibly on a connection to
+//! another node. A loaded script is therefore also stored in the cluster, as the payload of the
+//! lock `redis/scripts/<digest>`.
 
 use std::collections::BTreeSet;
 
@@ -16,79 +18,83 @@ use oarlock_service::replicator::Replicator;
 
 use super::connection_commands;
 use super::scan;
-use crate::redis::arguments::{integer, is, ttl, wrong_count};
+use crate::redis::arguments::{integer, is, ttl, wrong_arity};
 use crate::redis::error;
-use crate::redis::keys::overlay::{Key, Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value;
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::table;
-use crate::redis::reply::{Done, Reply};
+use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::script::{self, Script};
 use crate::redis::session::Session;
 
-/// Where loaded scripts are kept.
-const SCRIPTS: &str = "redis/scripts/";
-/// How long, after the last load.
-const KEPT_MS: i64 = 24 * 60 * 60 * 1_000;
+/// Lock name prefix of stored scripts.
+const SCRIPTS_PREFIX: &str = "redis/scripts/";
+/// TTL of a stored script. Loading it again restarts the TTL.
+const SCRIPT_TTL_MS: i64 = 24 * 60 * 60 * 1_000;
 
-/// A call of a script.
+/// A script invocation: the source, with its KEYS and ARGV.
 pub(crate) struct Eval {
     text: Bytes,
     keys: Vec<Bytes>,
     arguments: Vec<Bytes>,
-    /// Whether it may only read.
-    only_reads: bool,
+    /// True for `EVAL_RO` and `EVALSHA_RO`.
+    is_read_only: bool,
 }
 
-/// Name, whether the script is named by its digest, and whether it may only read.
-const CALLS: [(&str, bool, bool); 4] = [
+/// The EVAL variants: name, whether it takes a digest, and whether it is read-only.
+const EVAL_COMMANDS: [(&str, bool, bool); 4] = [
     ("EVAL", false, false),
     ("EVAL_RO", false, true),
     ("EVALSHA", true, false),
     ("EVALSHA_RO", true, true),
 ];
 
-/// Checks the number of arguments of a call; `None` if this is another command.
+/// Validates the argument count of an EVAL variant. Returns `None` for other commands.
 pub(crate) fn check(request: &[Bytes]) -> Option<Result<(), Reply>> {
     let name = request.first()?;
-    let is_call = CALLS.iter().any(|(word, ..)| is(name, word));
-    is_call.then(|| if request.len() > 2 { Ok(()) } else { Err(wrong_count(name)) })
+    let is_call = EVAL_COMMANDS.iter().any(|(word, ..)| is(name, word));
+    is_call.then(|| if request.len() > 2 { Ok(()) } else { Err(wrong_arity(name)) })
 }
 
-/// The reply to such a command; `None` if this is another one.
-pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Option<Done> {
+/// Handles SCRIPT and the EVAL variants. Returns `None` for other commands.
+pub(crate) async fn handle<R: Replicator>(
+    session: &Session<R>,
+    request: &[Bytes],
+) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     if is(name, "SCRIPT") {
         return Some(script(session, name, arguments).await);
     }
     Some(match prepare(session, request).await? {
         Ok(eval) => call(session, &eval).await,
-        Err(refused) => Err(refused),
+        Err(error_reply) => Err(error_reply),
     })
 }
 
-async fn call<R: Replicator>(session: &Session<R>, eval: &Eval) -> Done {
+async fn call<R: Replicator>(session: &Session<R>, eval: &Eval) -> CommandResult {
     let context = session.context();
     let names = eval.names(&context)?;
-    Ok(session.compute_with(names, |space| eval.run(&context, space)).await)
+    Ok(session.compute_with(names, |overlay| eval.run(&context, overlay)).await)
 }
 
-/// The call of a script with its text; `None` if this is another command.
+/// Parses an EVAL variant and resolves its source. Returns `None` for other commands.
 pub(crate) async fn prepare<R: Replicator>(
     session: &Session<R>,
     request: &[Bytes],
 ) -> Option<Result<Eval, Reply>> {
     let (name, arguments) = request.split_first()?;
-    let (_, by_digest, only_reads) = CALLS.iter().find(|(word, ..)| is(name, word))?;
-    let [script, count, rest @ ..] = arguments else { return Some(Err(wrong_count(name))) };
+    let (_, by_digest, is_read_only) = EVAL_COMMANDS.iter().find(|(word, ..)| is(name, word))?;
+    let [script, count, rest @ ..] = arguments else { return Some(Err(wrong_arity(name))) };
     Some(match text(session, script, *by_digest).await {
-        Ok(text) => Eval::new(text, count, rest, *only_reads),
-        Err(refused) => Err(refused),
+        Ok(text) => Eval::new(text, count, rest, *is_read_only),
+        Err(error_reply) => Err(error_reply),
     })
 }
 
-/// The text of a script that a client gives, or names by its digest.
+/// Returns the source of a script, looking it up if `script` is a digest. A source that the client
+/// sent is cached for later EVALSHA commands.
 async fn text<R: Replicator>(
     session: &Session<R>,
     script: &Bytes,
@@ -109,10 +115,10 @@ async fn text<R: Replicator>(
 
 fn name_of(digest: &str) -> Option<LockName> {
     let is_digest = digest.len() == 40 && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_digest.then(|| LockName::new(&[SCRIPTS, digest].concat()).ok()).flatten()
+    is_digest.then(|| LockName::new(&[SCRIPTS_PREFIX, digest].concat()).ok()).flatten()
 }
 
-/// The text of a loaded script, from this node or else from the cluster.
+/// Looks up a script's source in this node's cache, and then in the cluster.
 async fn find<R: Replicator>(
     session: &Session<R>,
     digest: &String,
@@ -123,10 +129,10 @@ async fn find<R: Replicator>(
     let Some(name) = name_of(digest) else { return Ok(None) };
     let service = &session.shared.service;
     let keys = service.read_keys(&session.request, [name.clone()].into()).await?;
-    let Some(Key::Held { payload, .. }) = keys.views.get(&name).map(Key::of) else {
+    let Some(KeyState::Held { payload, .. }) = keys.views.get(&name).map(KeyState::of) else {
         return Ok(None);
     };
-    // A client could write any text under this name.
+    // Verify the digest, because a client could have stored anything under this lock name.
     let text = value::text(&payload)
         .map(Bytes::copy_from_slice)
         .filter(|text| script::digest(text) == *digest);
@@ -137,16 +143,16 @@ async fn find<R: Replicator>(
 }
 
 impl Eval {
-    fn new(text: Bytes, count: &Bytes, rest: &[Bytes], only_reads: bool) -> Result<Self, Reply> {
+    fn new(text: Bytes, count: &Bytes, rest: &[Bytes], is_read_only: bool) -> Result<Self, Reply> {
         let count = usize::try_from(integer(count)?)
             .map_err(|_| Reply::error("ERR Number of keys can't be negative"))?;
         let (keys, arguments) = rest.split_at_checked(count).ok_or_else(|| {
             Reply::error("ERR Number of keys can't be greater than number of args")
         })?;
-        Ok(Self { text, keys: keys.to_vec(), arguments: arguments.to_vec(), only_reads })
+        Ok(Self { text, keys: keys.to_vec(), arguments: arguments.to_vec(), is_read_only })
     }
 
-    /// The keys that the client names. The script may use others.
+    /// Returns the lock names of the declared KEYS. The script may access other keys too.
     pub(crate) fn names(&self, context: &Context<'_>) -> Result<BTreeSet<LockName>, Reply> {
         Ok(context.names(&self.keys)?.into_iter().collect())
     }
@@ -154,47 +160,52 @@ impl Eval {
     pub(crate) fn run(
         &self,
         context: &Context<'_>,
-        space: &mut Space<'_>,
-    ) -> Result<Reply, Missing> {
+        overlay: &mut KeyOverlay<'_>,
+    ) -> Result<Reply, KeyNotLoaded> {
         let mut command = |request: Vec<Bytes>| {
             let plan = match table::plan(context, &request) {
                 Some(Ok(plan)) => plan,
                 Some(Err(reply)) => return Ok(reply),
                 None => {
                     let unknown = || unknown_in_script(&request);
-                    return Ok(connection_commands::echo(&request, context.wall_ms).unwrap_or_else(unknown));
+                    return Ok(connection_commands::echo(&request, context.wall_ms)
+                        .unwrap_or_else(unknown));
                 }
             };
-            if plan.waits().is_some() {
+            if plan.blocking_timeout().is_some() {
                 return Ok(Reply::error("ERR This Redis command is not allowed from script"));
             }
-            if self.only_reads && !plan.only_reads() {
+            if self.is_read_only && !plan.is_read_only() {
                 return Ok(Reply::error(
                     "ERR Write commands are not allowed from read-only scripts.",
                 ));
             }
-            plan.run(space)
+            plan.run(overlay)
         };
         script::run(&self.text, &self.keys, &self.arguments, &mut command)
     }
 }
 
 fn unknown_in_script(request: &[Bytes]) -> Reply {
-    let looks_around = ["KEYS", "SCAN"].into_iter().any(|word| is(&request[0], word));
-    Reply::error(if looks_around {
+    let is_scan = ["KEYS", "SCAN"].into_iter().any(|word| is(&request[0], word));
+    Reply::error(if is_scan {
         "ERR scripts cannot look for keys here: send KEYS or SCAN, and DEL, without a script"
     } else {
         "ERR Unknown Redis command called from script"
     })
 }
 
-async fn script<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[Bytes]) -> Done {
+async fn script<R: Replicator>(
+    session: &Session<R>,
+    name: &[u8],
+    arguments: &[Bytes],
+) -> CommandResult {
     match arguments {
         [word, text] if is(word, "LOAD") => {
             script::check(text)?;
             let digest = script::digest(text);
             session.shared.scripts.insert(digest.clone(), Script::new(text.clone()));
-            keep(session, &digest, text).await;
+            store_script(session, &digest, text).await;
             Ok(Reply::Bulk(digest.into()))
         }
         [word, digests @ ..] if is(word, "EXISTS") && !digests.is_empty() => {
@@ -206,9 +217,9 @@ async fn script<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[B
             }
             Ok(Reply::Array(found))
         }
-        [word, way @ ..] if is(word, "FLUSH") && scan::is_way_to_flush(way) => {
-            let flushed = scan::flush(session, SCRIPTS).await?;
-            // Only now is it certain that the client may do that.
+        [word, options @ ..] if is(word, "FLUSH") && scan::are_flush_options(options) => {
+            let flushed = scan::flush(session, SCRIPTS_PREFIX).await?;
+            // Clear the cache only now, after `flush` has checked the caller's permission.
             session.shared.scripts.clear();
             Ok(flushed)
         }
@@ -218,15 +229,16 @@ async fn script<R: Replicator>(session: &Session<R>, name: &[u8], arguments: &[B
         [word] if is(word, "KILL") => {
             Err(Reply::error("NOTBUSY No scripts in execution right now."))
         }
-        [] => Err(wrong_count(name)),
+        [] => Err(wrong_arity(name)),
         [word, ..] => Err(error::subcommand("SCRIPT", &["LOAD", "EXISTS", "FLUSH", "KILL"], word)),
     }
 }
 
-/// Keeps a script for clients at other nodes. If that fails, those clients load it again.
-async fn keep<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
+/// Stores a script for the other nodes. This is best effort: if it fails, their clients get
+/// NOSCRIPT and load the script again.
+async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
     let Some(name) = name_of(digest) else { return };
-    let Ok(put) = session.context().put(text, ttl(KEPT_MS)) else { return };
+    let Ok(put) = session.context().put(text, ttl(SCRIPT_TTL_MS)) else { return };
     let steps = vec![step(name, Expect::Anything, put)];
     let transacts = [Transact { steps, messages: Vec::new() }].into();
     let results = session.shared.service.propose_all(&session.request, transacts).await;

@@ -1,22 +1,24 @@
-//! Runs the commands of a session. `batch` runs plans, and passes each other command to the file of its kind.
+//! Executes the commands of a connection.
 //!
+//! `batch` is the entry point. It executes plans itself, and passes every other command to the
+//! module that handles it:
 //! ```text
-//!  batch ─┬─> transaction  MULTI …: commands wait, and EXEC runs their plans
-//!         ├─> greeting     HELLO, AUTH, INFO …: answered at once
-//!         ├─> long         SET and GET of a value that is too long for one payload
-//!         ├─> waiting      BLPOP: runs its plan again whenever a key comes to life
-//!         ├─> everywhere   PUBSUB NUMSUB, CLIENT LIST …: asks all nodes
-//!         ├─> scan         KEYS, SCAN, DBSIZE, FLUSHDB
-//!         ├─> owned        EVAL … that deletes or renews a key of its caller: a plan
-//!         └─> eval         any other EVAL
+//!  batch ─┬─> transaction          MULTI, EXEC, WATCH
+//!         ├─> connection_commands  HELLO, AUTH, INFO …: handled locally
+//!         ├─> large_values         SET and GET of values that exceed one payload
+//!         ├─> blocking_pop         BLPOP …: retries its plan when a key is created
+//!         ├─> cluster_wide         PUBSUB NUMSUB, CLIENT LIST …: queries all nodes
+//!         ├─> scan                 KEYS, SCAN, DBSIZE, FLUSHDB
+//!         ├─> compare_scripts      EVAL of a known release or renewal script
+//!         └─> eval                 any other EVAL
 //! ```
 
 pub(super) mod batch;
-pub(super) mod eval;
+pub(super) mod blocking_pop;
 pub(super) mod cluster_wide;
-pub(super) mod connection_commands;
-pub(super) mod large_values;
 pub(super) mod compare_scripts;
+pub(super) mod connection_commands;
+pub(super) mod eval;
+pub(super) mod large_values;
 pub(super) mod scan;
 pub(super) mod transaction;
-pub(super) mod blocking_pop;

@@ -1,4 +1,4 @@
-//! Commands over all keys of a database: KEYS, SCAN, DBSIZE, FLUSHDB and FLUSHALL.
+//! Commands that cover a whole database: KEYS, SCAN, DBSIZE, FLUSHDB and FLUSHALL.
 
 use bytes::Bytes;
 use oarlock_core::command::Transact;
@@ -10,48 +10,53 @@ use oarlock_service::auth::right::{Scope, Verb};
 use oarlock_service::replicator::Replicator;
 
 use crate::net::names;
-use crate::redis::arguments::{integer, is, syntax, wrong_count};
+use crate::redis::arguments::{integer, is, syntax, wrong_arity};
 use crate::redis::error;
 use crate::redis::glob::is_match;
 use crate::redis::keys::steps::delete;
 use crate::redis::keys::value::type_of;
 use crate::redis::plans::commands::{DATABASES, prefix};
-use crate::redis::reply::{Done, Reply};
+use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::session::Session;
 
 const PAGE_KEYS: u32 = 1_000;
-/// Keys of one answer to SCAN and KEYS. A scan goes on behind them; KEYS fails, and names SCAN.
-const KEYS_MAX: usize = 10_000;
-const LISTED_MAX: usize = 100_000;
-const CALL_KEYS: usize = 512;
+/// Number of keys that one SCAN examines before it returns a cursor.
+const SCAN_KEYS_MAX: usize = 10_000;
+/// Maximum number of results of KEYS. Beyond it, the command fails and suggests SCAN.
+const KEYS_RESULTS_MAX: usize = 100_000;
+/// Number of keys that a flush deletes per request to the leader.
+const FLUSH_BATCH_KEYS: usize = 512;
 
-/// The reply to such a command; `None` if this is another one.
-pub(crate) async fn answer<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Option<Done> {
+/// Handles one of these commands. Returns `None` for other commands.
+pub(crate) async fn handle<R: Replicator>(
+    session: &Session<R>,
+    request: &[Bytes],
+) -> Option<CommandResult> {
     let (name, arguments) = request.split_first()?;
     Some(match (name.to_ascii_uppercase().as_slice(), arguments) {
         (b"KEYS", [pattern]) => keys(session, pattern).await,
         (b"SCAN", [cursor, options @ ..]) => scan(session, cursor, options).await,
         (b"DBSIZE", []) => size(session).await,
-        (b"KEYS" | b"SCAN" | b"DBSIZE", _) => Err(wrong_count(name)),
-        (b"FLUSHDB", way) if is_way_to_flush(way) => {
-            flush(session, prefix(session.facts.database)).await
+        (b"KEYS" | b"SCAN" | b"DBSIZE", _) => Err(wrong_arity(name)),
+        (b"FLUSHDB", options) if are_flush_options(options) => {
+            flush(session, prefix(session.info.database)).await
         }
-        (b"FLUSHALL", way) if is_way_to_flush(way) => flush_all(session).await,
+        (b"FLUSHALL", options) if are_flush_options(options) => flush_all(session).await,
         (b"FLUSHDB" | b"FLUSHALL", _) => Err(syntax()),
         _ => return None,
     })
 }
 
-/// Some locks in the order of their names.
+/// One page of lock names, in sorted order.
 struct Page {
     names: Vec<LockName>,
-    /// How many were looked at.
+    /// Number of locks examined, including those that the type filter removed.
     seen: usize,
-    /// Where to go on.
+    /// The name after which the next page starts, or `None` on the last page.
     next: Option<LockName>,
 }
 
-/// The next locks with this prefix. With a type, only those that are such keys.
+/// Reads the next page of locks under `prefix`, optionally only those of the Redis type `kind`.
 async fn page<R: Replicator>(
     session: &Session<R>,
     prefix: &str,
@@ -67,32 +72,34 @@ async fn page<R: Replicator>(
         return Ok(Page { seen: names.len(), names, next: page.next });
     };
     let page = service.ask(&session.request, ask::key_page(prefix, after, PAGE_KEYS)).await?.body;
-    let is_wanted = |view: &KeyView| match view {
+    let has_type = |view: &KeyView| match view {
         KeyView::Free => false,
         KeyView::Held { payload, .. } => is(kind, type_of(payload)),
         KeyView::Other(_) => is(kind, "string"),
     };
     let seen = page.keys.len();
-    let wanted = page.keys.into_iter().filter(|(_, view)| is_wanted(view));
-    Ok(Page { names: wanted.map(|(name, _)| name).collect(), seen, next: page.next })
+    let matching = page.keys.into_iter().filter(|(_, view)| has_type(view));
+    Ok(Page { names: matching.map(|(name, _)| name).collect(), seen, next: page.next })
 }
 
-/// The key of a lock of this database, if it is one that matches.
+/// Converts a lock name back to its key, if the key matches `pattern`.
 fn key_of(name: &LockName, prefix: &str, pattern: &[u8]) -> Option<Reply> {
     let key = names::to_key(name.as_str().strip_prefix(prefix)?);
     is_match(pattern, &key).then(|| Reply::Bulk(key.into()))
 }
 
-async fn keys<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Done {
-    let prefix = prefix(session.facts.database);
+async fn keys<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> CommandResult {
+    let prefix = prefix(session.info.database);
     let mut found = Vec::new();
     let mut after = None;
-    let narrow = [prefix, literal(pattern)].concat();
+    let narrow = [prefix, literal_prefix(pattern)].concat();
     loop {
         let page = page(session, &narrow, after.as_ref(), None).await?;
         found.extend(page.names.iter().filter_map(|name| key_of(name, prefix, pattern)));
-        if found.len() > LISTED_MAX {
-            return Err(Reply::Error(format!("ERR more than {LISTED_MAX} keys match; use SCAN")));
+        if found.len() > KEYS_RESULTS_MAX {
+            return Err(Reply::Error(format!(
+                "ERR more than {KEYS_RESULTS_MAX} keys match; use SCAN"
+            )));
         }
         match page.next {
             Some(next) => after = Some(next),
@@ -101,7 +108,11 @@ async fn keys<R: Replicator>(session: &Session<R>, pattern: &[u8]) -> Done {
     }
 }
 
-async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Bytes]) -> Done {
+async fn scan<R: Replicator>(
+    session: &Session<R>,
+    cursor: &[u8],
+    options: &[Bytes],
+) -> CommandResult {
     let invalid = || Reply::error("ERR invalid cursor");
     let cursor: u64 =
         std::str::from_utf8(cursor).ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
@@ -110,7 +121,7 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
     for option in options.chunks(2) {
         match option {
             [word, value] if is(word, "MATCH") => pattern = value,
-            // Each answer has as many keys as fit, whatever the client would like.
+            // COUNT is validated but ignored. Every reply covers as many keys as the limit allows.
             [word, value] if is(word, "COUNT") => {
                 integer(value).and_then(|it| if it > 0 { Ok(it) } else { Err(syntax()) })?;
             }
@@ -127,7 +138,7 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
             )
         })?),
     };
-    let prefix = prefix(session.facts.database);
+    let prefix = prefix(session.info.database);
     let mut found = Vec::new();
     let mut seen = 0;
     let next = loop {
@@ -135,7 +146,7 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
         seen += page.seen;
         found.extend(page.names.iter().filter_map(|name| key_of(name, prefix, pattern)));
         match page.next {
-            Some(next) if seen >= KEYS_MAX => break Some(next),
+            Some(next) if seen >= SCAN_KEYS_MAX => break Some(next),
             Some(next) => after = Some(next),
             None => break None,
         }
@@ -148,8 +159,8 @@ async fn scan<R: Replicator>(session: &Session<R>, cursor: &[u8], options: &[Byt
     Ok(Reply::Array(vec![Reply::bulk(cursor.to_string().as_bytes()), Reply::Array(found)]))
 }
 
-async fn size<R: Replicator>(session: &Session<R>) -> Done {
-    let prefix = prefix(session.facts.database);
+async fn size<R: Replicator>(session: &Session<R>) -> CommandResult {
+    let prefix = prefix(session.info.database);
     let mut count = 0;
     let mut after = None;
     loop {
@@ -162,33 +173,33 @@ async fn size<R: Replicator>(session: &Session<R>) -> Done {
     }
 }
 
-/// Whether these words may stand behind a command that deletes all keys or scripts.
-pub(crate) fn is_way_to_flush(words: &[Bytes]) -> bool {
-    words.len() < 2 && words.iter().all(|way| is(way, "SYNC") || is(way, "ASYNC"))
+/// Returns true for valid options of a flush command: none, SYNC or ASYNC.
+pub(crate) fn are_flush_options(words: &[Bytes]) -> bool {
+    words.len() < 2 && words.iter().all(|option| is(option, "SYNC") || is(option, "ASYNC"))
 }
 
-async fn flush_all<R: Replicator>(session: &Session<R>) -> Done {
+async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
     for database in 0..DATABASES {
         flush(session, prefix(database)).await?;
     }
     Ok(Reply::ok())
 }
 
-/// Deletes all keys with this prefix. Locks that are held through another protocol stay.
-pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> Done {
+/// Deletes all keys under `prefix`. Locks that are held through another protocol are skipped.
+pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> CommandResult {
     let service = &session.shared.service;
     service.permit(&session.request.caller, Verb::Force, Scope::Prefix(prefix))?;
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
-        for names in page.names.chunks(CALL_KEYS) {
+        for names in page.names.chunks(FLUSH_BATCH_KEYS) {
             let delete =
                 |name: &LockName| Transact { steps: delete([name.clone()]), messages: Vec::new() };
             let deletes = names.iter().map(delete).collect();
             for result in service.propose_all(&session.request, deletes).await {
                 match result? {
                     Outcome::Rejected(Rejection::Unexpected { .. }) | Outcome::Transacted(_) => {}
-                    other => return Err(error::refused(&other)),
+                    other => return Err(error::failed_write(&other)),
                 }
             }
         }
@@ -199,9 +210,12 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
     }
 }
 
-/// The beginning of a pattern that every match has, also in the name of its lock. A slash belongs to it
-/// between two segments that are not empty: names have another text for an empty one.
-fn literal(pattern: &[u8]) -> &str {
+/// Returns a literal prefix of `pattern` that the lock name of every matching key starts with, to
+/// narrow the scan.
+///
+/// It stops at the first character that might be escaped in a name. It also stops at a slash that
+/// follows an empty segment, because names encode an empty segment as `%`.
+fn literal_prefix(pattern: &[u8]) -> &str {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b":-_".contains(byte);
     let mut length = 0;
     while let Some(byte) = pattern.get(length) {
@@ -219,13 +233,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_common_beginning_of_matches_is_the_same_in_names() {
-        assert_eq!(literal(b"gitops:lock:*"), "gitops:lock:");
-        assert_eq!(literal(b"lock.a.*"), "lock");
-        assert_eq!(literal(b"app/*"), "app/");
-        assert_eq!(literal(b"app/jobs/n?"), "app/jobs/n");
-        assert_eq!(literal(b"app//x*"), "app/", "the name of an empty segment has another text");
-        assert_eq!(literal(b"/app*"), "");
-        assert_eq!(literal(b"*"), "");
+    fn literal_prefix_stops_before_escaped_characters() {
+        assert_eq!(literal_prefix(b"gitops:lock:*"), "gitops:lock:");
+        assert_eq!(literal_prefix(b"lock.a.*"), "lock");
+        assert_eq!(literal_prefix(b"app/*"), "app/");
+        assert_eq!(literal_prefix(b"app/jobs/n?"), "app/jobs/n");
+        assert_eq!(
+            literal_prefix(b"app//x*"),
+            "app/",
+            "the name of an empty segment has another text"
+        );
+        assert_eq!(literal_prefix(b"/app*"), "");
+        assert_eq!(literal_prefix(b"*"), "");
     }
 }

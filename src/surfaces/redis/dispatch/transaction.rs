@@ -1,7 +1,9 @@
-//! MULTI, EXEC, DISCARD, WATCH and UNWATCH. The commands of a transaction wait in the session. EXEC runs them one after
-//! the other on the keys as they were read, like a script, and one decision of the log makes all their changes.
+//! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 //!
-//! WATCH remembers the state of keys. EXEC then does nothing if one of them has changed.
+//! After MULTI, commands are queued in the session. EXEC runs them in order against an overlay of
+//! the keys, like a script, and commits all their changes in one transaction.
+//!
+//! WATCH records the current state of keys. EXEC does nothing if any of them has changed since.
 
 use std::collections::BTreeSet;
 
@@ -11,38 +13,39 @@ use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
 use oarlock_service::replicator::Replicator;
 
-use super::eval::{self, Eval};
 use super::connection_commands;
-use crate::redis::arguments::{is, wrong_count};
+use super::eval::{self, Eval};
+use crate::redis::arguments::{is, wrong_arity};
 use crate::redis::error;
-use crate::redis::keys::overlay::{Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay};
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
-use crate::redis::reply::{Done, Reply};
-use crate::redis::session::{Queue, Session, Transaction};
+use crate::redis::reply::{CommandResult, Reply};
+use crate::redis::session::{CommandQueue, Session, Transaction};
 
-/// Bytes of all commands of one transaction.
+/// Maximum total size of the queued commands.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// One command of a transaction.
-enum Work {
+/// A queued command that has been prepared for EXEC.
+enum QueuedCommand {
     Plan(Plan),
     Script(Eval),
-    WriteAnswer(Reply),
+    Reply(Reply),
 }
 
 impl Transaction {
-    /// The reply to a command that begins or drops a transaction, or waits in it. `None` if the command is done now.
-    pub(crate) fn answer(&mut self, request: &[Bytes]) -> Option<Reply> {
+    /// Starts or discards a transaction, or queues a command in it. Returns `None` if the command
+    /// must be executed now.
+    pub(crate) fn intercept(&mut self, request: &[Bytes]) -> Option<Reply> {
         let (name, arguments) = request.split_first()?;
         let is = |word| is(name, word);
         if ["MULTI", "EXEC", "DISCARD", "UNWATCH"].into_iter().any(is) && !arguments.is_empty() {
-            return Some(wrong_count(name));
+            return Some(wrong_arity(name));
         }
         let Some(queue) = &mut self.queue else {
             if is("MULTI") {
-                self.queue = Some(Queue::default());
+                self.queue = Some(CommandQueue::default());
                 return Some(Reply::ok());
             }
             let name = if is("EXEC") { "EXEC" } else { "DISCARD" };
@@ -63,7 +66,7 @@ impl Transaction {
             return Some(Reply::ok());
         }
         if is("EXEC") {
-            if !queue.is_refused {
+            if !queue.has_error {
                 return None;
             }
             *self = Self::default();
@@ -75,7 +78,7 @@ impl Transaction {
     }
 }
 
-impl Queue {
+impl CommandQueue {
     fn add(&mut self, request: &[Bytes]) -> Reply {
         self.bytes += request.iter().map(Bytes::len).sum::<usize>();
         let accepted = if self.bytes > BYTES_MAX {
@@ -83,16 +86,16 @@ impl Queue {
         } else {
             check(request)
         };
-        if let Err(refused) = accepted {
-            self.is_refused = true;
-            return refused;
+        if let Err(error_reply) = accepted {
+            self.has_error = true;
+            return error_reply;
         }
         self.requests.push(request.to_vec());
         Reply::Status("QUEUED".into())
     }
 }
 
-/// Whether a command can be part of a transaction.
+/// Checks that a command can be queued in a transaction.
 fn check(request: &[Bytes]) -> Result<(), Reply> {
     let is_unwatch = || request.first().is_some_and(|name| is(name, "UNWATCH"));
     match table::check(request).or_else(|| eval::check(request)) {
@@ -106,11 +109,11 @@ fn check(request: &[Bytes]) -> Result<(), Reply> {
     }
 }
 
-/// The reply to EXEC, WATCH or UNWATCH; `None` if this is another command.
-pub(crate) async fn answer<R: Replicator>(
+/// Handles EXEC, WATCH and UNWATCH. Returns `None` for other commands.
+pub(crate) async fn handle<R: Replicator>(
     session: &mut Session<R>,
     request: &[Bytes],
-) -> Option<Done> {
+) -> Option<CommandResult> {
     let (name, keys) = request.split_first()?;
     if is(name, "WATCH") {
         return Some(watch(session, name, keys).await);
@@ -123,38 +126,44 @@ pub(crate) async fn answer<R: Replicator>(
         return None;
     }
     let Transaction { queue, watched } = std::mem::take(&mut session.transaction);
-    let mut works = Vec::new();
+    let mut commands = Vec::new();
     for request in queue.unwrap_or_default().requests {
-        works.push(work(session, &request).await);
+        commands.push(prepare_command(session, &request).await);
     }
     let mut names: BTreeSet<LockName> = watched.keys().cloned().collect();
-    names.extend(works.iter().flat_map(|work| work.names(&session.context())));
-    let done = session.compute_with(names, |space| {
-        if watched.iter().any(|(name, before)| !is_same(before, space.read.views.get(name))) {
-            return Ok(Reply::NoArray);
+    names.extend(commands.iter().flat_map(|command| command.names(&session.context())));
+    let done = session.compute_with(names, |overlay| {
+        if watched.iter().any(|(name, before)| !is_unchanged(before, overlay.read.views.get(name)))
+        {
+            return Ok(Reply::NilArray);
         }
         let context = session.context();
-        let replies = works.iter().map(|work| work.run(&context, space));
+        let replies = commands.iter().map(|command| command.run(&context, overlay));
         replies.collect::<Result<_, _>>().map(Reply::Array)
     });
     Some(Ok(done.await))
 }
 
-async fn watch<R: Replicator>(session: &mut Session<R>, name: &[u8], keys: &[Bytes]) -> Done {
+async fn watch<R: Replicator>(
+    session: &mut Session<R>,
+    name: &[u8],
+    keys: &[Bytes],
+) -> CommandResult {
     if keys.is_empty() {
-        return Err(wrong_count(name));
+        return Err(wrong_arity(name));
     }
     let names: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
     let read = session.shared.service.read_keys(&session.request, names).await?;
     for (name, view) in read.views {
-        // A key that is watched already counts from the first time on.
+        // If a key is watched twice, the first recorded state applies.
         session.transaction.watched.entry(name).or_insert(view);
     }
     Ok(Reply::ok())
 }
 
-/// Whether no client has written to the key in between.
-fn is_same(before: &KeyView, now: Option<&KeyView>) -> bool {
+/// Returns true if the key has not been written between the two reads. A key that was created and
+/// deleted again in between appears unchanged.
+fn is_unchanged(before: &KeyView, now: Option<&KeyView>) -> bool {
     match (before, now) {
         (KeyView::Free, Some(KeyView::Free)) => true,
         (
@@ -170,30 +179,36 @@ fn is_same(before: &KeyView, now: Option<&KeyView>) -> bool {
     }
 }
 
-async fn work<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> Work {
+async fn prepare_command<R: Replicator>(session: &Session<R>, request: &[Bytes]) -> QueuedCommand {
     if let Some(plan) = table::plan(&session.context(), request) {
-        return plan.map_or_else(Work::WriteAnswer, Work::Plan);
+        return plan.map_or_else(QueuedCommand::Reply, QueuedCommand::Plan);
     }
     if let Some(eval) = eval::prepare(session, request).await {
-        return eval.map_or_else(Work::WriteAnswer, Work::Script);
+        return eval.map_or_else(QueuedCommand::Reply, QueuedCommand::Script);
     }
-    Work::WriteAnswer(connection_commands::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok))
+    QueuedCommand::Reply(
+        connection_commands::echo(request, session.context().wall_ms).unwrap_or_else(Reply::ok),
+    )
 }
 
-impl Work {
+impl QueuedCommand {
     fn names(&self, context: &Context<'_>) -> BTreeSet<LockName> {
         match self {
             Self::Plan(plan) => plan.names(),
             Self::Script(eval) => eval.names(context).unwrap_or_default(),
-            Self::WriteAnswer(_) => BTreeSet::new(),
+            Self::Reply(_) => BTreeSet::new(),
         }
     }
 
-    fn run(&self, context: &Context<'_>, space: &mut Space<'_>) -> Result<Reply, Missing> {
+    fn run(
+        &self,
+        context: &Context<'_>,
+        overlay: &mut KeyOverlay<'_>,
+    ) -> Result<Reply, KeyNotLoaded> {
         match self {
-            Self::Plan(plan) => plan.run(space),
-            Self::Script(eval) => eval.run(context, space),
-            Self::WriteAnswer(reply) => Ok(reply.clone()),
+            Self::Plan(plan) => plan.run(overlay),
+            Self::Script(eval) => eval.run(context, overlay),
+            Self::Reply(reply) => Ok(reply.clone()),
         }
     }
 }

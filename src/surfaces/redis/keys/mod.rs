@@ -1,7 +1,8 @@
-//! Keys as locks: their values, the steps that change them, and the replies to reads and writes.
+//! Represents Redis keys as locks: value encoding, transaction steps, the overlay for
+//! read-modify-write commands, and the replies to reads and writes.
 
-pub(super) mod write_reply;
-pub(super) mod read_reply;
 pub(super) mod overlay;
+pub(super) mod read_reply;
 pub(super) mod steps;
 pub(super) mod value;
+pub(super) mod write_reply;

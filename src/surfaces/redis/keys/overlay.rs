@@ -1,7 +1,8 @@
-//! The keys of one computation, such as a script: as they were read, with the changes made so far.
+//! An overlay of uncommitted writes on top of the keys that were read.
 //!
-//! The changes follow the rules of the core, and in the end each key has one change that leads from
-//! the state that was read to the last one.
+//! A script or transaction must see its own writes before anything is committed. The overlay
+//! applies each step by the same rules as the state machine. It also merges all steps on a key into
+//! a single change, which leads from the state that was read to the final state.
 
 use std::collections::BTreeMap;
 
@@ -13,46 +14,51 @@ use oarlock_core::query::KeyView;
 use oarlock_core::time::{LeaseTime, PayloadTtl};
 use oarlock_service::called::keys::{Age, Changes, Keys};
 
-/// The state of a key.
+/// The state of a Redis key, as a command sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Key<'a> {
+pub(crate) enum KeyState<'a> {
     Free,
     Held {
         payload: Payload,
-        /// `None` without expiry.
+        /// `None` if the key does not expire.
         remaining_ms: Option<u64>,
-        /// `None` for a grant of this computation.
+        /// `None` if the grant exists only in the overlay and has no token yet.
         token: Option<Token>,
     },
-    /// Held, waited for or closed through another protocol.
+    /// The lock is unavailable to Redis: it is held or waited for through another protocol, or is
+    /// in its lock-delay.
     Other(&'a Contention),
 }
 
-/// Why steps changed nothing.
+/// The reason why a write was not applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Unmet {
-    /// A key is not as its step expects.
+pub(crate) enum PreconditionError {
+    /// A key does not meet the precondition of its step.
     Unexpected,
-    /// A key that is held, waited for or closed through another protocol.
+    /// The lock is unavailable to Redis (see [`KeyState::Other`]).
     Other(Box<Contention>),
 }
 
-/// The computation needs a key that was not read, or the present state of the keys.
+/// Aborts a computation that needs more data. The service reads it and runs the computation again.
+///
+/// `Some` is a key that has not been read. `None` requests the leader's state of the same keys,
+/// because the computation depends on the current time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Missing(pub(crate) Option<LockName>);
+pub(crate) struct KeyNotLoaded(pub(crate) Option<LockName>);
 
-pub(crate) struct Space<'a> {
+/// The keys that were read for one computation, with its uncommitted writes and messages.
+pub(crate) struct KeyOverlay<'a> {
     pub(crate) read: &'a Keys,
-    changed: BTreeMap<LockName, (Key<'a>, Change)>,
+    changed: BTreeMap<LockName, (KeyState<'a>, Change)>,
     messages: Vec<Message>,
 }
 
-impl<'a> Space<'a> {
+impl<'a> KeyOverlay<'a> {
     pub(crate) fn new(read: &'a Keys) -> Self {
         Self { read, changed: BTreeMap::new(), messages: Vec::new() }
     }
 
-    /// The changes that lead to the present state.
+    /// Returns the merged changes and the messages to commit.
     pub(crate) fn changes(self) -> Changes {
         let changes = self.changed.into_iter().map(|(name, (_, change))| (name, change));
         let by_name = changes.filter(|(_, change)| *change != Change::Nothing).collect();
@@ -63,24 +69,28 @@ impl<'a> Space<'a> {
         self.messages.push(message);
     }
 
-    pub(crate) fn key(&self, name: &LockName) -> Result<Key<'a>, Missing> {
+    pub(crate) fn key(&self, name: &LockName) -> Result<KeyState<'a>, KeyNotLoaded> {
         if let Some((key, _)) = self.changed.get(name) {
             return Ok(key.clone());
         }
-        let view = self.read.views.get(name).ok_or_else(|| Missing(Some(name.clone())))?;
-        Ok(Key::of(view))
+        let view = self.read.views.get(name).ok_or_else(|| KeyNotLoaded(Some(name.clone())))?;
+        Ok(KeyState::of(view))
     }
 
-    /// The clock by which the remaining times are right.
-    pub(crate) fn now(&self) -> Result<LeaseTime, Missing> {
-        if self.read.age > Age::Any { Ok(self.read.now) } else { Err(Missing(None)) }
+    /// Returns the lease time to which the remaining TTLs refer. Fails if the keys were read from
+    /// this node's state, whose clock does not advance between log entries.
+    pub(crate) fn now(&self) -> Result<LeaseTime, KeyNotLoaded> {
+        if self.read.age > Age::Any { Ok(self.read.now) } else { Err(KeyNotLoaded(None)) }
     }
 
-    /// Changes all keys as the steps say, or none. Returns how many were deleted.
-    pub(crate) fn apply(&mut self, steps: &[Step]) -> Result<Result<usize, Unmet>, Missing> {
+    /// Applies all steps, or none if a precondition fails. Returns the number of deleted keys.
+    pub(crate) fn apply(
+        &mut self,
+        steps: &[Step],
+    ) -> Result<Result<usize, PreconditionError>, KeyNotLoaded> {
         for step in steps {
-            if let Err(unmet) = self.key(&step.name)?.check(step) {
-                return Ok(Err(unmet));
+            if let Err(error) = self.key(&step.name)?.check(step) {
+                return Ok(Err(error));
             }
         }
         let mut deleted = 0;
@@ -90,17 +100,19 @@ impl<'a> Space<'a> {
         Ok(Ok(deleted))
     }
 
-    /// Changes a key. Returns whether that has deleted it.
-    fn change(&mut self, step: &Step) -> Result<bool, Missing> {
+    /// Applies one step without checking its precondition. Returns true if it deleted the key.
+    fn change(&mut self, step: &Step) -> Result<bool, KeyNotLoaded> {
         let before = self.key(&step.name)?;
         let (payload, remaining_ms, token) = match &before {
-            Key::Free => (None, None, None),
-            Key::Held { payload, remaining_ms, token } => (Some(payload), *remaining_ms, *token),
-            Key::Other(_) => return Ok(false),
+            KeyState::Free => (None, None, None),
+            KeyState::Held { payload, remaining_ms, token } => {
+                (Some(payload), *remaining_ms, *token)
+            }
+            KeyState::Other(_) => return Ok(false),
         };
         let key = match step.change.effect(payload) {
             Effect::Nothing => return Ok(false),
-            Effect::Release => Key::Free,
+            Effect::Release => KeyState::Free,
             Effect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
             Effect::Write { payload: new, ttl } => {
                 let Some(payload) = new.or(payload) else { return Ok(false) };
@@ -108,22 +120,23 @@ impl<'a> Space<'a> {
             }
         };
         let change = self.merged(&step.name, &step.change, &key, payload.is_some());
-        let is_deleted = key == Key::Free;
+        let is_deleted = key == KeyState::Free;
         self.changed.insert(step.name.clone(), (key, change));
         Ok(is_deleted)
     }
 
-    /// The one change that leads from the key as it was read to `key`, which `next` has made of a key that was
-    /// held or free.
-    fn merged(&self, name: &LockName, next: &Change, key: &Key<'_>, was_held: bool) -> Change {
+    /// Merges `next` with the key's earlier change, if any. `key` is the state after `next`, and
+    /// `was_held` is true if the key existed just before it.
+    fn merged(&self, name: &LockName, next: &Change, key: &KeyState<'_>, was_held: bool) -> Change {
         match (next, key) {
             (Change::Put(put), _) => {
-                // The core may still see a grant that was released here, and must not keep its deadline.
+                // If the overlay deleted the key, the state machine still sees the old grant.
+                // `Keep` must not inherit that grant's deadline.
                 let kept = if was_held { self.ttl(name, put.ttl) } else { NewTtl::Never };
                 let ttl = if put.ttl == NewTtl::Keep { kept } else { put.ttl };
                 Change::Put(Put { ttl, ..put.clone() })
             }
-            (Change::Write { payload: new, ttl }, Key::Held { payload, .. }) => {
+            (Change::Write { payload: new, ttl }, KeyState::Held { payload, .. }) => {
                 let ttl = self.ttl(name, *ttl);
                 match self.changed.get(name) {
                     Some((_, Change::Put(put))) => {
@@ -140,7 +153,7 @@ impl<'a> Space<'a> {
         }
     }
 
-    /// The TTL after one more change: an earlier one stays if the new one keeps it.
+    /// Resolves `Keep` to the TTL of the key's earlier change, if there is one.
     fn ttl(&self, name: &LockName, new: NewTtl) -> NewTtl {
         match self.changed.get(name).map(|(_, change)| change) {
             Some(Change::Put(Put { ttl, .. }) | Change::Write { ttl, .. })
@@ -158,12 +171,12 @@ fn held<'a>(
     ttl: NewTtl,
     remaining_ms: Option<u64>,
     token: Option<Token>,
-) -> Key<'a> {
+) -> KeyState<'a> {
     let remaining_ms = ttl.after(remaining_ms, |ttl| ttl.map(PayloadTtl::ms));
-    Key::Held { payload: payload.clone(), remaining_ms, token }
+    KeyState::Held { payload: payload.clone(), remaining_ms, token }
 }
 
-impl<'a> Key<'a> {
+impl<'a> KeyState<'a> {
     pub(crate) fn of(view: &'a KeyView) -> Self {
         match view {
             KeyView::Free => Self::Free,
@@ -176,13 +189,15 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn check(&self, step: &Step) -> Result<(), Unmet> {
+    fn check(&self, step: &Step) -> Result<(), PreconditionError> {
         let held = match self {
             Self::Free => None,
             Self::Held { payload, .. } => Some(payload),
-            Self::Other(contention) => return Err(Unmet::Other(Box::new((*contention).clone()))),
+            Self::Other(contention) => {
+                return Err(PreconditionError::Other(Box::new((*contention).clone())));
+            }
         };
-        if step.expect.is_met_by(held) { Ok(()) } else { Err(Unmet::Unexpected) }
+        if step.expect.is_met_by(held) { Ok(()) } else { Err(PreconditionError::Unexpected) }
     }
 }
 
@@ -206,7 +221,7 @@ mod tests {
         applied.expect("its own level").outcomes.remove(0)
     }
 
-    /// Every change of one key.
+    /// Returns every kind of change to a key.
     fn changes(next_id: &mut u128) -> Vec<Change> {
         let owner = Owner::new("me").expect("an owner");
         let ttls = [NewTtl::Keep, NewTtl::Never, NewTtl::Ms(PayloadTtl::new(9_000).expect("it"))];
@@ -223,10 +238,10 @@ mod tests {
         changes
     }
 
-    /// All sequences of two steps on a free and on a held key: the one change that the space makes of
-    /// them leads the core to the same payload and TTL as the steps one by one.
+    /// For all sequences of two steps on an absent and on an existing key, the merged change must
+    /// yield the same payload and TTL as applying the steps to the state machine one by one.
     #[test]
-    fn the_changes_of_a_computation_end_where_the_single_steps_do() {
+    fn merged_change_equals_individual_steps() {
         let name = LockName::new("redis/0/k").expect("a name");
         let step = |expect: &Expect, change: &Change| Step {
             name: name.clone(),
@@ -245,20 +260,22 @@ mod tests {
             for first in changes(&mut ids) {
                 for second in changes(&mut ids) {
                     for expect in &expects {
-                        let (mut one_by_one, mut at_once) = (Machine::new(), Machine::new());
+                        let (mut one_by_one, mut merged_machine) = (Machine::new(), Machine::new());
                         if let Some(begin) = &begins {
                             apply(&mut one_by_one, vec![step(&Expect::Anything, begin)]);
-                            apply(&mut at_once, vec![step(&Expect::Anything, begin)]);
+                            apply(&mut merged_machine, vec![step(&Expect::Anything, begin)]);
                         }
-                        let (now, age) = (at_once.now(), Age::Current);
-                        let views =
-                            [(name.clone(), at_once.keys([&name].into_iter(), now).remove(0))]
-                                .into();
+                        let (now, age) = (merged_machine.now(), Age::Current);
+                        let views = [(
+                            name.clone(),
+                            merged_machine.keys([&name].into_iter(), now).remove(0),
+                        )]
+                        .into();
                         let read = Keys { views, now, age };
-                        let mut space = Space::new(&read);
+                        let mut overlay = KeyOverlay::new(&read);
                         for step in [step(&Expect::Anything, &first), step(expect, &second)] {
                             let deleted =
-                                space.apply(std::slice::from_ref(&step)).expect("it was read");
+                                overlay.apply(std::slice::from_ref(&step)).expect("it was read");
                             let outcome = apply(&mut one_by_one, vec![step]);
                             let expected = match outcome {
                                 Outcome::Transacted(done) => {
@@ -267,15 +284,15 @@ mod tests {
                                     Ok(done.iter().filter(is_end).count())
                                 }
                                 Outcome::Rejected(Rejection::Unexpected { .. }) => {
-                                    Err(Unmet::Unexpected)
+                                    Err(PreconditionError::Unexpected)
                                 }
                                 other => panic!("{other:?}"),
                             };
                             assert_eq!(deleted, expected, "{first:?}, {expect:?}, {second:?}");
                         }
-                        let changes = space.changes().by_name.into_values();
+                        let changes = overlay.changes().by_name.into_values();
                         apply(
-                            &mut at_once,
+                            &mut merged_machine,
                             changes.map(|it| step(&Expect::Anything, &it)).collect(),
                         );
                         let end = |machine: &Machine| match machine
@@ -287,7 +304,7 @@ mod tests {
                             }
                             KeyView::Free | KeyView::Other(_) => None,
                         };
-                        assert_eq!(end(&at_once), end(&one_by_one), "{first:?}, {second:?}");
+                        assert_eq!(end(&merged_machine), end(&one_by_one), "{first:?}, {second:?}");
                     }
                 }
             }

@@ -1,73 +1,73 @@
-//! Replies to reads.
+//! Builds the replies to read-only commands.
 
 use oarlock_core::time::LeaseTime;
 
-use super::write_reply::holder;
-use super::overlay::Key;
+use super::overlay::KeyState;
 use super::value::{encoding, string, type_of, wrong_type};
-use crate::redis::reply::{Done, Reply};
+use super::write_reply::holder;
+use crate::redis::reply::{CommandResult, Reply};
 
-/// What a read tells about its keys.
+/// A read-only Redis command, such as GET or TTL, that is evaluated on the state of its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum ReadOp {
     Value,
     Values,
     Length,
-    /// From the first to the last byte; negative numbers count from the end.
+    /// GETRANGE with inclusive byte offsets. Negative offsets count from the end.
     Range(i64, i64),
-    /// The number of keys that exist.
+    /// EXISTS: the number of keys that exist.
     Exist,
     Type,
-    /// How Redis would keep the value.
+    /// OBJECT ENCODING: the encoding that Redis would use for the value.
     Encoding,
     Seconds,
     Milliseconds,
-    /// The fencing token.
+    /// `OARLOCK.TOKEN`: the fencing token.
     Token,
 }
 
-impl Look {
-    /// Whether the reply depends on the time.
+impl ReadOp {
+    /// Returns true if the reply depends on the current lease time.
     pub(crate) fn needs_clock(self) -> bool {
         matches!(self, Self::Seconds | Self::Milliseconds)
     }
 
-    pub(crate) fn reply(self, keys: &[Key<'_>], now: LeaseTime) -> Done {
+    pub(crate) fn reply(self, keys: &[KeyState<'_>], now: LeaseTime) -> CommandResult {
         let Some(key) = keys.first() else { return Ok(Reply::Nil) };
         Ok(match self {
             Self::Value => get(key)?,
             Self::Values => {
                 let value = |key| match get(key) {
-                    Err(refused) if refused == wrong_type() => Ok(Reply::Nil),
+                    Err(error_reply) if error_reply == wrong_type() => Ok(Reply::Nil),
                     value => value,
                 };
                 Reply::Array(keys.iter().map(value).collect::<Result<_, _>>()?)
             }
-            Self::Exist => Reply::count(keys.iter().filter(|key| **key != Key::Free).count()),
+            Self::Exist => Reply::count(keys.iter().filter(|key| **key != KeyState::Free).count()),
             Self::Length => Reply::count(text_of(key)?.map_or(0, |text| text.len())),
             Self::Range(first, last) => {
                 Reply::bulk(range(&text_of(key)?.unwrap_or_default(), first, last))
             }
             Self::Type => Reply::Status(match key {
-                Key::Free => "none".into(),
-                Key::Held { payload, .. } => type_of(payload).into(),
-                Key::Other(_) => "string".into(),
+                KeyState::Free => "none".into(),
+                KeyState::Held { payload, .. } => type_of(payload).into(),
+                KeyState::Other(_) => "string".into(),
             }),
             Self::Encoding => match key {
-                Key::Free => Reply::Nil,
-                Key::Held { payload, .. } => Reply::bulk(encoding(payload).as_bytes()),
-                Key::Other(_) => Reply::bulk(b"raw"),
+                KeyState::Free => Reply::Nil,
+                KeyState::Held { payload, .. } => Reply::bulk(encoding(payload).as_bytes()),
+                KeyState::Other(_) => Reply::bulk(b"raw"),
             },
-            Self::Seconds | Self::Milliseconds => Reply::Integer(match left(key, now) {
-                Left::Ms(ms) if self == Self::Seconds => ms.saturating_add(500) / 1_000,
-                Left::Ms(ms) => ms,
-                Left::Never => -1,
-                Left::NoKey => -2,
+            Self::Seconds | Self::Milliseconds => Reply::Integer(match remaining_ttl(key, now) {
+                RemainingTtl::Ms(ms) if self == Self::Seconds => ms.saturating_add(500) / 1_000,
+                RemainingTtl::Ms(ms) => ms,
+                RemainingTtl::Never => -1,
+                RemainingTtl::NoKey => -2,
             }),
             Self::Token => match key {
-                Key::Free => Reply::Nil,
-                Key::Held { token, .. } => token.map_or(Reply::Nil, |token| number(token.0)),
-                Key::Other(contention) => {
+                KeyState::Free => Reply::Nil,
+                KeyState::Held { token, .. } => token.map_or(Reply::Nil, |token| number(token.0)),
+                KeyState::Other(contention) => {
                     contention.holders.first().map_or(Reply::Nil, |holder| number(holder.token.0))
                 }
             },
@@ -79,39 +79,45 @@ fn number(number: u64) -> Reply {
     Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-pub(crate) fn get(key: &Key<'_>) -> Done {
+pub(crate) fn get(key: &KeyState<'_>) -> CommandResult {
     Ok(text_of(key)?.map_or(Reply::Nil, |text| Reply::Bulk(text.into())))
 }
 
-/// The value of a key. A lock that is held through another protocol says by which owner.
-fn text_of(key: &Key<'_>) -> Result<Option<Vec<u8>>, Reply> {
+/// Returns the string value of a key. For a lock that is held through another protocol, the value
+/// is a description of its holder.
+fn text_of(key: &KeyState<'_>) -> Result<Option<Vec<u8>>, Reply> {
     Ok(match key {
-        Key::Free => None,
-        Key::Held { payload, .. } => Some(string(payload)?.to_vec()),
-        Key::Other(contention) => Some(format!("oarlock: {}", holder(contention)).into_bytes()),
+        KeyState::Free => None,
+        KeyState::Held { payload, .. } => Some(string(payload)?.to_vec()),
+        KeyState::Other(contention) => {
+            Some(format!("oarlock: {}", holder(contention)).into_bytes())
+        }
     })
 }
 
-pub(crate) enum Left {
+/// The remaining lifetime of a key, as TTL and PTTL report it.
+pub(crate) enum RemainingTtl {
     Ms(i64),
     Never,
     NoKey,
 }
 
-/// The time to live of a lock that another protocol holds without an end: when to look again.
-const LOOK_AGAIN_MS: u64 = 1_000;
+/// TTL that is reported for a lock that another protocol holds without a deadline. Clients use it
+/// as their polling interval.
+const POLL_INTERVAL_MS: u64 = 1_000;
 
-/// How long a key will exist.
-pub(crate) fn left(key: &Key<'_>, now: LeaseTime) -> Left {
-    let ms = |ms: u64| Left::Ms(i64::try_from(ms).unwrap_or(i64::MAX));
+/// Returns the remaining lifetime of a key.
+pub(crate) fn remaining_ttl(key: &KeyState<'_>, now: LeaseTime) -> RemainingTtl {
+    let ms = |ms: u64| RemainingTtl::Ms(i64::try_from(ms).unwrap_or(i64::MAX));
     match key {
-        Key::Free => Left::NoKey,
-        Key::Held { remaining_ms, .. } => remaining_ms.map_or(Left::Never, ms),
-        Key::Other(contention) => {
+        KeyState::Free => RemainingTtl::NoKey,
+        KeyState::Held { remaining_ms, .. } => remaining_ms.map_or(RemainingTtl::Never, ms),
+        KeyState::Other(contention) => {
             let ends = contention.holders.iter().map(|holder| holder.deadline);
             let end = ends.chain(contention.closed_until.map(Some)).max().flatten();
-            // No message says when such a lock is free.
-            end.map_or(ms(LOOK_AGAIN_MS), |end| ms(end.ms_since(now)))
+            // No message announces the release of such a lock, so report a finite TTL to make
+            // clients poll.
+            end.map_or(ms(POLL_INTERVAL_MS), |end| ms(end.ms_since(now)))
         }
     }
 }
@@ -132,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_count_from_both_ends() {
+    fn getrange_supports_negative_offsets() {
         for (first, last, expected) in [
             (0, 2, "abc"),
             (0, -1, "abcde"),

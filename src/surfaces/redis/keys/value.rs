@@ -1,5 +1,7 @@
-//! The value of a key as the payload of its lock: a letter for the type, and behind it the bytes of a string, or the
-//! texts of a structure, each with its length in front.
+//! Encodes Redis values as lock payloads. This format is stored and must remain readable.
+//!
+//! The first byte is a type tag. For a string, its bytes follow. For a hash, list, set or sorted
+//! set, the elements follow, each prefixed with its length as a big-endian `u32`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,27 +9,29 @@ use bytes::{Buf as _, Bytes};
 use oarlock_core::ids::Payload;
 use smallvec::SmallVec;
 
-use crate::redis::arguments::written_integer;
+use crate::redis::arguments::canonical_integer;
 use crate::redis::reply::Reply;
 
-/// Longest value in a payload, with all parts of a structure. Locks have short ones, and each read of many keys carries
-/// all of theirs. `long` keeps longer strings.
+/// Maximum size of a value in one payload, including all elements of a structure.
+///
+/// Lock values are short, and a multi-key read carries the values of all its keys. Longer strings
+/// are stored in chunks by `dispatch::large_values`.
 pub(crate) const VALUE_BYTES_MAX: usize = 16 * 1024;
 const STRING: u8 = b's';
 const HASH: u8 = b'h';
 const LIST: u8 = b'l';
 const SET: u8 = b'm';
 const SORTED: u8 = b'z';
-/// In front of the place of a string, which does not lie in this payload.
-pub(crate) const LONG: u8 = b'p';
+/// Tag of a reference to a large string, whose bytes are stored in other payloads.
+pub(crate) const LARGE_VALUE: u8 = b'p';
 
 pub(crate) type Fields = BTreeMap<Bytes, Bytes>;
 pub(crate) type Items = VecDeque<Bytes>;
 pub(crate) type Members = BTreeSet<Bytes>;
-/// Members with their scores. No score is NaN.
+/// The members of a sorted set with their scores, which are never NaN.
 pub(crate) type Scores = BTreeMap<Bytes, f64>;
 
-/// A value that has parts.
+/// A decoded Redis value of a collection type.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Structure {
     Hash(Fields),
@@ -36,30 +40,30 @@ pub(crate) enum Structure {
     Sorted(Scores),
 }
 
-/// The payload of a string.
+/// Encodes a string value.
 pub(crate) fn payload(text: &[u8]) -> Result<Payload, Reply> {
-    // Takes no memory of its own for a usual value.
+    // Avoids a heap allocation for values of typical length.
     let mut bytes = SmallVec::<[u8; 128]>::from_slice(&[STRING]);
     bytes.extend_from_slice(text);
     checked(&bytes)
 }
 
-/// The string in a payload; `None` if it has another type.
+/// Decodes a string value. Returns `None` for any other type.
 pub(crate) fn text(payload: &Payload) -> Option<&[u8]> {
     payload.as_bytes().strip_prefix(&[STRING])
 }
 
-/// The string in a payload, or why there is none.
+/// Decodes a string value, or returns the error reply for another type or a large value.
 pub(crate) fn string(payload: &Payload) -> Result<&[u8], Reply> {
     text(payload).ok_or_else(|| match payload.as_bytes().first() {
-        Some(&LONG) => Reply::Error(format!(
+        Some(&LARGE_VALUE) => Reply::Error(format!(
             "ERR a value of more than {VALUE_BYTES_MAX} bytes is read by GET alone, outside of scripts and transactions"
         )),
         Some(_) | None => wrong_type(),
     })
 }
 
-/// What TYPE calls the value.
+/// Returns the type name for the TYPE command.
 pub(crate) fn type_of(payload: &Payload) -> &'static str {
     match payload.as_bytes().first() {
         Some(&HASH) => "hash",
@@ -75,14 +79,15 @@ fn are_short<'a>(mut texts: impl Iterator<Item = &'a Bytes>) -> bool {
     texts.all(|text| text.len() <= ENTRY_BYTES_MAX)
 }
 
-/// How Redis 7.0 would keep the value. Some clients of OBJECT tell types and sizes apart by it.
+/// Returns the encoding that Redis 7.0 would use. Some clients infer a value's type and size from
+/// OBJECT ENCODING.
 pub(crate) fn encoding(payload: &Payload) -> &'static str {
     const ENTRIES_MAX: usize = 128;
     const INTEGERS_MAX: usize = 512;
     const EMBEDDED_BYTES_MAX: usize = 44;
     match Structure::of(payload) {
         None => match text(payload) {
-            Some(text) if written_integer(text).is_some() => "int",
+            Some(text) if canonical_integer(text).is_some() => "int",
             Some(text) if text.len() <= EMBEDDED_BYTES_MAX => "embstr",
             Some(_) | None => "raw",
         },
@@ -93,7 +98,7 @@ pub(crate) fn encoding(payload: &Payload) -> &'static str {
         }
         Some(Structure::List(_)) => "quicklist",
         Some(Structure::Set(members)) => {
-            let are_integers = members.iter().all(|member| written_integer(member).is_some());
+            let are_integers = members.iter().all(|member| canonical_integer(member).is_some());
             if are_integers && members.len() <= INTEGERS_MAX { "intset" } else { "hashtable" }
         }
         Some(Structure::Sorted(scores)) => {
@@ -119,13 +124,13 @@ fn checked(bytes: &[u8]) -> Result<Payload, Reply> {
     raw(bytes)
 }
 
-/// A payload of these bytes, whatever they mean.
+/// Wraps bytes in a payload without adding a type tag.
 pub(crate) fn raw(bytes: &[u8]) -> Result<Payload, Reply> {
     Payload::new(bytes).map_err(|invalid| Reply::Error(format!("ERR {invalid}")))
 }
 
 impl Structure {
-    /// The structure in a payload; `None` if it is a string.
+    /// Decodes a structure. Returns `None` if the payload is a string or is malformed.
     pub(crate) fn of(payload: &Payload) -> Option<Self> {
         let (kind, rest) = payload.as_bytes().split_first()?;
         if *kind == STRING {
@@ -204,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_structure_is_read_as_it_was_written() {
+    fn structures_round_trip_through_payload() {
         let texts = || ["b", "", "a\0"].map(|text| Bytes::from_static(text.as_bytes()));
         let all = [
             (Structure::Hash(texts().into_iter().zip(texts()).collect()), "hash"),

@@ -1,73 +1,90 @@
-//! Replies to writes, and what they say about locks that another protocol holds.
+//! Builds the replies to writes, including the errors for locks held through another protocol.
 
 use oarlock_core::command::{Expect, Step};
 use oarlock_core::outcome::{Contention, Found, Outcome, Rejection, StepDone};
 
-use super::overlay::{Missing, Space, Unmet};
+use super::overlay::{KeyNotLoaded, KeyOverlay, PreconditionError};
 use crate::redis::error;
 use crate::redis::reply::Reply;
 
-/// How the reply tells what the steps of a write did.
+/// Selects how the outcome of a write is converted to a Redis reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WriteAnswer {
-    /// `OK`, or nil if a key is not as expected.
+pub(crate) enum WriteReply {
+    /// `OK`, or nil if a precondition failed.
     Ok,
-    /// 1, or 0 if a key is not as expected.
+    /// 1, or 0 if a precondition failed.
     One,
     /// The number of deleted keys.
     Deleted,
-    /// 1. If a key is not as expected, the script behind the write has to run.
-    Owned,
+    /// The write replaces a recognized script, and replies 1. If the precondition failed, the
+    /// script must run to produce the reply.
+    CompareScript,
 }
 
-impl WriteAnswer {
-    /// The reply to a write that the core decided about. `wants_free` as in [`wants_free_key`].
+impl WriteReply {
+    /// Builds the reply from the state machine's outcome. See [`wants_free_key`] for `wants_free`.
     pub(crate) fn of_outcome(self, wants_free: bool, outcome: Outcome) -> Reply {
         let deleted = match outcome {
             Outcome::Transacted(done) => {
                 Ok(done.iter().filter(|done| matches!(done, StepDone::Released(_))).count())
             }
             Outcome::Rejected(Rejection::Unexpected { found, .. }) => Err(match found {
-                Found::Other(contention) => Unmet::Other(contention),
-                Found::Free | Found::Held { .. } => Unmet::Unexpected,
+                Found::Other(contention) => PreconditionError::Other(contention),
+                Found::Free | Found::Held { .. } => PreconditionError::Unexpected,
             }),
-            other => return error::refused(&other),
+            other => return error::failed_write(&other),
         };
         self.reply(wants_free, deleted)
     }
 
-    /// Does the steps on keys that were read, and replies as the core would.
-    pub(crate) fn run(self, steps: &[Step], space: &mut Space<'_>) -> Result<Reply, Missing> {
-        let deleted = space.apply(steps)?;
+    /// Applies the steps to the overlay, and builds the same reply as if the state machine had
+    /// applied them.
+    pub(crate) fn run(
+        self,
+        steps: &[Step],
+        overlay: &mut KeyOverlay<'_>,
+    ) -> Result<Reply, KeyNotLoaded> {
+        let deleted = overlay.apply(steps)?;
         Ok(self.reply(wants_free_key(steps), deleted))
     }
 
-    fn reply(self, wants_free: bool, deleted: Result<usize, Unmet>) -> Reply {
+    fn reply(self, wants_free: bool, deleted: Result<usize, PreconditionError>) -> Reply {
         match (self, deleted) {
             (Self::Ok, Ok(_)) => Reply::ok(),
-            (Self::One | Self::Owned, Ok(_)) => Reply::Integer(1),
+            (Self::One | Self::CompareScript, Ok(_)) => Reply::Integer(1),
             (Self::Deleted, Ok(deleted)) => Reply::count(deleted),
-            (_, Err(Unmet::Other(contention))) if !wants_free => held_elsewhere(&contention),
+            (_, Err(PreconditionError::Other(contention))) if !wants_free => {
+                held_elsewhere(&contention)
+            }
             (Self::Ok, Err(_)) => Reply::Nil,
-            (Self::One | Self::Deleted | Self::Owned, Err(_)) => Reply::Integer(0),
+            (Self::One | Self::Deleted | Self::CompareScript, Err(_)) => Reply::Integer(0),
         }
     }
 }
 
-/// Whether the write is refused, and not wrong, if another client holds the lock in any way.
+/// Returns true if the write requires an absent key, as `SET NX` does.
+///
+/// For such a write, a holder from another protocol is ordinary contention and gets the normal
+/// negative reply. For any other write it is an error.
 pub(crate) fn wants_free_key(steps: &[Step]) -> bool {
     steps.iter().any(|step| step.expect == Expect::Free)
 }
 
-/// Does one step on a key that was read. Replies with `reply`, unless another protocol holds the key.
-pub(crate) fn write(step: &Step, reply: Reply, space: &mut Space<'_>) -> Result<Reply, Missing> {
-    Ok(match WriteAnswer::One.run(std::slice::from_ref(step), space)? {
-        refused @ Reply::Error(_) => refused,
+/// Applies one step to the overlay. Returns `reply`, or an error if the lock is held through
+/// another protocol.
+pub(crate) fn write(
+    step: &Step,
+    reply: Reply,
+    overlay: &mut KeyOverlay<'_>,
+) -> Result<Reply, KeyNotLoaded> {
+    Ok(match WriteReply::One.run(std::slice::from_ref(step), overlay)? {
+        error_reply @ Reply::Error(_) => error_reply,
         _ => reply,
     })
 }
 
-/// The owner who holds a lock through another protocol, or what keeps it closed.
+/// Describes why a lock is unavailable: its holder from another protocol, its waiters, or its
+/// lock-delay.
 pub(crate) fn holder(contention: &Contention) -> String {
     match contention.holders.first() {
         Some(holder) => format!("held by {}", holder.owner.as_str()),

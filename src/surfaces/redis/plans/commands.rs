@@ -1,4 +1,4 @@
-//! What makes the plans of the commands in [`table`](super::table).
+//! Parses the arguments of the commands in [`table`](super::table) and builds their plans.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -9,36 +9,36 @@ use oarlock_core::ids::{LeaseId, LockName, Owner, Payload};
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
 use sha2::{Digest as _, Sha256};
 
-use super::compute::{Conditions, Join, Operation};
+use super::compute::{AggregateFn, ExpireConditions, Operation};
 use super::plan::Plan;
 use crate::net::names;
-use crate::redis::arguments::{Unit, float, integer, is, syntax, ttl, wrong_count};
-use crate::redis::clients::subscribe::{Followers, MESSAGE_BYTES_MAX};
+use crate::redis::arguments::{ExpiryUnit, float, integer, is, syntax, ttl, wrong_arity};
+use crate::redis::clients::subscribe::{MESSAGE_BYTES_MAX, SubscriberCounts};
 use crate::redis::error;
-use crate::redis::keys::write_reply::WriteAnswer;
-use crate::redis::keys::read_reply::Look;
+use crate::redis::keys::read_reply::ReadOp;
 use crate::redis::keys::steps::{delete, expire, step};
 use crate::redis::keys::value::{payload, raw};
+use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
-use crate::redis::structures::edit::{Edit, ListSide};
+use crate::redis::structures::edit::{ListSide, StructureOp};
 
-/// Creates random ids for the grants that commands begin.
+/// Generates random lease ids for the keys that commands create.
 pub(crate) trait LeaseIds: Sync {
     fn mint(&self) -> LeaseId;
 }
 
-/// What a command needs besides its arguments.
+/// The connection state that is needed to plan a command.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) database: u8,
     pub(crate) owner: &'a Owner,
     pub(crate) lease_ids: &'a dyn LeaseIds,
-    /// The wall clock in milliseconds since 1970, for times that clients give by it.
+    /// Milliseconds since the Unix epoch, for absolute expiry times.
     pub(crate) wall_ms: u64,
-    pub(crate) followers: &'a Followers,
+    pub(crate) subscribers: &'a SubscriberCounts,
 }
 
-/// The prefix of the locks of each database.
+/// Lock name prefix of each database.
 #[rustfmt::skip]
 const PREFIXES: [&str; DATABASES as usize] = [
     "redis/0/", "redis/1/", "redis/2/", "redis/3/", "redis/4/", "redis/5/", "redis/6/", "redis/7/",
@@ -46,31 +46,33 @@ const PREFIXES: [&str; DATABASES as usize] = [
 ];
 pub(crate) const DATABASES: u8 = 16;
 
-/// The prefix of the locks of a database, whose number is below [`DATABASES`].
+/// Returns the lock name prefix of a database. `database` must be less than [`DATABASES`].
 pub(crate) fn prefix(database: u8) -> &'static str {
     PREFIXES[usize::from(database)]
 }
 
-/// Longest key. Some clients put all arguments of a job into it.
+/// Maximum key length. Some clients put all the arguments of a job into the key.
 const KEY_BYTES_MAX: usize = 4 * 1024;
-/// Bytes of a long key that stand in the name of its lock. Each may take three there.
-const KEY_SHOWN_BYTES: usize = 128;
+/// Number of leading bytes of a long key that are kept in its lock name. Escaping can triple them.
+const KEY_PREFIX_BYTES: usize = 128;
 
 fn shortened(key: &[u8]) -> Vec<u8> {
-    let mut shown = &key[..KEY_SHOWN_BYTES.min(key.len())];
-    // A character that is cut in half would change how all others are written.
-    if let Err(error) = std::str::from_utf8(shown)
+    let mut head = &key[..KEY_PREFIX_BYTES.min(key.len())];
+    // Truncating within a UTF-8 character would cause all other non-ASCII characters to be escaped.
+    if let Err(error) = std::str::from_utf8(head)
         && error.error_len().is_none()
     {
-        shown = &shown[..error.valid_up_to()];
+        head = &head[..error.valid_up_to()];
     }
     let hash = format!("{:x}", Sha256::digest(key));
-    [shown, b"~sha256:", hash.as_bytes()].concat()
+    [head, b"~sha256:", hash.as_bytes()].concat()
 }
 
 impl Context<'_> {
-    /// The lock with this key. One that is too long for a name has its beginning and a hash instead. Commands find it by
-    /// that text as well, which is what KEYS shows.
+    /// Returns the lock name of a key.
+    ///
+    /// A key that is too long for a name is replaced by its first bytes and a hash. KEYS displays
+    /// this shortened form, and commands accept it as well.
     pub(crate) fn name(&self, key: &[u8]) -> Result<LockName, Reply> {
         if key.len() > KEY_BYTES_MAX {
             let length = key.len();
@@ -88,7 +90,8 @@ impl Context<'_> {
         keys.iter().map(|key| self.name(key)).collect()
     }
 
-    /// Holds a key, or deletes it if its time is over already.
+    /// Returns the change that sets a key. If `ttl` is `None`, the expiry time has passed and the
+    /// key is deleted instead.
     pub(crate) fn put(&self, value: &[u8], ttl: Option<NewTtl>) -> Result<Change, Reply> {
         let Some(ttl) = ttl else { return Ok(Change::Release) };
         Ok(Change::Put(self.put_of(payload(value)?, ttl)))
@@ -98,31 +101,36 @@ impl Context<'_> {
         Put { lease_id: self.lease_ids.mint(), owner: self.owner.clone(), payload, ttl }
     }
 
-    /// Creates a key whose value follows from what the command finds.
-    fn put_later(&self) -> Result<Put, Reply> {
+    /// Returns a template for creating a key whose value is computed later.
+    fn put_template(&self) -> Result<Put, Reply> {
         Ok(self.put_of(payload(b"")?, NewTtl::Never))
     }
 }
 
-pub(crate) fn look(context: &Context<'_>, arguments: &[Bytes], look: Look) -> Result<Plan, Reply> {
-    Ok(Plan::Look(context.names(&arguments[..1])?, look))
+pub(crate) fn read_key(
+    context: &Context<'_>,
+    arguments: &[Bytes],
+    read_op: ReadOp,
+) -> Result<Plan, Reply> {
+    Ok(Plan::Read(context.names(&arguments[..1])?, read_op))
 }
 
 pub(crate) fn range(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    let range = Look::Range(integer(&arguments[1])?, integer(&arguments[2])?);
-    look(context, arguments, range)
+    let range = ReadOp::Range(integer(&arguments[1])?, integer(&arguments[2])?);
+    read_key(context, arguments, range)
 }
 
-/// The time to live that an option of `command` gives.
-fn given(
+/// Parses the expiry argument of `command`, which must be positive. Returns `None` if it is a
+/// timestamp in the past.
+fn parse_expiry(
     context: &Context<'_>,
-    unit: Unit,
+    unit: ExpiryUnit,
     number: &Bytes,
     command: &str,
 ) -> Result<Option<NewTtl>, Reply> {
     let number = integer(number)?;
-    match unit.left_ms(number, context.wall_ms) {
-        Some(left_ms) if number > 0 => Ok(ttl(left_ms)),
+    match unit.remaining_ms(number, context.wall_ms) {
+        Some(remaining_ms) if number > 0 => Ok(ttl(remaining_ms)),
         _ => Err(invalid_expiry(command)),
     }
 }
@@ -155,7 +163,7 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
         } else if is(option, "KEEPTTL") && time.is_none() {
             time = Some((None, option));
         } else if time.is_none()
-            && let Some(unit) = Unit::of(option)
+            && let Some(unit) = ExpiryUnit::of(option)
         {
             time = Some((Some(unit), options.next().ok_or_else(syntax)?));
         } else {
@@ -165,27 +173,31 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
     let ttl = match time {
         None => Some(NewTtl::Never),
         Some((None, _)) => Some(NewTtl::Keep),
-        Some((Some(unit), number)) => given(context, unit, number, "set")?,
+        Some((Some(unit), number)) => parse_expiry(context, unit, number, "set")?,
     };
     let name = context.name(&arguments[0])?;
     let change = context.put(&arguments[1], ttl)?;
     let step = step(name, expect.unwrap_or(Expect::Anything), change);
-    Ok(if gets { get_and(step) } else { Plan::Write(vec![step], WriteAnswer::Ok) })
+    Ok(if gets { get_and(step) } else { Plan::Write(vec![step], WriteReply::Ok) })
 }
 
 pub(crate) fn put_all(
     context: &Context<'_>,
     arguments: &[Bytes],
     expect: &Expect,
-    answer: WriteAnswer,
+    reply_kind: WriteReply,
 ) -> Result<Plan, Reply> {
     let mut steps: Vec<Step> = Vec::with_capacity(arguments.len() / 2);
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
-            return Err(wrong_count(if answer == WriteAnswer::Ok { b"mset" } else { b"msetnx" }));
+            return Err(wrong_arity(if reply_kind == WriteReply::Ok {
+                b"mset"
+            } else {
+                b"msetnx"
+            }));
         };
         let name = context.name(key)?;
-        // The last value of a repeated key counts.
+        // If a key occurs twice, the last value wins.
         steps.retain(|step| step.name != name);
         steps.push(step(name, expect.clone(), context.put(value, Some(NewTtl::Never))?));
     }
@@ -194,22 +206,22 @@ pub(crate) fn put_all(
             "ERR at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys at once"
         )));
     }
-    Ok(Plan::Write(steps, answer))
+    Ok(Plan::Write(steps, reply_kind))
 }
 
 pub(crate) fn put_for(
     context: &Context<'_>,
     arguments: &[Bytes],
     command: &str,
-    unit: Unit,
+    unit: ExpiryUnit,
 ) -> Result<Plan, Reply> {
-    let ttl = given(context, unit, &arguments[1], command)?;
+    let ttl = parse_expiry(context, unit, &arguments[1], command)?;
     let change = context.put(&arguments[2], ttl)?;
     let step = step(context.name(&arguments[0])?, Expect::Anything, change);
-    Ok(Plan::Write(vec![step], WriteAnswer::Ok))
+    Ok(Plan::Write(vec![step], WriteReply::Ok))
 }
 
-/// Does a step, and answers the value from before it.
+/// Plans a step that replies with the key's previous value.
 fn get_and(step: Step) -> Plan {
     Plan::Compute(vec![step.name.clone()], Operation::GetAnd(Some(step)))
 }
@@ -229,10 +241,12 @@ pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<P
         [] => return Ok(Plan::Compute(vec![name], Operation::GetAnd(None))),
         [option] if is(option, "PERSIST") => Some(NewTtl::Never),
         [option, number] => {
-            let unit = Unit::of(option).ok_or_else(syntax)?;
-            match given(context, unit, number, "getex") {
+            let unit = ExpiryUnit::of(option).ok_or_else(syntax)?;
+            match parse_expiry(context, unit, number, "getex") {
                 Ok(ttl) => ttl,
-                Err(refused) => return Ok(Plan::Compute(vec![name], Operation::GetOr(refused))),
+                Err(error_reply) => {
+                    return Ok(Plan::Compute(vec![name], Operation::GetOr(error_reply)));
+                }
             }
         }
         _ => return Err(syntax()),
@@ -242,7 +256,7 @@ pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<P
 
 pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     match arguments {
-        [key] => Ok(Plan::Write(delete([context.name(key)?]), WriteAnswer::Deleted)),
+        [key] => Ok(Plan::Write(delete([context.name(key)?]), WriteReply::Deleted)),
         [key, option, value] => {
             let expect = if is(option, "IFEQ") {
                 Expect::Is
@@ -253,7 +267,7 @@ pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
             };
             delete_equal(context, &[key.clone(), value.clone()], expect)
         }
-        _ => Err(wrong_count(b"delex")),
+        _ => Err(wrong_arity(b"delex")),
     }
 }
 
@@ -264,26 +278,26 @@ pub(crate) fn delete_equal(
 ) -> Result<Plan, Reply> {
     let expect = expect(payload(&arguments[1])?);
     let step = step(context.name(&arguments[0])?, expect, Change::Release);
-    Ok(Plan::Write(vec![step], WriteAnswer::Deleted))
+    Ok(Plan::Write(vec![step], WriteReply::Deleted))
 }
 
 pub(crate) fn expire_in(
     context: &Context<'_>,
     arguments: &[Bytes],
     command: &str,
-    unit: Unit,
+    unit: ExpiryUnit,
 ) -> Result<Plan, Reply> {
-    let left_ms = unit.left_ms(integer(&arguments[1])?, context.wall_ms);
-    let ttl = ttl(left_ms.ok_or_else(|| invalid_expiry(command))?);
+    let remaining_ms = unit.remaining_ms(integer(&arguments[1])?, context.wall_ms);
+    let ttl = ttl(remaining_ms.ok_or_else(|| invalid_expiry(command))?);
     let name = context.name(&arguments[0])?;
     let options = &arguments[2..];
     if options.is_empty() {
-        return Ok(Plan::Write(vec![expire(name, ttl)], WriteAnswer::One));
+        return Ok(Plan::Write(vec![expire(name, ttl)], WriteReply::One));
     }
     Ok(Plan::Compute(vec![name], Operation::Expire(ttl, conditions(options)?)))
 }
 
-fn conditions(options: &[Bytes]) -> Result<Conditions, Reply> {
+fn conditions(options: &[Bytes]) -> Result<ExpireConditions, Reply> {
     let words = ["NX", "XX", "GT", "LT"];
     let is_given = |word: &str| options.iter().any(|option| is(option, word));
     if let Some(other) = options.iter().find(|option| !words.iter().any(|word| is(option, word))) {
@@ -297,9 +311,9 @@ fn conditions(options: &[Bytes]) -> Result<Conditions, Reply> {
         [.., true, true] => {
             Err(Reply::error("ERR GT and LT options at the same time are not compatible"))
         }
-        [without, with, longer, shorter] => Ok(Conditions {
+        [without, with, longer, shorter] => Ok(ExpireConditions {
             has_expiry: (without || with).then_some(with),
-            than_before: if longer {
+            required_order: if longer {
                 Some(Ordering::Greater)
             } else {
                 shorter.then_some(Ordering::Less)
@@ -308,43 +322,51 @@ fn conditions(options: &[Bytes]) -> Result<Conditions, Reply> {
     }
 }
 
-/// A command on a structure that changes it.
-pub(crate) fn edit(context: &Context<'_>, arguments: &[Bytes], edit: Edit) -> Result<Plan, Reply> {
-    let operation = Operation::Edit(edit, arguments[1..].to_vec(), Some(context.put_later()?));
+/// Plans a command that modifies a structure.
+pub(crate) fn edit(
+    context: &Context<'_>,
+    arguments: &[Bytes],
+    edit: StructureOp,
+) -> Result<Plan, Reply> {
+    let operation = Operation::Edit(edit, arguments[1..].to_vec(), Some(context.put_template()?));
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 
-/// A command on a structure that only reads it.
-pub(crate) fn read(context: &Context<'_>, arguments: &[Bytes], edit: Edit) -> Result<Plan, Reply> {
+/// Plans a command that only reads a structure.
+pub(crate) fn read(
+    context: &Context<'_>,
+    arguments: &[Bytes],
+    edit: StructureOp,
+) -> Result<Plan, Reply> {
     let operation = Operation::Edit(edit, arguments[1..].to_vec(), None);
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 
-/// For how many seconds a client waits. 0 stands for ever.
-fn patience(seconds: &[u8]) -> Result<Duration, Reply> {
+/// Parses the timeout of a blocking command, in seconds. Zero means no timeout.
+fn parse_timeout(seconds: &[u8]) -> Result<Duration, Reply> {
     let Some(seconds) = float(seconds).filter(|seconds| seconds.is_finite()) else {
         return Err(Reply::error("ERR timeout is not a float or out of range"));
     };
     if seconds < 0.0 {
         return Err(Reply::error("ERR timeout is negative"));
     }
-    let at_most = Duration::try_from_secs_f64(seconds).ok().filter(|wait| !wait.is_zero());
-    Ok(at_most.unwrap_or(Duration::MAX))
+    let timeout = Duration::try_from_secs_f64(seconds).ok().filter(|wait| !wait.is_zero());
+    Ok(timeout.unwrap_or(Duration::MAX))
 }
 
-/// BLPOP and BRPOP: keys, and behind them the time to wait.
+/// Plans BLPOP and BRPOP, whose arguments are the keys followed by the timeout.
 pub(crate) fn pop(
     context: &Context<'_>,
     arguments: &[Bytes],
     end: ListSide,
 ) -> Result<Plan, Reply> {
     let (seconds, keys) = arguments.split_last().ok_or_else(syntax)?;
-    let at_most = patience(seconds)?;
-    let put = context.put_later()?;
-    Ok(Plan::Compute(context.names(keys)?, Operation::Pop(end, keys.to_vec(), put, at_most)))
+    let timeout = parse_timeout(seconds)?;
+    let put = context.put_template()?;
+    Ok(Plan::Compute(context.names(keys)?, Operation::Pop(end, keys.to_vec(), put, timeout)))
 }
 
-/// LMOVE and BLMOVE: two lists, their ends, and for BLMOVE the time to wait.
+/// Plans LMOVE and BLMOVE, whose arguments are two lists, two sides and, for BLMOVE, the timeout.
 pub(crate) fn move_item(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     let end = |word: &Bytes| match word {
         word if is(word, "LEFT") => Ok(ListSide::Left),
@@ -355,22 +377,22 @@ pub(crate) fn move_item(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     move_between(context, &arguments[..2], ends, arguments.get(4))
 }
 
-/// Moves an item between these ends of two lists.
+/// Plans moving an item from one side of a list to one side of another.
 pub(crate) fn move_between(
     context: &Context<'_>,
     keys: &[Bytes],
     ends: (ListSide, ListSide),
     seconds: Option<&Bytes>,
 ) -> Result<Plan, Reply> {
-    let at_most = seconds.map(|seconds| patience(seconds)).transpose()?;
-    let operation = Operation::Move(ends, context.put_later()?, at_most);
+    let timeout = seconds.map(|seconds| parse_timeout(seconds)).transpose()?;
+    let operation = Operation::Move(ends, context.put_template()?, timeout);
     Ok(Plan::Compute(context.names(keys)?, operation))
 }
 
-/// Sorted sets of one ZINTERSTORE. Each is read whole.
+/// Maximum number of input keys of ZINTERSTORE. Each is read in full.
 const INTERSECTED_MAX: usize = 128;
 
-/// ZINTERSTORE: where to, the number of sorted sets, the sets, and how their scores are joined.
+/// Plans `ZINTERSTORE destination numkeys key... [WEIGHTS ...] [AGGREGATE ...]`.
 pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     let Ok(count @ 1..) = usize::try_from(integer(&arguments[1])?) else {
         return Err(Reply::error("ERR at least 1 input key is needed for 'zinterstore' command"));
@@ -382,7 +404,7 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     }
     let (keys, mut options) = arguments[2..].split_at_checked(count).ok_or_else(syntax)?;
     let mut weights = vec![1.0; count];
-    let mut join: Join = |one, other| one + other;
+    let mut join: AggregateFn = |one, other| one + other;
     while let [word, rest @ ..] = options {
         if is(word, "WEIGHTS") {
             let (given, rest) = rest.split_at_checked(count).ok_or_else(syntax)?;
@@ -405,16 +427,16 @@ pub(crate) fn intersect(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
     }
     let mut names = context.names(&arguments[..1])?;
     names.extend(context.names(keys)?);
-    Ok(Plan::Compute(names, Operation::Intersect(weights, join, context.put_later()?)))
+    Ok(Plan::Compute(names, Operation::Intersect(weights, join, context.put_template()?)))
 }
 
 pub(crate) fn object(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     match arguments {
         [word, key] if is(word, "ENCODING") => {
-            Ok(Plan::Look(context.names(std::slice::from_ref(key))?, Look::Encoding))
+            Ok(Plan::Read(context.names(std::slice::from_ref(key))?, ReadOp::Encoding))
         }
         [word, ..] => Err(error::subcommand("OBJECT", &["ENCODING"], word)),
-        [] => Err(wrong_count(b"object")),
+        [] => Err(wrong_arity(b"object")),
     }
 }
 
@@ -425,12 +447,12 @@ pub(crate) fn publish(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan
         )));
     }
     let message = Message { channel: raw(&arguments[0])?, text: raw(&arguments[1])? };
-    let followers = context.followers.of(&arguments[0]);
-    Ok(Plan::Compute(Vec::new(), Operation::Publish(message, followers)))
+    let subscribers = context.subscribers.matching(&arguments[0]);
+    Ok(Plan::Compute(Vec::new(), Operation::Publish(message, subscribers)))
 }
 
 pub(crate) fn add(context: &Context<'_>, arguments: &[Bytes], by: i64) -> Result<Plan, Reply> {
-    let operation = Operation::Add(by, context.put_later()?);
+    let operation = Operation::Add(by, context.put_template()?);
     Ok(Plan::Compute(context.names(&arguments[..1])?, operation))
 }
 

@@ -1,4 +1,4 @@
-//! Commands that change a key depending on what they read. Scripts are in `script`.
+//! Read-modify-write commands, whose effect depends on the current value of their keys.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -8,94 +8,99 @@ use oarlock_core::command::{Change, Expect, Message, NewTtl, Put, Step};
 use oarlock_core::ids::LockName;
 
 use crate::redis::arguments::integer;
-use crate::redis::keys::write_reply::{WriteAnswer, write};
-use crate::redis::keys::read_reply::{Left, get, left};
-use crate::redis::keys::overlay::{Key, Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
+use crate::redis::keys::read_reply::{RemainingTtl, get, remaining_ttl};
 use crate::redis::keys::steps::{expire, step};
 use crate::redis::keys::value::{Scores, Structure, payload, string, wrong_type};
+use crate::redis::keys::write_reply::{WriteReply, write};
 use crate::redis::reply::Reply;
-use crate::redis::structures::edit::{Edit, ListSide};
+use crate::redis::structures::edit::{ListSide, StructureOp};
 use crate::redis::structures::lists;
 
-/// A change that depends on the key.
+/// A read-modify-write Redis command that runs against a [`KeyOverlay`].
 #[derive(Debug, Clone)]
 pub(crate) enum Operation {
-    /// Answers the value from before the step: SET with GET, GETSET, GETDEL and GETEX.
+    /// Applies the step and replies with the previous value: SET with GET, GETSET, GETDEL and
+    /// GETEX.
     GetAnd(Option<Step>),
-    /// Refuses a wrong argument, which Redis reads only if the key has a string.
+    /// GETEX with an invalid expiry. Redis reports that error only if the key holds a string.
     GetOr(Reply),
     Persist,
-    Expire(Option<NewTtl>, Conditions),
-    /// Adds to a number. The put creates a missing key.
+    Expire(Option<NewTtl>, ExpireConditions),
+    /// INCR and its variants. The `Put` creates the key if it is absent.
     Add(i64, Put),
-    /// A command on a structure, with the arguments behind the key. The put creates a missing key; a command
-    /// without one only reads.
-    Edit(Edit, Vec<Bytes>, Option<Put>),
-    /// Takes an item from the first of these lists that has one. A client of its own waits so long for one.
+    /// A structure command with the arguments after the key. The `Put` creates the key if it is
+    /// absent, and is `None` for a read-only command.
+    Edit(StructureOp, Vec<Bytes>, Option<Put>),
+    /// Pops from the first non-empty list among the keys. Outside a transaction, the client blocks
+    /// for up to the given time.
     Pop(ListSide, Vec<Bytes>, Put, Duration),
-    /// Moves an item from an end of one list to an end of another. A client of its own waits so long for one, if at
-    /// all.
+    /// Moves an item between two lists. With a duration, the client blocks as for `Pop`.
     Move((ListSide, ListSide), Put, Option<Duration>),
-    /// Keeps the members that all sorted sets behind the first key have, with their joined scores, under the first key.
-    Intersect(Vec<f64>, Join, Put),
-    /// Sends a message, which reaches this many clients of this node.
+    /// ZINTERSTORE: stores the weighted intersection of the other keys under the first key.
+    Intersect(Vec<f64>, AggregateFn, Put),
+    /// Publishes a message. The number is the count of subscribers on this node.
     Publish(Message, usize),
 }
 
-/// Joins two scores of a member.
-pub(crate) type Join = fn(f64, f64) -> f64;
+/// Combines two scores of a member, as selected by AGGREGATE.
+pub(crate) type AggregateFn = fn(f64, f64) -> f64;
 
-/// When EXPIRE sets a TTL.
+/// The NX, XX, GT and LT options of EXPIRE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Conditions {
-    /// Whether the key has to have an expiry, if that matters.
+pub(crate) struct ExpireConditions {
+    /// Requires that the key has an expiry (XX) or has none (NX).
     pub(crate) has_expiry: Option<bool>,
-    /// How the new end has to compare with the present one, if that matters.
-    pub(crate) than_before: Option<Ordering>,
+    /// Requires that the new expiry is later (GT) or earlier (LT) than the current one.
+    pub(crate) required_order: Option<Ordering>,
 }
 
-impl Conditions {
-    fn are_met(self, new_ms: i64, left: &Left) -> bool {
+impl ExpireConditions {
+    fn are_met(self, new_ms: i64, left: &RemainingTtl) -> bool {
         let (has_expiry, order) = match left {
-            Left::NoKey => return false,
-            // No expiry counts as the longest.
-            Left::Never => (false, Ordering::Less),
-            Left::Ms(left) => (true, new_ms.cmp(left)),
+            RemainingTtl::NoKey => return false,
+            // A key without expiry is treated as having an infinite TTL.
+            RemainingTtl::Never => (false, Ordering::Less),
+            RemainingTtl::Ms(left) => (true, new_ms.cmp(left)),
         };
-        self.has_expiry.is_none_or(|wanted| wanted == has_expiry)
-            && self.than_before.is_none_or(|wanted| wanted == order)
+        self.has_expiry.is_none_or(|required| required == has_expiry)
+            && self.required_order.is_none_or(|required| required == order)
     }
 }
 
 impl Operation {
-    pub(crate) fn run(&self, names: &[LockName], space: &mut Space<'_>) -> Result<Reply, Missing> {
-        if let Self::Publish(message, followers) = self {
-            space.publish(message.clone());
-            return Ok(Reply::count(*followers));
+    pub(crate) fn run(
+        &self,
+        names: &[LockName],
+        overlay: &mut KeyOverlay<'_>,
+    ) -> Result<Reply, KeyNotLoaded> {
+        if let Self::Publish(message, subscribers) = self {
+            overlay.publish(message.clone());
+            return Ok(Reply::count(*subscribers));
         }
         let Some(name) = names.first() else { return Ok(Reply::Nil) };
-        let key = space.key(name)?;
+        let key = overlay.key(name)?;
         match self {
             Self::Publish(..) => Ok(Reply::Nil),
-            Self::Edit(edit, arguments, put) => edit.run_on(name, arguments, put.as_ref(), space),
-            Self::Intersect(weights, join, put) => intersect(names, weights, *join, put, space),
-            Self::Pop(end, keys, put, _) => pop(*end, names, keys, put, space),
+            Self::Edit(edit, arguments, put) => edit.run_on(name, arguments, put.as_ref(), overlay),
+            Self::Intersect(weights, join, put) => intersect(names, weights, *join, put, overlay),
+            Self::Pop(end, keys, put, _) => pop(*end, names, keys, put, overlay),
             Self::Move((from_end, to_end), put, _) => {
                 let Some(to) = names.get(1) else { return Ok(Reply::Nil) };
-                move_item(*from_end, *to_end, name, to, put, space)
+                move_item(*from_end, *to_end, name, to, put, overlay)
             }
             Self::GetAnd(step) => match (get(&key), step) {
                 (Err(reply), _) | (Ok(reply), None) => Ok(reply),
-                (Ok(before), Some(step)) => write(step, before, space),
+                (Ok(before), Some(step)) => write(step, before, overlay),
             },
-            Self::GetOr(refused) => Ok(match get(&key) {
-                Ok(Reply::Bulk(_)) => refused.clone(),
+            Self::GetOr(error_reply) => Ok(match get(&key) {
+                Ok(Reply::Bulk(_)) => error_reply.clone(),
                 Ok(reply) | Err(reply) => reply,
             }),
             Self::Persist => match key {
-                Key::Free | Key::Held { remaining_ms: None, .. } => Ok(Reply::Integer(0)),
-                Key::Held { .. } | Key::Other(_) => {
-                    WriteAnswer::One.run(&[expire(name.clone(), Some(NewTtl::Never))], space)
+                KeyState::Free | KeyState::Held { remaining_ms: None, .. } => Ok(Reply::Integer(0)),
+                KeyState::Held { .. } | KeyState::Other(_) => {
+                    WriteReply::One.run(&[expire(name.clone(), Some(NewTtl::Never))], overlay)
                 }
             },
             Self::Expire(ttl, conditions) => {
@@ -103,17 +108,17 @@ impl Operation {
                     Some(NewTtl::Ms(ttl)) => i64::try_from(ttl.ms()).unwrap_or(i64::MAX),
                     Some(NewTtl::Keep | NewTtl::Never) | None => 0,
                 };
-                if !conditions.are_met(new_ms, &left(&key, space.now()?)) {
+                if !conditions.are_met(new_ms, &remaining_ttl(&key, overlay.now()?)) {
                     return Ok(Reply::Integer(0));
                 }
-                WriteAnswer::One.run(&[expire(name.clone(), *ttl)], space)
+                WriteReply::One.run(&[expire(name.clone(), *ttl)], overlay)
             }
             Self::Add(by, put) => match add(&key, *by, put) {
                 Ok((sum, change)) => {
                     let step = step(name.clone(), Expect::Anything, change);
-                    write(&step, Reply::Integer(sum), space)
+                    write(&step, Reply::Integer(sum), overlay)
                 }
-                Err(refused) => Ok(refused),
+                Err(error_reply) => Ok(error_reply),
             },
         }
     }
@@ -125,45 +130,49 @@ fn move_item(
     from: &LockName,
     to: &LockName,
     put: &Put,
-    space: &mut Space<'_>,
-) -> Result<Reply, Missing> {
-    // Nothing is taken from the first list if the other key has another type.
-    if space.key(from)? != Key::Free {
-        let length = Edit::List(lists::length).run_on(to, &[], None, space)?;
+    overlay: &mut KeyOverlay<'_>,
+) -> Result<Reply, KeyNotLoaded> {
+    // Check the destination's type first, so that a type error does not lose the item.
+    if overlay.key(from)? != KeyState::Free {
+        let length = StructureOp::List(lists::length).run_on(to, &[], None, overlay)?;
         if matches!(length, Reply::Error(_)) {
             return Ok(length);
         }
     }
     if from == to {
-        return rotate(from_end, to_end, from, put, space);
+        return rotate(from_end, to_end, from, put, overlay);
     }
-    let item = match Edit::ListEnd(lists::pop, from_end).run_on(from, &[], Some(put), space)? {
-        Reply::Bulk(item) => item,
-        other => return Ok(other),
-    };
+    let item =
+        match StructureOp::ListEnd(lists::pop, from_end).run_on(from, &[], Some(put), overlay)? {
+            Reply::Bulk(item) => item,
+            other => return Ok(other),
+        };
     let arguments = std::slice::from_ref(&item);
-    Ok(match Edit::ListEnd(lists::push, to_end).run_on(to, arguments, Some(put), space)? {
-        refused @ Reply::Error(_) => refused,
-        _ => Reply::Bulk(item),
-    })
+    Ok(
+        match StructureOp::ListEnd(lists::push, to_end).run_on(to, arguments, Some(put), overlay)? {
+            error_reply @ Reply::Error(_) => error_reply,
+            _ => Reply::Bulk(item),
+        },
+    )
 }
 
-/// Moves an item within its list, which is never empty meanwhile, and so keeps its time to live.
+/// Moves an item within one list. It pushes before it pops, so that the list is never empty and
+/// keeps its TTL.
 fn rotate(
     from_end: ListSide,
     to_end: ListSide,
     name: &LockName,
     put: &Put,
-    space: &mut Space<'_>,
-) -> Result<Reply, Missing> {
-    let place = Bytes::from_static(if from_end == ListSide::Left { b"0" } else { b"-1" });
-    let item = Edit::List(lists::item).run_on(name, &[place], None, space)?;
+    overlay: &mut KeyOverlay<'_>,
+) -> Result<Reply, KeyNotLoaded> {
+    let index = Bytes::from_static(if from_end == ListSide::Left { b"0" } else { b"-1" });
+    let item = StructureOp::List(lists::item).run_on(name, &[index], None, overlay)?;
     if let Reply::Bulk(text) = &item
         && from_end != to_end
     {
         let text = std::slice::from_ref(text);
-        Edit::ListEnd(lists::push, to_end).run_on(name, text, Some(put), space)?;
-        Edit::ListEnd(lists::pop, from_end).run_on(name, &[], Some(put), space)?;
+        StructureOp::ListEnd(lists::push, to_end).run_on(name, text, Some(put), overlay)?;
+        StructureOp::ListEnd(lists::pop, from_end).run_on(name, &[], Some(put), overlay)?;
     }
     Ok(item)
 }
@@ -171,23 +180,23 @@ fn rotate(
 fn intersect(
     names: &[LockName],
     weights: &[f64],
-    join: Join,
+    join: AggregateFn,
     put: &Put,
-    space: &mut Space<'_>,
-) -> Result<Reply, Missing> {
+    overlay: &mut KeyOverlay<'_>,
+) -> Result<Reply, KeyNotLoaded> {
     let Some((to, from)) = names.split_first() else { return Ok(Reply::Nil) };
     let mut all: Option<Scores> = None;
     for (name, weight) in from.iter().zip(weights) {
-        let scores = match space.key(name)? {
-            Key::Free => Scores::new(),
-            Key::Held { payload, .. } => match Structure::of(&payload) {
+        let scores = match overlay.key(name)? {
+            KeyState::Free => Scores::new(),
+            KeyState::Held { payload, .. } => match Structure::of(&payload) {
                 Some(Structure::Sorted(scores)) => scores,
                 Some(Structure::Set(members)) => members.into_iter().map(|it| (it, 1.0)).collect(),
                 Some(Structure::Hash(_) | Structure::List(_)) | None => return Ok(wrong_type()),
             },
-            Key::Other(_) => return Ok(wrong_type()),
+            KeyState::Other(_) => return Ok(wrong_type()),
         };
-        // Infinity times zero counts as zero.
+        // As in Redis, infinity times zero is zero.
         let weighted = |score: f64| Some(score * weight).filter(|it| !it.is_nan()).unwrap_or(0.0);
         let scores = scores.into_iter().map(|(member, score)| (member, weighted(score)));
         all = Some(match all {
@@ -203,17 +212,17 @@ fn intersect(
     let all = all.unwrap_or_default();
     let count = Reply::count(all.len());
     if all.is_empty() {
-        if space.key(to)? == Key::Free {
+        if overlay.key(to)? == KeyState::Free {
             return Ok(count);
         }
-        return write(&step(to.clone(), Expect::Anything, Change::Release), count, space);
+        return write(&step(to.clone(), Expect::Anything, Change::Release), count, overlay);
     }
     let payload = match Structure::Sorted(all).payload() {
         Ok(payload) => payload,
-        Err(refused) => return Ok(refused),
+        Err(error_reply) => return Ok(error_reply),
     };
     let change = Change::Put(Put { payload, ..put.clone() });
-    write(&step(to.clone(), Expect::Anything, change), count, space)
+    write(&step(to.clone(), Expect::Anything, change), count, overlay)
 }
 
 fn pop(
@@ -221,31 +230,31 @@ fn pop(
     names: &[LockName],
     keys: &[Bytes],
     put: &Put,
-    space: &mut Space<'_>,
-) -> Result<Reply, Missing> {
-    let edit = Edit::ListEnd(lists::pop, end);
+    overlay: &mut KeyOverlay<'_>,
+) -> Result<Reply, KeyNotLoaded> {
+    let edit = StructureOp::ListEnd(lists::pop, end);
     for (name, key) in names.iter().zip(keys) {
-        match edit.run_on(name, &[], Some(put), space)? {
+        match edit.run_on(name, &[], Some(put), overlay)? {
             Reply::Nil => {}
-            refused @ Reply::Error(_) => return Ok(refused),
+            error_reply @ Reply::Error(_) => return Ok(error_reply),
             item => return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), item])),
         }
     }
-    Ok(Reply::NoArray)
+    Ok(Reply::NilArray)
 }
 
-/// The sum, and what writes it.
-fn add(key: &Key<'_>, by: i64, put: &Put) -> Result<(i64, Change), Reply> {
+/// Increments a key. Returns the new value and the change that stores it.
+fn add(key: &KeyState<'_>, by: i64, put: &Put) -> Result<(i64, Change), Reply> {
     let before = match key {
-        Key::Held { payload, .. } => integer(string(payload)?)?,
-        Key::Free | Key::Other(_) => 0,
+        KeyState::Held { payload, .. } => integer(string(payload)?)?,
+        KeyState::Free | KeyState::Other(_) => 0,
     };
     let overflow = || Reply::error("ERR increment or decrement would overflow");
     let sum = before.checked_add(by).ok_or_else(overflow)?;
     let payload = payload(sum.to_string().as_bytes())?;
     let change = match key {
-        Key::Held { .. } => Change::Write { payload: Some(payload), ttl: NewTtl::Keep },
-        Key::Free | Key::Other(_) => Change::Put(Put { payload, ..put.clone() }),
+        KeyState::Held { .. } => Change::Write { payload: Some(payload), ttl: NewTtl::Keep },
+        KeyState::Free | KeyState::Other(_) => Change::Put(Put { payload, ..put.clone() }),
     };
     Ok((sum, change))
 }

@@ -1,4 +1,5 @@
-//! Turns a command on keys into its plan: a write, a read or a computation. `table` lists the commands.
+//! Translates a command on keys to a plan: a write, a read or a read-modify-write. `table` lists
+//! the commands, and `commands` parses their arguments.
 
 pub(super) mod commands;
 pub(super) mod compute;

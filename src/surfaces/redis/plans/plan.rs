@@ -1,11 +1,11 @@
-//! What a command does to keys: steps for the core, a look at some keys, or a computation.
-//!
+//! The execution plan of a command on keys.
 //! ```text
-//!  Write    one transaction, which needs nothing but its own expectations
-//!  Look     a read
-//!  Compute  depends on what it reads
+//!  Write    one transaction with preconditions; needs no prior read
+//!  Read     only reads keys
+//!  Compute  reads keys, then writes depending on their values
 //! ```
-//! A script runs the same plans on the keys that were read for it.
+//!
+//! Scripts and MULTI/EXEC run the same plans against an overlay.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,53 +15,53 @@ use oarlock_core::ids::LockName;
 use oarlock_core::time::LeaseTime;
 
 use super::compute::Operation;
-use crate::redis::keys::write_reply::WriteAnswer;
-use crate::redis::keys::read_reply::Look;
-use crate::redis::keys::overlay::{Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay};
+use crate::redis::keys::read_reply::ReadOp;
+use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
 
-/// What a command does.
+/// A parsed and validated Redis command, classified by how it is executed.
 #[derive(Debug, Clone)]
 pub(crate) enum Plan {
-    Write(Vec<Step>, WriteAnswer),
-    Look(Vec<LockName>, Look),
+    Write(Vec<Step>, WriteReply),
+    Read(Vec<LockName>, ReadOp),
     Compute(Vec<LockName>, Operation),
 }
 
 impl Plan {
-    /// The locks that it names.
+    /// Returns the locks that the command accesses.
     pub(crate) fn names(&self) -> BTreeSet<LockName> {
         match self {
             Self::Write(steps, _) => steps.iter().map(|step| step.name.clone()).collect(),
-            Self::Look(names, _) | Self::Compute(names, _) => names.iter().cloned().collect(),
+            Self::Read(names, _) | Self::Compute(names, _) => names.iter().cloned().collect(),
         }
     }
 
-    /// Whether it changes nothing, whatever the keys are.
-    pub(crate) fn only_reads(&self) -> bool {
-        matches!(self, Self::Look(..) | Self::Compute(_, Operation::Edit(_, _, None)))
+    /// Returns true if the command never writes.
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Self::Read(..) | Self::Compute(_, Operation::Edit(_, _, None)))
     }
 
-    /// How long the client waits for an item if there is none.
-    pub(crate) fn waits(&self) -> Option<Duration> {
+    /// Returns the timeout if this is a blocking command.
+    pub(crate) fn blocking_timeout(&self) -> Option<Duration> {
         match self {
-            Self::Compute(_, Operation::Pop(_, _, _, at_most)) => Some(*at_most),
-            Self::Compute(_, Operation::Move(_, _, at_most)) => *at_most,
+            Self::Compute(_, Operation::Pop(_, _, _, timeout)) => Some(*timeout),
+            Self::Compute(_, Operation::Move(_, _, timeout)) => *timeout,
             _ => None,
         }
     }
 
-    /// Runs the command on keys that were read.
-    pub(crate) fn run(&self, space: &mut Space<'_>) -> Result<Reply, Missing> {
+    /// Runs the command against an overlay.
+    pub(crate) fn run(&self, overlay: &mut KeyOverlay<'_>) -> Result<Reply, KeyNotLoaded> {
         match self {
-            Self::Write(steps, answer) => answer.run(steps, space),
-            Self::Look(names, look) => {
+            Self::Write(steps, reply_kind) => reply_kind.run(steps, overlay),
+            Self::Read(names, read_op) => {
                 let keys =
-                    names.iter().map(|name| space.key(name)).collect::<Result<Vec<_>, _>>()?;
-                let now = if look.needs_clock() { space.now()? } else { LeaseTime::default() };
-                Ok(look.reply(&keys, now).unwrap_or_else(|refused| refused))
+                    names.iter().map(|name| overlay.key(name)).collect::<Result<Vec<_>, _>>()?;
+                let now = if read_op.needs_clock() { overlay.now()? } else { LeaseTime::default() };
+                Ok(read_op.reply(&keys, now).unwrap_or_else(|error_reply| error_reply))
             }
-            Self::Compute(names, operation) => operation.run(names, space),
+            Self::Compute(names, operation) => operation.run(names, overlay),
         }
     }
 }

@@ -1,69 +1,69 @@
-//! The table of all commands on keys.
+//! The table of all supported commands on keys.
 //!
-//! A command has a row because a client of locks sends it; `docs/surfaces/redis.md` names the clients. What only caches
-//! and queues need is unknown.
+//! A command is included only if a lock client uses it; `docs/surfaces/redis.md` lists the clients.
+//! Commands that only caches and queues need are reported as unknown.
 
 use bytes::Bytes;
 use oarlock_core::command::Expect;
 
 use super::commands::{
     Context, add, delete_equal, delete_if, edit, expire_in, get_delete, get_expire, get_set,
-    intersect, look, move_between, move_item, object, pop, publish, put_all, put_for, range, read,
-    set, subtract,
+    intersect, move_between, move_item, object, pop, publish, put_all, put_for, range, read,
+    read_key, set, subtract,
 };
 use super::compute::Operation;
 use super::plan::Plan;
-use crate::redis::arguments::{Unit, integer, is, wrong_count};
-use crate::redis::keys::write_reply::WriteAnswer;
-use crate::redis::keys::read_reply::Look;
+use crate::redis::arguments::{ExpiryUnit, integer, is, wrong_arity};
+use crate::redis::keys::read_reply::ReadOp;
 use crate::redis::keys::steps::delete;
+use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::Reply;
-use crate::redis::structures::edit::Edit::{Hash, List, ListEnd, Set, Sorted};
 use crate::redis::structures::edit::ListSide;
+use crate::redis::structures::edit::StructureOp::{Hash, List, ListEnd, Set, Sorted};
 use crate::redis::structures::sorted_sets as sorted;
 use crate::redis::structures::{hashes, lists};
 
-type Maker = fn(&Context<'_>, &[Bytes]) -> Result<Plan, Reply>;
+type PlanFn = fn(&Context<'_>, &[Bytes]) -> Result<Plan, Reply>;
 
 const MANY: usize = usize::MAX;
 
-/// Name, fewest and most arguments behind it, and what makes the plan.
+/// Each row has the name, the minimum and maximum number of arguments, and the planning function.
 #[rustfmt::skip]
-const COMMANDS: &[(&str, usize, usize, Maker)] = &[
+const COMMANDS: &[(&str, usize, usize, PlanFn)] = &[
     ("SET", 2, MANY, set),
-    ("GET", 1, 1, |it, args| look(it, args, Look::Value)),
-    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, WriteAnswer::One)),
-    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, WriteAnswer::One)),
-    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, WriteAnswer::Ok)),
-    ("SETEX", 3, 3, |it, args| put_for(it, args, "setex", Unit::Seconds)),
-    ("PSETEX", 3, 3, |it, args| put_for(it, args, "psetex", Unit::Milliseconds)),
+    ("GET", 1, 1, |it, args| read_key(it, args, ReadOp::Value)),
+    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, WriteReply::One)),
+    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, WriteReply::One)),
+    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, WriteReply::Ok)),
+    ("SETEX", 3, 3, |it, args| put_for(it, args, "setex", ExpiryUnit::Seconds)),
+    ("PSETEX", 3, 3, |it, args| put_for(it, args, "psetex", ExpiryUnit::Milliseconds)),
     ("GETSET", 2, 2, get_set),
     ("GETDEL", 1, 1, get_delete),
     ("GETEX", 1, MANY, get_expire),
-    ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteAnswer::Deleted))),
-    ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteAnswer::Deleted))),
+    ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteReply::Deleted))),
+    ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteReply::Deleted))),
     ("DELEX", 1, 3, delete_if),
     ("DELIFEQ", 2, 2, |it, args| delete_equal(it, args, Expect::Is)),
-    ("EXPIRE", 2, MANY, |it, args| expire_in(it, args, "expire", Unit::Seconds)),
-    ("PEXPIRE", 2, MANY, |it, args| expire_in(it, args, "pexpire", Unit::Milliseconds)),
-    ("EXPIREAT", 2, MANY, |it, args| expire_in(it, args, "expireat", Unit::AtSeconds)),
-    ("PEXPIREAT", 2, MANY, |it, args| expire_in(it, args, "pexpireat", Unit::AtMilliseconds)),
+    ("EXPIRE", 2, MANY, |it, args| expire_in(it, args, "expire", ExpiryUnit::Seconds)),
+    ("PEXPIRE", 2, MANY, |it, args| expire_in(it, args, "pexpire", ExpiryUnit::Milliseconds)),
+    ("EXPIREAT", 2, MANY, |it, args| expire_in(it, args, "expireat", ExpiryUnit::AtSeconds)),
+    ("PEXPIREAT", 2, MANY, |it, args| expire_in(it, args, "pexpireat", ExpiryUnit::AtMilliseconds)),
     ("PERSIST", 1, 1, |it, args| Ok(Plan::Compute(it.names(args)?, Operation::Persist))),
     ("INCR", 1, 1, |it, args| add(it, args, 1)),
     ("DECR", 1, 1, |it, args| add(it, args, -1)),
     ("INCRBY", 2, 2, |it, args| add(it, args, integer(&args[1])?)),
     ("DECRBY", 2, 2, subtract),
-    ("MGET", 1, MANY, |it, args| Ok(Plan::Look(it.names(args)?, Look::Values))),
-    ("EXISTS", 1, MANY, |it, args| Ok(Plan::Look(it.names(args)?, Look::Exist))),
-    ("STRLEN", 1, 1, |it, args| look(it, args, Look::Length)),
+    ("MGET", 1, MANY, |it, args| Ok(Plan::Read(it.names(args)?, ReadOp::Values))),
+    ("EXISTS", 1, MANY, |it, args| Ok(Plan::Read(it.names(args)?, ReadOp::Exist))),
+    ("STRLEN", 1, 1, |it, args| read_key(it, args, ReadOp::Length)),
     ("GETRANGE", 3, 3, range),
     ("SUBSTR", 3, 3, range),
-    ("TYPE", 1, 1, |it, args| look(it, args, Look::Type)),
+    ("TYPE", 1, 1, |it, args| read_key(it, args, ReadOp::Type)),
     ("OBJECT", 1, MANY, object),
-    ("TTL", 1, 1, |it, args| look(it, args, Look::Seconds)),
-    ("PTTL", 1, 1, |it, args| look(it, args, Look::Milliseconds)),
+    ("TTL", 1, 1, |it, args| read_key(it, args, ReadOp::Seconds)),
+    ("PTTL", 1, 1, |it, args| read_key(it, args, ReadOp::Milliseconds)),
     ("PUBLISH", 2, 2, publish),
-    ("OARLOCK.TOKEN", 1, 1, |it, args| look(it, args, Look::Token)),
+    ("OARLOCK.TOKEN", 1, 1, |it, args| read_key(it, args, ReadOp::Token)),
 
     ("HGET", 2, 2, |it, args| read(it, args, Hash(hashes::get))),
     ("HMGET", 2, MANY, |it, args| read(it, args, Hash(hashes::get_some))),
@@ -128,20 +128,20 @@ const COMMANDS: &[(&str, usize, usize, Maker)] = &[
 
 pub(crate) const COUNT: usize = COMMANDS.len();
 
-/// The maker of a command on keys, unless it has a wrong number of arguments; `None` if this is no such command.
-fn maker(request: &[Bytes]) -> Option<Result<Maker, Reply>> {
+/// Looks up a command and validates its argument count. Returns `None` if it is not in the table.
+fn planner(request: &[Bytes]) -> Option<Result<PlanFn, Reply>> {
     let (name, arguments) = request.split_first()?;
-    let (_, fewest, most, make) = COMMANDS.iter().find(|(known, ..)| is(name, known))?;
-    let fits = (*fewest..=*most).contains(&arguments.len());
-    Some(if fits { Ok(*make) } else { Err(wrong_count(name)) })
+    let (_, min_args, max_args, make) = COMMANDS.iter().find(|(known, ..)| is(name, known))?;
+    let fits = (*min_args..=*max_args).contains(&arguments.len());
+    Some(if fits { Ok(*make) } else { Err(wrong_arity(name)) })
 }
 
-/// Checks the number of arguments of a command on keys; `None` if this is no such command.
+/// Validates the argument count of a command. Returns `None` if it is not in the table.
 pub(crate) fn check(request: &[Bytes]) -> Option<Result<(), Reply>> {
-    maker(request).map(|maker| maker.map(drop))
+    planner(request).map(|planner| planner.map(drop))
 }
 
-/// The plan of a command on keys; `None` if this is no such command.
+/// Plans a command. Returns `None` if it is not in the table.
 pub(crate) fn plan(context: &Context<'_>, request: &[Bytes]) -> Option<Result<Plan, Reply>> {
-    Some(maker(request)?.and_then(|make| make(context, &request[1..])))
+    Some(planner(request)?.and_then(|make| make(context, &request[1..])))
 }

@@ -1,33 +1,34 @@
-//! Recognizes scripts that delete a key, or set its time to live, if it still has the value of their caller.
-//! Most lock clients release and renew with one of these.
+//! Recognizes scripts that delete a key or set its TTL if it still has the caller's value. Most
+//! lock clients release and renew with one of these.
 
 use bytes::Bytes;
 
-use crate::redis::arguments::Unit;
+use crate::redis::arguments::ExpiryUnit;
 
-/// A script that a client has loaded or run.
+/// A cached script, with its effect if it is a recognized release or renewal script.
 #[derive(Debug, Clone)]
 pub(in crate::redis) struct Script {
     pub(in crate::redis) text: Bytes,
-    pub(in crate::redis) effect: Option<Effect>,
+    pub(in crate::redis) effect: Option<ScriptEffect>,
 }
 
-/// What a script does to the key of its caller.
+/// The change that a recognized script makes to `KEYS[1]` if its value equals `ARGV[1]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::redis) enum Effect {
+pub(in crate::redis) enum ScriptEffect {
     Delete,
-    Expire(Unit),
+    Expire(ExpiryUnit),
 }
 
-/// In the form of [`canonical`], like the texts below.
+/// The comparison that most clients use. All patterns here are in the form that [`canonical`]
+/// produces.
 const CONDITION: &str = "if redis.call('get',KEYS[1])==ARGV[1]then return ";
-/// What may follow the condition.
-const CALLS: [(&str, Effect); 3] = [
-    ("redis.call('del',KEYS[1])", Effect::Delete),
-    ("redis.call('pexpire',KEYS[1],ARGV[2])", Effect::Expire(Unit::Milliseconds)),
-    ("redis.call('expire',KEYS[1],ARGV[2])", Effect::Expire(Unit::Seconds)),
+/// The calls that may follow the comparison.
+const CALLS: [(&str, ScriptEffect); 3] = [
+    ("redis.call('del',KEYS[1])", ScriptEffect::Delete),
+    ("redis.call('pexpire',KEYS[1],ARGV[2])", ScriptEffect::Expire(ExpiryUnit::Milliseconds)),
+    ("redis.call('expire',KEYS[1],ARGV[2])", ScriptEffect::Expire(ExpiryUnit::Seconds)),
 ];
-/// The other way to write it, which redis-py has.
+/// The alternative form of the comparison that redis-py uses.
 const EARLY_RETURN: &str =
     "local token=redis.call('get',KEYS[1])if not token or token~=ARGV[1]then return 0 end ";
 
@@ -41,7 +42,7 @@ impl Script {
     }
 }
 
-fn effect(source: &[u8]) -> Option<Effect> {
+fn effect(source: &[u8]) -> Option<ScriptEffect> {
     let text = canonical(std::str::from_utf8(source).ok()?)?;
     let (rest, returns_call) = match text.strip_prefix(CONDITION) {
         Some(rest) => (rest, true),
@@ -49,13 +50,13 @@ fn effect(source: &[u8]) -> Option<Effect> {
     };
     let (rest, effect) =
         CALLS.iter().find_map(|(call, effect)| Some((rest.strip_prefix(call)?, *effect)))?;
-    // Nothing behind a returned call runs.
+    // No code runs after the returned call, so the rest of the script does not matter.
     let ends = rest.starts_with("else") || rest.starts_with("end");
     if returns_call { ends } else { rest == "return 1" }.then_some(effect)
 }
 
-/// The text with one kind of quotes, and with spaces only between words. `None` if it has comments, or
-/// strings with quotes or escapes.
+/// Normalizes a script: strings become lower case and single-quoted, and whitespace is kept only
+/// between words. Returns `None` if the script has comments, or strings with quotes or escapes.
 fn canonical(mut text: &str) -> Option<String> {
     let is_word = |it: char| it.is_alphanumeric() || it == '_';
     let mut canonical = String::new();
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_scripts_of_lock_clients_are_recognized() {
+    fn standard_lock_scripts_are_recognized() {
         let plain = "if redis.call(\"get\",KEYS[1]) == ARGV[1] then\n  return redis.call(\"del\",KEYS[1])\nelse\n  return 0\nend";
         let upper = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0";
         let early = |call: &str| {
@@ -95,17 +96,17 @@ mod tests {
             )
         };
         for (text, expected) in [
-            (plain.to_owned(), Effect::Delete),
-            (upper.to_owned(), Effect::Expire(Unit::Milliseconds)),
-            (early("'del', KEYS[1]"), Effect::Delete),
-            (early("'pexpire', KEYS[1], ARGV[2]"), Effect::Expire(Unit::Milliseconds)),
+            (plain.to_owned(), ScriptEffect::Delete),
+            (upper.to_owned(), ScriptEffect::Expire(ExpiryUnit::Milliseconds)),
+            (early("'del', KEYS[1]"), ScriptEffect::Delete),
+            (early("'pexpire', KEYS[1], ARGV[2]"), ScriptEffect::Expire(ExpiryUnit::Milliseconds)),
         ] {
             assert_eq!(Script::new(text.clone().into()).effect, Some(expected), "{text}");
         }
     }
 
     #[test]
-    fn scripts_that_do_anything_else_are_left_to_lua() {
+    fn other_scripts_are_not_recognized() {
         let condition = "if redis.call('get', KEYS[1]) == ARGV[1] then return ";
         for text in [
             "return 1",

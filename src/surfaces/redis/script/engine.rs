@@ -1,4 +1,4 @@
-//! One Lua state with its compiled scripts, and the limits of a run.
+//! A Lua state with its cache of compiled scripts, and the resource limits of a run.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,43 +11,46 @@ use mlua::{
 };
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use super::{Command, Missing, Reply, SOURCE_BYTES_MAX, convert, digest, json};
+use super::{Command, KeyNotLoaded, Reply, SOURCE_BYTES_MAX, convert, digest, json};
 
 const INSTRUCTIONS_MAX: u32 = 100_000;
-/// CPU time of the thread: a paused node, or one with too few cores, fails no script. Other clients of the
-/// thread wait meanwhile.
+/// CPU time limit of a run, during which other clients on this thread wait. It is measured in
+/// thread CPU time, so that a process pause or an overloaded host does not fail scripts.
 const CPU_TIME_MAX: Duration = Duration::from_millis(10);
-/// Instructions between two checks. A single one can take milliseconds, such as a comparison of
-/// long strings.
+/// Number of instructions between limit checks. It is small because one instruction, such as a
+/// comparison of long strings, can take milliseconds.
 const CHECK_EVERY: u32 = 32;
-/// Slow instructions need much memory. With less than this, only each eighth check reads the clock,
-/// which can take a microsecond.
+/// Reading the CPU clock can take a microsecond. Slow instructions need large values, so below this
+/// memory usage only every eighth check reads the clock.
 const MEMORY_SMALL: usize = 256 * 1024;
-/// What a script may allocate for itself and for the replies to its commands.
+/// Memory that one run may allocate, including the replies to its commands.
 const SCRIPT_MEMORY_MAX: usize = 1024 * 1024;
-/// A state that keeps more after a run is discarded, with its compiled scripts.
+/// A Lua state that retains more than this after a run is discarded, along with its compiled
+/// scripts.
 const STATE_MEMORY_MAX: usize = 1024 * 1024;
 const COMPILED_MAX: usize = 100;
 
-/// Goes before each script, on its first line. The constant keeps a script from replacing the
-/// environment of its next run. Within the reach of a variable to be closed, `return redis.call()`
-/// is no tail call, so errors know their line.
-const HEAD: &[u8] = b"local _ENV <const>, _END <close> = _ENV, nil;";
+/// Prepended to each script, on the same line so that line numbers do not shift.
+///
+/// The constant `_ENV` prevents a script from replacing the environment of its next run. The
+/// to-be-closed variable prevents `return redis.call()` from being a tail call, which would lose
+/// the line number for errors.
+const PRELUDE: &[u8] = b"local _ENV <const>, _END <close> = _ENV, nil;";
 
-/// Why a script has no result.
+/// The reason why a script produced no result.
 #[derive(Debug)]
-pub(super) enum ScriptEnd {
-    Missing(Missing),
+pub(super) enum ScriptError {
+    NeedsKeys(KeyNotLoaded),
     Error(String),
 }
 
-impl From<Missing> for ScriptEnd {
-    fn from(missing: Missing) -> Self {
-        Self::Missing(missing)
+impl From<KeyNotLoaded> for ScriptError {
+    fn from(not_loaded: KeyNotLoaded) -> Self {
+        Self::NeedsKeys(not_loaded)
     }
 }
 
-impl From<Error> for ScriptEnd {
+impl From<Error> for ScriptError {
     fn from(error: Error) -> Self {
         match error {
             Error::MemoryError(_) => out_of_memory(),
@@ -56,80 +59,86 @@ impl From<Error> for ScriptEnd {
     }
 }
 
-/// What a run has used so far.
+/// Tracks the instructions and CPU time that a script run has used.
 #[derive(Default)]
-struct Meter {
+struct UsageMeter {
     checks: Cell<u32>,
-    /// The CPU time when it was first read. Short scripts never read it.
-    began: Cell<Option<Timespec>>,
+    /// Thread CPU time at the first clock reading. Short scripts never read the clock.
+    started: Cell<Option<Timespec>>,
 }
 
-impl Meter {
+impl UsageMeter {
     fn reset(&self) {
         self.checks.set(0);
-        self.began.set(None);
+        self.started.set(None);
     }
 
-    fn is_used_up(&self, memory: usize) -> bool {
+    fn is_exhausted(&self, memory: usize) -> bool {
         let checks = self.checks.get() + 1;
         self.checks.set(checks);
         if memory < MEMORY_SMALL && !checks.is_multiple_of(8) {
             return false;
         }
         let now = clock_gettime(ClockId::ThreadCPUTime);
-        let began = self.began.get().unwrap_or(now);
-        self.began.set(Some(began));
-        let time = Duration::try_from(now - began).unwrap_or_default();
+        let started = self.started.get().unwrap_or(now);
+        self.started.set(Some(started));
+        let time = Duration::try_from(now - started).unwrap_or_default();
         checks > INSTRUCTIONS_MAX / CHECK_EVERY || time > CPU_TIME_MAX
     }
 }
 
+/// A sandboxed Lua interpreter that is reused for the scripts of one thread.
 pub(super) struct Engine {
     lua: Lua,
     environment: Table,
-    /// The hidden table behind the environment.
+    /// The writable table behind the read-only `environment`.
     globals: Table,
     start: Function,
     compiled: BTreeMap<Vec<u8>, Function>,
-    meter: Rc<Meter>,
+    meter: Rc<UsageMeter>,
 }
 
 impl Engine {
-    pub(super) fn new() -> Result<Self, ScriptEnd> {
+    pub(super) fn new() -> Result<Self, ScriptError> {
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
-        // Without this option, mlua replaces `pcall` by one that no script can yield across.
+        // Without this option, mlua replaces `pcall` with a version that scripts cannot yield
+        // across.
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
         let (environment, globals, start) =
             lua.load(include_str!("environment.lua")).set_name("=environment").call(Value::NULL)?;
-        let meter = Rc::new(Meter::default());
+        let meter = Rc::new(UsageMeter::default());
         let triggers = HookTriggers::new().every_nth_instruction(CHECK_EVERY);
         let hook = Rc::clone(&meter);
         lua.set_global_hook(triggers, move |lua, _| {
-            Ok(if hook.is_used_up(lua.used_memory()) { VmState::Yield } else { VmState::Continue })
+            Ok(if hook.is_exhausted(lua.used_memory()) {
+                VmState::Yield
+            } else {
+                VmState::Continue
+            })
         })?;
         Ok(Self { lua, environment, globals, start, compiled: BTreeMap::new(), meter })
     }
 
-    pub(super) fn compile(&mut self, source: &[u8]) -> Result<Function, ScriptEnd> {
+    pub(super) fn compile(&mut self, source: &[u8]) -> Result<Function, ScriptError> {
         if let Some(function) = self.compiled.get(source) {
             return Ok(function.clone());
         }
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(ScriptEnd::Error(format!(
+            return Err(ScriptError::Error(format!(
                 "ERR script is longer than {SOURCE_BYTES_MAX} bytes"
             )));
         }
         let chunk = self
             .lua
-            .load([HEAD, without_shebang(source)].concat())
+            .load([PRELUDE, without_shebang(source)].concat())
             .set_name("=user_script")
             .set_environment(self.environment.clone());
-        let function = match self.limited(self.memory_max(), || chunk.into_function()) {
+        let function = match self.with_memory_limit(self.memory_max(), || chunk.into_function()) {
             Ok(function) => function,
             Err(Error::SyntaxError { message: text, .. } | Error::RuntimeError(text)) => {
                 let text =
                     first_line(&text).replace("<eof>", "'<eof>'").replace("<name>", "'<name>'");
-                return Err(ScriptEnd::Error(format!(
+                return Err(ScriptError::Error(format!(
                     "ERR Error compiling script (new function): {text}"
                 )));
             }
@@ -148,7 +157,7 @@ impl Engine {
         keys: &[Bytes],
         arguments: &[Bytes],
         command: Command<'_>,
-    ) -> Result<Reply, ScriptEnd> {
+    ) -> Result<Reply, ScriptError> {
         let script = self.compile(source)?;
         self.globals.raw_set("KEYS", convert::strings(&self.lua, keys)?)?;
         self.globals.raw_set("ARGV", convert::strings(&self.lua, arguments)?)?;
@@ -157,8 +166,9 @@ impl Engine {
         let memory_max = self.memory_max();
         let mut input = (Value::Function(script), false);
         loop {
-            let mut output: MultiValue = self.limited(memory_max, || thread.resume(input))?;
-            // Only the hook yields nothing.
+            let mut output: MultiValue =
+                self.with_memory_limit(memory_max, || thread.resume(input))?;
+            // Only the limit hook yields without a value.
             let Some(Value::String(event)) = output.pop_front() else { return Err(too_long()) };
             input = match &*event.as_bytes() {
                 b"call" => self.call(&output, command)?,
@@ -166,13 +176,13 @@ impl Engine {
                     let text = output[0].as_string().map(|text| digest(&text.as_bytes()));
                     (Value::String(self.lua.create_string(text.unwrap_or_default())?), false)
                 }
-                b"cjson.decode" => self.returned(match &output[0] {
+                b"cjson.decode" => self.host_result(match &output[0] {
                     Value::String(text) => json::decode(&self.lua, &text.as_bytes()),
                     _ => Err(Error::RuntimeError("cjson.decode reads a string".to_owned())),
                 })?,
                 b"cjson.encode" => {
                     let text = json::encode(&output[0]);
-                    self.returned(
+                    self.host_result(
                         text.and_then(|text| self.lua.create_string(text)).map(Value::String),
                     )?
                 }
@@ -183,8 +193,9 @@ impl Engine {
         }
     }
 
-    /// The result of a function as the script gets it, and whether the function raises it.
-    fn returned(&self, result: mlua::Result<Value>) -> Result<(Value, bool), ScriptEnd> {
+    /// Converts a host function's result to the value for the script, and a flag that is true if
+    /// the value must be raised as an error.
+    fn host_result(&self, result: mlua::Result<Value>) -> Result<(Value, bool), ScriptError> {
         match result {
             Ok(value) => Ok((value, false)),
             Err(Error::RuntimeError(why)) => {
@@ -194,8 +205,13 @@ impl Engine {
         }
     }
 
-    /// The reply to a command as the script gets it, and whether `redis.call` raises it.
-    fn call(&self, values: &MultiValue, command: Command<'_>) -> Result<(Value, bool), ScriptEnd> {
+    /// Executes a command. Returns the reply as a Lua value, and true if `redis.call` must raise
+    /// it.
+    fn call(
+        &self,
+        values: &MultiValue,
+        command: Command<'_>,
+    ) -> Result<(Value, bool), ScriptError> {
         let reply = match convert::command(&self.lua, values)? {
             Ok(arguments) => command(arguments)?,
             Err(text) => Reply::Error(text.into()),
@@ -204,7 +220,7 @@ impl Engine {
         Ok((convert::to_lua(&self.lua, reply)?, failed))
     }
 
-    /// Whether the state may serve another run.
+    /// Returns true if the state is small enough to be reused, collecting garbage if necessary.
     pub(super) fn is_small(&self) -> bool {
         self.lua.used_memory() < STATE_MEMORY_MAX
             || self.lua.gc_collect().is_ok() && self.lua.used_memory() < STATE_MEMORY_MAX
@@ -214,9 +230,9 @@ impl Engine {
         self.lua.used_memory() + SCRIPT_MEMORY_MAX
     }
 
-    /// Limits the memory of Lua for `work` alone: with a limit, each value that Rust makes costs
-    /// a protected call.
-    fn limited<T>(
+    /// Runs `work` with a Lua memory limit. The limit is lifted afterwards, because while it is
+    /// set, every value that Rust creates costs a protected call.
+    fn with_memory_limit<T>(
         &self,
         memory_max: usize,
         work: impl FnOnce() -> mlua::Result<T>,
@@ -228,34 +244,34 @@ impl Engine {
     }
 }
 
-/// `#!lua` and its flags are no Lua. The line break stays, so that lines keep their numbers.
+/// Strips a `#!lua` line, which is not valid Lua. The line break is kept to preserve line numbers.
 fn without_shebang(source: &[u8]) -> &[u8] {
     let end = source.iter().position(|&byte| byte == b'\n').unwrap_or(source.len());
     if source.starts_with(b"#!lua") { &source[end..] } else { source }
 }
 
-/// mlua adds a stack trace.
+/// Drops the stack trace that mlua appends to messages.
 fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
 }
 
-fn failed(source: &[u8], output: &MultiValue) -> ScriptEnd {
+fn failed(source: &[u8], output: &MultiValue) -> ScriptError {
     let text = |at: usize| output[at].as_string().map(convert::line).unwrap_or_default();
-    let place = text(1);
-    let on = if place.is_empty() { "" } else { ", on @" };
-    ScriptEnd::Error(format!(
+    let position = text(1);
+    let on = if position.is_empty() { "" } else { ", on @" };
+    ScriptError::Error(format!(
         "{} script: {}{on}{}.",
         text(0),
         digest(source),
-        place.trim_end_matches(": ")
+        position.trim_end_matches(": ")
     ))
 }
 
-fn too_long() -> ScriptEnd {
+fn too_long() -> ScriptError {
     let limits = format!("{INSTRUCTIONS_MAX} instructions or {CPU_TIME_MAX:?}");
-    ScriptEnd::Error(format!("ERR script ended after {limits} of CPU time"))
+    ScriptError::Error(format!("ERR script ended after {limits} of CPU time"))
 }
 
-fn out_of_memory() -> ScriptEnd {
-    ScriptEnd::Error("ERR script ended: out of memory".into())
+fn out_of_memory() -> ScriptError {
+    ScriptError::Error("ERR script ended: out of memory".into())
 }

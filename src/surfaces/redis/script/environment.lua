@@ -1,13 +1,15 @@
--- What a script can use: what Redis offers, less the functions that load code, reach other scripts, or
--- run long on short input, such as `string.rep`. Scripts share these tables, so
--- each is an empty one before a hidden one, and refuses writes.
+-- The sandbox for scripts. It offers Redis's API, without functions that load code, reach other
+-- scripts, or run for a long time on short input (such as `string.rep`).
+--
+-- All scripts share these tables. Each one is therefore exposed through an empty proxy table that
+-- rejects writes.
 local null = ...
 local error, pcall, rawget, tonumber, type = error, pcall, rawget, tonumber, type
 local yield, number_type, raw_tostring = coroutine.yield, math.type, tostring
 local format, gsub, sub = string.format, string.gsub, string.sub
 
--- The line of the script that runs, as `error` writes it: `user_script:1: `.
-local function place()
+-- Returns the script's current line in the format of `error`: `user_script:1: `.
+local function position()
   for level = 4, 12 do
     local _, text = pcall(error, '', level)
     if sub(text, 1, 12) == 'user_script:' then return text end
@@ -15,13 +17,13 @@ local function place()
   return ''
 end
 
--- Gives a message its place in the script and the wording of Lua 5.1. It runs where the error is
--- raised, since the place is known only there.
+-- Adds the script position to an error message, and rewrites it in the wording of Lua 5.1. This
+-- must run where the error is raised, because the position is lost afterwards.
 local named = { field = true, global = true, ['local'] = true, method = true, upvalue = true }
 local function describe(raised)
   if type(raised) ~= 'string' then return raised end
-  raised = gsub(raised, '^environment:%d+: ', place())
-  -- Long ones come from the script itself, and could be made to keep the patterns busy.
+  raised = gsub(raised, '^environment:%d+: ', position())
+  -- A long message comes from the script itself, and could be crafted to make these patterns slow.
   if #raised > 500 then return raised end
   raised = gsub(raised, "(a %l+ value) %(([%l ]+) ('.*')%)$", function(value, kind, name)
     return named[kind] and kind .. ' ' .. name .. ' (' .. value .. ')' or value
@@ -33,7 +35,7 @@ local function describe(raised)
   end))
 end
 
--- Ends the script when memory ran out, whatever it would do with the error.
+-- Post-processes the result of `pcall`. Out of memory aborts the script instead of being caught.
 local function caught(succeeded, ...)
   if succeeded then return true, ... end
   local raised = ...
@@ -62,8 +64,8 @@ end
 local strings = pick(string, 'byte char len lower reverse sub upper')
 getmetatable('').__index = strings
 
--- As in Lua 5.1, `%d` and its kin cut a number to an integer, and `%s` writes no `.0`.
-local cuts = { c = true, d = true, i = true, o = true, u = true, x = true, X = true }
+-- As in Lua 5.1, integer formats such as `%d` truncate floats, and `%s` omits a trailing `.0`.
+local integer_formats = { c = true, d = true, i = true, o = true, u = true, x = true, X = true }
 function strings.format(text, ...)
   local values, at = table.pack(...), 0
   text = gsub(text, '%%([-+ #0-9.]*)(.?)', function(flags, kind)
@@ -71,14 +73,14 @@ function strings.format(text, ...)
     at = at + 1
     local value = values[at]
     if kind == 's' and value then values[at] = tostring(value) end
-    if cuts[kind] and tonumber(value) then values[at] = math.modf(value) end
+    if integer_formats[kind] and tonumber(value) then values[at] = math.modf(value) end
     if kind == 'u' then return '%' .. flags .. 'd' end
   end)
   return format(text, table.unpack(values, 1, values.n))
 end
 
--- Without anchors, a search takes up to as many steps as the text has characters, to the power of the repetitions in the
--- pattern. Nothing can end it, so what could take longer than a few milliseconds is refused.
+-- An unanchored search can take (text length) ^ (quantifiers + 1) steps, and the limit hook cannot
+-- interrupt it. Reject searches that could take more than a few milliseconds.
 local STEPS_MAX = 4e6
 for name, search in next, pick(string, 'find gmatch gsub match') do
   strings[name] = function(text, pattern, ...)
@@ -90,7 +92,7 @@ for name, search in next, pick(string, 'find gmatch gsub match') do
         error('the text is too long for this pattern')
       end
     end
-    -- A function would run where no limit ends it.
+    -- A callback would run where the limits cannot abort it.
     if name == 'gsub' and type((...)) == 'function' then error('string.gsub takes no function here') end
     return search(text, pattern, ...)
   end
@@ -126,12 +128,12 @@ end
 function redis.setresp(version)
   if version ~= 2 then error({ err = 'ERR scripts get replies as in RESP2 here' }) end
 end
--- Old scripts ask for what is always so: the cluster replicates their effects.
+-- Old scripts call this to enable effect replication, which is always on.
 function redis.replicate_commands() return true end
--- A client must not be able to fill the log of a node.
+-- A no-op, so that clients cannot flood the node's log output.
 function redis.log() end
 
--- Some clients keep JSON in the value of a lock.
+-- Some clients store JSON in the value of a lock.
 local cjson = { null = null }
 for _, name in next, { 'decode', 'encode' } do
   cjson[name] = function(...)
@@ -142,8 +144,8 @@ for _, name in next, { 'decode', 'encode' } do
   end
 end
 
--- Redisson packs the parts of a permit into one text. The formats are those of `string.pack`, but for texts: `c0` has the
--- length that the number before it says.
+-- Redisson packs the fields of a permit into one string. The formats map to those of `string.pack`,
+-- except for strings: `c0` takes its length from the preceding number.
 local struct, kinds = {}, { B = 'B', b = 'b', H = 'I2', h = 'i2', L = 'I8', l = 'i8', f = 'f', d = 'd' }
 local pack, unpack, modf = string.pack, string.unpack, math.modf
 local function parts(form)
@@ -197,7 +199,7 @@ local globals = pick(_G, 'error next select tonumber type')
 local numbers = pick(math, 'abs acos asin atan ceil cos cosh deg exp floor fmod frexp huge ldexp log '
   .. 'log10 modf pi pow rad random sin sinh sqrt tan tanh')
 function numbers.randomseed() end
--- Those of Lua 5.4 refuse texts such as `ARGV[1]`.
+-- The Lua 5.4 versions reject numeric strings such as `ARGV[1]`.
 for name, choose in next, pick(math, 'max min') do
   numbers[name] = function(...)
     local values = table.pack(...)
@@ -229,10 +231,10 @@ setmetatable(globals, {
 local environment = read_only(globals)
 globals._G = environment
 
--- What ends a script, with the place where that was.
+-- Error handler for a script. Returns the message and the position of the error.
 local function report(raised)
   local text = type(raised) == 'table' and (rawget(raised, 'err') or 'ERR unknown error')
-  return { text or 'ERR ' .. tostring(describe(raised)), place() }
+  return { text or 'ERR ' .. tostring(describe(raised)), position() }
 end
 
 local function finish(succeeded, result)

@@ -1,15 +1,17 @@
-//! `cjson`: some clients keep JSON in the value of a lock, and renew it in a script.
+//! The `cjson` library. Some clients store JSON in a lock's value and update it in a script.
 
 use mlua::{Error, Lua, Table, Value};
 use serde_json::Value as Json;
 
-/// Tables within tables. One can contain itself.
+/// Maximum nesting of tables. A table can contain itself.
 const DEPTH_MAX: usize = 100;
-/// Longest text. A value has 16 KiB, and no limit of a script holds while a text is read or written.
+/// Maximum size of a JSON document. The script limits do not apply during encoding and decoding,
+/// and a key's value has at most 16 KiB anyway.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
-/// A list may have this many gaps for each item, once it is longer than that.
-const GAPS_MAX: i64 = 2;
-const GAPS_MATTER_FROM: i64 = 10;
+/// An array longer than `SPARSE_LENGTH_MIN` is rejected as too sparse if its length exceeds this
+/// multiple of its number of items.
+const SPARSE_RATIO_MAX: i64 = 2;
+const SPARSE_LENGTH_MIN: i64 = 10;
 
 fn failed(why: String) -> Error {
     Error::RuntimeError(why)
@@ -19,7 +21,7 @@ fn too_long() -> Error {
     failed(format!("the JSON has more than {TEXT_BYTES_MAX} bytes"))
 }
 
-/// Reads a text. `null` becomes `cjson.null`, which Lua keeps in a table.
+/// Parses JSON. `null` becomes `cjson.null`, which unlike nil can be stored in a table.
 pub(super) fn decode(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(too_long());
@@ -31,7 +33,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
 fn to_lua(lua: &Lua, json: &Json) -> mlua::Result<Value> {
     Ok(match json {
         Json::Null => Value::NULL,
-        Json::Bool(truth) => Value::Boolean(*truth),
+        Json::Bool(flag) => Value::Boolean(*flag),
         Json::Number(number) => match number.as_i64() {
             Some(number) => Value::Integer(number),
             None => Value::Number(number.as_f64().unwrap_or(f64::NAN)),
@@ -54,7 +56,7 @@ fn to_lua(lua: &Lua, json: &Json) -> mlua::Result<Value> {
     })
 }
 
-/// Writes a value. A table without keys is an object, as in Redis.
+/// Serializes a value. As in Redis, an empty table becomes an object.
 pub(super) fn encode(value: &Value) -> mlua::Result<Vec<u8>> {
     let mut out = Vec::new();
     write(value, 0, &mut out)?;
@@ -70,7 +72,7 @@ fn write(value: &Value, depth: usize, out: &mut Vec<u8>) -> mlua::Result<()> {
     }
     match value {
         Value::Nil | Value::LightUserData(_) => out.extend_from_slice(b"null"),
-        Value::Boolean(truth) => out.extend_from_slice(if *truth { b"true" } else { b"false" }),
+        Value::Boolean(flag) => out.extend_from_slice(if *flag { b"true" } else { b"false" }),
         Value::Integer(number) => out.extend_from_slice(number.to_string().as_bytes()),
         Value::Number(number) if number.is_finite() => {
             out.extend_from_slice(number.to_string().as_bytes());
@@ -123,7 +125,7 @@ fn write_table(table: &Table, depth: usize, out: &mut Vec<u8>) -> mlua::Result<(
     Ok(())
 }
 
-/// The length of a table whose keys count from 1; `None` if it is an object.
+/// Returns the largest key if all keys are positive integers, or `None` if the table is an object.
 fn length_of_list(table: &Table) -> mlua::Result<Option<i64>> {
     let mut length = 0;
     let mut count = 0;
@@ -132,13 +134,13 @@ fn length_of_list(table: &Table) -> mlua::Result<Option<i64>> {
         length = length.max(at);
         count += 1;
     }
-    if length > GAPS_MATTER_FROM && length > count * GAPS_MAX {
+    if length > SPARSE_LENGTH_MIN && length > count * SPARSE_RATIO_MAX {
         return Err(failed("Cannot serialise table: excessively sparse array".to_owned()));
     }
     Ok(Some(length).filter(|length| *length > 0))
 }
 
-/// Bytes that are no UTF-8 stay as they are, as in Redis.
+/// Writes a JSON string. As in Redis, invalid UTF-8 is passed through unchanged.
 fn write_text(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for &byte in text {

@@ -1,13 +1,13 @@
-//! Tests of the script engine. The expected replies and error texts are those of Redis 7.0.15, except where
-//! a test says otherwise.
+//! Tests of the script engine. Expected replies and error messages are those of Redis 7.0.15,
+//! unless a test states otherwise.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Missing, Reply, SOURCE_BYTES_MAX, check, digest, run};
+use super::{KeyNotLoaded, Reply, SOURCE_BYTES_MAX, check, digest, run};
 
-/// Keys with a value or fields, and a time to live. It knows the commands of lock scripts.
+/// A fake key store with only the commands that lock scripts use.
 #[derive(Default)]
 struct Store(BTreeMap<String, Entry>);
 
@@ -19,7 +19,7 @@ struct Entry {
 }
 
 impl Store {
-    /// With `owned`, which `token` holds for a minute.
+    /// Creates a store in which the key `owned` has the value `token` and a TTL of one minute.
     fn new() -> Self {
         let mut store = Self::default();
         store.run(&["set", "owned", "token", "px", "60000"]);
@@ -94,7 +94,7 @@ fn eval(source: &str) -> Reply {
     Store::new().eval(source, &[], &["a1", "2"])
 }
 
-/// The text of the error that a script returns, less its digest.
+/// Runs a script that must fail, and returns its error message without the digest.
 fn error(source: &str) -> String {
     match eval(source) {
         Reply::Error(text) => text.replace(&format!(" script: {}", digest(source.as_bytes())), ""),
@@ -105,7 +105,7 @@ fn error(source: &str) -> String {
 // Scripts of lock clients.
 
 #[test]
-fn the_owner_alone_deletes_a_lock() {
+fn release_script_deletes_only_for_owner() {
     let scripts = [
         "if redis.call('get', KEYS[1]) == ARGV[1] then\n  return redis.call('del', KEYS[1])\nend\nreturn 0",
         "local value = redis.call('GET', KEYS[1])\nif not value then return -1 end\n\
@@ -122,7 +122,7 @@ fn the_owner_alone_deletes_a_lock() {
 }
 
 #[test]
-fn a_script_without_return_replies_nil() {
+fn script_without_return_replies_nil() {
     let script = "local key, token = KEYS[1], ARGV[1]\n\
                   if redis.call('get', key) == token then redis.call('del', key) end";
     let mut store = Store::new();
@@ -131,7 +131,7 @@ fn a_script_without_return_replies_nil() {
 }
 
 #[test]
-fn an_extension_adds_numbers_that_are_text() {
+fn extend_script_adds_numeric_strings() {
     let script = "local left = redis.call('pttl', KEYS[1])\n\
                   if redis.call('get', KEYS[1]) ~= ARGV[1] or left < 0 then return 0 end\n\
                   local ttl = ARGV[2]\n\
@@ -146,7 +146,7 @@ fn an_extension_adds_numbers_that_are_text() {
 }
 
 #[test]
-fn several_locks_are_taken_together_and_released_one_by_one() {
+fn multi_lock_script_acquires_all_and_releases_each() {
     let take = "for _, key in ipairs(KEYS) do\n\
                   if redis.call('exists', key) == 1 then return 0 end\n\
                 end\n\
@@ -168,7 +168,7 @@ fn several_locks_are_taken_together_and_released_one_by_one() {
 }
 
 #[test]
-fn a_reentrant_lock_counts_in_a_hash() {
+fn reentrant_lock_script_counts_in_hash() {
     let lock = "if redis.call('exists', KEYS[1]) == 0 or redis.call('hexists', KEYS[1], ARGV[2]) == 1 then\n\
                   redis.call('hincrby', KEYS[1], ARGV[2], 1)\n\
                   redis.call('pexpire', KEYS[1], ARGV[1])\n\
@@ -193,7 +193,7 @@ fn a_reentrant_lock_counts_in_a_hash() {
 }
 
 #[test]
-fn a_read_returns_what_is_there_and_what_is_not() {
+fn script_reads_existing_and_absent_keys() {
     let script = "return { redis.call('get', KEYS[1]), redis.call('pttl', KEYS[1]) }";
     let mut store = Store::new();
     let held = Reply::Array(vec![bulk("token"), Reply::Integer(60_000)]);
@@ -202,10 +202,10 @@ fn a_read_returns_what_is_there_and_what_is_not() {
     assert_eq!(store.eval(script, &["absent"], &[]), absent);
 }
 
-// Values.
+// Value conversion.
 
 #[test]
-fn results_become_replies() {
+fn lua_results_convert_to_replies() {
     for (script, reply) in [
         ("", Reply::Nil),
         ("return false", Reply::Nil),
@@ -236,7 +236,7 @@ fn results_become_replies() {
 }
 
 #[test]
-fn replies_become_values() {
+fn replies_convert_to_lua_values() {
     for script in [
         "redis.call('ping').ok == 'PONG'",
         "redis.call('get', 'absent') == false",
@@ -250,7 +250,7 @@ fn replies_become_values() {
 }
 
 #[test]
-fn numbers_reach_commands_as_redis_writes_them() {
+fn number_arguments_are_formatted_as_in_redis() {
     for (number, text) in [
         ("5", "5"),
         ("10 / 2", "5"),
@@ -265,7 +265,7 @@ fn numbers_reach_commands_as_redis_writes_them() {
 }
 
 #[test]
-fn bytes_that_are_no_text_pass_unchanged() {
+fn binary_strings_pass_unchanged() {
     let bytes = Bytes::from_static(b"\0\xff\r\n\xc3");
     let mut seen = Vec::new();
     let mut command = |words: Vec<Bytes>| {
@@ -279,7 +279,7 @@ fn bytes_that_are_no_text_pass_unchanged() {
 }
 
 #[test]
-fn functions_of_the_language_work_as_in_lua_5_1() {
+fn standard_library_matches_lua_5_1() {
     for (script, text) in [
         ("tostring(10 / 2) .. tostring(1.5) .. tostring(nil)", "51.5nil"),
         ("table.concat({1, 2, 3}, ',', 2)", "2,3"),
@@ -302,7 +302,7 @@ fn functions_of_the_language_work_as_in_lua_5_1() {
 
 /// Known differences from Redis: Lua 5.4 has integers.
 #[test]
-fn integers_are_exact_and_text_shows_whole_fractions() {
+fn integers_and_floats_follow_lua_5_4() {
     assert_eq!(eval("return 9007199254740993"), Reply::Integer(9_007_199_254_740_993));
     assert_eq!(eval("return tostring(123456789012345678)"), bulk("123456789012345678"));
     assert_eq!(eval("return 10 / 2 .. ''"), bulk("5.0"));
@@ -311,7 +311,7 @@ fn integers_are_exact_and_text_shows_whole_fractions() {
 // Errors.
 
 #[test]
-fn errors_have_the_texts_of_redis() {
+fn error_messages_match_redis() {
     let fail = "WRONGTYPE Operation against a key";
     for (script, text) in [
         ("return redis.call('fail')", &*format!("{fail}, on @user_script:1.")),
@@ -363,7 +363,7 @@ fn errors_have_the_texts_of_redis() {
 }
 
 #[test]
-fn a_caught_error_is_its_text() {
+fn pcall_returns_error_as_string() {
     for (action, text) in [
         ("redis.call, 'fail'", "WRONGTYPE Operation against a key"),
         ("error, {err = 'a b'}", "a b"),
@@ -379,24 +379,24 @@ fn a_caught_error_is_its_text() {
 }
 
 #[test]
-fn a_check_compiles_and_runs_nothing() {
+fn check_compiles_without_running() {
     assert_eq!(check(&"error('never')".into()), Ok(()));
-    let refused =
+    let rejection =
         "ERR Error compiling script (new function): user_script:2: '<eof>' expected near 'end'";
-    assert_eq!(check(&"return 1\nend".into()), Err(Reply::Error(refused.into())));
+    assert_eq!(check(&"return 1\nend".into()), Err(Reply::Error(rejection.into())));
     assert_eq!(check(&" ".repeat(SOURCE_BYTES_MAX).into()), Ok(()));
     assert!(check(&" ".repeat(SOURCE_BYTES_MAX + 1).into()).is_err());
 }
 
 #[test]
-fn a_digest_is_that_of_script_load() {
+fn digest_matches_script_load() {
     assert_eq!(digest(b"return 1"), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
 }
 
-// Ends that a script cannot prevent.
+// Aborts that a script cannot prevent.
 
 #[test]
-fn a_stopped_script_runs_no_further_command() {
+fn aborted_script_runs_no_further_command() {
     for script in [
         "redis.call('get', 'x') return 1",
         "pcall(redis.call, 'get', 'x') return redis.call('set', 'x', 1)",
@@ -405,15 +405,15 @@ fn a_stopped_script_runs_no_further_command() {
         let mut calls = 0;
         let stopped = run(&script.into(), &[], &[], &mut |_| {
             calls += 1;
-            Err(Missing(None))
+            Err(KeyNotLoaded(None))
         });
-        assert_eq!((stopped, calls), (Err(Missing(None)), 1), "{script}");
+        assert_eq!((stopped, calls), (Err(KeyNotLoaded(None)), 1), "{script}");
         assert_eq!(eval("return #ARGV"), Reply::Integer(2));
     }
 }
 
 #[test]
-fn hostile_scripts_end_and_the_next_one_is_unaffected() {
+fn hostile_scripts_are_aborted_without_affecting_next() {
     let nothing = "local s = '\\0' for i = 1, 18 do s = s .. s end";
     let long = "local s = 'x' for i = 1, 18 do s = s .. s end";
     let many = format!("{long} local t = {{}} for i = 1, 900 do t[i] = s end");
@@ -440,14 +440,14 @@ fn hostile_scripts_end_and_the_next_one_is_unaffected() {
         ("error(redis)", "unknown error"),
     ] {
         let text = error(script);
-        // On a slow machine the limit of CPU time may end a script before another limit does.
+        // On a slow host, the CPU limit may be reached before the expected limit.
         assert!(text.contains(end) || text.contains("ended after"), "{script:.99}: {text}");
         assert_eq!(eval("return #ARGV"), Reply::Integer(2), "after {script:.99}");
     }
 }
 
 #[test]
-fn no_script_changes_the_environment_of_the_next() {
+fn script_cannot_modify_shared_environment() {
     for script in [
         "string.len = nil",
         "redis.call = nil",
@@ -463,14 +463,14 @@ fn no_script_changes_the_environment_of_the_next() {
     ] {
         error(script);
     }
-    // What it may change is its own.
+    // A script may change KEYS, ARGV and a local `_ENV`, but the changes do not outlive its run.
     assert_eq!(eval("KEYS.x, ARGV[1] = 1, 2 local _ENV = {} x = 1 return x"), Reply::Integer(1));
     let reply = eval("return {ARGV[1], #('ab'), tostring(redis.call('ping').ok), KEYS.x}");
     assert_eq!(reply, Reply::Array(vec![bulk("a1"), Reply::Integer(2), bulk("PONG")]));
 }
 
 #[test]
-fn a_lock_whose_value_is_json_is_read_and_written_in_a_script() {
+fn cjson_decodes_and_encodes_lock_values() {
     let mut store = Store::new();
     store.run(&["set", "lease", r#"{"id":"a/b","ends":1,"of":["x",2.5],"by":null}"#]);
     let renew = "local lease = cjson.decode(redis.call('get', 'lease')) lease.ends = ARGV[1] \
@@ -501,7 +501,7 @@ fn a_lock_whose_value_is_json_is_read_and_written_in_a_script() {
 }
 
 #[test]
-fn the_parts_of_a_permit_are_packed_into_one_text() {
+fn struct_packs_and_unpacks_permit() {
     let packed = "struct.pack('Bc0I', 3, 'abc', ARGV[2])";
     assert_eq!(eval(&format!("return {packed}")), bulk("\u{3}abc\u{2}\0\0\0"));
     let parts = eval(&format!("return {{struct.unpack('Bc0I', {packed})}}"));

@@ -1,39 +1,44 @@
-//! Commands on hashes, lists, sets and sorted sets. Each is a function of the present structure and the arguments
-//! behind the key. A key without a value counts as an empty structure, and an empty structure leaves no key.
+//! Runs a command on a hash, list, set or sorted set: decodes the value, calls the command's
+//! function, and writes the result back.
+//!
+//! As in Redis, an absent key is treated as an empty structure, and a structure that becomes empty
+//! is deleted.
 
 use bytes::Bytes;
 use oarlock_core::command::{Change, Expect, NewTtl, Put};
 use oarlock_core::ids::LockName;
 
-use crate::redis::keys::write_reply::write;
-use crate::redis::keys::overlay::{Key, Missing, Space};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::steps::step;
 use crate::redis::keys::value::{Fields, Items, Members, Scores, Structure, wrong_type};
-use crate::redis::reply::{Done, Reply};
+use crate::redis::keys::write_reply::write;
+use crate::redis::reply::{CommandResult, Reply};
 
-/// What a command does to its structure. The error is its reply, too, and nothing changes.
-type Function<T> = fn(&mut T, &[Bytes]) -> Done;
+/// Implements a command, given the structure and the arguments after the key. On error, changes to
+/// the structure are discarded.
+type CommandFn<T> = fn(&mut T, &[Bytes]) -> CommandResult;
 
-/// An end of a list.
+/// The left or right end of a Redis list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListSide {
     Left,
     Right,
 }
 
+/// The function that implements a structure command, tagged with the type that it operates on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Edit {
-    Hash(Function<Fields>),
-    List(Function<Items>),
-    /// Changes a list at one end.
-    ListEnd(fn(&mut Items, &[Bytes], ListSide) -> Done, ListSide),
-    Set(Function<Members>),
-    Sorted(Function<Scores>),
+pub(crate) enum StructureOp {
+    Hash(CommandFn<Fields>),
+    List(CommandFn<Items>),
+    /// A list command that operates on one end.
+    ListEnd(fn(&mut Items, &[Bytes], ListSide) -> CommandResult, ListSide),
+    Set(CommandFn<Members>),
+    Sorted(CommandFn<Scores>),
 }
 
-impl Edit {
-    /// Runs the function on a structure, which has to be of its type.
-    fn run(self, structure: &mut Structure, arguments: &[Bytes]) -> Done {
+impl StructureOp {
+    /// Calls the function, or returns WRONGTYPE if the structure has another type.
+    fn run(self, structure: &mut Structure, arguments: &[Bytes]) -> CommandResult {
         match (self, structure) {
             (Self::Hash(function), Structure::Hash(fields)) => function(fields, arguments),
             (Self::List(function), Structure::List(items)) => function(items, arguments),
@@ -55,52 +60,59 @@ impl Edit {
         }
     }
 
-    /// Runs the command on a key. `put` creates a missing one; without it, the command only reads.
+    /// Runs the command on a key. `put` is the template for creating an absent key, and is `None`
+    /// for a read-only command.
     pub(crate) fn run_on(
         self,
         name: &LockName,
         arguments: &[Bytes],
         put: Option<&Put>,
-        space: &mut Space<'_>,
-    ) -> Result<Reply, Missing> {
-        let (mut structure, before) = match space.key(name)? {
-            Key::Free => (self.empty(), None),
-            Key::Held { payload, .. } => match Structure::of(&payload) {
+        overlay: &mut KeyOverlay<'_>,
+    ) -> Result<Reply, KeyNotLoaded> {
+        let (mut structure, before) = match overlay.key(name)? {
+            KeyState::Free => (self.empty(), None),
+            KeyState::Held { payload, .. } => match Structure::of(&payload) {
                 Some(structure) => (structure, Some(payload)),
-                None => return Ok(self.refuse(arguments)),
+                None => return Ok(self.type_error(arguments)),
             },
-            // Its scripts ask first whether this client holds the lock, and then when to come back.
-            Key::Other(_) if put.is_none() => (self.empty(), None),
-            Key::Other(_) => return Ok(self.refuse(arguments)),
+            // A lock held through another protocol reads as empty. Lock scripts first check whether
+            // the caller is a holder and then query the TTL, so this makes them wait instead of
+            // fail.
+            KeyState::Other(_) if put.is_none() => (self.empty(), None),
+            KeyState::Other(_) => return Ok(self.type_error(arguments)),
         };
         let reply = match self.run(&mut structure, arguments) {
             Ok(reply) => reply,
-            Err(refused) if refused == wrong_type() => return Ok(self.refuse(arguments)),
-            Err(refused) => return Ok(refused),
+            Err(error_reply) if error_reply == wrong_type() => {
+                return Ok(self.type_error(arguments));
+            }
+            Err(error_reply) => return Ok(error_reply),
         };
         let Some(put) = put else { return Ok(reply) };
         let change = match (structure.payload(), before) {
-            (Err(refused), _) => return Ok(refused),
+            (Err(error_reply), _) => return Ok(error_reply),
             (Ok(_), _) if structure.is_empty() => Change::Release,
             (Ok(payload), Some(before)) if payload == before => return Ok(reply),
             (Ok(payload), Some(_)) => Change::Write { payload: Some(payload), ttl: NewTtl::Keep },
             (Ok(payload), None) => Change::Put(Put { payload, ..put.clone() }),
         };
-        write(&step(name.clone(), Expect::Anything, change), reply, space)
+        write(&step(name.clone(), Expect::Anything, change), reply, overlay)
     }
 
-    /// The reply for a key of another type. Wrong arguments come first.
-    fn refuse(self, arguments: &[Bytes]) -> Reply {
+    /// Builds the reply for a key of another type. Invalid arguments take precedence over
+    /// WRONGTYPE.
+    fn type_error(self, arguments: &[Bytes]) -> Reply {
         self.run(&mut self.empty(), arguments).err().unwrap_or_else(wrong_type)
     }
 }
 
-/// The range from the first to the last place among `length`; negative numbers count from the end.
+/// Converts inclusive Redis indexes to a range within `length`. Negative indexes count from the
+/// end.
 pub(crate) fn span(length: usize, first: i64, last: i64) -> std::ops::Range<usize> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
-    let place = |at: i64| if at < 0 { at.saturating_add(length) } else { at };
-    let first = place(first).max(0);
-    let end = place(last).min(length - 1).saturating_add(1);
+    let index = |at: i64| if at < 0 { at.saturating_add(length) } else { at };
+    let first = index(first).max(0);
+    let end = index(last).min(length - 1).saturating_add(1);
     match (usize::try_from(first), usize::try_from(end)) {
         (Ok(first), Ok(end)) if first < end => first..end,
         _ => 0..0,
@@ -112,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_count_from_both_ends() {
+    fn span_supports_negative_indexes() {
         for (first, last, expected) in [
             (0, -1, 0..5),
             (-2, 99, 3..5),

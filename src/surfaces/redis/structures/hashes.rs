@@ -1,76 +1,76 @@
-//! Commands on hashes, as functions for [`Edit`](super::edit::Edit).
+//! Hash commands, as functions for [`StructureOp`](super::edit::StructureOp).
 
 #![expect(clippy::unnecessary_wraps, reason = "all functions of the table have one type")]
 
 use bytes::Bytes;
 
-use crate::redis::arguments::{decimal, exact_sum, float, integer, wrong_count};
+use crate::redis::arguments::{decimal, exact_sum, float, integer, wrong_arity};
 use crate::redis::keys::value::Fields;
-use crate::redis::reply::{Done, Reply};
+use crate::redis::reply::{CommandResult, Reply};
 
 fn or_nil(value: Option<&Bytes>) -> Reply {
     value.map_or(Reply::Nil, |value| Reply::Bulk(value.clone()))
 }
 
-pub(crate) fn get(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn get(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     Ok(or_nil(fields.get(&arguments[0])))
 }
 
-pub(crate) fn get_some(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn get_some(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::Array(arguments.iter().map(|field| or_nil(fields.get(field))).collect()))
 }
 
-pub(crate) fn get_all(fields: &mut Fields, _: &[Bytes]) -> Done {
+pub(crate) fn get_all(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
     let pair =
         |(field, value): (&Bytes, &Bytes)| (Reply::Bulk(field.clone()), Reply::Bulk(value.clone()));
     Ok(Reply::Map(fields.iter().map(pair).collect()))
 }
 
-pub(crate) fn keys(fields: &mut Fields, _: &[Bytes]) -> Done {
+pub(crate) fn keys(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
     Ok(Reply::Array(fields.keys().cloned().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn values(fields: &mut Fields, _: &[Bytes]) -> Done {
+pub(crate) fn values(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
     Ok(Reply::Array(fields.values().cloned().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn length(fields: &mut Fields, _: &[Bytes]) -> Done {
+pub(crate) fn length(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(fields.len()))
 }
 
-pub(crate) fn value_length(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn value_length(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(fields.get(&arguments[0]).map_or(0, Bytes::len)))
 }
 
-pub(crate) fn exists(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn exists(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::Integer(i64::from(fields.contains_key(&arguments[0]))))
 }
 
-pub(crate) fn delete(fields: &mut Fields, arguments: &[Bytes]) -> Done {
-    let gone = arguments.iter().filter(|field| fields.remove(*field).is_some()).count();
-    Ok(Reply::count(gone))
+pub(crate) fn delete(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
+    let removed = arguments.iter().filter(|field| fields.remove(*field).is_some()).count();
+    Ok(Reply::count(removed))
 }
 
-pub(crate) fn set(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn set(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     set_all(fields, arguments, b"hset").map(Reply::count)
 }
 
-/// As [`set`], with the reply of older servers.
-pub(crate) fn set_many(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+/// HMSET: like [`set`], but replies `OK`.
+pub(crate) fn set_many(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     set_all(fields, arguments, b"hmset").map(|_| Reply::ok())
 }
 
-/// Returns how many fields are new.
+/// Sets field-value pairs and returns the number of new fields.
 fn set_all(fields: &mut Fields, arguments: &[Bytes], command: &[u8]) -> Result<usize, Reply> {
     if !arguments.len().is_multiple_of(2) {
-        return Err(wrong_count(command));
+        return Err(wrong_arity(command));
     }
     let before = fields.len();
     fields.extend(arguments.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())));
     Ok(fields.len() - before)
 }
 
-pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     let is_new = !fields.contains_key(&arguments[0]);
     if is_new {
         fields.insert(arguments[0].clone(), arguments[1].clone());
@@ -78,7 +78,7 @@ pub(crate) fn set_new(fields: &mut Fields, arguments: &[Bytes]) -> Done {
     Ok(Reply::Integer(i64::from(is_new)))
 }
 
-pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     let by = integer(&arguments[1])?;
     let Ok(before) = fields.get(&arguments[0]).map_or(Ok(0), |text| integer(text)) else {
         return Err(Reply::error("ERR hash value is not an integer"));
@@ -90,7 +90,7 @@ pub(crate) fn add(fields: &mut Fields, arguments: &[Bytes]) -> Done {
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> Done {
+pub(crate) fn add_decimal(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
     let by = float(&arguments[1]).ok_or_else(|| Reply::error("ERR value is not a valid float"))?;
     if by.is_infinite() {
         return Err(Reply::error("ERR value is NaN or Infinity"));

@@ -1,5 +1,7 @@
-//! Commands on lists and sets, as functions for [`Edit`](super::edit::Edit). Waiters of locks sleep at a list,
-//! and the holder wakes one by an item.
+//! List and set commands, as functions for [`StructureOp`](super::edit::StructureOp).
+//!
+//! Lock libraries use lists for wake-ups: waiters block on a list, and the holder pushes an item
+//! when it releases.
 
 #![expect(clippy::unnecessary_wraps, reason = "all functions of the table have one type")]
 
@@ -8,9 +10,9 @@ use bytes::Bytes;
 use super::edit::{ListSide, span};
 use crate::redis::arguments::{integer, is, syntax};
 use crate::redis::keys::value::{Items, Members};
-use crate::redis::reply::{Done, Reply};
+use crate::redis::reply::{CommandResult, Reply};
 
-pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
+pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
     for item in arguments.iter().cloned() {
         match end {
             ListSide::Left => items.push_front(item),
@@ -20,8 +22,8 @@ pub(crate) fn push(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Don
     Ok(Reply::count(items.len()))
 }
 
-/// Pushes to a list that exists.
-pub(crate) fn push_more(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
+/// LPUSHX and RPUSHX: pushes only if the list exists.
+pub(crate) fn push_more(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
     if items.is_empty() { Ok(Reply::Integer(0)) } else { push(items, arguments, end) }
 }
 
@@ -32,7 +34,7 @@ fn take(items: &mut Items, end: ListSide) -> Option<Bytes> {
     }
 }
 
-pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done {
+pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: ListSide) -> CommandResult {
     let Some(count) = arguments.first() else {
         return Ok(take(items, end).map_or(Reply::Nil, Reply::Bulk));
     };
@@ -40,23 +42,23 @@ pub(crate) fn pop(items: &mut Items, arguments: &[Bytes], end: ListSide) -> Done
         return Err(Reply::error("ERR value is out of range, must be positive"));
     };
     if items.is_empty() {
-        return Ok(Reply::NoArray);
+        return Ok(Reply::NilArray);
     }
     let popped = std::iter::from_fn(|| take(items, end)).take(count);
     Ok(Reply::Array(popped.map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn length(items: &mut Items, _: &[Bytes]) -> Done {
+pub(crate) fn length(items: &mut Items, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(items.len()))
 }
 
-pub(crate) fn range(items: &mut Items, arguments: &[Bytes]) -> Done {
-    let places = span(items.len(), integer(&arguments[0])?, integer(&arguments[1])?);
-    Ok(Reply::Array(items.range(places).cloned().map(Reply::Bulk).collect()))
+pub(crate) fn range(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
+    let indexes = span(items.len(), integer(&arguments[0])?, integer(&arguments[1])?);
+    Ok(Reply::Array(items.range(indexes).cloned().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn item(items: &mut Items, arguments: &[Bytes]) -> Done {
-    // Redis reads the number only if there is a list.
+pub(crate) fn item(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
+    // Redis parses the index only if the list exists.
     if items.is_empty() {
         return Ok(Reply::Nil);
     }
@@ -65,8 +67,9 @@ pub(crate) fn item(items: &mut Items, arguments: &[Bytes]) -> Done {
     Ok(found.map_or(Reply::Nil, |item| Reply::Bulk(item.clone())))
 }
 
-/// Where equal items are: the first one, or as many as COUNT says. A negative RANK begins at the right end.
-pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> Done {
+/// LPOS: returns the index of the first match, or of up to COUNT matches. A negative RANK searches
+/// from the right.
+pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
     let mut rank = 1;
     let mut count = None;
     let mut length_max = 0;
@@ -95,14 +98,14 @@ pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> Done {
     let all = |most: usize| if most == 0 { usize::MAX } else { most };
     let skipped = usize::try_from(rank.unsigned_abs()).unwrap_or(usize::MAX).saturating_sub(1);
     let equal = |at: &usize| items.get(*at) == Some(item);
-    let places = 0..items.len();
+    let indexes = 0..items.len();
     let most = all(count.unwrap_or(1));
     let found: Vec<Reply> = if rank > 0 {
-        let looked_at = places.take(all(length_max));
-        looked_at.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
+        let examined = indexes.take(all(length_max));
+        examined.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
     } else {
-        let looked_at = places.rev().take(all(length_max));
-        looked_at.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
+        let examined = indexes.rev().take(all(length_max));
+        examined.filter(equal).skip(skipped).take(most).map(Reply::count).collect()
     };
     Ok(match count {
         Some(_) => Reply::Array(found),
@@ -110,15 +113,15 @@ pub(crate) fn position(items: &mut Items, arguments: &[Bytes]) -> Done {
     })
 }
 
-pub(crate) fn trim(items: &mut Items, arguments: &[Bytes]) -> Done {
-    let places = span(items.len(), integer(&arguments[0])?, integer(&arguments[1])?);
-    items.truncate(places.end);
-    items.drain(..places.start);
+pub(crate) fn trim(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
+    let indexes = span(items.len(), integer(&arguments[0])?, integer(&arguments[1])?);
+    items.truncate(indexes.end);
+    items.drain(..indexes.start);
     Ok(Reply::ok())
 }
 
-/// Removes equal items: N from the left, or from the right if N is negative, or all if it is 0.
-pub(crate) fn remove(items: &mut Items, arguments: &[Bytes]) -> Done {
+/// LREM: removes up to N matches from the left, from the right if N is negative, or all if N is 0.
+pub(crate) fn remove(items: &mut Items, arguments: &[Bytes]) -> CommandResult {
     let count = integer(&arguments[0])?;
     let before = items.len();
     let mut left = match usize::try_from(count.unsigned_abs()) {
@@ -139,27 +142,27 @@ pub(crate) fn remove(items: &mut Items, arguments: &[Bytes]) -> Done {
     Ok(Reply::count(before - items.len()))
 }
 
-pub(crate) fn add_members(members: &mut Members, arguments: &[Bytes]) -> Done {
+pub(crate) fn add_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(arguments.iter().filter(|it| members.insert((*it).clone())).count()))
 }
 
-pub(crate) fn remove_members(members: &mut Members, arguments: &[Bytes]) -> Done {
+pub(crate) fn remove_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(arguments.iter().filter(|it| members.remove(*it)).count()))
 }
 
-pub(crate) fn has_member(members: &mut Members, arguments: &[Bytes]) -> Done {
+pub(crate) fn has_member(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::Integer(i64::from(members.contains(&arguments[0]))))
 }
 
-pub(crate) fn have_members(members: &mut Members, arguments: &[Bytes]) -> Done {
+pub(crate) fn have_members(members: &mut Members, arguments: &[Bytes]) -> CommandResult {
     let has = |member| Reply::Integer(i64::from(members.contains(member)));
     Ok(Reply::Array(arguments.iter().map(has).collect()))
 }
 
-pub(crate) fn members(members: &mut Members, _: &[Bytes]) -> Done {
+pub(crate) fn members(members: &mut Members, _: &[Bytes]) -> CommandResult {
     Ok(Reply::Set(members.iter().cloned().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn member_count(members: &mut Members, _: &[Bytes]) -> Done {
+pub(crate) fn member_count(members: &mut Members, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(members.len()))
 }

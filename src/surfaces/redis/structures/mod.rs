@@ -1,4 +1,7 @@
-//! Hashes, lists, sets and sorted sets. Each command is a function of the present structure and its arguments.
+//! Hashes, lists, sets and sorted sets.
+//!
+//! A structure is stored whole in one payload. Each command is a function of the decoded structure
+//! and its arguments, and `edit` handles decoding and writing back.
 
 pub(super) mod edit;
 pub(super) mod hashes;

@@ -1,5 +1,7 @@
-//! Commands on sorted sets, as functions for [`Edit`](super::edit::Edit). Semaphores and shared locks keep their
-//! holders in one, each with the end of its time as the score.
+//! Sorted set commands, as functions for [`StructureOp`](super::edit::StructureOp).
+//!
+//! Semaphores and shared locks store their holders in a sorted set, with the expiry time as the
+//! score.
 
 #![expect(clippy::unnecessary_wraps, reason = "all functions of the table have one type")]
 
@@ -10,10 +12,10 @@ use bytes::Bytes;
 use super::edit::span;
 use crate::redis::arguments::{decimal, float, integer, is, syntax};
 use crate::redis::keys::value::Scores;
-use crate::redis::reply::{Done, Reply};
+use crate::redis::reply::{CommandResult, Reply};
 
-/// A member with its score.
-type Scored = (Bytes, f64);
+/// A member of a sorted set and its score.
+type ScoredMember = (Bytes, f64);
 
 fn score(score: f64) -> Reply {
     Reply::Double(decimal(score))
@@ -23,18 +25,18 @@ fn number(text: &Bytes) -> Result<f64, Reply> {
     float(text).ok_or_else(|| Reply::error("ERR value is not a valid float"))
 }
 
-/// All members by score, and those of one score by name.
-fn in_order(scores: &Scores) -> Vec<Scored> {
-    let mut all: Vec<Scored> =
+/// Returns all members ordered by score, with ties ordered by name.
+fn in_order(scores: &Scores) -> Vec<ScoredMember> {
+    let mut all: Vec<ScoredMember> =
         scores.iter().map(|(member, score)| (member.clone(), *score)).collect();
     all.sort_by(|(_, one), (_, other)| one.total_cmp(other));
     all
 }
 
-/// Options of ZADD.
+/// The flags of ZADD.
 #[expect(clippy::struct_excessive_bools, reason = "clients may combine them")]
 #[derive(Default)]
-struct Adding {
+struct ZaddOptions {
     only_new: bool,
     only_known: bool,
     only_greater: bool,
@@ -43,26 +45,26 @@ struct Adding {
     increments: bool,
 }
 
-impl Adding {
-    /// Takes the options from the front of the arguments.
+impl ZaddOptions {
+    /// Parses the leading flags, and returns them with the remaining score-member pairs.
     fn new(arguments: &[Bytes]) -> Result<(Self, &[Bytes]), Reply> {
-        let mut adding = Self::default();
+        let mut flags = Self::default();
         let mut rest = arguments;
-        while let [word, behind @ ..] = rest {
+        while let [word, tail @ ..] = rest {
             let options = [
-                ("NX", &mut adding.only_new),
-                ("XX", &mut adding.only_known),
-                ("GT", &mut adding.only_greater),
-                ("LT", &mut adding.only_less),
-                ("CH", &mut adding.counts_changed),
-                ("INCR", &mut adding.increments),
+                ("NX", &mut flags.only_new),
+                ("XX", &mut flags.only_known),
+                ("GT", &mut flags.only_greater),
+                ("LT", &mut flags.only_less),
+                ("CH", &mut flags.counts_changed),
+                ("INCR", &mut flags.increments),
             ];
             let Some((_, option)) = options.into_iter().find(|(known, _)| is(word, known)) else {
                 break;
             };
-            (*option, rest) = (true, behind);
+            (*option, rest) = (true, tail);
         }
-        let Self { only_new, only_known, only_greater, only_less, increments, .. } = adding;
+        let Self { only_new, only_known, only_greater, only_less, increments, .. } = flags;
         if rest.is_empty() || !rest.len().is_multiple_of(2) {
             return Err(syntax());
         }
@@ -77,10 +79,10 @@ impl Adding {
         if increments && rest.len() > 2 {
             return Err(Reply::error("ERR INCR option supports a single increment-element pair"));
         }
-        Ok((adding, rest))
+        Ok((flags, rest))
     }
 
-    /// The new score of a member; `None` if it stays as it is.
+    /// Returns the new score of a member, or `None` if the flags prevent the update.
     fn score(&self, before: Option<f64>, given: f64) -> Result<Option<f64>, Reply> {
         let Some(before) = before else { return Ok((!self.only_known).then_some(given)) };
         let new = if self.increments { before + given } else { given };
@@ -93,8 +95,8 @@ impl Adding {
     }
 }
 
-pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    let (adding, rest) = Adding::new(arguments)?;
+pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    let (flags, rest) = ZaddOptions::new(arguments)?;
     let parsed = rest.chunks_exact(2).map(|pair| Ok((number(&pair[0])?, &pair[1])));
     let pairs: Vec<(f64, &Bytes)> = parsed.collect::<Result<_, Reply>>()?;
     let mut new = 0;
@@ -102,59 +104,59 @@ pub(crate) fn add(scores: &mut Scores, arguments: &[Bytes]) -> Done {
     let mut last = None;
     for (given, member) in pairs {
         let before = scores.get(member).copied();
-        last = adding.score(before, given)?;
+        last = flags.score(before, given)?;
         if let Some(score) = last {
             scores.insert(member.clone(), score);
             new += usize::from(before.is_none());
             changed += usize::from(before.is_some_and(|before| before.total_cmp(&score).is_ne()));
         }
     }
-    Ok(if adding.increments {
+    Ok(if flags.increments {
         last.map_or(Reply::Nil, score)
     } else {
-        Reply::count(new + if adding.counts_changed { changed } else { 0 })
+        Reply::count(new + if flags.counts_changed { changed } else { 0 })
     })
 }
 
-pub(crate) fn increment(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    let adding = Adding { increments: true, ..Adding::default() };
+pub(crate) fn increment(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    let flags = ZaddOptions { increments: true, ..ZaddOptions::default() };
     let before = scores.get(&arguments[1]).copied();
-    let new = adding.score(before, number(&arguments[0])?)?.unwrap_or_default();
+    let new = flags.score(before, number(&arguments[0])?)?.unwrap_or_default();
     scores.insert(arguments[1].clone(), new);
     Ok(score(new))
 }
 
-pub(crate) fn remove(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn remove(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(arguments.iter().filter(|member| scores.remove(*member).is_some()).count()))
 }
 
-pub(crate) fn score_of(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn score_of(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(scores.get(&arguments[0]).map_or(Reply::Nil, |it| score(*it)))
 }
 
-pub(crate) fn scores_of(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn scores_of(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let found =
         arguments.iter().map(|member| scores.get(member).map_or(Reply::Nil, |it| score(*it)));
     Ok(Reply::Array(found.collect()))
 }
 
-pub(crate) fn length(scores: &mut Scores, _: &[Bytes]) -> Done {
+pub(crate) fn length(scores: &mut Scores, _: &[Bytes]) -> CommandResult {
     Ok(Reply::count(scores.len()))
 }
 
-fn rank_in(mut all: impl Iterator<Item = Scored>, member: &Bytes) -> Reply {
+fn rank_in(mut all: impl Iterator<Item = ScoredMember>, member: &Bytes) -> Reply {
     all.position(|(other, _)| other == *member).map_or(Reply::Nil, Reply::count)
 }
 
-pub(crate) fn rank(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn rank(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(rank_in(in_order(scores).into_iter(), &arguments[0]))
 }
 
-pub(crate) fn rank_from_top(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn rank_from_top(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(rank_in(in_order(scores).into_iter().rev(), &arguments[0]))
 }
 
-/// A limit of a range of scores, such as `(5` for more or less than 5.
+/// Parses a score bound. Returns the score, and true if it is exclusive, as in `(5`.
 fn bound(text: &Bytes) -> Result<(f64, bool), Reply> {
     let (excludes, number) = match text.as_ref() {
         [b'(', number @ ..] => (true, number),
@@ -164,8 +166,8 @@ fn bound(text: &Bytes) -> Result<(f64, bool), Reply> {
     Ok((number, excludes))
 }
 
-/// The places of all scores between two limits.
-fn between(all: &[Scored], least: &Bytes, most: &Bytes) -> Result<Range<usize>, Reply> {
+/// Returns the index range of the members whose scores are within the bounds.
+fn between(all: &[ScoredMember], least: &Bytes, most: &Bytes) -> Result<Range<usize>, Reply> {
     let (least, above) = bound(least)?;
     let (most, below) = bound(most)?;
     let first = all.partition_point(|(_, score)| *score < least || above && *score <= least);
@@ -173,52 +175,52 @@ fn between(all: &[Scored], least: &Bytes, most: &Bytes) -> Result<Range<usize>, 
     Ok(first..end.max(first))
 }
 
-pub(crate) fn count(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn count(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     Ok(Reply::count(between(&in_order(scores), &arguments[0], &arguments[1])?.len()))
 }
 
-pub(crate) fn remove_by_score(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn remove_by_score(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let all = in_order(scores);
-    let gone = &all[between(&all, &arguments[0], &arguments[1])?];
-    for (member, _) in gone {
+    let removed = &all[between(&all, &arguments[0], &arguments[1])?];
+    for (member, _) in removed {
         scores.remove(member);
     }
-    Ok(Reply::count(gone.len()))
+    Ok(Reply::count(removed.len()))
 }
 
-pub(crate) fn remove_by_rank(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn remove_by_rank(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let all = in_order(scores);
-    let gone = &all[span(all.len(), integer(&arguments[0])?, integer(&arguments[1])?)];
-    for (member, _) in gone {
+    let removed = &all[span(all.len(), integer(&arguments[0])?, integer(&arguments[1])?)];
+    for (member, _) in removed {
         scores.remove(member);
     }
-    Ok(Reply::count(gone.len()))
+    Ok(Reply::count(removed.len()))
 }
 
-/// How a command names a range, and what it tells of the members in it.
+/// The options of ZRANGE and its variants.
 #[derive(Default)]
-struct Listing {
+struct RangeOptions {
     by_score: bool,
     from_top: bool,
     with_scores: bool,
-    /// How many members are left out, and how many follow at most; all if that is negative.
+    /// LIMIT offset and count. A negative count means no limit.
     limit: Option<(i64, i64)>,
 }
 
-impl Listing {
-    fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> Done {
+impl RangeOptions {
+    fn reply(mut self, scores: &Scores, arguments: &[Bytes]) -> CommandResult {
         let [first, last, options @ ..] = arguments else { return Err(syntax()) };
         let mut options = options.iter();
-        let names_all = !self.by_score && !self.from_top;
+        let is_plain_zrange = !self.by_score && !self.from_top;
         while let Some(option) = options.next() {
             if is(option, "WITHSCORES") {
                 self.with_scores = true;
             } else if is(option, "LIMIT") {
                 let mut next = || integer(options.next().ok_or_else(syntax)?);
                 self.limit = Some((next()?, next()?));
-            } else if is(option, "BYSCORE") && names_all {
+            } else if is(option, "BYSCORE") && is_plain_zrange {
                 self.by_score = true;
-            } else if is(option, "REV") && names_all {
+            } else if is(option, "REV") && is_plain_zrange {
                 self.from_top = true;
             } else {
                 return Err(syntax());
@@ -230,15 +232,15 @@ impl Listing {
             ));
         }
         let mut all = in_order(scores);
-        let places = if self.by_score {
+        let indexes = if self.by_score {
             let limits = if self.from_top { [last, first] } else { [first, last] };
             between(&all, limits[0], limits[1])?
         } else {
-            let places = span(all.len(), integer(first)?, integer(last)?);
-            let from_end = all.len() - places.end..all.len() - places.start;
-            if self.from_top { from_end } else { places }
+            let indexes = span(all.len(), integer(first)?, integer(last)?);
+            let from_end = all.len() - indexes.end..all.len() - indexes.start;
+            if self.from_top { from_end } else { indexes }
         };
-        let mut found: Vec<Scored> = all.drain(places).collect();
+        let mut found: Vec<ScoredMember> = all.drain(indexes).collect();
         if self.from_top {
             found.reverse();
         }
@@ -249,7 +251,7 @@ impl Listing {
     }
 }
 
-fn members_reply(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
+fn members_reply(members: impl Iterator<Item = ScoredMember>, with_scores: bool) -> Reply {
     if with_scores {
         Reply::Pairs(members.map(|(member, it)| (Reply::Bulk(member), score(it))).collect())
     } else {
@@ -257,44 +259,49 @@ fn members_reply(members: impl Iterator<Item = Scored>, with_scores: bool) -> Re
     }
 }
 
-pub(crate) fn range(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    Listing::default().reply(scores, arguments)
+pub(crate) fn range(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    RangeOptions::default().reply(scores, arguments)
 }
 
-pub(crate) fn range_from_top(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    Listing { from_top: true, ..Listing::default() }.reply(scores, arguments)
+pub(crate) fn range_from_top(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    RangeOptions { from_top: true, ..RangeOptions::default() }.reply(scores, arguments)
 }
 
-pub(crate) fn range_by_score(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    Listing { by_score: true, ..Listing::default() }.reply(scores, arguments)
+pub(crate) fn range_by_score(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    RangeOptions { by_score: true, ..RangeOptions::default() }.reply(scores, arguments)
 }
 
-pub(crate) fn range_by_score_from_top(scores: &mut Scores, arguments: &[Bytes]) -> Done {
-    Listing { by_score: true, from_top: true, ..Listing::default() }.reply(scores, arguments)
+pub(crate) fn range_by_score_from_top(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
+    RangeOptions { by_score: true, from_top: true, ..RangeOptions::default() }
+        .reply(scores, arguments)
 }
 
-fn pop(scores: &mut Scores, arguments: &[Bytes], all: impl Iterator<Item = Scored>) -> Done {
+fn pop(
+    scores: &mut Scores,
+    arguments: &[Bytes],
+    all: impl Iterator<Item = ScoredMember>,
+) -> CommandResult {
     let count = arguments.first().map(|count| {
         let count = integer(count).ok().and_then(|count| usize::try_from(count).ok());
         count.ok_or_else(|| Reply::error("ERR value is out of range, must be positive"))
     });
-    let gone: Vec<Scored> = all.take(count.clone().unwrap_or(Ok(1))?).collect();
-    for (member, _) in &gone {
+    let removed: Vec<ScoredMember> = all.take(count.clone().unwrap_or(Ok(1))?).collect();
+    for (member, _) in &removed {
         scores.remove(member);
     }
-    Ok(match (count, gone.as_slice()) {
-        // A single member is no list of pairs.
+    Ok(match (count, removed.as_slice()) {
+        // Without a count, the reply is a flat member and score, even in RESP3.
         (None, [(member, it)]) => Reply::Array(vec![Reply::Bulk(member.clone()), score(*it)]),
-        _ => members_reply(gone.into_iter(), true),
+        _ => members_reply(removed.into_iter(), true),
     })
 }
 
-pub(crate) fn pop_least(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn pop_least(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let all = in_order(scores);
     pop(scores, arguments, all.into_iter())
 }
 
-pub(crate) fn pop_most(scores: &mut Scores, arguments: &[Bytes]) -> Done {
+pub(crate) fn pop_most(scores: &mut Scores, arguments: &[Bytes]) -> CommandResult {
     let all = in_order(scores);
     pop(scores, arguments, all.into_iter().rev())
 }

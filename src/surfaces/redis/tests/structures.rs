@@ -1,4 +1,4 @@
-//! Hashes, lists, sets and sorted sets; clients that sleep at a list; messages about keys that end.
+//! Tests of hashes, lists, sets and sorted sets, blocking pops, and keyspace notifications.
 
 use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
@@ -8,7 +8,7 @@ use oarlock_service::replicator::Replicator as _;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_structure_leaves_no_key() {
+async fn empty_structure_deletes_key() {
     let node = node();
     let mut client = node.connect();
     for (add, remove) in [
@@ -17,49 +17,56 @@ async fn an_empty_structure_leaves_no_key() {
         ("sadd k a", "srem k a"),
         ("zadd k 1 a", "zrem k a"),
     ] {
-        client.says(&format!("{add}\r\nexpire k 100\r\nexists k\r\n"), ":1\r\n:1\r\n:1\r\n").await;
+        client
+            .assert_replies(&format!("{add}\r\nexpire k 100\r\nexists k\r\n"), ":1\r\n:1\r\n:1\r\n")
+            .await;
         client.send(format!("{remove}\r\n").as_bytes()).await;
-        client.hears(if remove == "lpop k" { "$1\r\na\r\n" } else { ":1\r\n" }, remove).await;
-        client.says("exists k\r\ntype k\r\n", ":0\r\n+none\r\n").await;
+        client
+            .assert_receives(if remove == "lpop k" { "$1\r\na\r\n" } else { ":1\r\n" }, remove)
+            .await;
+        client.assert_replies("exists k\r\ntype k\r\n", ":0\r\n+none\r\n").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_at_a_list_gets_one_item() {
+async fn blocking_pop_receives_one_item() {
     let node = node();
     let (mut one, mut other, mut holder) = (node.connect(), node.connect(), node.connect());
     one.send(b"blpop a b 0\r\nping\r\n").await;
     other.send(b"brpop d 10\r\n").await;
     sleep(Duration::from_secs(5)).await;
-    holder.says("set c 1\r\nrpush b x\r\n", "+OK\r\n:1\r\n").await;
-    one.hears("*2\r\n$1\r\nb\r\n$1\r\nx\r\n+PONG\r\n", "blpop").await;
-    other.hears("*-1\r\n", "brpop, whose time is over").await;
+    holder.assert_replies("set c 1\r\nrpush b x\r\n", "+OK\r\n:1\r\n").await;
+    one.assert_receives("*2\r\n$1\r\nb\r\n$1\r\nx\r\n+PONG\r\n", "blpop").await;
+    other.assert_receives("*-1\r\n", "brpop, whose time is over").await;
     holder
-        .says("rpush b x y\r\nbrpop b 0\r\nllen b\r\n", ":2\r\n*2\r\n$1\r\nb\r\n$1\r\ny\r\n:1\r\n")
+        .assert_replies(
+            "rpush b x y\r\nbrpop b 0\r\nllen b\r\n",
+            ":2\r\n*2\r\n$1\r\nb\r\n$1\r\ny\r\n:1\r\n",
+        )
         .await;
     holder
-        .says(
+        .assert_replies(
             "blpop c 0\r\n",
             "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n",
         )
         .await;
-    // Clients that are gone take nothing, also if they died at once.
+    // A disconnected client must not consume an item, even if it disconnected immediately.
     one.send(b"blpop a 0\r\n").await;
     sleep(Duration::from_secs(1)).await;
     drop(one);
     other.send(b"blpop a 0\r\n").await;
     drop(other);
     sleep(Duration::from_secs(1)).await;
-    holder.says("rpush a x\r\n", ":1\r\n").await;
+    holder.assert_replies("rpush a x\r\n", ":1\r\n").await;
     sleep(Duration::from_secs(1)).await;
-    holder.says("llen a\r\n", ":1\r\n").await;
+    holder.assert_replies("llen a\r\n", ":1\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_item_is_found_in_a_list() {
+async fn lpos_finds_items() {
     let node = node();
     let mut client = node.connect();
-    client.says("rpush l a b c b b\r\n", ":5\r\n").await;
+    client.assert_replies("rpush l a b c b b\r\n", ":5\r\n").await;
     for (command, reply) in [
         ("lpos l b", ":1\r\n"),
         ("lpos l x", "$-1\r\n"),
@@ -73,81 +80,97 @@ async fn an_item_is_found_in_a_list() {
         ("lpos l b count -1", "-ERR COUNT can't be negative\r\n"),
         ("lpos l b rank", "-ERR syntax error\r\n"),
     ] {
-        client.says(&format!("{command}\r\n"), reply).await;
+        client.assert_replies(&format!("{command}\r\n"), reply).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn sorted_sets_are_intersected_with_weights() {
+async fn zinterstore_applies_weights() {
     let node = node();
     let mut client = node.connect();
-    client.says("zadd a 1 x 2 y\r\nzadd b 10 y 20 z\r\nsadd c y\r\n", ":2\r\n:2\r\n:1\r\n").await;
+    client
+        .assert_replies("zadd a 1 x 2 y\r\nzadd b 10 y 20 z\r\nsadd c y\r\n", ":2\r\n:2\r\n:1\r\n")
+        .await;
     for (command, score) in [
         ("zinterstore to 2 a b", "12"),
         ("zinterstore to 2 a b weights 1 0", "2"),
         ("zinterstore to 3 a b c weights 3 1 5 aggregate max", "10"),
         ("zinterstore a 2 a b aggregate min", "2"),
     ] {
-        client.says(&format!("{command}\r\n"), ":1\r\n").await;
+        client.assert_replies(&format!("{command}\r\n"), ":1\r\n").await;
         let to = command.split(' ').nth(1).expect("a key");
         let length = score.len();
-        client.says(&format!("zscore {to} y\r\n"), &format!("${length}\r\n{score}\r\n")).await;
+        client
+            .assert_replies(&format!("zscore {to} y\r\n"), &format!("${length}\r\n{score}\r\n"))
+            .await;
     }
-    client.says("zinterstore to 2 a none\r\nexists to\r\n", ":0\r\n:0\r\n").await;
-    client.says("zinterstore to 1 a weights x\r\n", "-ERR weight value is not a float\r\n").await;
-    client.says("zinterstore to 3 a b\r\n", "-ERR syntax error\r\n").await;
+    client.assert_replies("zinterstore to 2 a none\r\nexists to\r\n", ":0\r\n:0\r\n").await;
+    client
+        .assert_replies("zinterstore to 1 a weights x\r\n", "-ERR weight value is not a float\r\n")
+        .await;
+    client.assert_replies("zinterstore to 3 a b\r\n", "-ERR syntax error\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_follows_keys_hears_of_their_ends() {
+async fn subscriber_receives_del_and_expired_notifications() {
     let node = node();
     let (mut waiter, mut holder) = (node.connect(), node.connect());
     waiter
-        .says(
+        .assert_replies(
             "subscribe __keyevent@0__:expired\r\n",
             "*3\r\n$9\r\nsubscribe\r\n$22\r\n__keyevent@0__:expired\r\n:1\r\n",
         )
         .await;
     waiter
-        .says(
+        .assert_replies(
             "subscribe __keyspace@0__:a\r\n",
             "*3\r\n$9\r\nsubscribe\r\n$16\r\n__keyspace@0__:a\r\n:2\r\n",
         )
         .await;
-    holder.says("set a 1\r\nset b 1 px 300\r\ndel a\r\n", "+OK\r\n+OK\r\n:1\r\n").await;
-    waiter.hears("*3\r\n$7\r\nmessage\r\n$16\r\n__keyspace@0__:a\r\n$3\r\ndel\r\n", "del").await;
+    holder.assert_replies("set a 1\r\nset b 1 px 300\r\ndel a\r\n", "+OK\r\n+OK\r\n:1\r\n").await;
     waiter
-        .hears("*3\r\n$7\r\nmessage\r\n$22\r\n__keyevent@0__:expired\r\n$1\r\nb\r\n", "an end")
+        .assert_receives("*3\r\n$7\r\nmessage\r\n$16\r\n__keyspace@0__:a\r\n$3\r\ndel\r\n", "del")
+        .await;
+    waiter
+        .assert_receives(
+            "*3\r\n$7\r\nmessage\r\n$22\r\n__keyevent@0__:expired\r\n$1\r\nb\r\n",
+            "an end",
+        )
         .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_script_may_take_one_of_a_hundred_places() {
+async fn script_acquires_first_free_of_many_keys() {
     let node = node();
     let mut client = node.connect();
     let keys = (0..200).map(|key| format!("place-{key}")).collect::<Vec<_>>().join(" ");
     let take = "for i, holder in ipairs(redis.call('mget', unpack(KEYS))) do if not holder then \
                 redis.call('set', KEYS[i], ARGV[1]) return i end end return 0";
     for place in 1..4 {
-        client.says(&format!("eval \"{take}\" 200 {keys} me\r\n"), &format!(":{place}\r\n")).await;
+        client
+            .assert_replies(&format!("eval \"{take}\" 200 {keys} me\r\n"), &format!(":{place}\r\n"))
+            .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_that_is_rotated_keeps_its_time_to_live() {
+async fn rotated_list_keeps_ttl() {
     let node = node();
     let mut client = node.connect();
-    client.says("rpush k a\r\nexpire k 60\r\n", ":1\r\n:1\r\n").await;
+    client.assert_replies("rpush k a\r\nexpire k 60\r\n", ":1\r\n:1\r\n").await;
     client
-        .says("rpoplpush k k\r\nlmove k k left left\r\nttl k\r\n", "$1\r\na\r\n$1\r\na\r\n:60\r\n")
+        .assert_replies(
+            "rpoplpush k k\r\nlmove k k left left\r\nttl k\r\n",
+            "$1\r\na\r\n$1\r\na\r\n:60\r\n",
+        )
         .await;
-    client.says("rpush k b c\r\nrpoplpush k k\r\n", ":3\r\n$1\r\nc\r\n").await;
-    client.says("lrange k 0 -1\r\n", "*3\r\n$1\r\nc\r\n$1\r\na\r\n$1\r\nb\r\n").await;
-    client.says("rpoplpush none none\r\n", "$-1\r\n").await;
+    client.assert_replies("rpush k b c\r\nrpoplpush k k\r\n", ":3\r\n$1\r\nc\r\n").await;
+    client.assert_replies("lrange k 0 -1\r\n", "*3\r\n$1\r\nc\r\n$1\r\na\r\n$1\r\nb\r\n").await;
+    client.assert_replies("rpoplpush none none\r\n", "$-1\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_reads_no_structure_in_a_lock_of_another_protocol_and_looks_again() {
+async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     let node = node();
     let lock = LockName::new("redis/0/k").expect("a name");
     let (owner, lease_id) = (Owner::new("ann").expect("an owner"), LeaseId(7));
@@ -165,9 +188,9 @@ async fn a_client_reads_no_structure_in_a_lock_of_another_protocol_and_looks_aga
     };
     node.solo.propose(Command::Acquire(acquire)).await.expect("granted");
     let mut client = node.connect();
-    client.says("exists k\r\nhexists k me\r\npttl k\r\n", ":1\r\n:0\r\n:1000\r\n").await;
+    client.assert_replies("exists k\r\nhexists k me\r\npttl k\r\n", ":1\r\n:0\r\n:1000\r\n").await;
     client
-        .says(
+        .assert_replies(
             "hset k me 1\r\n",
             "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n",
         )

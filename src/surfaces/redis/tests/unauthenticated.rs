@@ -1,4 +1,4 @@
-//! What clients may send before they authenticate.
+//! Tests of the limits for clients that have not authenticated.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use oarlock_service::solo::{self, Solo};
 use super::{Node, Redis};
 
 #[tokio::test(start_paused = true)]
-async fn a_client_without_a_credential_takes_little_memory() {
+async fn unauthenticated_client_has_small_input_limit() {
     let solo = Solo::new();
     let service = solo::serve_with(&solo, Options { auth_required: true, ..Options::default() });
     let redis = Redis::new(Arc::clone(&service), || 1_800_000_000_000);
@@ -25,16 +25,16 @@ async fn a_client_without_a_credential_takes_little_memory() {
         quotas: Quotas::default(),
     };
     let made = node.service.create_credential(&Request::default(), admin, true).await;
-    let (_, key) = made.expect("an answer").expect("the first token");
+    let (_, key) = made.expect("a response").expect("the first token");
     let login = format!("auth {}\r\n", key.expect("a key").word());
     let long = format!("exists {}\r\n", ["a-key-that-nobody-has"; 1_000].join(" "));
 
-    let mut stranger = node.connect();
-    stranger.says("get k\r\n", "-NOAUTH Authentication required.\r\n").await;
-    stranger.send(&long.as_bytes()[..20_000]).await;
-    let refused = "-ERR Protocol error: too long a command before AUTH\r\n";
-    assert_eq!(stranger.last().await, refused);
+    let mut unauthenticated = node.connect();
+    unauthenticated.assert_replies("get k\r\n", "-NOAUTH Authentication required.\r\n").await;
+    unauthenticated.send(&long.as_bytes()[..20_000]).await;
+    let rejection = "-ERR Protocol error: too long a command before AUTH\r\n";
+    assert_eq!(unauthenticated.read_until_closed().await, rejection);
 
     let mut known = node.connect();
-    known.says(&format!("{login}{long}"), "+OK\r\n:0\r\n").await;
+    known.assert_replies(&format!("{login}{long}"), "+OK\r\n:0\r\n").await;
 }
