@@ -154,7 +154,7 @@ impl CombinedScript {
         Self { ops, oracle: Oracle::new(State::default(), None, &steps) }
     }
 
-    /// Returns the newest snapshot of the first `count` operations.
+    /// Returns the latest snapshot of the first `count` operations.
     fn snapshot(&self, count: usize) -> Option<LogId> {
         let made = self.ops[..count].iter().filter_map(|op| match op {
             NodeOp::BuildSnapshot(at) | NodeOp::ReceiveSnapshot(at) => Some(*at),

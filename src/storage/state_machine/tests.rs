@@ -7,6 +7,7 @@ mod load;
 mod sled_hangs;
 mod snapshots;
 mod state_store;
+#[path = "../machine/tests/stopped.rs"]
 mod stopped;
 pub(crate) mod thread_schedules;
 

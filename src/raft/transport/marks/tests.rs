@@ -28,7 +28,7 @@ fn vote(term: u64) -> Option<Vote> {
 fn with(vote: Option<Vote>, last: Option<LogId>) -> Marks {
     let marks = Marks::default();
     let starts = Starts::begin(&MemoryFiles::new(), 7).expect("written");
-    marks.set_own(starts, Box::new(move || Durable { vote, last, committed: last }));
+    marks.set_own(starts, Box::new(move || DurableState { vote, last, committed: last }));
     marks
 }
 
@@ -92,7 +92,7 @@ fn a_process_is_out_once_the_cluster_has_recorded_one_that_it_does_not_know() {
     let files = MemoryFiles::new();
     let starts = Starts::begin(&files, 1).expect("written");
     let (peer, process) = (with(None, None), Marks::default());
-    process.set_own(starts.clone(), Box::new(Durable::default));
+    process.set_own(starts.clone(), Box::new(DurableState::default));
     peer.set_recorded([(2, starts.newest())].into());
     assert!(goes_on(&process, &peer));
     let copy = Start { number: 2, process: 99 };

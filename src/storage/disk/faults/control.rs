@@ -81,7 +81,7 @@ impl FaultConfig {
             ("sync", "fails") => self.sync = SyncBehavior::Fails,
             ("sync", "holds") => self.sync = SyncBehavior::Holds,
             ("sync", ms) => {
-                self.sync = SyncBehavior::Takes(Duration::from_millis(ms.parse().ok()?))
+                self.sync = SyncBehavior::Takes(Duration::from_millis(ms.parse().ok()?));
             }
             ("disk", "full") => self.full = true,
             ("disk", "free") => self.full = false,

@@ -1,4 +1,4 @@
-//! Tests reading the state from the data directory of a stopped node.
+//! The state of a stopped node, read from its directory.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::source::{Origin, Source, Summary};
 use crate::stopped_node::{self, StoppedNode};
 use crate::types::Vote;
 
-/// Writes an identity, a vote and the entries up to `last`, then purges up to `purged`.
+/// Writes the log of a node: a vote and the entries up to `last`. Then forgets those up to `purged`.
 async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
@@ -54,7 +54,7 @@ fn flip(path: &Path) {
     std::fs::write(path, bytes).expect("written");
 }
 
-/// Returns the contents of all files under a directory.
+/// All files below a directory with their contents.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -77,8 +77,8 @@ async fn a_stopped_node_gives_the_state_after_its_last_entry_and_stays_as_it_is(
     let found = read(dir.path()).expect("a state");
     assert_eq!(image(&found.machine), image(&model(150)));
     assert_eq!(found.position.last_log_id, Some(id(150)));
-    let summary = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
-    let Summary { cluster_id, term, applied_index, origin, .. } = summary;
+    let told = Source::Node(dir.path()).inspect(&|_| {}).expect("a state");
+    let Summary { cluster_id, term, applied_index, origin, .. } = told;
     assert_eq!((cluster_id, term, applied_index), (CLUSTER, 2, 150));
     assert_eq!(origin, Origin::Node { id: 3, written_wall_ms: Some(150) });
     assert_eq!(contents(dir.path()), before);
