@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oarlock_raft::clock;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
-use oarlock_surfaces::http::Surfaces;
+use oarlock_surfaces::http::MountedProtocols;
 use oarlock_surfaces::lockgate::Lockgate;
 use oarlock_surfaces::net::http::HttpProtocol;
 use oarlock_surfaces::terraform::Terraform;
@@ -13,7 +13,7 @@ use oarlock_surfaces::tracker::Tracker;
 
 use crate::config::{Config, Protocol};
 
-pub(super) fn open(config: &Config, service: &Arc<Service<RaftReplicator>>) -> Surfaces {
+pub(super) fn open(config: &Config, service: &Arc<Service<RaftReplicator>>) -> MountedProtocols {
     let open = |protocol: &Protocol| -> Box<dyn HttpProtocol> {
         let service = Arc::clone(service);
         match protocol {

@@ -91,7 +91,7 @@ fn the_board_and_the_alerts_name_only_metrics_that_exist() {
     }
     assert!(series.len() > 30, "{series:?}");
     // Only nodes with certificates export this one.
-    // `the_end_of_a_certificate_is_shown_by_its_listener` tests it.
+    // `certificate_expiry_metric_is_labelled_by_listener` tests it.
     series.insert("oarlock_certificate_left_seconds".to_owned(), BTreeSet::from(["of".to_owned()]));
     // These begin with what they describe. The year and the tests of TLS bring real nodes there.
     for (name, label) in [
@@ -102,7 +102,7 @@ fn the_board_and_the_alerts_name_only_metrics_that_exist() {
     ] {
         series.insert(name.to_owned(), BTreeSet::from([label.to_owned()]));
     }
-    // This one begins with the first Redis client. `replies_to_redis_clients_are_counted_by_their_code` tests it.
+    // This one begins with the first Redis client. `redis_replies_are_counted_by_error_code` tests it.
     series.insert("oarlock_redis_replies_total".to_owned(), BTreeSet::from(["error".to_owned()]));
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/grafana.json");

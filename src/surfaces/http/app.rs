@@ -13,12 +13,12 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::request::{Cancellation, Request};
 use oarlock_service::traces::Entrance;
 
-use super::batch::Together;
+use super::batch::CommandBatch;
 use crate::net::csrf::TrustedHosts;
 use crate::net::disconnect::Client;
 
 /// Renders the body of `GET /metrics` from the node's current state.
-pub type MetricsPage = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
+pub type RenderMetricsFn = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
 
 /// The context of an HTTP request: the service, the caller, the client's connection and the
 /// listener's settings.
@@ -27,7 +27,7 @@ pub type MetricsPage = Arc<dyn Fn(&NodeState) -> String + Send + Sync>;
 /// authenticated request, so a handler takes everything that it needs from one argument.
 pub struct App<R: Replicator> {
     pub service: Arc<Service<R>>,
-    pub metrics: MetricsPage,
+    pub metrics: RenderMetricsFn,
     /// The caller, deadline and cancellation that are passed with each call to the service.
     pub(super) request: Request,
     /// Detects that the client has disconnected. Each connection has its own.
@@ -41,19 +41,19 @@ pub struct App<R: Replicator> {
     pub(super) names: TrustedHosts,
     /// Checks whether a local connection, given by its remote and local address, belongs to root or
     /// to the user that the node runs as. A field so that tests can replace it.
-    pub(super) is_own: fn(SocketAddr, SocketAddr) -> bool,
+    pub(super) is_own_user: fn(SocketAddr, SocketAddr) -> bool,
     /// Creates the root span of each request.
-    pub(super) entrance: Entrance,
+    pub(super) tracer: Entrance,
     pub(super) dates: Arc<Dates>,
     /// Whether the connection is multiplexed; see `connection::multiplexed`.
-    pub(super) is_shared: bool,
+    pub(super) is_multiplexed: bool,
     /// If set, commands are added to this batch instead of being proposed one by one.
-    pub(super) together: Option<Arc<Together>>,
+    pub(super) batch: Option<Arc<CommandBatch>>,
 }
 
 impl<R: Replicator> App<R> {
     /// Creates the context of a listener. Its caller is anonymous until a request is authenticated.
-    pub fn new(service: Arc<Service<R>>, metrics: MetricsPage) -> Self {
+    pub fn new(service: Arc<Service<R>>, metrics: RenderMetricsFn) -> Self {
         Self {
             service,
             metrics,
@@ -62,18 +62,18 @@ impl<R: Replicator> App<R> {
             clock: Stopwatch::start(),
             is_for_clients: false,
             names: TrustedHosts::default(),
-            is_own: socket_owner::is_own,
-            entrance: Entrance::default(),
+            is_own_user: socket_owner::is_own,
+            tracer: Entrance::default(),
             dates: Arc::default(),
-            is_shared: false,
-            together: None,
+            is_multiplexed: false,
+            batch: None,
         }
     }
 
     /// Enables tracing of this listener's requests.
     #[must_use]
-    pub fn traced(self, entrance: Entrance) -> Self {
-        Self { entrance, ..self }
+    pub fn traced(self, tracer: Entrance) -> Self {
+        Self { tracer, ..self }
     }
 
     /// Sets further host names under which browsers may reach this node.
@@ -87,21 +87,21 @@ impl<R: Replicator> App<R> {
     }
 
     /// Returns a copy for a request of an authenticated caller.
-    pub(super) fn of(&self, caller: Caller) -> Self {
+    pub(super) fn with_caller(&self, caller: Caller) -> Self {
         let mut app = self.clone();
         app.request.caller = caller;
         app
     }
 
     /// Returns a copy for a new connection. Its requests are cancelled if that client disconnects.
-    pub(super) fn of_connection(&self) -> Self {
+    pub(super) fn for_connection(&self) -> Self {
         let client = Client::new(&self.service.pauses);
         Self { request: client.request(Caller::default()), client, ..self.clone() }
     }
 
     /// Returns a copy for a multiplexed connection.
-    pub(super) fn shared(&self) -> Self {
-        Self { is_shared: true, ..self.clone() }
+    pub(super) fn multiplexed(&self) -> Self {
+        Self { is_multiplexed: true, ..self.clone() }
     }
 
     /// Returns a copy whose requests are already cancelled, for a client that may have timed out.
@@ -112,8 +112,8 @@ impl<R: Replicator> App<R> {
     }
 
     /// Returns a copy that proposes its commands through `batch`.
-    pub(super) fn gathering(&self, together: &Arc<Together>) -> Self {
-        Self { together: Some(Arc::clone(together)), ..self.clone() }
+    pub(super) fn batching(&self, batch: &Arc<CommandBatch>) -> Self {
+        Self { batch: Some(Arc::clone(batch)), ..self.clone() }
     }
 
     /// Restricts the listener to client routes. Administration and metrics get 421
@@ -134,11 +134,11 @@ impl<R: Replicator> Clone for App<R> {
             clock: self.clock,
             is_for_clients: self.is_for_clients,
             names: self.names.clone(),
-            is_own: self.is_own,
-            entrance: self.entrance.clone(),
+            is_own_user: self.is_own_user,
+            tracer: self.tracer.clone(),
             dates: Arc::clone(&self.dates),
-            is_shared: self.is_shared,
-            together: self.together.clone(),
+            is_multiplexed: self.is_multiplexed,
+            batch: self.batch.clone(),
         }
     }
 }

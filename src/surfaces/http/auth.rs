@@ -16,7 +16,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::app::App;
 use super::route::Route;
-use super::wire::error::Refusal;
+use super::wire::error::ApiError;
 use super::wire::problems;
 use crate::net::csrf;
 use crate::net::http::HttpRequest;
@@ -32,7 +32,7 @@ pub(super) fn authorize<'a, R: Replicator>(
     route: &Route,
     method: &Method,
     credentials: impl FnOnce() -> Result<ShownCredential<'a>, ServiceError>,
-) -> Result<Option<Caller>, Refusal> {
+) -> Result<Option<Caller>, ApiError> {
     if !app.service.requires_credentials() {
         return Ok(None);
     }
@@ -40,27 +40,27 @@ pub(super) fn authorize<'a, R: Replicator>(
     if verbs.is_empty() {
         return Ok(None);
     }
-    let asked = format_args!("{method} {}", route.pattern);
-    let caller = app.service.identify(credentials()?, asked)?;
+    let operation = format_args!("{method} {}", route.pattern);
+    let caller = app.service.identify(credentials()?, operation)?;
     caller.count_request(app.clock.time())?;
-    app.service.permit_one_of(&caller, verbs, asked)?;
+    app.service.permit_one_of(&caller, verbs, operation)?;
     Ok(Some(caller))
 }
 
 /// Rejects a request that a web page of another site made a browser send (CSRF).
-pub(super) fn refuse_foreign<R: Replicator>(
+pub(super) fn reject_cross_site<R: Replicator>(
     app: &App<R>,
     request: &HttpRequest,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let is_open = || !app.service.requires_credentials();
     match csrf::rejection_reason(request, &app.names, is_open) {
-        Some(why) => Err(problems::FORBIDDEN.refuse(why)),
+        Some(why) => Err(problems::FORBIDDEN.error(why)),
         None => Ok(()),
     }
 }
 
 /// Headers which show that a request was forwarded by a proxy or sent by a browser.
-const TRACES: [&str; 8] = [
+const RELAY_HEADERS: [&str; 8] = [
     "forwarded",
     "x-forwarded-for",
     "x-forwarded-host",
@@ -77,19 +77,20 @@ const TRACES: [&str; 8] = [
 /// relay a remote party's request.
 pub(super) fn is_local(peer: Option<&Peer>, headers: &HeaderMap) -> bool {
     let Some(peer) = peer else { return false };
-    let passed_on = TRACES.into_iter().any(|name| headers.contains_key(name));
+    let is_relayed = RELAY_HEADERS.into_iter().any(|name| headers.contains_key(name));
     let from = peer.address.ip().to_canonical();
     // A host that connects to one of its own addresses uses that address as the source.
     let own = peer.local_address.map(|address| address.ip().to_canonical());
     let mut names = headers.get_all(HOST).iter();
-    let by_its_address = names.all(|host| host.to_str().is_ok_and(|host| is_here(host, own)));
-    (from.is_loopback() || own == Some(from)) && by_its_address && !passed_on
+    let by_its_address =
+        names.all(|host| host.to_str().is_ok_and(|host| is_own_address(host, own)));
+    (from.is_loopback() || own == Some(from)) && by_its_address && !is_relayed
 }
 
 /// Whether a `Host` value, with or without a port, is `localhost`, a loopback address or the
 /// address that the client connected to. Other host names are not accepted, because anyone can make
 /// a name resolve to this host.
-fn is_here(host: &str, own: Option<IpAddr>) -> bool {
+fn is_own_address(host: &str, own: Option<IpAddr>) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         Some(_) | None => host,
@@ -131,21 +132,21 @@ mod tests {
             assert!(!local(&[("host", host)]), "{host}");
         }
         assert!(local(&[]), "no browser leaves it out");
-        for trace in TRACES {
-            assert!(!local(&[("host", "localhost"), (trace, "x")]), "{trace}");
+        for header in RELAY_HEADERS {
+            assert!(!local(&[("host", "localhost"), (header, "x")]), "{header}");
         }
-        let called = |from: &str, at: &str, host: &'static str| {
+        let connects = |from: &str, at: &str, host: &'static str| {
             let local_address = Some(at.parse().expect("an address"));
             let headers = [(HOST, HeaderValue::from_static(host))].into_iter().collect();
             is_local(Some(&Peer { local_address, ..peer(from) }), &headers)
         };
-        assert!(called("10.0.0.1:5", "10.0.0.1:7400", "10.0.0.1:7400"));
-        assert!(called("[::ffff:10.0.0.1]:5", "[::ffff:10.0.0.1]:7400", "10.0.0.1:7400"));
-        assert!(called("[2001:db8::1]:5", "[2001:db8::1]:7400", "[2001:db8::1]:7400"));
-        assert!(!called("10.0.0.2:5", "10.0.0.1:7400", "10.0.0.1:7400"), "another machine");
-        assert!(!called("10.0.0.2:5", "10.0.0.1:7400", "localhost"), "which gives another name");
+        assert!(connects("10.0.0.1:5", "10.0.0.1:7400", "10.0.0.1:7400"));
+        assert!(connects("[::ffff:10.0.0.1]:5", "[::ffff:10.0.0.1]:7400", "10.0.0.1:7400"));
+        assert!(connects("[2001:db8::1]:5", "[2001:db8::1]:7400", "[2001:db8::1]:7400"));
+        assert!(!connects("10.0.0.2:5", "10.0.0.1:7400", "10.0.0.1:7400"), "another machine");
+        assert!(!connects("10.0.0.2:5", "10.0.0.1:7400", "localhost"), "which gives another name");
         assert!(
-            !called("10.0.0.1:5", "10.0.0.1:7400", "locks.example:7400"),
+            !connects("10.0.0.1:5", "10.0.0.1:7400", "locks.example:7400"),
             "a name may lead here"
         );
         assert!(!is_local(None, &HeaderMap::new()));

@@ -29,76 +29,82 @@ use tokio::sync::oneshot;
 
 /// Maximum number of commands in one RPC. Each rejection may list ten holders with their metadata,
 /// and all outcomes must fit into one frame of the peer protocol.
-const TOGETHER_MAX: usize = 64;
+const BATCH_SIZE_MAX: usize = 64;
 
-type Answer = Result<Reply, ServiceError>;
+type BatchResult = Result<Reply, ServiceError>;
 
 /// A command in a batch, with the channel on which its handler waits for the outcome.
-pub(super) struct Gathered {
+pub(super) struct BatchedCommand {
     request: Request,
     command: Command,
-    answer: oneshot::Sender<Answer>,
+    sender: oneshot::Sender<BatchResult>,
 }
 
 /// The commands of one multiplexed connection that have not been sent to the leader yet. All are
 /// from the same caller, because the batch is authorized as one request.
 #[derive(Default)]
-pub(super) struct Together(Mutex<Vec<Gathered>>);
+pub(super) struct CommandBatch(Mutex<Vec<BatchedCommand>>);
 
-impl Together {
+impl CommandBatch {
     /// Adds a command to the batch and waits for its outcome. Returns `None` if the request cannot
     /// be batched and must be sent individually.
-    pub(super) async fn propose(&self, request: &Request, call: &Call) -> Option<Answer> {
+    pub(super) async fn propose(&self, request: &Request, call: &Call) -> Option<BatchResult> {
         let Call::Propose(command) = call else { return None };
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         {
-            let mut gathered = self.gathered();
-            let is_of_another = gathered
-                .first()
-                .is_some_and(|first| !first.request.caller.is_same(&request.caller));
-            let may_be_repeated = Descriptor::of(command).retry == Retry::Repeat;
+            let mut pending = self.pending();
+            let is_other_caller =
+                pending.first().is_some_and(|first| !first.request.caller.is_same(&request.caller));
+            let is_idempotent = Descriptor::of(command).retry == Retry::Repeat;
             // The leader runs additional checks on commands for named holders, which it does not
             // run on a batch.
-            let is_of_level_6 = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
-            if is_of_another || !may_be_repeated || is_of_level_6 {
+            let uses_named_holders = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
+            if is_other_caller || !is_idempotent || uses_named_holders {
                 return None;
             }
-            gathered.push(Gathered { request: request.clone(), command: command.clone(), answer });
+            pending.push(BatchedCommand {
+                request: request.clone(),
+                command: command.clone(),
+                sender,
+            });
         }
-        Some(answered.await.unwrap_or_else(|_| Err(ServiceError::unknown("the connection ends"))))
+        Some(receiver.await.unwrap_or_else(|_| Err(ServiceError::unknown("the connection ends"))))
     }
 
     /// Removes and returns the oldest commands, at most [`BATCH_SIZE_MAX`].
-    pub(super) fn take(&self) -> Vec<Gathered> {
-        let mut gathered = self.gathered();
-        let count = gathered.len().min(TOGETHER_MAX);
-        let rest = gathered.split_off(count);
-        std::mem::replace(&mut *gathered, rest)
+    pub(super) fn take(&self) -> Vec<BatchedCommand> {
+        let mut pending = self.pending();
+        let count = pending.len().min(BATCH_SIZE_MAX);
+        let rest = pending.split_off(count);
+        std::mem::replace(&mut *pending, rest)
     }
 
-    fn gathered(&self) -> MutexGuard<'_, Vec<Gathered>> {
+    fn pending(&self) -> MutexGuard<'_, Vec<BatchedCommand>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Proposes the commands in one RPC, and delivers each outcome to its handler.
-pub(super) async fn propose_all<R: Replicator>(service: &Service<R>, gathered: Vec<Gathered>) {
-    let Some(request) = gathered.first().map(|it| it.request.clone()) else { return };
+pub(super) async fn propose_batch<R: Replicator>(
+    service: &Service<R>,
+    pending: Vec<BatchedCommand>,
+) {
+    let Some(request) = pending.first().map(|it| it.request.clone()) else { return };
     let (commands, senders): (Vec<_>, Vec<_>) =
-        gathered.into_iter().map(|it| (it.command, it.answer)).unzip();
+        pending.into_iter().map(|it| (it.command, it.sender)).unzip();
     let (now, results) = match service.ask(&request, ask::outcomes(commands)).await {
         Ok(Reply { now, body }) => (now, body),
         Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
     };
     for (sender, result) in senders.into_iter().zip(results) {
         // The receiver is gone if the connection has been closed.
-        let _ = sender.send(result.and_then(|outcome| alive(outcome, now)));
+        let _ = sender.send(result.and_then(|outcome| unless_expired(outcome, now)));
     }
 }
 
 /// Wraps an outcome in a response. A grant that has already expired must not be reported as a
 /// success, so it becomes an error with an unknown outcome.
-fn alive(outcome: Outcome, now: LeaseTime) -> Answer {
+fn unless_expired(outcome: Outcome, now: LeaseTime) -> BatchResult {
     if let Outcome::Granted(grant) = &outcome
         && grant.deadline.is_some_and(|at| at <= now)
     {

@@ -14,8 +14,8 @@ use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
 use super::handlers::holder_fields;
-use super::wire::contention::Circumstances;
-use super::wire::error::Refusal;
+use super::wire::contention::ContentionContext;
+use super::wire::error::ApiError;
 use super::wire::{contention, translate};
 
 use super::app::App;
@@ -23,39 +23,44 @@ use super::app::App;
 impl<R: Replicator> App<R> {
     /// Explains why a lock is unavailable to a client that is not queued yet. For a lock in
     /// lock-delay, the explanation includes how the last holder lost it.
-    pub(super) async fn why(&self, contention: &Contention, now: LeaseTime) -> Why {
+    pub(super) async fn explain(&self, contention: &Contention, now: LeaseTime) -> Why {
         let loss = match contention.closed_until {
             Some(until) => self.service.loss_behind(&contention.name, until).await,
             None => None,
         };
-        self.estimated(contention, contention.queue_length, now, loss)
+        self.explain_with_estimate(contention, contention.queue_length, now, loss)
     }
 
     /// Explains why a lock is unavailable to a client with `ahead` waiters before it. Uses only
     /// this node's current state.
-    pub(super) fn why_here(&self, contention: &Contention, ahead: u64, now: LeaseTime) -> Why {
-        self.estimated(contention, ahead, now, self.last_loss(contention))
+    pub(super) fn explain_locally(
+        &self,
+        contention: &Contention,
+        ahead: u64,
+        now: LeaseTime,
+    ) -> Why {
+        self.explain_with_estimate(contention, ahead, now, self.last_loss(contention))
     }
 
     /// Explains why a lock is unavailable to a client that bypasses all freezes. Uses only this
     /// node's current state.
-    pub(super) fn why_past_freezes(&self, contention: &Contention, now: LeaseTime) -> Why {
-        let known = self.circumstances(contention, now, self.last_loss(contention));
-        contention::why_with(contention, now, &known)
+    pub(super) fn explain_ignoring_freezes(&self, contention: &Contention, now: LeaseTime) -> Why {
+        let context = self.contention_context(contention, now, self.last_loss(contention));
+        contention::why_with(contention, now, &context)
     }
 
     fn last_loss(&self, contention: &Contention) -> Option<PastGrant> {
         contention.closed_until.and_then(|_| self.service.last_loss(&contention.name))
     }
 
-    fn circumstances(
+    fn contention_context(
         &self,
         contention: &Contention,
         now: LeaseTime,
         loss: Option<PastGrant>,
-    ) -> Circumstances {
+    ) -> ContentionContext {
         let name = &contention.name;
-        Circumstances {
+        ContentionContext {
             loss,
             has_minimum: contention.closed_until.is_some() && self.service.has_minimum(name, now),
             is_reserved: contention.holder_count > 0 && self.service.is_reserved(name),
@@ -63,36 +68,36 @@ impl<R: Replicator> App<R> {
     }
 
     /// Returns the freezes that cover a lock, according to this node's state.
-    pub(crate) fn freezes_over(&self, lock: &LockName, now: LeaseTime) -> Vec<Freeze> {
+    pub(crate) fn freezes_covering(&self, lock: &LockName, now: LeaseTime) -> Vec<Freeze> {
         let (freezes, _) = self.service.coordination_of(self.caller(), lock);
         freezes.iter().map(|it| translate::freeze(it, now)).collect()
     }
 
     /// Builds the explanation and adds either the freezes or, if there are none, an estimated wait.
-    fn estimated(
+    fn explain_with_estimate(
         &self,
         contention: &Contention,
         ahead: u64,
         now: LeaseTime,
         loss: Option<PastGrant>,
     ) -> Why {
-        let known = self.circumstances(contention, now, loss);
-        let why = Why { ahead, ..contention::why_with(contention, now, &known) };
-        let freezes = self.freezes_over(&contention.name, now);
+        let context = self.contention_context(contention, now, loss);
+        let why = Why { ahead, ..contention::why_with(contention, now, &context) };
+        let freezes = self.freezes_covering(&contention.name, now);
         if !freezes.is_empty() {
-            return frozen(why, &freezes);
+            return add_freezes(why, &freezes);
         }
         let position = why.ahead.saturating_add(1);
         let first = contention.holders.first();
         let busy = contention.holder_count > 0 || contention.queue_length > 0;
-        let usual =
+        let typical_ms =
             |holder| self.service.hold_times.estimate_ms(&contention.name, holder, position, now);
-        let estimate = if known.is_reserved {
+        let estimate = if context.is_reserved {
             // Typical hold times do not predict the length of a reservation. Use its deadline.
             let left_ms = translate::remaining(first.and_then(|holder| holder.deadline), now);
-            left_ms.map(|ms| ms.saturating_add(usual(None).unwrap_or(0)))
+            left_ms.map(|ms| ms.saturating_add(typical_ms(None).unwrap_or(0)))
         } else {
-            usual(first)
+            typical_ms(first)
         };
         // No request is granted before the lock-delay is over.
         let closed_ms = why.reopens_in_ms.unwrap_or(0);
@@ -102,10 +107,10 @@ impl<R: Replicator> App<R> {
 
     /// Converts a rejection to an error. For a lease that an operator force-released, the error
     /// includes the operator's reason.
-    pub(super) async fn refusal(&self, rejection: &Rejection, now: LeaseTime) -> Refusal {
+    pub(super) async fn rejection_error(&self, rejection: &Rejection, now: LeaseTime) -> ApiError {
         match rejection {
             Rejection::LeaseGone(ended) => self.lease_gone(ended).await,
-            other => Refusal::of_rejection(other, now),
+            other => ApiError::from_rejection(other, now),
         }
     }
 
@@ -116,28 +121,28 @@ impl<R: Replicator> App<R> {
         holder: &HolderId,
         contention: &Contention,
         now: LeaseTime,
-    ) -> Refusal {
+    ) -> ApiError {
         let grants = self.service.grants_before(holder, &contention.name).await;
-        let last = grants.iter().find(|grant| holder_fields::was_of(grant, holder));
-        let refusal = Refusal::not_held(contention, last, now);
-        refusal.because(self.why(contention, now).await)
+        let last = grants.iter().find(|grant| holder_fields::belonged_to(grant, holder));
+        let error = ApiError::not_held(contention, last, now);
+        error.with_explanation(self.explain(contention, now).await)
     }
 
     /// Builds the error for a request whose lease no longer exists. It adds the cause if available:
     /// the build that superseded the lease, the time limit that expired, or the operator's reason.
-    pub(super) async fn lease_gone(&self, ended: &Ended) -> Refusal {
-        let refusal = Refusal::lease_gone(ended);
+    pub(super) async fn lease_gone(&self, ended: &Ended) -> ApiError {
+        let error = ApiError::lease_gone(ended);
         if ended.how == EndReason::Superseded {
-            let Some(build) = self.service.build_after(ended).await else { return refusal };
-            return refusal.and(&format!("build {build}")).behind(build);
+            let Some(build) = self.service.build_after(ended).await else { return error };
+            return error.with_reason(&format!("build {build}")).with_newer_build(build);
         }
         if ended.how == EndReason::Expired {
-            let Some(grant) = self.service.expired_grant(ended).await else { return refusal };
-            return refusal.and(contention::expiry(&grant));
+            let Some(grant) = self.service.expired_grant(ended).await else { return error };
+            return error.with_reason(contention::expiry(&grant));
         }
-        match self.service.reason_of(ended).await.filter(contention::is_given) {
-            Some(reason) => refusal.and(reason.as_str()),
-            None => refusal,
+        match self.service.reason_of(ended).await.filter(contention::is_specified) {
+            Some(reason) => error.with_reason(reason.as_str()),
+            None => error,
         }
     }
 }
@@ -145,7 +150,7 @@ impl<R: Replicator> App<R> {
 /// Adds the freezes of a lock to an explanation. They are reported even while the lock is held,
 /// because they block all other clients. There is no wait estimate, because the owner of a freeze
 /// can lift it at any time.
-fn frozen(why: Why, freezes: &[Freeze]) -> Why {
+fn add_freezes(why: Why, freezes: &[Freeze]) -> Why {
     let frozen = format!("frozen: {}", contention::frozen(freezes));
     let text = if why.cause == Cause::Free { frozen } else { format!("{frozen}; {}", why.text) };
     let cause = if why.cause == Cause::Held { Cause::Held } else { Cause::LockDelay };

@@ -37,22 +37,22 @@
 //! The modules import each other without cycles.
 
 mod app;
-mod service_calls;
 mod auth;
-mod mounts;
-mod handlers;
+mod batch;
 mod connection;
 mod error_context;
-mod ui;
+mod handlers;
+mod mounts;
 mod request;
 mod route;
 mod routes;
-mod batch;
+mod service_calls;
+mod ui;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
-pub use app::{App, MetricsPage};
-pub use mounts::Surfaces;
+pub use app::{App, RenderMetricsFn};
+pub use mounts::MountedProtocols;
 pub use routes::Api;

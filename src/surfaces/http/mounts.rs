@@ -14,44 +14,44 @@ use oarlock_service::replicator::Replicator;
 
 use super::app::App;
 use super::auth;
-use crate::net::http::{self, HttpRequest, HttpProtocol};
+use crate::net::http::{self, HttpProtocol, HttpRequest};
 
 /// The protocols that share a listener with the native API.
-pub type Surfaces = Arc<[Box<dyn HttpProtocol>]>;
+pub type MountedProtocols = Arc<[Box<dyn HttpProtocol>]>;
 
 /// Finds the protocol that serves a path, and the prefix that matched. A prefix matches whole path
 /// segments only: `/a` matches `/a/b` but not `/ab`.
 pub(super) fn find<'a>(
-    surfaces: &'a Surfaces,
+    protocols: &'a MountedProtocols,
     path: &str,
 ) -> Option<(&'a dyn HttpProtocol, &'static str)> {
-    let is_below = |prefix: &&&'static str| {
+    let is_under = |prefix: &&&'static str| {
         path.strip_prefix(**prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    surfaces.iter().find_map(|surface| {
-        let prefix = surface.prefixes().iter().find(is_below)?;
-        Some((&**surface, *prefix))
+    protocols.iter().find_map(|protocol| {
+        let prefix = protocol.prefixes().iter().find(is_under)?;
+        Some((&**protocol, *prefix))
     })
 }
 
 /// Passes a request to a mounted protocol, and records its metrics and trace. An authentication
 /// error is passed on as well, so that the protocol can report it in its own format.
-pub(super) async fn pass<R: Replicator>(
+pub(super) async fn serve<R: Replicator>(
     app: &App<R>,
-    surface: &dyn HttpProtocol,
+    protocol: &dyn HttpProtocol,
     prefix: &'static str,
     request: HttpRequest,
 ) -> Response {
     let stopwatch = Stopwatch::start();
-    let span = app.entrance.request(request.method(), Some(prefix), request.headers());
-    let answer = async {
-        if let Err(refusal) = auth::refuse_foreign(app, &request) {
-            return refusal.into_response();
+    let span = app.tracer.request(request.method(), Some(prefix), request.headers());
+    let handling = async {
+        if let Err(error) = auth::reject_cross_site(app, &request) {
+            return error.into_response();
         }
         let caller = identify(app, prefix, &request);
-        surface.handle(caller.map(|caller| app.client.request(caller)), request).await
+        protocol.handle(caller.map(|caller| app.client.request(caller)), request).await
     };
-    let response = span.around(answer).await;
+    let response = span.around(handling).await;
     let status = response.status().as_u16();
     span.answered(status);
     app.service.observer().answered(prefix, status, stopwatch.time());
@@ -66,10 +66,10 @@ fn identify<R: Replicator>(
     if !app.service.requires_credentials() {
         return Ok(Caller::default());
     }
-    let asked = format_args!("{} {prefix}", request.method());
-    let caller = http::identify(&app.service, request, asked)?;
+    let operation = format_args!("{} {prefix}", request.method());
+    let caller = http::identify(&app.service, request, operation)?;
     caller.count_request(app.clock.time())?;
     // Reject a caller without any permission on locks before the body is read.
-    app.service.permit_one_of(&caller, &[Verb::Acquire, Verb::Inspect, Verb::Force], asked)?;
+    app.service.permit_one_of(&caller, &[Verb::Acquire, Verb::Inspect, Verb::Force], operation)?;
     Ok(caller)
 }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::app::App;
 use super::route::Route;
-use super::wire::error::{Refusal, unexpected};
+use super::wire::error::{ApiError, unexpected};
 use super::wire::query::Parameters;
 use super::wire::{body, name};
 use crate::net::protocol::Peer;
@@ -25,14 +25,14 @@ pub(super) struct ApiRequest<R: Replicator> {
 }
 
 /// The request extension in which the authorization middleware passes its result to the handler.
-pub(super) type Admitted<R> = (App<R>, Route);
+pub(super) type AuthorizedContext<R> = (App<R>, Route);
 
 impl<R: Replicator, S: Sync> FromRequest<S> for ApiRequest<R> {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request(mut request: HttpRequest, _state: &S) -> Result<Self, Refusal> {
-        let admitted = request.extensions_mut().remove::<Admitted<R>>();
-        let (app, route) = admitted.ok_or_else(unexpected)?;
+    async fn from_request(mut request: HttpRequest, _state: &S) -> Result<Self, ApiError> {
+        let authorized = request.extensions_mut().remove::<AuthorizedContext<R>>();
+        let (app, route) = authorized.ok_or_else(unexpected)?;
         let (parts, body) = request.into_parts();
         Ok(Self { app, route, parts, body })
     }
@@ -44,7 +44,7 @@ impl<R: Replicator> ApiRequest<R> {
         self.route.argument(self.parts.uri.path()).unwrap_or_default()
     }
 
-    pub(super) fn lock(&self) -> Result<LockName, Refusal> {
+    pub(super) fn lock(&self) -> Result<LockName, ApiError> {
         name::from_path(self.argument())
     }
 
@@ -58,35 +58,35 @@ impl<R: Replicator> ApiRequest<R> {
     }
 
     /// Parses the query string. Parameters that are not in `known` are rejected.
-    pub(super) fn query(&self, known: &[&str]) -> Result<Parameters, Refusal> {
-        Parameters::read(self.parts.uri.query(), known)
+    pub(super) fn query(&self, allowed: &[&str]) -> Result<Parameters, ApiError> {
+        Parameters::read(self.parts.uri.query(), allowed)
     }
 
     /// Returns the `Idempotency-Key` header. A request with more than one is rejected.
-    pub(super) fn idempotency_key(&self) -> Result<Option<&str>, Refusal> {
+    pub(super) fn idempotency_key(&self) -> Result<Option<&str>, ApiError> {
         let mut values = self.headers().get_all("idempotency-key").iter();
         let Some(value) = values.next() else { return Ok(None) };
         if values.next().is_some() {
             let detail = "the request has two Idempotency-Key headers; send one";
-            return Err(Refusal::bad_request(detail));
+            return Err(ApiError::bad_request(detail));
         }
         let text = value.to_str().map(Some);
-        text.map_err(|_| Refusal::bad_request("Idempotency-Key has to be a UUID"))
+        text.map_err(|_| ApiError::bad_request("Idempotency-Key has to be a UUID"))
     }
 
     /// Reads the whole body, subject to the size and time limits.
-    pub(super) async fn bytes(&mut self) -> Result<Bytes, Refusal> {
+    pub(super) async fn bytes(&mut self) -> Result<Bytes, ApiError> {
         body::read(std::mem::take(&mut self.body)).await
     }
 
     /// Parses the body as a JSON object, and rejects any query parameter.
-    pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
+    pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         self.query(&[])?;
         body::parse(&self.bytes().await?)
     }
 
     /// Checks that the request has no query parameter, and that its body is empty or `{}`.
-    pub(super) async fn nothing(&mut self) -> Result<(), Refusal> {
+    pub(super) async fn expect_empty(&mut self) -> Result<(), ApiError> {
         self.query(&[])?;
         body::expect_nothing(&self.bytes().await?)
     }

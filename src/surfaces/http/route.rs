@@ -17,7 +17,7 @@ pub(super) static SESSION_RENEW: Route = Route::new("/v1/sessions/{id}/renew", n
 pub(super) static UNKNOWN: Route = Route::new("unknown", &[]);
 
 /// Pairs of an HTTP method and the actions that it requires instead of the route's default.
-type Exceptions = &'static [(&'static str, &'static [Verb])];
+type MethodOverrides = &'static [(&'static str, &'static [Verb])];
 
 /// A path pattern of the native API, such as `/v1/locks/{name}`, with its access rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub(super) struct Route {
     /// instead of the actual path, which bounds the label's cardinality.
     pub(super) pattern: &'static str,
     /// The parts of the pattern before and after the placeholder.
-    around: (&'static str, &'static str),
+    affixes: (&'static str, &'static str),
     verbs: &'static [Verb],
-    exceptions: Exceptions,
+    overrides: MethodOverrides,
     /// Whether the route also matches an empty name, so that the client gets `bad-name` from the
     /// handler instead of a 404.
     has_empty_name: bool,
@@ -43,17 +43,17 @@ impl Route {
     pub(super) const fn new(pattern: &'static str, verbs: &'static [Verb]) -> Self {
         Self {
             pattern,
-            around: split(pattern),
+            affixes: split(pattern),
             verbs,
-            exceptions: &[],
+            overrides: &[],
             has_empty_name: true,
             is_administration: matches!(verbs, [Verb::Admin]),
         }
     }
 
     /// Requires different actions for some methods.
-    pub(super) const fn except(self, exceptions: Exceptions) -> Self {
-        Self { exceptions, ..self }
+    pub(super) const fn except(self, overrides: MethodOverrides) -> Self {
+        Self { overrides, ..self }
     }
 
     pub(super) const fn for_administration(self) -> Self {
@@ -79,14 +79,14 @@ impl Route {
 
     /// Returns the actions of which the caller needs at least one for this method.
     pub(super) fn verbs(&self, method: &Method) -> &'static [Verb] {
-        let exception = self.exceptions.iter().find(|(name, _)| method.as_str() == *name);
-        exception.map_or(self.verbs, |(_, verbs)| verbs)
+        let found = self.overrides.iter().find(|(name, _)| method.as_str() == *name);
+        found.map_or(self.verbs, |(_, verbs)| verbs)
     }
 
     /// Extracts the lock name or id from a path, still percent-encoded. Returns `None` if the path
     /// does not match this route.
     pub(super) fn argument<'a>(&self, path: &'a str) -> Option<&'a str> {
-        path.strip_prefix(self.around.0)?.strip_suffix(self.around.1)
+        path.strip_prefix(self.affixes.0)?.strip_suffix(self.affixes.1)
     }
 }
 

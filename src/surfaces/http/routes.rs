@@ -21,16 +21,16 @@ use tower_service::Service as _;
 
 use super::app::App;
 use super::auth;
-use super::mounts::{self, Surfaces};
-use super::handlers::fast_dispatch::{FrequentKind, answer_routed};
+use super::handlers::fast_dispatch::{FastPathOp, dispatch_routed};
 use super::handlers::{
-    backup, edits, freezes, hold, holders, leases, locks, multi_lock, members, node, overview, scheduled_freezes,
-    values_history, sessions, tokens, watch,
+    backup, edits, freezes, hold, holders, leases, locks, members, multi_lock, node, overview,
+    scheduled_freezes, sessions, tokens, values_history, watch,
 };
-use super::ui;
-use super::request::{Admitted, ApiRequest};
+use super::mounts::{self, MountedProtocols};
+use super::request::{ApiRequest, AuthorizedContext};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
-use super::wire::error::{Refusal, unexpected};
+use super::ui;
+use super::wire::error::{ApiError, unexpected};
 use super::wire::problems;
 use crate::net::credentials;
 use crate::net::protocol::Peer;
@@ -38,27 +38,27 @@ use crate::net::protocol::Peer;
 /// Returns every route with its required actions and its handlers.
 #[rustfmt::skip]
 pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
-    let frequent = |kind| move |request: ApiRequest<R>| answer_routed(kind, request);
+    let fast_op = |kind| move |request: ApiRequest<R>| dispatch_routed(kind, request);
     vec![
-        (Route::new("/", &[]), get(at_once(ui::index::<R>))),
-        (Route::new("/page/{file}", &[]), get(at_once(ui::part::<R>))),
+        (Route::new("/", &[]), get(sync_handler(ui::index::<R>))),
+        (Route::new("/page/{file}", &[]), get(sync_handler(ui::asset::<R>))),
         (Route::new("/livez", &[]), get(node::live())),
-        (Route::new("/readyz", &[]), get(at_once(node::ready::<R>))),
-        (Route::new("/metrics", needs::LIST).for_administration(), get(at_once(node::metrics::<R>))),
+        (Route::new("/readyz", &[]), get(sync_handler(node::ready::<R>))),
+        (Route::new("/metrics", needs::LIST).for_administration(), get(sync_handler(node::metrics::<R>))),
         (Route::new("/openapi.json", &[]), get(node::openapi())),
         (Route::new("/v1/locks", needs::LIST).except(&[("POST", needs::HOLD)]), get(locks::list::<R>).post(multi_lock::acquire::<R>)),
         (Route::new("/v1/overview", needs::LIST), get(overview::get::<R>)),
-        (LOCK, get(frequent(FrequentKind::Inspect)).post(frequent(FrequentKind::Acquire)).delete(locks::force_release::<R>)),
-        (LEASE, get(leases::look::<R>).patch(edits::lease::<R>).delete(frequent(FrequentKind::Release))),
-        (LEASE_RENEW, post(frequent(FrequentKind::Renew))),
+        (LOCK, get(fast_op(FastPathOp::Inspect)).post(fast_op(FastPathOp::Acquire)).delete(locks::force_release::<R>)),
+        (LEASE, get(leases::inspect::<R>).patch(edits::lease::<R>).delete(fast_op(FastPathOp::Release))),
+        (LEASE_RENEW, post(fast_op(FastPathOp::Renew))),
         (Route::new("/v1/leases/{id}/hand-over", needs::HOLD), post(multi_lock::hand_over::<R>)),
-        (Route::new("/v1/holders", needs::HOLD), get(holders::look::<R>)),
+        (Route::new("/v1/holders", needs::HOLD), get(holders::inspect::<R>)),
         (Route::new("/v1/holders/renew", needs::HOLD), post(holders::renew::<R>)),
         (Route::new("/v1/holders/release", needs::HOLD), post(holders::release::<R>)),
-        (Route::new("/v1/whoami", needs::ANY), get(at_once(holders::whoami::<R>))),
+        (Route::new("/v1/whoami", needs::ANY), get(sync_handler(holders::whoami::<R>))),
         (Route::new("/v1/sessions", needs::HOLD), post(sessions::open::<R>)),
-        (Route::new("/v1/sessions/{id}", needs::HOLD), get(sessions::look::<R>).delete(sessions::close::<R>)),
-        (SESSION_RENEW, post(frequent(FrequentKind::RenewSession))),
+        (Route::new("/v1/sessions/{id}", needs::HOLD), get(sessions::inspect::<R>).delete(sessions::close::<R>)),
+        (SESSION_RENEW, post(fast_op(FastPathOp::RenewSession))),
         (Route::new("/v1/freezes", needs::ASK).except(&[("POST", needs::HOLD)]), get(freezes::list::<R>).post(freezes::freeze::<R>)),
         (Route::new("/v1/freezes/lift", needs::FORCE), post(freezes::lift::<R>)),
         (Route::new("/v1/freezes/edit", needs::FORCE), post(edits::freeze::<R>)),
@@ -68,42 +68,42 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter)> {
             Route::new("/v1/values/{name}", needs::ASK).except(&[("PUT", needs::HOLD), ("DELETE", needs::HOLD)]),
             get(values_history::value::<R>).put(values_history::set_value::<R>).delete(values_history::delete_value::<R>),
         ),
-        (Route::new("/v1/history", needs::LIST), get(values_history::grant::<R>)),
+        (Route::new("/v1/history", needs::LIST), get(values_history::find_grants::<R>)),
         (Route::new("/v1/history/{name}", needs::LIST), get(values_history::history::<R>)),
-        (Route::new("/v1/cluster", needs::LIST), get(at_once(node::cluster::<R>))),
-        (Route::new("/v1/cluster/level", needs::LIST), get(at_once(node::level::<R>))),
+        (Route::new("/v1/cluster", needs::LIST), get(sync_handler(node::cluster::<R>))),
+        (Route::new("/v1/cluster/level", needs::LIST), get(sync_handler(node::level::<R>))),
         (Route::new("/v1/cluster/stoppages", needs::LIST), get(node::stoppages::<R>)),
         (Route::new("/v1/cluster/leader", needs::ADMINISTER), post(node::transfer_leader::<R>)),
-        (Route::new("/v1/members", needs::ADMINISTER), get(at_once(members::list::<R>)).post(members::invite::<R>)),
+        (Route::new("/v1/members", needs::ADMINISTER), get(sync_handler(members::list::<R>)).post(members::invite::<R>)),
         (Route::new("/v1/members/{id}", needs::ADMINISTER), delete(members::remove::<R>)),
         (Route::new("/v1/members/{id}/promote", needs::ADMINISTER), post(members::promote::<R>)),
         (Route::new("/v1/members/{id}/replace", needs::ADMINISTER), post(members::replace::<R>)),
-        (Route::new("/v1/tokens", needs::ADMINISTER), get(at_once(tokens::list::<R>)).post(tokens::create::<R>)),
+        (Route::new("/v1/tokens", needs::ADMINISTER), get(sync_handler(tokens::list::<R>)).post(tokens::create::<R>)),
         // Public, because no administrator exists yet. The handler accepts only local users of the
         // node's host.
         (Route::new("/v1/tokens/init", &[]).for_administration(), post(tokens::init::<R>)),
         (Route::new("/v1/tokens/{id}", needs::ADMINISTER), delete(tokens::revoke::<R>)),
-        (Route::new("/v1/backup", needs::BACK_UP).for_administration(), get(at_once(backup::progress::<R>)).post(backup::take::<R>)),
-        (Route::new("/v1/watch", needs::LIST), get(at_once(watch::open::<R>))),
+        (Route::new("/v1/backup", needs::BACK_UP).for_administration(), get(sync_handler(backup::progress::<R>)).post(backup::download::<R>)),
+        (Route::new("/v1/watch", needs::LIST), get(sync_handler(watch::open::<R>))),
         (Route::new("/v1/hold/{name}", needs::HOLD).without_empty_name(), get(hold::open::<R>)),
     ]
 }
 
 /// Adapts a synchronous handler to axum.
-fn at_once<R: Replicator, A: IntoResponse>(
+fn sync_handler<R: Replicator, A: IntoResponse>(
     handler: fn(&ApiRequest<R>) -> A,
 ) -> impl Fn(ApiRequest<R>) -> Ready<A> + Clone {
     move |request| ready(handler(&request))
 }
 
 fn router<R: Replicator>() -> Router {
-    let admitted = |route, methods: MethodRouter| {
+    let with_middleware = |route, methods: MethodRouter| {
         methods.layer(from_fn_with_state::<_, _, (State<Route>, HttpRequest)>(route, admit::<R>))
     };
-    let unknown = any(|| ready(Refusal::not_found()));
-    let mut router = Router::new().fallback_service(admitted(UNKNOWN, unknown));
+    let unknown = any(|| ready(ApiError::not_found()));
+    let mut router = Router::new().fallback_service(with_middleware(UNKNOWN, unknown));
     for (route, methods) in routes::<R>() {
-        let methods = admitted(route, methods);
+        let methods = with_middleware(route, methods);
         for path in route.paths() {
             router = router.route(&path, methods.clone());
         }
@@ -115,7 +115,7 @@ fn router<R: Replicator>() -> Router {
 pub struct Api<R: Replicator> {
     pub(super) app: App<R>,
     router: Router,
-    surfaces: Surfaces,
+    protocols: MountedProtocols,
 }
 
 impl<R: Replicator> Clone for Api<R> {
@@ -123,31 +123,31 @@ impl<R: Replicator> Clone for Api<R> {
         Self {
             app: self.app.clone(),
             router: self.router.clone(),
-            surfaces: Arc::clone(&self.surfaces),
+            protocols: Arc::clone(&self.protocols),
         }
     }
 }
 
 impl<R: Replicator> Api<R> {
     pub fn new(app: App<R>) -> Self {
-        Self { app, router: router::<R>(), surfaces: Arc::default() }
+        Self { app, router: router::<R>(), protocols: Arc::default() }
     }
 
     /// Mounts other protocols on this listener, under their own path prefixes.
     #[must_use]
-    pub fn beside(self, surfaces: Surfaces) -> Self {
-        Self { surfaces, ..self }
+    pub fn mount(self, protocols: MountedProtocols) -> Self {
+        Self { protocols, ..self }
     }
 
     /// Whether a mounted protocol requires HTTP/2.
-    pub(super) fn speaks_http2(&self) -> bool {
-        self.surfaces.iter().any(|surface| surface.needs_http2())
+    pub(super) fn needs_http2(&self) -> bool {
+        self.protocols.iter().any(|protocol| protocol.needs_http2())
     }
 
     /// Routes one request to a mounted protocol or to a handler, and returns the response.
-    pub async fn answer(&self, mut request: HttpRequest) -> Response {
-        if let Some((surface, prefix)) = mounts::find(&self.surfaces, request.uri().path()) {
-            return mounts::pass(&self.app, surface, prefix, request).await;
+    pub async fn handle(&self, mut request: HttpRequest) -> Response {
+        if let Some((protocol, prefix)) = mounts::find(&self.protocols, request.uri().path()) {
+            return mounts::serve(&self.app, protocol, prefix, request).await;
         }
         request.extensions_mut().insert(self.app.clone());
         let mut router = self.router.clone();
@@ -156,21 +156,21 @@ impl<R: Replicator> Api<R> {
         // response can therefore only be converted to a problem document here.
         let allow = response.headers_mut().remove(ALLOW);
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-            return self.refuse_method(allow.as_ref());
+            return self.method_not_allowed(allow.as_ref());
         }
         response
     }
 
-    fn refuse_method(&self, allow: Option<&HeaderValue>) -> Response {
+    fn method_not_allowed(&self, allow: Option<&HeaderValue>) -> Response {
         let allow =
             allow.and_then(|allow| allow.to_str().ok()).unwrap_or_default().replace(',', ", ");
         let detail = format!("this path supports {allow}");
-        let mut refused = problems::METHOD_NOT_ALLOWED.refuse(detail).into_response();
+        let mut response = problems::METHOD_NOT_ALLOWED.error(detail).into_response();
         if let Ok(allow) = HeaderValue::try_from(allow) {
-            refused.headers_mut().insert(ALLOW, allow);
+            response.headers_mut().insert(ALLOW, allow);
         }
-        name_leader(&self.app.service, refused.headers_mut());
-        refused
+        add_leader_header(&self.app.service, response.headers_mut());
+        response
     }
 }
 
@@ -187,18 +187,18 @@ async fn admit<R: Replicator>(
     };
     let service = Arc::clone(&app.service);
     let template = (route != UNKNOWN).then_some(route.pattern);
-    let span = app.entrance.request(request.method(), template, request.headers());
-    let answer = async {
+    let span = app.tracer.request(request.method(), template, request.headers());
+    let handling = async {
         match authorize(app, &route, &request) {
             Ok(app) => {
-                request.extensions_mut().insert::<Admitted<R>>((app, route));
+                request.extensions_mut().insert::<AuthorizedContext<R>>((app, route));
                 next.run(request).await
             }
-            Err(refusal) => refusal.into_response(),
+            Err(error) => error.into_response(),
         }
     };
-    let mut response = span.around(answer).await;
-    name_leader(&service, response.headers_mut());
+    let mut response = span.around(handling).await;
+    add_leader_header(&service, response.headers_mut());
     let status = response.status().as_u16();
     span.answered(status);
     service.observer().answered(route.pattern, status, stopwatch.time());
@@ -211,22 +211,22 @@ fn authorize<R: Replicator>(
     app: App<R>,
     route: &Route,
     request: &HttpRequest,
-) -> Result<App<R>, Refusal> {
-    auth::refuse_foreign(&app, request)?;
+) -> Result<App<R>, ApiError> {
+    auth::reject_cross_site(&app, request)?;
     if app.is_for_clients && route.is_administration {
         let detail = "this node serves administration and metrics on another listener: send the \
                       request to the admin_address of its configuration";
-        return Err(problems::OTHER_LISTENER.refuse(detail));
+        return Err(problems::OTHER_LISTENER.error(detail));
     }
     let credentials =
         || credentials::credentials_of(request.headers(), request.extensions().get::<Peer>());
     Ok(match auth::authorize(&app, route, request.method(), credentials)? {
-        Some(caller) => app.of(caller),
+        Some(caller) => app.with_caller(caller),
         None => app,
     })
 }
 
-fn name_leader<R: Replicator>(service: &Service<R>, headers: &mut HeaderMap) {
+fn add_leader_header<R: Replicator>(service: &Service<R>, headers: &mut HeaderMap) {
     if let Some(id) = service.leadership().leader_id {
         headers.insert("oarlock-leader", id.into());
     }

@@ -5,34 +5,34 @@
 //! sockets.
 
 mod bad_input;
-mod mounts;
-mod multiplexed_waits;
-mod endpoints;
+mod connection_limit;
 mod connections;
+mod cross_site;
+mod disconnects;
 mod dry_run;
 mod edits;
+mod endpoints;
 mod force_release;
-mod cross_site;
 mod freezes;
-mod connection_limit;
 mod half_closed;
-mod disconnects;
 mod holder_permissions;
 mod holders;
-mod plain_text_hold;
-mod multi_lock;
-mod metrics;
-mod openapi;
 mod input_encoding;
-mod overview;
-mod ui;
-mod partial_visibility;
-mod scheduled_freezes;
-mod permits_values_history;
-mod permissions;
+mod metrics;
+mod mounts;
+mod multi_lock;
 mod multiplexed;
+mod multiplexed_waits;
+mod openapi;
+mod overview;
+mod partial_visibility;
+mod permissions;
+mod permits_values_history;
+mod plain_text_hold;
+mod scheduled_freezes;
 mod streams;
 mod tls;
+mod ui;
 
 use std::sync::{Arc, Weak};
 
@@ -57,20 +57,20 @@ struct Node {
 }
 
 /// A response whose body has been read completely.
-struct Answer {
+struct TestResponse {
     status: StatusCode,
     headers: HeaderMap,
     text: String,
 }
 
-impl Answer {
+impl TestResponse {
     fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|_| panic!("not JSON: {}", self.text))
     }
 
     /// Asserts that this is an error of the given status and type with the outcome `not_done`, and
     /// returns the problem document.
-    fn refused(&self, status: u16, kind: &str) -> Value {
+    fn expect_error(&self, status: u16, kind: &str) -> Value {
         let problem = self.json();
         assert_eq!(problem["type"], kind, "{problem}");
         assert_eq!(self.status.as_u16(), status, "{problem}");
@@ -108,38 +108,38 @@ impl Node {
         tokio::spawn(async move { expiring.expire().await });
         let page = Arc::new(move |state: &_| metrics.render(state));
         let mut app = App::new(Arc::clone(&service), page);
-        app.is_own = |from, _| from.port() != PORT_OF_A_PROXY;
+        app.is_own_user = |from, _| from.port() != PORT_OF_A_PROXY;
         let api = Api::new(app);
         Self { solo, service, api }
     }
 
-    async fn send(&self, method: &str, path: &str, body: impl Into<Body>) -> Answer {
+    async fn send(&self, method: &str, path: &str, body: impl Into<Body>) -> TestResponse {
         let request = Request::builder().method(method).uri(path);
         self.request(request.body(body.into()).expect("a request")).await
     }
 
-    async fn request(&self, request: Request<Body>) -> Answer {
-        let response = self.api.answer(request).await;
+    async fn request(&self, request: Request<Body>) -> TestResponse {
+        let response = self.api.handle(request).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.expect("a body").to_bytes();
         let text = String::from_utf8(bytes.to_vec()).expect("UTF-8");
-        Answer { status: parts.status, headers: parts.headers, text }
+        TestResponse { status: parts.status, headers: parts.headers, text }
     }
 
-    async fn post(&self, path: &str, body: &str) -> Answer {
+    async fn post(&self, path: &str, body: &str) -> TestResponse {
         self.send("POST", path, body.to_owned()).await
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    async fn get(&self, path: &str) -> TestResponse {
         self.send("GET", path, Body::empty()).await
     }
 
-    async fn delete(&self, path: &str) -> Answer {
+    async fn delete(&self, path: &str) -> TestResponse {
         self.send("DELETE", path, Body::empty()).await
     }
 
     /// Acquires a lock for 30 s, and returns the lease id and the fencing token.
-    async fn take(&self, path: &str) -> (String, u64) {
+    async fn acquire(&self, path: &str) -> (String, u64) {
         let lease = self.post(path, r#"{"owner":"me","ttl_ms":30000}"#).await.ok();
         let id = lease["lease_id"].as_str().expect("an id").to_owned();
         (id, lease["token"].as_u64().expect("a token"))
@@ -147,14 +147,14 @@ impl Node {
 }
 
 /// Lists every route and method of the API. The methods are taken from the `Allow` header of a 405.
-async fn every_call() -> Vec<(Route, Method)> {
+async fn all_operations() -> Vec<(Route, Method)> {
     let node = Node::new();
     let mut calls = Vec::new();
     for (route, _) in routes::<Solo>() {
         let path = route.pattern.replace("{name}", "a").replace("{id}", "1");
-        let refused = node.send("BREW", &path, "").await;
-        refused.refused(405, "method-not-allowed");
-        let allow = refused.headers["allow"].to_str().expect("names of methods").to_owned();
+        let rejected = node.send("BREW", &path, "").await;
+        rejected.expect_error(405, "method-not-allowed");
+        let allow = rejected.headers["allow"].to_str().expect("names of methods").to_owned();
         let methods = allow.split(", ").filter(|method| *method != "HEAD");
         calls.extend(methods.map(|method| (route, method.parse().expect("a method"))));
     }

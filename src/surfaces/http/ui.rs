@@ -12,7 +12,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::handlers::node;
 use super::request::ApiRequest;
-use super::wire::error::Refusal;
+use super::wire::error::ApiError;
 use crate::net::http::{TEXT, typed_response};
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -46,7 +46,7 @@ const FILES: [(&str, &str, &str); 20] = [
 /// The Content Security Policy. It allows resources from this node only, forbids inline code, and
 /// prevents strings from being parsed as markup (Trusted Types). It also forbids embedding in a
 /// frame, which prevents clickjacking.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -60,9 +60,9 @@ pub(super) fn index<R: Replicator>(request: &ApiRequest<R>) -> Response {
     response
 }
 
-pub(super) fn part<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(super) fn asset<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     let found = FILES.iter().find(|(name, ..)| *name == request.argument());
-    found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(Refusal::not_found)
+    found.map(|(_, content_type, text)| file(content_type, text)).ok_or_else(ApiError::not_found)
 }
 
 /// Whether `Accept` lists `text/html` explicitly. `*/*`, which `curl` sends, does not qualify.
@@ -76,7 +76,7 @@ fn wants_html(headers: &HeaderMap) -> bool {
 fn file(content_type: &'static str, text: &'static str) -> Response {
     let headers = [
         (CONTENT_TYPE, content_type),
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, CONTENT_POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
         // Always revalidate, so that a browser does not mix files from two releases after an

@@ -10,7 +10,7 @@ use std::mem::MaybeUninit;
 use axum::http::Method;
 use httparse::{Request, Status};
 
-use crate::http::handlers::fast_dispatch::FrequentKind;
+use crate::http::handlers::fast_dispatch::FastPathOp;
 use crate::http::handlers::sse;
 
 /// Maximum size of a fast path request. hyper and the handlers enforce the limits on larger ones.
@@ -21,8 +21,8 @@ const HEADERS_MAX: usize = 32;
 
 /// A fast path request whose fields borrow from the read buffer and have not been validated yet.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct FastRequest<'a> {
-    pub(crate) kind: FrequentKind,
+pub(crate) struct RawRequest<'a> {
+    pub(crate) kind: FastPathOp,
     pub(crate) method: Method,
     /// The lock name or id in the path, still percent-encoded.
     pub(crate) argument: &'a str,
@@ -38,39 +38,41 @@ pub(crate) struct FastRequest<'a> {
 
 /// The reason why a buffer does not start with a fast path request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NotPlain {
+pub(crate) enum FastPathMiss {
     /// The request has not arrived completely.
     Incomplete,
     /// The request is of another kind, or malformed.
     Other,
 }
 
-impl<'a> FastRequest<'a> {
+impl<'a> RawRequest<'a> {
     /// Parses the first request in the buffer, if it is a complete fast path request.
     pub(crate) fn read(buffer: &'a [u8]) -> Option<Self> {
         Self::parse(buffer).ok()
     }
 
-    pub(crate) fn parse(buffer: &'a [u8]) -> Result<Self, NotPlain> {
+    pub(crate) fn parse(buffer: &'a [u8]) -> Result<Self, FastPathMiss> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut request = Request::new(&mut []);
         let head = match request.parse_with_uninit_headers(buffer, &mut headers) {
             Ok(Status::Complete(head)) => head,
-            Ok(Status::Partial) if buffer.len() < BYTES_MAX => return Err(NotPlain::Incomplete),
-            Ok(Status::Partial) | Err(_) => return Err(NotPlain::Other),
+            Ok(Status::Partial) if buffer.len() < BYTES_MAX => {
+                return Err(FastPathMiss::Incomplete);
+            }
+            Ok(Status::Partial) | Err(_) => return Err(FastPathMiss::Other),
         };
-        let read = Self::of(&request, buffer, head).ok_or(NotPlain::Other)?;
-        if read.bytes > buffer.len() { Err(NotPlain::Incomplete) } else { Ok(read) }
+        let read = Self::of(&request, buffer, head).ok_or(FastPathMiss::Other)?;
+        if read.bytes > buffer.len() { Err(FastPathMiss::Incomplete) } else { Ok(read) }
     }
 
     /// Interprets a parsed request head of `head` bytes. The body may not have arrived yet.
     fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head: usize) -> Option<Self> {
         let path = request.path?;
-        if request.version != Some(1) || !path.bytes().all(|byte| IN_PATHS[usize::from(byte)]) {
+        if request.version != Some(1) || !path.bytes().all(|byte| PATH_BYTES[usize::from(byte)]) {
             return None;
         }
         let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
-        let (kind, argument) = FrequentKind::of(&method, path)?;
+        let (kind, argument) = FastPathOp::of(&method, path)?;
         let mut authorization = None;
         let mut idempotency_key = None;
         let mut number = None;
@@ -80,17 +82,17 @@ impl<'a> FastRequest<'a> {
             let value = || text(header.value);
             // Matching on the length first skips the comparison for nearly all other headers.
             match header.name.len() {
-                13 if is("authorization") => once(&mut authorization, value()?)?,
-                15 if is("idempotency-key") => once(&mut idempotency_key, value()?)?,
-                14 if is("content-length") => once(&mut length, number_in(header.value)?)?,
-                12 if is("oarlock-call") => once(&mut number, number_in(header.value)?)?,
+                13 if is("authorization") => set_once(&mut authorization, value()?)?,
+                15 if is("idempotency-key") => set_once(&mut idempotency_key, value()?)?,
+                14 if is("content-length") => set_once(&mut length, parse_decimal(header.value)?)?,
+                12 if is("oarlock-call") => set_once(&mut number, parse_decimal(header.value)?)?,
                 10 if is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive") => {
                     return None;
                 }
                 6 if is("accept") && value()?.contains(sse::EVENT_STREAM) => return None,
                 // On a GET, this header may be the only sign of a browser. Browser requests must go
                 // through the checks in `net::csrf`.
-                15 if is("accept-language") && kind == FrequentKind::Inspect => return None,
+                15 if is("accept-language") && kind == FastPathOp::Inspect => return None,
                 // The remaining headers change the framing of the body, require an interim
                 // response, or come from a browser.
                 6 if is("origin") || is("expect") => return None,
@@ -108,7 +110,7 @@ impl<'a> FastRequest<'a> {
 
 /// Lookup table of the bytes that are allowed in a fast path URL. It excludes `?` and every byte
 /// that HTTP parsers might treat differently.
-const IN_PATHS: [bool; 256] = {
+const PATH_BYTES: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = b'!';
     while byte <= b'~' {
@@ -132,12 +134,12 @@ fn text(value: &[u8]) -> Option<&str> {
 
 /// Stores a header value. Returns `None` for a duplicate header, which hyper and the handlers
 /// reject.
-fn once<T>(place: &mut Option<T>, value: T) -> Option<()> {
-    place.replace(value).is_none().then_some(())
+fn set_once<T>(slot: &mut Option<T>, value: T) -> Option<()> {
+    slot.replace(value).is_none().then_some(())
 }
 
 /// Parses up to eight decimal digits, which cannot overflow. Signs and spaces are not accepted.
-fn number_in(value: &[u8]) -> Option<usize> {
+fn parse_decimal(value: &[u8]) -> Option<usize> {
     let is_number = !value.is_empty() && value.len() < 9 && value.iter().all(u8::is_ascii_digit);
     let digit = |sum: usize, byte: &u8| sum * 10 + usize::from(byte - b'0');
     is_number.then(|| value.iter().fold(0, digit))
@@ -158,30 +160,27 @@ mod tests {
         let headers = "User-Agent: it\r\nAccept: */*\r\nContent-Length: 2\r\nconnection: Keep-Alive\r\n\
                        Idempotency-Key: k\r\nauthorization: Bearer word\r\n";
         let sent = request("POST", "/v1/locks/deploy/prod%20x", headers, "{}DELETE");
-        let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
-        assert_eq!((read.kind, read.argument), (FrequentKind::Acquire, "deploy/prod%20x"));
+        let read = RawRequest::read(sent.as_bytes()).expect("a plain request");
+        assert_eq!((read.kind, read.argument), (FastPathOp::Acquire, "deploy/prod%20x"));
         assert_eq!((read.idempotency_key, read.authorization), (Some("k"), Some("Bearer word")));
         assert_eq!((read.body, &sent[read.bytes..]), (&b"{}"[..], "DELETE"));
         let sent = request("DELETE", LEASE, "", "");
-        let read = FastRequest::read(sent.as_bytes()).expect("a plain request");
-        assert_eq!(
-            (read.kind, read.body, read.bytes),
-            (FrequentKind::Release, &b""[..], sent.len())
-        );
+        let read = RawRequest::read(sent.as_bytes()).expect("a plain request");
+        assert_eq!((read.kind, read.body, read.bytes), (FastPathOp::Release, &b""[..], sent.len()));
     }
 
     #[test]
     fn fast_parser_leaves_lease_inspection_to_hyper() {
-        assert_eq!(FastRequest::read(request("GET", LEASE, "", "").as_bytes()), None);
+        assert_eq!(RawRequest::read(request("GET", LEASE, "", "").as_bytes()), None);
     }
 
     #[test]
     fn fast_parser_leaves_browser_get_to_hyper() {
-        let look = |headers| request("GET", "/v1/locks/a", headers, "");
-        assert!(FastRequest::read(look("").as_bytes()).is_some());
-        assert_eq!(FastRequest::read(look("Accept-Language: de\r\n").as_bytes()), None);
+        let get = |headers| request("GET", "/v1/locks/a", headers, "");
+        assert!(RawRequest::read(get("").as_bytes()).is_some());
+        assert_eq!(RawRequest::read(get("Accept-Language: de\r\n").as_bytes()), None);
         let sent = request("POST", "/v1/locks/a", "accept-language: *\r\n", "");
-        assert!(FastRequest::read(sent.as_bytes()).is_some(), "browsers send an origin with it");
+        assert!(RawRequest::read(sent.as_bytes()).is_some(), "browsers send an origin with it");
     }
 
     #[test]
@@ -208,32 +207,32 @@ mod tests {
             "content-length: 2\r\nsec-fetch-site: cross-site\r\n",
         ] {
             let sent = request("POST", "/v1/locks/a", headers, "{}");
-            assert_eq!(FastRequest::read(sent.as_bytes()), None, "{headers}");
+            assert_eq!(RawRequest::read(sent.as_bytes()), None, "{headers}");
         }
         let length = "content-length: 2\r\n";
         for path in
             ["/v1/locks/a?x=1", "/v1/locks", "/", "http://x/v1/locks/a", "/v1/locks/\u{e9}", "*"]
         {
             assert_eq!(
-                FastRequest::read(request("POST", path, length, "{}").as_bytes()),
+                RawRequest::read(request("POST", path, length, "{}").as_bytes()),
                 None,
                 "{path}"
             );
         }
         for method in ["HEAD", "PUT", "post", "DELETE"] {
             let sent = request(method, "/v1/locks/a", length, "{}");
-            assert_eq!(FastRequest::read(sent.as_bytes()), None, "{method}");
+            assert_eq!(RawRequest::read(sent.as_bytes()), None, "{method}");
         }
         let large = "x".repeat(BYTES_MAX);
         let sent =
             request("POST", "/v1/locks/a", &format!("content-length: {BYTES_MAX}\r\n"), &large);
-        assert_eq!(FastRequest::read(sent.as_bytes()), None, "a large one");
+        assert_eq!(RawRequest::read(sent.as_bytes()), None, "a large one");
         let whole = request("POST", "/v1/locks/a", length, "{}");
-        assert!(FastRequest::read(whole.as_bytes()).is_some());
+        assert!(RawRequest::read(whole.as_bytes()).is_some());
         for cut in 0..whole.len() {
-            assert_eq!(FastRequest::read(&whole.as_bytes()[..cut]), None, "{cut} bytes");
+            assert_eq!(RawRequest::read(&whole.as_bytes()[..cut]), None, "{cut} bytes");
         }
         let old = whole.replace("HTTP/1.1", "HTTP/1.0");
-        assert_eq!(FastRequest::read(old.as_bytes()), None);
+        assert_eq!(RawRequest::read(old.as_bytes()), None);
     }
 }

@@ -23,14 +23,14 @@ use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 
-use super::fast_parser::FastRequest;
+use super::fast_parser::RawRequest;
 use super::upgrade::Upgrade;
 use crate::http::app::App;
 use crate::http::auth;
-use crate::http::handlers::fast_dispatch::{self, Frequent, FrequentCall};
-use crate::http::wire::error::Refusal;
+use crate::http::handlers::fast_dispatch::{self, FastPathRequest, FastPathTarget};
+use crate::http::wire::error::ApiError;
 use crate::http::wire::json;
-use crate::http::wire::json::JsonAnswer;
+use crate::http::wire::json::JsonResponse;
 use crate::net::credentials;
 use crate::net::protocol::{Peer, close};
 use crate::net::timeouts::{READ_BYTES, TimeoutStream};
@@ -41,16 +41,16 @@ const IDLE_BYTES: usize = 1024;
 
 /// Determines how a connection continues after it leaves the fast path.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum After {
+pub(crate) enum NextMode {
     /// The connection is closed.
-    End,
+    Closed,
     /// The client has upgraded to a multiplexed connection.
-    Shared {
+    Multiplexed {
         /// The default for requests without an `Authorization` header.
         authorization: Option<String>,
     },
     /// hyper serves the rest of the connection.
-    Other,
+    Hyper,
 }
 
 /// An HTTP/1.1 connection while it is served on the fast path.
@@ -65,46 +65,46 @@ pub(crate) struct FastPath<'a, R: Replicator> {
 
 impl<R: Replicator> FastPath<'_, R> {
     /// Serves requests one at a time, until the input ends or a request is not recognized.
-    pub(crate) async fn serve(mut self) -> io::Result<After> {
+    pub(crate) async fn serve(mut self) -> io::Result<NextMode> {
         let mut read = Vec::new();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         loop {
             if read.is_empty() {
-                for buffer in [&mut read, &mut answer] {
+                for buffer in [&mut read, &mut response] {
                     buffer.clear();
                     buffer.shrink_to(IDLE_BYTES);
                 }
                 if poll_fn(|context| self.poll_idle(context, &mut read)).await? == 0 {
                     // This fails if the client disconnected without reading its last response.
                     close(self.stream).await?;
-                    return Ok(After::End);
+                    return Ok(NextMode::Closed);
                 }
             }
-            let Some(request) = FastRequest::read(&read) else {
+            let Some(request) = RawRequest::read(&read) else {
                 let upgrade = Upgrade::read(&read);
                 self.stream.put_back(read.split_off(upgrade.as_ref().map_or(0, |it| it.bytes)));
                 return Ok(match upgrade {
-                    Some(Upgrade { authorization, .. }) => After::Shared { authorization },
-                    None => After::Other,
+                    Some(Upgrade { authorization, .. }) => NextMode::Multiplexed { authorization },
+                    None => NextMode::Hyper,
                 });
             };
-            answer.clear();
+            response.clear();
             let bytes = request.bytes;
             self.app.client.start_request();
-            let answered = {
+            let result = {
                 let call = pin!(async {
                     self.app.client.wait_for_disconnect_check().await;
-                    answer_to(self.app, self.peer, &request, true).await
+                    handle_request(self.app, self.peer, &request, true).await
                 });
-                unless_missed(call, |context| self.stream.poll_abandoned(context)).await
+                unless_abandoned(call, |context| self.stream.poll_abandoned(context)).await
             };
-            let Some(answered) = answered else { return Ok(After::End) };
+            let Some(result) = result else { return Ok(NextMode::Closed) };
             self.app.client.end_request();
-            let closes = self.write(answered, &mut answer).await;
-            send(self.stream, &answer).await?;
+            let closes = self.write(result, &mut response).await;
+            send(self.stream, &response).await?;
             if closes {
                 self.stream.shutdown().await?;
-                return Ok(After::End);
+                return Ok(NextMode::Closed);
             }
             read.drain(..bytes);
             self.stream.take_read_ahead(&mut read);
@@ -133,35 +133,35 @@ impl<R: Replicator> FastPath<'_, R> {
     }
 
     /// Encodes a response into `text`. Returns whether the connection must close after it.
-    async fn write(&self, answered: Result<JsonAnswer, Refusal>, text: &mut Vec<u8>) -> bool {
+    async fn write(&self, result: Result<JsonResponse, ApiError>, text: &mut Vec<u8>) -> bool {
         let closes = self.closing.load(Ordering::Acquire);
-        match answered {
-            Ok(answer) => {
-                text.extend_from_slice(answer.status_line());
+        match result {
+            Ok(response) => {
+                text.extend_from_slice(response.status_line());
                 text.extend_from_slice(b"content-type: application/json\r\n");
-                write_rest(self.app, closes, &answer.json, text);
+                write_rest(self.app, closes, &response.json, text);
                 closes
             }
-            Err(refusal) => write_refusal(self.app, refusal, closes, text).await,
+            Err(error) => write_error(self.app, error, closes, text).await,
         }
     }
 }
 
-pub(crate) async fn send(stream: &mut TimeoutStream, answers: &[u8]) -> io::Result<()> {
-    stream.write_all(answers).await?;
+pub(crate) async fn send(stream: &mut TimeoutStream, responses: &[u8]) -> io::Result<()> {
+    stream.write_all(responses).await?;
     // TLS may buffer written bytes.
     stream.flush().await
 }
 
 /// Encodes an error as a complete HTTP response. Returns whether the connection must close after
 /// it.
-pub(crate) async fn write_refusal<R: Replicator>(
+pub(crate) async fn write_error<R: Replicator>(
     app: &App<R>,
-    refusal: Refusal,
+    error: ApiError,
     closes: bool,
     text: &mut Vec<u8>,
 ) -> bool {
-    let (head, body) = refusal.into_response().into_parts();
+    let (head, body) = error.into_response().into_parts();
     let _ = write!(text, "HTTP/1.1 {}\r\n", head.status);
     for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
         for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
@@ -195,46 +195,50 @@ fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut
 
 /// Authorizes and handles a fast path request, and records its metrics. `may_wait` allows an
 /// acquire to wait in a queue.
-pub(crate) async fn answer_to<R: Replicator>(
+pub(crate) async fn handle_request<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
-    request: &FastRequest<'_>,
+    request: &RawRequest<'_>,
     may_wait: bool,
-) -> Result<JsonAnswer, Refusal> {
+) -> Result<JsonResponse, ApiError> {
     let stopwatch = Stopwatch::start();
     let route = request.kind.route();
     let credentials = || credentials::credentials(request.authorization, Some(peer));
-    let answered = match auth::authorize(app, route, &request.method, credentials) {
-        Err(refusal) => Err(refusal),
-        Ok(None) => dispatch(app, request, may_wait).await,
+    let result = match auth::authorize(app, route, &request.method, credentials) {
+        Err(error) => Err(error),
+        Ok(None) => validate_and_dispatch(app, request, may_wait).await,
         Ok(Some(caller)) => {
-            let app = app.of(caller);
-            Box::pin(dispatch(&app, request, may_wait)).await
+            let app = app.with_caller(caller);
+            Box::pin(validate_and_dispatch(&app, request, may_wait)).await
         }
     };
-    let status = answered.as_ref().map_or_else(Refusal::status, |answer| answer.status.as_u16());
+    let status = result.as_ref().map_or_else(ApiError::status, |response| response.status.as_u16());
     app.service.observer().answered(route.pattern, status, stopwatch.time());
-    answered
+    result
 }
 
-async fn dispatch<R: Replicator>(
+async fn validate_and_dispatch<R: Replicator>(
     app: &App<R>,
-    request: &FastRequest<'_>,
+    request: &RawRequest<'_>,
     may_wait: bool,
-) -> Result<JsonAnswer, Refusal> {
-    let call = FrequentCall::new(request.kind, request.argument)?;
-    let FastRequest { idempotency_key, body, .. } = *request;
-    fast_dispatch::answer(app, Frequent { call, is_stale: false, may_wait, idempotency_key, body }).await
+) -> Result<JsonResponse, ApiError> {
+    let call = FastPathTarget::new(request.kind, request.argument)?;
+    let RawRequest { idempotency_key, body, .. } = *request;
+    fast_dispatch::dispatch(
+        app,
+        FastPathRequest { call, is_stale: false, may_wait, idempotency_key, body },
+    )
+    .await
 }
 
 /// Drives a request, or a whole hyper connection, to completion. Returns `None` instead if the
 /// current request is abandoned because its client has disconnected.
-pub(crate) async fn unless_missed<F: Future>(
+pub(crate) async fn unless_abandoned<F: Future>(
     mut call: Pin<&mut F>,
     mut poll_abandoned: impl FnMut(&mut Context<'_>) -> Poll<()>,
 ) -> Option<F::Output> {
     poll_fn(|context| match call.as_mut().poll(context) {
-        Poll::Ready(answer) => Poll::Ready(Some(answer)),
+        Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => poll_abandoned(context).map(|()| None),
     })
     .await

@@ -26,7 +26,7 @@ const STREAMS_MAX: u32 = 100;
 const HEAD_BYTES_MAX: u32 = 32 * 1024;
 
 /// Checks whether the client has sent the HTTP/2 preface. The bytes read are put back.
-pub(crate) async fn is_spoken(stream: &mut TimeoutStream) -> bool {
+pub(crate) async fn has_preface(stream: &mut TimeoutStream) -> bool {
     let mut read = Vec::new();
     while read.len() < PREFACE.len() && PREFACE.starts_with(&read) {
         match stream.read_buf(&mut read).await {
@@ -34,9 +34,9 @@ pub(crate) async fn is_spoken(stream: &mut TimeoutStream) -> bool {
             Ok(_more) => {}
         }
     }
-    let is_spoken = read.starts_with(PREFACE);
+    let has_preface = read.starts_with(PREFACE);
     stream.put_back(read);
-    is_spoken
+    has_preface
 }
 
 pub(crate) async fn serve<R: Replicator>(
@@ -51,7 +51,7 @@ pub(crate) async fn serve<R: Replicator>(
     api.app.client.start_request();
     let connection = Arc::new((api, peer));
     let service =
-        service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
+        service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
     let serving = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX)
@@ -70,7 +70,7 @@ pub(crate) async fn serve<R: Replicator>(
     }
 }
 
-async fn answer<R: Replicator>(
+async fn handle<R: Replicator>(
     connection: Arc<(Api<R>, Peer)>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -79,5 +79,5 @@ async fn answer<R: Replicator>(
     // If the client cancels this request, hyper drops this future. The connection's other requests
     // continue.
     api.app.client.wait_for_disconnect_check().await;
-    Ok(api.answer(request.map(Body::new)).await)
+    Ok(api.handle(request.map(Body::new)).await)
 }

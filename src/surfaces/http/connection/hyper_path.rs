@@ -24,16 +24,16 @@ use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 use tokio::io::AsyncWriteExt as _;
 
-use super::fast_path::{unless_missed, write_refusal};
-use super::hyper_stream::SharedStream;
+use super::fast_path::{unless_abandoned, write_error};
+use super::hyper_stream::HyperStream;
 use crate::http::app::App;
 use crate::http::handlers::sse;
 use crate::http::routes::Api;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::problems;
 use crate::net::disconnect::Client;
-use crate::net::slow_reader::SlowReaderAllowed;
 use crate::net::protocol::{self, CloseReason, Peer};
+use crate::net::slow_reader::SlowReaderAllowed;
 use crate::net::timeouts::TimeoutStream;
 
 /// Maximum size of a request head. The longest lock name takes 1.5 KiB when percent-encoded.
@@ -64,65 +64,65 @@ pub(crate) async fn serve<R: Replicator>(
     let connection = Arc::new(HyperConnection { api, peer, is_sending: AtomicBool::new(false) });
     let HyperConnection { api: Api { app, .. }, peer, is_sending } = &*connection;
     let address = peer.address;
-    let stream = SharedStream::new(stream);
-    let ended = converse(&stream, Arc::clone(&connection), end).await;
+    let stream = HyperStream::new(stream);
+    let ended = run_hyper(&stream, Arc::clone(&connection), end).await;
     let (Some(ended), Some(stream)) = (ended, stream.into_inner()) else { return };
-    let refusal = match ended {
-        Ok(()) => (peer.is_over_limit && app.client.phase() == 0).then(Refusal::connections_full),
-        Err(_) if stream.has_head_timed_out() => Some(Refusal::head_timeout()),
+    let error = match ended {
+        Ok(()) => (peer.is_over_limit && app.client.phase() == 0).then(ApiError::connections_full),
+        Err(_) if stream.has_head_timed_out() => Some(ApiError::head_timeout()),
         Err(error) => {
             tracing::debug!(peer = %address, %error, "serve a connection");
-            unreadable(&error)
+            parse_error(&error)
         }
     };
-    if let Some(refusal) = refusal {
-        refuse(app, stream, refusal).await;
+    if let Some(error) = error {
+        send_final_error(app, stream, error).await;
     } else if !close(stream, is_sending.load(Ordering::Acquire)).await {
         app.client.report_unread_responses(address, app.service.observer());
     }
 }
 
 /// Sends an error as the final response of a connection, and closes the connection.
-pub(crate) async fn refuse<R: Replicator>(
+pub(crate) async fn send_final_error<R: Replicator>(
     app: &App<R>,
     mut stream: TimeoutStream,
-    refusal: Refusal,
+    error: ApiError,
 ) {
     let mut text = Vec::new();
-    write_refusal(app, refusal, true, &mut text).await;
+    write_error(app, error, true, &mut text).await;
     if stream.write_all(&text).await.is_ok() {
         close(stream, true).await;
     }
 }
 
-impl Refusal {
+impl ApiError {
     fn connections_full() -> Self {
         let why = "too many connections are open here; ask another node";
-        Self::from(ServiceError::Overloaded(why.to_owned())).closing()
+        Self::from(ServiceError::Overloaded(why.to_owned())).and_close()
     }
 
     fn head_timeout() -> Self {
         let detail =
             "the request line and the headers did not arrive in time; send the request again";
-        problems::HEAD_TIMEOUT.refuse(detail).closing()
+        problems::HEAD_TIMEOUT.error(detail).and_close()
     }
 }
 
 /// Converts a hyper error to a response, if it was caused by a malformed or truncated request.
-fn unreadable(error: &hyper::Error) -> Option<Refusal> {
+fn parse_error(error: &hyper::Error) -> Option<ApiError> {
     if error.is_parse_too_large() {
         let detail = format!(
             "the request line and the headers have more than {HEAD_BYTES_MAX} bytes, there are more \
              than 100 headers, or Content-Length is out of range; send less"
         );
-        return Some(problems::HEAD_TOO_LARGE.refuse(detail).closing());
+        return Some(problems::HEAD_TOO_LARGE.error(detail).and_close());
     }
     if error.is_parse() {
         let detail = format!("the head of the request is not valid HTTP/1.1: {error}");
-        return Some(Refusal::bad_request(detail));
+        return Some(ApiError::bad_request(detail));
     }
     let detail = "the client closed its side of the connection before the end of the request";
-    error.is_incomplete_message().then(|| Refusal::bad_request(detail))
+    error.is_incomplete_message().then(|| ApiError::bad_request(detail))
 }
 
 /// Closes the sending side. Returns whether the client was still connected.
@@ -130,24 +130,24 @@ fn unreadable(error: &hyper::Error) -> Option<Refusal> {
 /// With `lingers`, the remaining input is drained for up to [`LINGER`]. Closing a socket with
 /// unread input makes the kernel send a reset, and the client would lose the response.
 async fn close(mut stream: TimeoutStream, lingers: bool) -> bool {
-    let is_there = protocol::close(&mut stream).await.is_ok();
-    if is_there && lingers {
+    let is_connected = protocol::close(&mut stream).await.is_ok();
+    if is_connected && lingers {
         let rest = async { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await };
         let _ = tokio::time::timeout(LINGER, rest).await;
     }
-    is_there
+    is_connected
 }
 
 /// Runs hyper until the connection closes. Returns `None` if the connection must be dropped without
 /// a further response.
-async fn converse<R: Replicator>(
-    stream: &SharedStream,
+async fn run_hyper<R: Replicator>(
+    stream: &HyperStream,
     connection: Arc<HyperConnection<R>>,
     end: Pin<&mut impl Future<Output = CloseReason>>,
 ) -> Option<hyper::Result<()>> {
     let Peer { address, is_over_limit, .. } = connection.peer;
     let service =
-        service_fn(move |request: Request<Incoming>| answer(Arc::clone(&connection), request));
+        service_fn(move |request: Request<Incoming>| handle(Arc::clone(&connection), request));
     let serving = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .header_read_timeout(None)
@@ -157,16 +157,16 @@ async fn converse<R: Replicator>(
     let mut connection = pin!(serving);
     let why = tokio::select! {
         biased;
-        ended = unless_missed(connection.as_mut(), |it| stream.poll_abandoned(it)) => return ended,
+        ended = unless_abandoned(connection.as_mut(), |it| stream.poll_abandoned(it)) => return ended,
         why = end => why,
     };
     connection.as_mut().graceful_shutdown();
-    let rest = unless_missed(connection, |context| stream.poll_abandoned(context));
+    let rest = unless_abandoned(connection, |context| stream.poll_abandoned(context));
     why.finish_response(address, rest).await.flatten()
 }
 
 /// Handles one request, and marks the connection as active until the response is complete.
-async fn answer<R: Replicator>(
+async fn handle<R: Replicator>(
     connection: Arc<HyperConnection<R>>,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -174,32 +174,33 @@ async fn answer<R: Replicator>(
     let client = api.app.client.clone();
     client.start_request();
     peer.write_timeout.allow_slow_reader(false);
-    let phase = PhaseGuard(client.clone());
+    let phase = ActiveRequestGuard(client.clone());
     client.wait_for_disconnect_check().await;
     request.extensions_mut().insert(peer.clone());
     let is_get = request.method() == Method::GET;
-    let answer = if peer.is_over_limit && !PROBES.contains(&request.uri().path()) {
-        Refusal::connections_full().into_response()
+    let response = if peer.is_over_limit && !PROBES.contains(&request.uri().path()) {
+        ApiError::connections_full().into_response()
     } else {
-        api.answer(request.map(Body::new)).await
+        api.handle(request.map(Body::new)).await
     };
-    peer.write_timeout.allow_slow_reader(answer.extensions().get::<SlowReaderAllowed>().is_some());
-    if answer.headers().contains_key(CONNECTION) {
+    peer.write_timeout
+        .allow_slow_reader(response.extensions().get::<SlowReaderAllowed>().is_some());
+    if response.headers().contains_key(CONNECTION) {
         is_sending.store(true, Ordering::Release);
     }
-    if answer.body().size_hint().exact().is_some() {
-        return Ok(answer);
+    if response.body().size_hint().exact().is_some() {
+        return Ok(response);
     }
-    if is_get && sse::is_stream(&answer) {
+    if is_get && sse::is_stream(&response) {
         client.abort_on_eof();
     }
-    Ok(kept(answer, phase))
+    Ok(with_guard(response, phase))
 }
 
 /// Marks the connection's current request as finished when dropped.
-struct PhaseGuard(Client);
+struct ActiveRequestGuard(Client);
 
-impl Drop for PhaseGuard {
+impl Drop for ActiveRequestGuard {
     fn drop(&mut self) {
         self.0.end_request();
     }
@@ -207,10 +208,10 @@ impl Drop for PhaseGuard {
 
 /// Moves the guard into a streaming body, so that the connection is not considered idle before the
 /// stream is complete.
-fn kept(answer: Response, phase: PhaseGuard) -> Response {
-    answer.map(|body| {
+fn with_guard(response: Response, phase: ActiveRequestGuard) -> Response {
+    response.map(|body| {
         Body::from_stream(body.into_data_stream().inspect(move |_| {
-            let _phase_guard = &phase;
+            let _guard = &phase;
         }))
     })
 }

@@ -16,9 +16,9 @@ use crate::net::timeouts::TimeoutStream;
 /// A socket that hyper and the connection task share. Both run in the same task and never hold the
 /// mutex across an await, so a standard mutex is enough.
 #[derive(Clone)]
-pub(crate) struct SharedStream(Arc<Mutex<TimeoutStream>>);
+pub(crate) struct HyperStream(Arc<Mutex<TimeoutStream>>);
 
-impl SharedStream {
+impl HyperStream {
     pub(crate) fn new(stream: TimeoutStream) -> Self {
         Self(Arc::new(Mutex::new(stream)))
     }
@@ -42,12 +42,12 @@ impl SharedStream {
 /// Whether these bytes are hyper's built-in response to a request head that it cannot parse: a 4xx
 /// without a body or content type. Every error of this API has a content type. hyper writes its own
 /// response only between two requests, which the callers check.
-fn is_own_answer(bytes: &[u8]) -> bool {
-    let names_type = || bytes.windows(12).any(|name| name == b"content-type");
-    bytes.starts_with(b"HTTP/1.1 4") && bytes.ends_with(b"\r\n\r\n") && !names_type()
+fn is_builtin_response(bytes: &[u8]) -> bool {
+    let has_content_type = || bytes.windows(12).any(|name| name == b"content-type");
+    bytes.starts_with(b"HTTP/1.1 4") && bytes.ends_with(b"\r\n\r\n") && !has_content_type()
 }
 
-impl AsyncRead for SharedStream {
+impl AsyncRead for HyperStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -57,14 +57,14 @@ impl AsyncRead for SharedStream {
     }
 }
 
-impl AsyncWrite for SharedStream {
+impl AsyncWrite for HyperStream {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut stream = self.stream();
-        if !stream.client().has_active_request() && is_own_answer(bytes) {
+        if !stream.client().has_active_request() && is_builtin_response(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut *stream).poll_write(context, bytes)
@@ -78,7 +78,7 @@ impl AsyncWrite for SharedStream {
         let mut stream = self.stream();
         if !stream.client().has_active_request()
             && let [only] = slices
-            && is_own_answer(only)
+            && is_builtin_response(only)
         {
             return Poll::Ready(Ok(only.len()));
         }

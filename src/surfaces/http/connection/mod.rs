@@ -22,11 +22,11 @@
 //! All modes watch for a disconnect while a request is running, so that a client that has timed out
 //! is not granted a lock. `net::disconnect` defines when a client counts as disconnected.
 
-mod fast_path;
 mod fast_parser;
+mod fast_path;
 mod http2_path;
 mod hyper_path;
-mod serve;
-mod multiplexed;
 mod hyper_stream;
+mod multiplexed;
+mod serve;
 mod upgrade;

@@ -36,21 +36,21 @@ use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
-use super::fast_path::{answer_to, send, write_refusal};
-use super::fast_parser::{FastRequest, NotPlain};
+use super::fast_parser::{FastPathMiss, RawRequest};
+use super::fast_path::{handle_request, send, write_error};
 use crate::http::app::App;
-use crate::http::batch::{Together, propose_all};
-use crate::http::wire::error::Refusal;
+use crate::http::batch::{CommandBatch, propose_batch};
+use crate::http::wire::error::ApiError;
 use crate::http::wire::json;
-use crate::http::wire::json::JsonAnswer;
+use crate::http::wire::json::JsonResponse;
 use crate::net::protocol::Peer;
 use crate::net::timeouts::TimeoutStream;
 
-const SWITCHED: &[u8] =
+const UPGRADE_RESPONSE: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\
     oarlock-call: numbered\r\n\r\n";
 /// Maximum number of unnumbered requests in flight. Further requests stay in the socket buffer.
-const AT_ONCE_MAX: usize = 256;
+const ORDERED_MAX: usize = 256;
 /// Maximum number of numbered requests in flight. The limit is higher, because these requests may
 /// be waiting for releases that arrive behind them.
 const NUMBERED_MAX: usize = 4_096;
@@ -58,7 +58,7 @@ const NUMBERED_MAX: usize = 4_096;
 const READ_BYTES: usize = 16 * 1024;
 /// Time for which input is drained after the node has closed its side. Closing immediately would
 /// reset the connection, and the client would lose the last responses.
-const REST_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves requests until the client disconnects or the connection must close.
 ///
@@ -71,59 +71,59 @@ pub(crate) async fn serve<R: Replicator>(
     closing: &AtomicBool,
     authorization: Option<&str>,
 ) -> io::Result<()> {
-    send(stream, SWITCHED).await?;
+    send(stream, UPGRADE_RESPONSE).await?;
     let mut input = Input::default();
-    let mut answers = Vec::new();
-    let together = Arc::<Together>::default();
-    let apps = Apps::new(app, &together);
-    let mut calls = Calls::new(&app.service, &together);
+    let mut output = Vec::new();
+    let batch = Arc::<CommandBatch>::default();
+    let contexts = RequestContexts::new(app, &batch);
+    let mut inflight = InflightRequests::new(&app.service, &batch);
     loop {
         poll_fn(|context| {
-            let was_idle = calls.is_empty();
+            let was_idle = inflight.is_empty();
             loop {
-                while calls.has_room()
+                while inflight.has_capacity()
                     && let Some((number, request)) = input.next()
                 {
-                    let is_alone = calls.requests.is_empty() && input.bytes.is_empty();
-                    let app = apps.for_request(is_alone);
-                    calls.push(number, Box::pin(answer(app, peer, authorization, request)));
+                    let is_only_request = inflight.requests.is_empty() && input.bytes.is_empty();
+                    let app = contexts.for_request(is_only_request);
+                    inflight.push(number, Box::pin(handle(app, peer, authorization, request)));
                 }
-                let has_room = calls.has_room() && !input.has_ended;
-                if !has_room || input.poll_more(stream, context).is_pending() {
+                let has_capacity = inflight.has_capacity() && !input.has_ended;
+                if !has_capacity || input.poll_more(stream, context).is_pending() {
                     break;
                 }
             }
-            if was_idle && !calls.is_empty() {
+            if was_idle && !inflight.is_empty() {
                 app.client.start_request();
             }
             if input.client_is_gone {
                 app.client.cancel();
             }
-            let is_busy = !calls.is_empty();
-            calls.poll(context, &mut answers);
-            if is_busy && calls.is_empty() {
+            let is_busy = !inflight.is_empty();
+            inflight.poll(context, &mut output);
+            if is_busy && inflight.is_empty() {
                 app.client.end_request();
             }
             // Checked after the reads above, so that requests that have already arrived get a
             // response.
             input.has_ended |= closing.load(Ordering::Acquire);
-            let is_over = calls.is_empty() && input.has_ended;
-            if is_over || !answers.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            let is_finished = inflight.is_empty() && input.has_ended;
+            if is_finished || !output.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        if answers.is_empty() {
+        if output.is_empty() {
             // All responses have been sent, and no more requests will be read.
             break;
         }
         if !input.client_is_gone
-            && let Err(error) = send(stream, &answers).await
+            && let Err(error) = send(stream, &output).await
         {
             // Keep driving the requests in flight, so that they release any grant that cannot be
             // delivered.
             input.end(Some(error));
         }
-        answers.clear();
-        answers.shrink_to(READ_BYTES);
+        output.clear();
+        output.shrink_to(READ_BYTES);
     }
     match input.error {
         Some(error) => Err(error),
@@ -133,78 +133,83 @@ pub(crate) async fn serve<R: Replicator>(
 
 /// The three contexts in which a request on a multiplexed connection can run: proposed
 /// individually, batched, or cancelled from the start.
-struct Apps<R: Replicator> {
-    alone: App<R>,
-    gathering: App<R>,
+struct RequestContexts<R: Replicator> {
+    individual: App<R>,
+    batching: App<R>,
     cancelled: App<R>,
 }
 
-impl<R: Replicator> Apps<R> {
-    fn new(app: &App<R>, together: &Arc<Together>) -> Self {
-        let alone = app.shared();
-        Self { gathering: alone.gathering(together), cancelled: alone.cancelled(), alone }
+impl<R: Replicator> RequestContexts<R> {
+    fn new(app: &App<R>, batch: &Arc<CommandBatch>) -> Self {
+        let individual = app.multiplexed();
+        Self { batching: individual.batching(batch), cancelled: individual.cancelled(), individual }
     }
 
-    fn for_request(&self, is_alone: bool) -> &App<R> {
-        if self.alone.client.may_have_timed_out() {
+    fn for_request(&self, is_only_request: bool) -> &App<R> {
+        if self.individual.client.may_have_timed_out() {
             // The node was paused, and the request may have timed out meanwhile. A client task that
             // times out leaves the connection open, so the node cannot tell which tasks are still
             // waiting.
             return &self.cancelled;
         }
         // The audit log records one line per RPC, so auditing disables batching.
-        if is_alone || self.alone.service.is_audited() { &self.alone } else { &self.gathering }
+        if is_only_request || self.individual.service.is_audited() {
+            &self.individual
+        } else {
+            &self.batching
+        }
     }
 }
 
 /// The requests in flight on a multiplexed connection, and the batched RPCs that they wait for.
-struct Calls<'a, R: Replicator> {
+struct InflightRequests<'a, R: Replicator> {
     service: &'a Service<R>,
-    together: &'a Together,
-    requests: FuturesOrdered<BoxFuture<'a, Answer>>,
-    numbered: FuturesUnordered<BoxFuture<'a, (usize, Answer)>>,
+    batch: &'a CommandBatch,
+    requests: FuturesOrdered<BoxFuture<'a, ResponseResult>>,
+    numbered: FuturesUnordered<BoxFuture<'a, (usize, ResponseResult)>>,
     proposals: FuturesUnordered<BoxFuture<'a, ()>>,
 }
 
-impl<'a, R: Replicator> Calls<'a, R> {
-    fn new(service: &'a Service<R>, together: &'a Together) -> Self {
+impl<'a, R: Replicator> InflightRequests<'a, R> {
+    fn new(service: &'a Service<R>, batch: &'a CommandBatch) -> Self {
         let requests = FuturesOrdered::new();
         let numbered = FuturesUnordered::new();
         let proposals = FuturesUnordered::new();
-        Self { service, together, requests, numbered, proposals }
+        Self { service, batch, requests, numbered, proposals }
     }
 
     fn is_empty(&self) -> bool {
         self.requests.is_empty() && self.numbered.is_empty()
     }
 
-    fn has_room(&self) -> bool {
-        self.requests.len() < AT_ONCE_MAX && self.numbered.len() < NUMBERED_MAX
+    fn has_capacity(&self) -> bool {
+        self.requests.len() < ORDERED_MAX && self.numbered.len() < NUMBERED_MAX
     }
 
-    fn push(&mut self, number: Option<usize>, answer: BoxFuture<'a, Answer>) {
+    fn push(&mut self, number: Option<usize>, response: BoxFuture<'a, ResponseResult>) {
         match number {
-            Some(number) => self.numbered.push(Box::pin(async move { (number, answer.await) })),
-            None => self.requests.push_back(answer),
+            Some(number) => self.numbered.push(Box::pin(async move { (number, response.await) })),
+            None => self.requests.push_back(response),
         }
     }
 
     /// Polls all requests, sends their batched commands, and appends the responses that are ready
     /// to `output`.
-    fn poll(&mut self, context: &mut Context<'_>, answers: &mut Vec<u8>) {
+    fn poll(&mut self, context: &mut Context<'_>, output: &mut Vec<u8>) {
         loop {
-            while let Poll::Ready(Some(answer)) = self.requests.poll_next_unpin(context) {
-                write(&answer, answers);
+            while let Poll::Ready(Some(response)) = self.requests.poll_next_unpin(context) {
+                write(&response, output);
             }
-            while let Poll::Ready(Some((number, answer))) = self.numbered.poll_next_unpin(context) {
-                write_numbered(number, &answer, answers);
+            while let Poll::Ready(Some((number, response))) = self.numbered.poll_next_unpin(context)
+            {
+                write_numbered(number, &response, output);
             }
             loop {
-                let gathered = self.together.take();
-                if gathered.is_empty() {
+                let commands = self.batch.take();
+                if commands.is_empty() {
                     break;
                 }
-                self.proposals.push(Box::pin(propose_all(self.service, gathered)));
+                self.proposals.push(Box::pin(propose_batch(self.service, commands)));
             }
             // A completed batch has woken its requests, so they must be polled again.
             if !matches!(self.proposals.poll_next_unpin(context), Poll::Ready(Some(()))) {
@@ -218,7 +223,7 @@ impl<'a, R: Replicator> Calls<'a, R> {
 async fn close(stream: &mut TimeoutStream) -> io::Result<()> {
     stream.shutdown().await?;
     let rest = async { while stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {} };
-    let _ = timeout(REST_TIMEOUT, rest).await;
+    let _ = timeout(DRAIN_TIMEOUT, rest).await;
     Ok(())
 }
 
@@ -242,12 +247,12 @@ impl Input {
         if self.bytes.is_empty() {
             return None;
         }
-        match FastRequest::parse(&self.bytes) {
-            Ok(FastRequest { number, bytes, .. }) => {
+        match RawRequest::parse(&self.bytes) {
+            Ok(RawRequest { number, bytes, .. }) => {
                 Some((number, self.bytes.split_to(bytes).freeze()))
             }
-            Err(NotPlain::Incomplete) => None,
-            Err(NotPlain::Other) => {
+            Err(FastPathMiss::Incomplete) => None,
+            Err(FastPathMiss::Other) => {
                 self.has_ended = true;
                 Some((None, std::mem::take(&mut self.bytes).freeze()))
             }
@@ -276,50 +281,50 @@ impl Input {
 }
 
 /// A handler's successful response, or an error that is already encoded as an HTTP response.
-type Answer = Result<JsonAnswer, Vec<u8>>;
+type ResponseResult = Result<JsonResponse, Vec<u8>>;
 
-async fn answer<R: Replicator>(
+async fn handle<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
     authorization: Option<&str>,
     bytes: Bytes,
-) -> Answer {
-    let answered = match FastRequest::read(&bytes) {
+) -> ResponseResult {
+    let result = match RawRequest::read(&bytes) {
         Some(mut request) => {
             request.authorization = request.authorization.or(authorization);
-            answer_to(app, peer, &request, request.number.is_some()).await
+            handle_request(app, peer, &request, request.number.is_some()).await
         }
-        None => Err(Refusal::bad_request(
+        None => Err(ApiError::bad_request(
             "this connection takes only requests to acquire, inspect, renew and release, of at most 4 KiB",
         )),
     };
-    match answered {
-        Ok(answer) => Ok(answer),
-        Err(refusal) => {
+    match result {
+        Ok(response) => Ok(response),
+        Err(error) => {
             let mut text = Vec::new();
-            write_refusal(app, refusal, false, &mut text).await;
+            write_error(app, error, false, &mut text).await;
             Err(text)
         }
     }
 }
 
-fn write(answer: &Answer, text: &mut Vec<u8>) {
-    match answer {
-        Ok(answer) => {
-            text.extend_from_slice(answer.status_line());
+fn write(response: &ResponseResult, text: &mut Vec<u8>) {
+    match response {
+        Ok(response) => {
+            text.extend_from_slice(response.status_line());
             text.extend_from_slice(b"content-length: ");
-            json::number(answer.json.len() as u64, text);
+            json::number(response.json.len() as u64, text);
             text.extend_from_slice(b"\r\n\r\n");
-            text.extend_from_slice(&answer.json);
+            text.extend_from_slice(&response.json);
         }
         Err(response) => text.extend_from_slice(response),
     }
 }
 
 /// Encodes a response with an `Oarlock-Call` header directly after the status line.
-fn write_numbered(number: usize, answer: &Answer, text: &mut Vec<u8>) {
+fn write_numbered(number: usize, response: &ResponseResult, text: &mut Vec<u8>) {
     let mut plain = Vec::new();
-    write(answer, &mut plain);
+    write(response, &mut plain);
     let mut parts = plain.splitn(2, |byte| *byte == b'\n');
     text.extend_from_slice(parts.next().unwrap_or_default());
     text.extend_from_slice(b"\noarlock-call: ");

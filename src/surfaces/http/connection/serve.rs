@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use oarlock_service::replicator::Replicator;
 
-use super::fast_path::{After, FastPath};
+use super::fast_path::{FastPath, NextMode};
 use super::{http2_path, hyper_path, multiplexed};
 use crate::http::app::App;
 use crate::http::routes::Api;
@@ -17,19 +17,19 @@ use crate::net::protocol::{ClientStream, CloseReason, Peer, Protocol};
 use crate::net::timeouts::TimeoutStream;
 
 /// Serves fast path requests sequentially and, after an upgrade, concurrently.
-async fn serve_frequent<R: Replicator>(
+async fn serve_fast_path<R: Replicator>(
     app: &App<R>,
     peer: &Peer,
     stream: &mut TimeoutStream,
     closing: &AtomicBool,
-) -> io::Result<After> {
+) -> io::Result<NextMode> {
     match (FastPath { app, peer, stream, closing }).serve().await? {
-        After::Shared { authorization } => {
+        NextMode::Multiplexed { authorization } => {
             // Boxed to keep this future small: most connections are never upgraded.
-            let shared = multiplexed::serve(app, peer, stream, closing, authorization.as_deref());
-            Box::pin(shared).await.map(|()| After::End)
+            let serving = multiplexed::serve(app, peer, stream, closing, authorization.as_deref());
+            Box::pin(serving).await.map(|()| NextMode::Closed)
         }
-        after => Ok(after),
+        next_mode => Ok(next_mode),
     }
 }
 
@@ -41,43 +41,46 @@ impl<R: Replicator> Protocol for Api<R> {
         end: impl Future<Output = CloseReason> + Send,
     ) {
         let address = peer.address;
-        self.app = self.app.of_connection();
-        let mut stream = TimeoutStream::new(stream, self.app.client.clone()).with_write_timeout(&peer.write_timeout);
+        self.app = self.app.for_connection();
+        let mut stream = TimeoutStream::new(stream, self.app.client.clone())
+            .with_write_timeout(&peer.write_timeout);
         let mut end = pin!(end);
         // Tracing needs request headers that the fast path does not parse.
-        if !self.app.entrance.is_open() && !peer.is_over_limit {
+        if !self.app.tracer.is_open() && !peer.is_over_limit {
             let closing = AtomicBool::new(false);
             let app = &self.app;
             let peer = &peer;
-            let mut fast_path = pin!(serve_frequent(app, peer, &mut stream, &closing));
-            let after = tokio::select! {
+            let mut fast_path = pin!(serve_fast_path(app, peer, &mut stream, &closing));
+            let next_mode = tokio::select! {
                 biased;
-                after = fast_path.as_mut() => after,
+                next_mode = fast_path.as_mut() => next_mode,
                 why = end.as_mut() => {
                     closing.store(true, Ordering::Release);
                     let last = why.finish_response(address, fast_path).await;
-                    last.map_or(Ok(After::End), |last| last.and(Ok(After::End)))
+                    last.map_or(Ok(NextMode::Closed), |last| last.and(Ok(NextMode::Closed)))
                 }
             };
-            match after {
-                Ok(After::Other) => {}
-                Ok(After::End | After::Shared { .. }) => return,
+            match next_mode {
+                Ok(NextMode::Hyper) => {}
+                Ok(NextMode::Closed | NextMode::Multiplexed { .. }) => return,
                 Err(error) => {
                     if error.kind() != io::ErrorKind::TimedOut {
-                        self.app.client.report_unread_responses(address, self.app.service.observer());
+                        self.app
+                            .client
+                            .report_unread_responses(address, self.app.service.observer());
                     }
                     return tracing::debug!(peer = %address, %error, "serve a connection");
                 }
             }
         }
-        if !peer.is_over_limit && self.speaks_http2() {
-            let is_spoken = tokio::select! {
+        if !peer.is_over_limit && self.needs_http2() {
+            let has_preface = tokio::select! {
                 biased;
-                is_spoken = Box::pin(http2_path::is_spoken(&mut stream)) => is_spoken,
+                has_preface = Box::pin(http2_path::has_preface(&mut stream)) => has_preface,
                 // The client has sent no request, or only its first bytes, so no response is owed.
                 _why = end.as_mut() => return,
             };
-            if is_spoken {
+            if has_preface {
                 return Box::pin(http2_path::serve(stream, self, peer, end)).await;
             }
         }
@@ -93,7 +96,7 @@ impl<R: Replicator> Protocol for Api<R> {
     async fn reject_plaintext(self, stream: ClientStream) {
         let stream = TimeoutStream::new(stream, Client::default());
         let detail = "this listener speaks TLS; send the request to https://";
-        let refusal = problems::TLS_REQUIRED.refuse(detail).closing();
-        hyper_path::refuse(&self.app, stream, refusal).await;
+        let error = problems::TLS_REQUIRED.error(detail).and_close();
+        hyper_path::send_final_error(&self.app, stream, error).await;
     }
 }

@@ -37,8 +37,8 @@ impl Upgrade {
         };
         let has_body =
             !values("content-length").is_empty() || !values("transfer-encoding").is_empty();
-        let is_one = !has_body && protocol.eq_ignore_ascii_case(PROTOCOL);
-        is_one.then_some(Self { bytes, authorization })
+        let is_upgrade = !has_body && protocol.eq_ignore_ascii_case(PROTOCOL);
+        is_upgrade.then_some(Self { bytes, authorization })
     }
 }
 
@@ -46,24 +46,24 @@ impl Upgrade {
 mod tests {
     use super::*;
 
-    const ASKED: &str =
+    const HEAD: &str =
         "GET /v1/calls HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: oarlock-calls\r\n";
 
     #[test]
     fn upgrade_requires_exact_method_path_and_protocol() {
         let read = |text: &str| Upgrade::read(text.as_bytes());
-        let plain = format!("{ASKED}\r\n");
-        let asked = Upgrade { bytes: plain.len(), authorization: None };
-        assert_eq!(read(&format!("{plain}DELETE")), Some(asked));
-        let with_token = read(&format!("{ASKED}authorization: Bearer word\r\n\r\n"));
+        let plain = format!("{HEAD}\r\n");
+        let expected = Upgrade { bytes: plain.len(), authorization: None };
+        assert_eq!(read(&format!("{plain}DELETE")), Some(expected));
+        let with_token = read(&format!("{HEAD}authorization: Bearer word\r\n\r\n"));
         assert_eq!(with_token.and_then(|it| it.authorization).as_deref(), Some("Bearer word"));
         for other in [
-            ASKED.to_owned(),
+            HEAD.to_owned(),
             plain.replace("oarlock-calls", "websocket"),
             plain.replace("/v1/calls", "/v1/locks"),
             plain.replace("GET", "POST"),
-            format!("{ASKED}Content-Length: 2\r\n\r\n{{}}"),
-            format!("{ASKED}authorization: a\r\nauthorization: b\r\n\r\n"),
+            format!("{HEAD}Content-Length: 2\r\n\r\n{{}}"),
+            format!("{HEAD}authorization: a\r\nauthorization: b\r\n\r\n"),
         ] {
             assert_eq!(read(&other), None, "{other}");
         }

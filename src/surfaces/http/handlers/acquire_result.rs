@@ -16,24 +16,24 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::wire::contention;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::{ApiError, unexpected};
 
 /// Time limit for looking up the holders of a lock after a wait has timed out.
 const CONTENTION_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The parts of an acquire command that are needed to build its response. They are copied out
 /// because proposing the command consumes it.
-pub(crate) struct AskedFor {
+pub(crate) struct AcquireContext {
     /// The requested locks of a multi-lock acquire. Empty for a single lock.
     locks: Vec<LockName>,
     holder: Option<HolderId>,
 }
 
-impl AskedFor {
+impl AcquireContext {
     pub(crate) fn of(acquire: &Command) -> Self {
         let Descriptor { claims, holder, .. } = Descriptor::of(acquire);
-        let several = if claims.len() > 1 { claims } else { &[] };
-        let locks = several.iter().map(|claim| claim.name.clone()).collect();
+        let multiple = if claims.len() > 1 { claims } else { &[] };
+        let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
         Self { locks, holder: holder.cloned() }
     }
 
@@ -43,9 +43,9 @@ impl AskedFor {
         outcome: &Outcome,
         first: &LockName,
     ) -> Option<wire::Queued> {
-        let Outcome::QueuedInBackground(places) = outcome else { return None };
+        let Outcome::QueuedInBackground(positions) = outcome else { return None };
         let holder = self.holder.as_ref()?.name.to_string();
-        Some(wire::Queued::new(first.to_string(), places.first()?.position, holder))
+        Some(wire::Queued::new(first.to_string(), positions.first()?.position, holder))
     }
 }
 
@@ -53,11 +53,11 @@ impl AskedFor {
 pub(crate) async fn granted<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
-    asked: &AskedFor,
-) -> Result<(Box<Grant>, LeaseTime), Refusal> {
+    context: &AcquireContext,
+) -> Result<(Box<Grant>, LeaseTime), ApiError> {
     match body {
         Outcome::Granted(grant) => Ok((grant, now)),
-        other => Err(Box::pin(refused(app, other, now, asked)).await),
+        other => Err(Box::pin(acquire_error(app, other, now, context)).await),
     }
 }
 
@@ -65,44 +65,44 @@ pub(crate) async fn granted<R: Replicator>(
 pub(crate) async fn granted_many<R: Replicator>(
     app: &App<R>,
     Reply { now, body }: Reply<Outcome>,
-    asked: &AskedFor,
-) -> Result<(Vec<Grant>, LeaseTime), Refusal> {
+    context: &AcquireContext,
+) -> Result<(Vec<Grant>, LeaseTime), ApiError> {
     match body {
         Outcome::GrantedMany(grants) => Ok((grants, now)),
         Outcome::Granted(grant) => Ok((vec![*grant], now)),
-        other => Err(refused(app, other, now, asked).await),
+        other => Err(acquire_error(app, other, now, context).await),
     }
 }
 
 /// Builds the error for an acquire that was not granted, including what blocks the lock.
-async fn refused<R: Replicator>(
+async fn acquire_error<R: Replicator>(
     app: &App<R>,
     body: Outcome,
     now: LeaseTime,
-    asked: &AskedFor,
-) -> Refusal {
+    context: &AcquireContext,
+) -> ApiError {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
-            let name = Box::pin(unavailable(app, &asked.locks))
+            let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
             return wait_timeout(app, &Ended { name, ..ended.clone() }).await;
         }
         Rejection::NotHeld(contention) => {
-            let Some(holder) = &asked.holder else { return unexpected() };
+            let Some(holder) = &context.holder else { return unexpected() };
             return app.not_held(holder, contention, now).await;
         }
-        _ => return app.refusal(&rejection, now).await,
+        _ => return app.rejection_error(&rejection, now).await,
     };
-    let why = app.why(contention, now).await;
-    let refusal = Refusal::of_rejection(&rejection, now).because(why);
+    let why = app.explain(contention, now).await;
+    let error = ApiError::from_rejection(&rejection, now).with_explanation(why);
     if matches!(rejection, Rejection::LockHeld(_)) && is_in_shortest_hold(app, contention).await {
-        return refusal.in_shortest_hold();
+        return error.in_shortest_hold();
     }
-    refusal
+    error
 }
 
 /// Whether a lock is unavailable only because its last holder released it before the minimum hold
@@ -111,8 +111,8 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
     if contention.closed_until.is_none() || contention.holder_count > 0 {
         return false;
     }
-    let seen = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
-    let Ok((Reply { body: view, .. }, _)) = seen else { return false };
+    let local = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
+    let Ok((Reply { body: view, .. }, _)) = local else { return false };
     view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
 }
 
@@ -120,11 +120,11 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
 ///
 /// The timeout in the log refers to the first lock of the request, which may have been free all
 /// along and would mislead the client.
-async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<LockName> {
-    for name in asked {
-        let seen = app.service.read_stale(app.caller(), ask::lock(name.clone(), 0)).await;
-        let Ok((Reply { now, body: view }, _)) = seen else { continue };
-        let why = app.why_here(&contention::of_view(&view), 0, now);
+async fn first_unavailable<R: Replicator>(app: &App<R>, context: &[LockName]) -> Option<LockName> {
+    for name in context {
+        let local = app.service.read_stale(app.caller(), ask::lock(name.clone(), 0)).await;
+        let Ok((Reply { now, body: view }, _)) = local else { continue };
+        let why = app.explain_locally(&contention::of_view(&view), 0, now);
         if matches!(why.cause, Cause::Held | Cause::LockDelay) {
             return Some(name.clone());
         }
@@ -134,15 +134,17 @@ async fn unavailable<R: Replicator>(app: &App<R>, asked: &[LockName]) -> Option<
 
 /// Builds the `wait-timeout` error. It lists the current holders if the leader responds within
 /// [`CONTENTION_DEADLINE`].
-async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> Refusal {
+async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> ApiError {
     let request = app.request.clone().within(CONTENTION_DEADLINE);
     match app.service.ask(&request, ask::lock(ended.name.clone(), 0)).await {
         Ok(Reply { now, body: view }) => {
             let contention = contention::of_view(&view);
-            let why = app.why(&contention, now).await;
-            let freezes = app.freezes_over(&ended.name, now);
-            Refusal::wait_timeout(ended, Some(&contention), now).because(why).under(freezes)
+            let why = app.explain(&contention, now).await;
+            let freezes = app.freezes_covering(&ended.name, now);
+            ApiError::wait_timeout(ended, Some(&contention), now)
+                .with_explanation(why)
+                .with_freezes(freezes)
         }
-        Err(_) => Refusal::wait_timeout(ended, None, LeaseTime::default()),
+        Err(_) => ApiError::wait_timeout(ended, None, LeaseTime::default()),
     }
 }

@@ -19,40 +19,42 @@ use oarlock_service::called::backups::Left;
 use oarlock_service::replicator::{Backup, Replicator};
 
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::net::http::{json_response, typed_response};
 use crate::net::slow_reader::SlowReaderAllowed;
 
 /// Size of one read from the backup file.
-const PIECE_BYTES: u64 = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// Streams a backup. The download is aborted if the caller's credential is revoked meanwhile.
-pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    request.nothing().await?;
+pub(crate) async fn download<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    request.expect_empty().await?;
     // A download is finite, so unlike other streams it may finish during a shutdown. It still
     // counts against the node's and the caller's stream limits.
-    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
     let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
     let bytes = backup.bytes;
     let applied_index = backup.applied_index;
     let service = Arc::clone(&request.app.service);
     let caller = request.app.caller().clone();
-    let pieces = stream::try_unfold(0, move |offset| {
-        let _stream_guard = &place;
+    let chunks = stream::try_unfold(0, move |offset| {
+        let _stream_guard = &permits;
         let backup = Arc::clone(&backup);
         let service = Arc::clone(&service);
         let caller = caller.clone();
         async move {
-            let piece = tokio::select! {
+            let chunk = tokio::select! {
                 biased;
                 () = service.revoked(&caller) => Err(io::Error::other("the credential is not valid any more")),
-                piece = read(backup, offset) => piece,
+                chunk = read(backup, offset) => chunk,
             }?;
-            Ok::<_, io::Error>(piece.map(|piece| (piece.clone(), offset + piece.len() as u64)))
+            Ok::<_, io::Error>(chunk.map(|chunk| (chunk.clone(), offset + chunk.len() as u64)))
         }
     });
     let mut response =
-        typed_response(StatusCode::OK, "application/octet-stream", Body::from_stream(pieces));
+        typed_response(StatusCode::OK, "application/octet-stream", Body::from_stream(chunks));
     response.extensions_mut().insert(SlowReaderAllowed);
     let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, bytes.into());
@@ -63,21 +65,21 @@ pub(crate) async fn take<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
     Ok(response)
 }
 
-pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let Left { entries, rows } = request.app.service.left_to_back_up();
     Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
 }
 
 async fn read(backup: Arc<Backup>, offset: u64) -> io::Result<Option<Bytes>> {
-    let length = PIECE_BYTES.min(backup.bytes.saturating_sub(offset));
+    let length = CHUNK_BYTES.min(backup.bytes.saturating_sub(offset));
     if length == 0 {
         return Ok(None);
     }
     let reading = tokio::task::spawn_blocking(move || {
-        let mut piece = vec![0; usize::try_from(length).unwrap_or(0)];
-        (backup.read_at)(&mut piece, offset)?;
-        Ok(Some(Bytes::from(piece)))
+        let mut chunk = vec![0; usize::try_from(length).unwrap_or(0)];
+        (backup.read_at)(&mut chunk, offset)?;
+        Ok(Some(Bytes::from(chunk)))
     });
     reading.await.map_err(io::Error::other)?
 }

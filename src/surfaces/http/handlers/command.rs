@@ -18,7 +18,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::holder_fields::{self, LeaseFields};
 use crate::http::app::App;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::name;
 use crate::http::wire::translate::IDENTITY_KEY;
 
@@ -32,12 +32,12 @@ pub(crate) async fn one<R: Replicator>(
     lock: LockName,
     wanted: WithTerms<wire::AcquireRequest>,
     key: Option<&str>,
-) -> Result<Command, Refusal> {
+) -> Result<Command, ApiError> {
     if wanted.terms == wire::Terms::default() {
         return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
     }
     // Boxed to keep this future small: most requests have no options.
-    Ok(oldest_form(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
+    Ok(oldest_command(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
 }
 
 /// Builds an acquire of one lock in the most general form, which can express every option.
@@ -46,7 +46,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
     lock: LockName,
     wanted: WithTerms<wire::AcquireRequest>,
     key: Option<&str>,
-) -> Result<AcquireWith, Refusal> {
+) -> Result<AcquireWith, ApiError> {
     let WithTerms { mut request, terms } = wanted;
     let fields = LeaseFields {
         owner: &mut request.owner,
@@ -55,7 +55,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
         wait_ms: request.wait_ms,
     };
     let holder = holder_fields::holder(app.caller(), &terms, fields)?;
-    with_terms(alone(acquire(app, lock, request, key).await?), &terms, holder)
+    with_terms(to_multi_lock(acquire(app, lock, request, key).await?), &terms, holder)
 }
 
 /// Builds the command for a multi-lock acquire.
@@ -63,7 +63,7 @@ pub(crate) async fn many<R: Replicator>(
     app: &App<R>,
     wanted: WithTerms<wire::AcquireManyRequest>,
     key: Option<&str>,
-) -> Result<Command, Refusal> {
+) -> Result<Command, ApiError> {
     let WithTerms { mut request, terms } = wanted;
     let fields = LeaseFields {
         owner: &mut request.owner,
@@ -76,11 +76,11 @@ pub(crate) async fn many<R: Replicator>(
     if terms == wire::Terms::default() {
         return Ok(Command::AcquireMany(many));
     }
-    Ok(oldest_form(with_terms(many, &terms, holder)?))
+    Ok(oldest_command(with_terms(many, &terms, holder)?))
 }
 
 /// Returns the oldest command variant that can express an acquire with options.
-pub(crate) fn oldest_form(with: AcquireWith) -> Command {
+pub(crate) fn oldest_command(with: AcquireWith) -> Command {
     match with {
         AcquireWith { asked, holder: None, take_over: None, any_count: None } => {
             Command::AcquireAs(Box::new(asked))
@@ -109,7 +109,7 @@ async fn acquire<R: Replicator>(
     lock: LockName,
     request: wire::AcquireRequest,
     key: Option<&str>,
-) -> Result<Acquire, Refusal> {
+) -> Result<Acquire, ApiError> {
     name::check_new(lock.as_str())?;
     let term = term(request.ttl_ms, request.session_id.as_deref())?;
     Ok(Acquire {
@@ -130,17 +130,17 @@ async fn acquire_many<R: Replicator>(
     app: &App<R>,
     request: wire::AcquireManyRequest,
     key: Option<&str>,
-) -> Result<AcquireMany, Refusal> {
+) -> Result<AcquireMany, ApiError> {
     let count = request.locks.len();
-    let most = limits::LOCKS_PER_ACQUIRE_MAX;
-    if count == 0 || count > most {
-        let detail = format!("`locks` names {count} locks; one request takes 1 to {most}");
-        return Err(Refusal::bad_request(detail));
+    let max = limits::LOCKS_PER_ACQUIRE_MAX;
+    if count == 0 || count > max {
+        let detail = format!("`locks` names {count} locks; one request takes 1 to {max}");
+        return Err(ApiError::bad_request(detail));
     }
     let term = term(request.ttl_ms, request.session_id.as_deref())?;
     let claim = |one: &wire::ClaimRequest| {
         name::check_new(&one.name)?;
-        Ok::<_, Refusal>(Claim {
+        Ok::<_, ApiError>(Claim {
             lease_id: app.service.mint_lease_id(),
             name: name::checked(&one.name)?,
             mode: mode_of(one.mode, one.permits, one.limit)?,
@@ -159,7 +159,7 @@ async fn acquire_many<R: Replicator>(
 }
 
 /// Converts a single-lock acquire to the multi-lock form.
-fn alone(acquire: Acquire) -> AcquireMany {
+fn to_multi_lock(acquire: Acquire) -> AcquireMany {
     let Acquire { lease_id, name, mode, lock_delay, .. } = acquire;
     AcquireMany {
         claims: vec![Claim { lease_id, name, mode, lock_delay }],
@@ -178,36 +178,36 @@ fn with_terms(
     mut request: AcquireMany,
     wanted: &wire::Terms,
     holder: Option<AsHolder>,
-) -> Result<AcquireWith, Refusal> {
+) -> Result<AcquireWith, ApiError> {
     let terms = terms_of(wanted)?;
     let take_over = holder_fields::take_over(wanted, request.claims.len())?;
     let any_count = any_count(wanted, request.claims.len())?;
     let is_exclusive = request.claims.iter().all(|claim| claim.mode == Mode::Exclusive);
     if terms.build.is_some() && (terms.is_any || request.claims.len() > 1 || !is_exclusive) {
-        return Err(Refusal::bad_request("`build` is for one lock that is held exclusively"));
+        return Err(ApiError::bad_request("`build` is for one lock that is held exclusively"));
     }
     if terms.is_any && !is_exclusive {
-        return Err(Refusal::bad_request("`any` is for locks that are held exclusively"));
+        return Err(ApiError::bad_request("`any` is for locks that are held exclusively"));
     }
     if let Some(holder) = &holder {
-        request.metadata = holder_fields::labelled(request.metadata, holder)?;
+        request.metadata = holder_fields::with_holder_metadata(request.metadata, holder)?;
     }
     if let Some(Passes::All(reason)) = terms.passes.as_deref() {
-        request.metadata = overriding(request.metadata, reason);
+        request.metadata = with_override_reason(request.metadata, reason);
     }
     Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over, any_count })
 }
 
 /// Validates `count` of an `any` request. Returns the number of locks to acquire, or `None` for the
 /// default of one.
-fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, Refusal> {
+fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, ApiError> {
     let Some(count) = terms.count else { return Ok(None) };
     if terms.any != Some(true) {
-        return Err(Refusal::bad_request("`count` needs `any`"));
+        return Err(ApiError::bad_request("`count` needs `any`"));
     }
     match u8::try_from(count) {
         Ok(count) if (1..=lock_count).contains(&count.into()) => Ok((count > 1).then_some(count)),
-        _ => Err(Refusal::bad_request(format!(
+        _ => Err(ApiError::bad_request(format!(
             "`count` is 1 to {lock_count}, the number of locks that the request names, not {count}"
         ))),
     }
@@ -215,23 +215,23 @@ fn any_count(terms: &wire::Terms, lock_count: usize) -> Result<Option<u8>, Refus
 
 /// Adds the reason for a freeze override to the metadata, where other clients see it. If the
 /// metadata is full, the reason is omitted: an urgent request must not fail because of it.
-fn overriding(metadata: Metadata, reason: &Reason) -> Metadata {
+fn with_override_reason(metadata: Metadata, reason: &Reason) -> Metadata {
     let mut map = wire::Metadata::from(metadata.clone());
     map.insert(OVERRIDE.to_owned(), reason.as_str().to_owned());
     Metadata::try_from(map).unwrap_or(metadata)
 }
 
-fn terms_of(terms: &wire::Terms) -> Result<Terms, Refusal> {
+fn terms_of(terms: &wire::Terms) -> Result<Terms, ApiError> {
     let passes = match (&terms.under, &terms.overrides) {
         (Some(_), Some(_)) => {
-            return Err(Refusal::bad_request(
+            return Err(ApiError::bad_request(
                 "send either `under` with the lease id of a freeze, or `override` with a reason",
             ));
         }
         (Some(lease_id), None) => Some(Passes::Under(name::lease_id(lease_id)?)),
         (None, Some(reason)) => Some(Passes::All(
             Reason::new(reason)
-                .map_err(|why| Refusal::bad_request(format!("`override`: {why}")))?,
+                .map_err(|why| ApiError::bad_request(format!("`override`: {why}")))?,
         )),
         (None, None) => None,
     };
@@ -252,17 +252,17 @@ pub(crate) async fn owner<R: Replicator>(
     app: &App<R>,
     given: Option<&str>,
     term: LeaseTerm,
-) -> Result<Owner, Refusal> {
+) -> Result<Owner, ApiError> {
     match (given, term) {
-        (Some(owner), _) => given_owner(app, owner),
+        (Some(owner), _) => parse_owner(app, owner),
         (None, LeaseTerm::Session(id)) => {
             match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
-                SessionView::Ended { how } => Err(Refusal::session_gone(how)),
-                SessionView::Unknown => Err(Refusal::session_unknown()),
+                SessionView::Ended { how } => Err(ApiError::session_gone(how)),
+                SessionView::Unknown => Err(ApiError::session_unknown()),
             }
         }
-        (None, LeaseTerm::Ttl(_) | LeaseTerm::Forever) => Err(Refusal::bad_request(
+        (None, LeaseTerm::Ttl(_) | LeaseTerm::Forever) => Err(ApiError::bad_request(
             "`owner` is missing: send a text that tells people who you are",
         )),
     }
@@ -270,7 +270,7 @@ pub(crate) async fn owner<R: Replicator>(
 
 /// Parses an owner. Authenticated clients send `@HOST:PID` by default, and the node prepends the
 /// name of their credential: `@vm:123` becomes `anna@vm:123`.
-pub(crate) fn given_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, Refusal> {
+pub(crate) fn parse_owner<R: Replicator>(app: &App<R>, text: &str) -> Result<Owner, ApiError> {
     let place = text.strip_prefix('@').and_then(|place| place.rsplit_once(':'));
     let is_default = place.is_some_and(|(_, pid)| pid.parse::<u64>().is_ok());
     // An older node does not expand the owner. It would compute a different owner for a retry of
@@ -290,33 +290,33 @@ pub(crate) fn mode_of(
     mode: Option<wire::Mode>,
     permits: Option<u64>,
     limit: Option<u64>,
-) -> Result<Mode, Refusal> {
+) -> Result<Mode, ApiError> {
     match (mode.unwrap_or_default(), permits, limit) {
         (wire::Mode::Exclusive, None, None) => Ok(Mode::Exclusive),
         (wire::Mode::Shared, None, None) => Ok(Mode::Shared),
         (wire::Mode::Permits, permits, Some(limit)) => {
             Ok(Mode::Permits(Permits::new(permits.unwrap_or(1), limit)?))
         }
-        (wire::Mode::Permits, _, None) => Err(Refusal::bad_request(
+        (wire::Mode::Permits, _, None) => Err(ApiError::bad_request(
             "`limit` is missing: send the number of all permits, the same in each request",
         )),
         (wire::Mode::Exclusive | wire::Mode::Shared, _, _) => {
-            Err(Refusal::bad_request("`permits` and `limit` need \"mode\": \"permits\""))
+            Err(ApiError::bad_request("`permits` and `limit` need \"mode\": \"permits\""))
         }
     }
 }
 
 /// Determines the lifetime of the requested lease. Exactly one of `ttl_ms` and `session_id` is
 /// required.
-pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm, Refusal> {
+pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm, ApiError> {
     match (session, ttl) {
         (Some(id), wire::TtlMs::Absent) => Ok(LeaseTerm::Session(name::session_id(id)?)),
-        (Some(_), wire::TtlMs::Forever | wire::TtlMs::Ms(_)) => Err(Refusal::bad_request(
+        (Some(_), wire::TtlMs::Forever | wire::TtlMs::Ms(_)) => Err(ApiError::bad_request(
             "send either ttl_ms or session_id: a session keeps its leases alive",
         )),
         (None, wire::TtlMs::Ms(ms)) => Ok(LeaseTerm::Ttl(Ttl::new(ms)?)),
         (None, wire::TtlMs::Forever) => Ok(LeaseTerm::Forever),
-        (None, wire::TtlMs::Absent) => Err(Refusal::bad_request(
+        (None, wire::TtlMs::Absent) => Err(ApiError::bad_request(
             "ttl_ms is missing: send a number of milliseconds, or null for a lock without expiry",
         )),
     }
@@ -327,12 +327,12 @@ pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm,
 pub(crate) fn request_id(
     body: Option<&str>,
     header: Option<&str>,
-) -> Result<Option<RequestId>, Refusal> {
+) -> Result<Option<RequestId>, ApiError> {
     let body = body.map(name::request_id).transpose()?;
     let header = header.map(name::request_id).transpose()?;
     match (body, header) {
         (Some(body), Some(header)) if body != header => {
-            Err(Refusal::bad_request("request_id and Idempotency-Key differ; send one of them"))
+            Err(ApiError::bad_request("request_id and Idempotency-Key differ; send one of them"))
         }
         (body, header) => Ok(body.or(header)),
     }
@@ -340,7 +340,7 @@ pub(crate) fn request_id(
 
 /// Validates a client's metadata. Keys that are reserved for nodes are dropped, so that a client
 /// cannot forge them.
-pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, Refusal> {
+pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, ApiError> {
     let mut map = map.unwrap_or_default();
     map.retain(|key, _| {
         ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY]

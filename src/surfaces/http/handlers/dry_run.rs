@@ -20,14 +20,14 @@ use tokio::time::sleep;
 
 use super::command;
 use crate::http::app::App;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{body, contention};
 use crate::net::http::encode;
 
 /// Number of attempts to get the same view of the lock from the leader and from this node.
-const TRIES: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 /// Delay between two attempts.
-const PAUSE: Duration = Duration::from_millis(25);
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Evaluates an acquire against this node's state, and returns the JSON of a [`wire::DryRun`].
 ///
@@ -37,40 +37,40 @@ pub(crate) async fn acquire<R: Replicator>(
     app: &App<R>,
     lock: LockName,
     body: &[u8],
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, ApiError> {
     let with = command::one_with_terms(app, lock.clone(), body::parse(body)?, None).await?;
-    let command = command::oldest_form(with.clone());
+    let command = command::oldest_command(with.clone());
     let terms = &with.asked.terms;
-    let mut obstacles = rights(app, &lock, &command);
-    let view = match seen(app, &lock).await {
+    let mut obstacles = missing_permissions(app, &lock, &command);
+    let view = match synchronized_view(app, &lock).await {
         Ok(view) => view,
         // A caller that may neither acquire nor inspect the lock gets only the permission errors.
         Err(_) if !obstacles.is_empty() => {
             return Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)));
         }
-        Err(refusal) => return Err(refusal),
+        Err(error) => return Err(error),
     };
     if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
         // If the feature level does not support named holders yet, this read fails with the same
         // error as the real request.
-        app.ask(ask::holder(holder.id.clone())).await?;
+        app.call_leader(ask::holder(holder.id.clone())).await?;
     }
     if app.service.would_grant(app.caller(), &with) != Ok(true) {
-        match app.service.would_grant(app.caller(), &passing(with.clone())) {
+        match app.service.would_grant(app.caller(), &with_override(with.clone())) {
             Ok(true) => {}
             Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
-                let why = app.why_past_freezes(&contention::of_view(&view), view.now);
+                let why = app.explain_ignoring_freezes(&contention::of_view(&view), view.now);
                 obstacles.push(Obstacle::new(kind(why.cause), why.text));
             }
             // This rejection would occur even if the lock were free.
             Err(rejection) => {
-                let refusal = Box::pin(app.refusal(&rejection, view.now)).await;
-                obstacles.push(refusal.as_obstacle());
+                let error = Box::pin(app.rejection_error(&rejection, view.now)).await;
+                obstacles.push(error.as_obstacle());
             }
         }
         let (is_frozen, newer_build) = app.service.kept_out(&lock, terms);
         if is_frozen {
-            let freezes = app.freezes_over(&lock, view.now);
+            let freezes = app.freezes_covering(&lock, view.now);
             obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
         }
         if let Some(newer) = newer_build {
@@ -86,35 +86,42 @@ pub(crate) async fn acquire<R: Replicator>(
 
 /// Returns the leader's view of a lock, once this node's state agrees with it. The dry run is
 /// evaluated locally and would otherwise be stale.
-async fn seen<R: Replicator>(app: &App<R>, lock: &LockName) -> Result<LockView, Refusal> {
+async fn synchronized_view<R: Replicator>(
+    app: &App<R>,
+    lock: &LockName,
+) -> Result<LockView, ApiError> {
     let at = |view: &LockView| {
         let holders: Vec<Token> = view.holders.iter().map(|holder| holder.token).collect();
         (holders, view.queue_length, view.closed_until)
     };
-    for _ in 0..TRIES {
-        let view = app.ask(ask::lock(lock.clone(), 0)).await?.body;
-        let (here, _) = app.read(ask::lock(lock.clone(), 0), true).await?;
-        if at(&here.body) == at(&view) {
+    for _ in 0..ATTEMPTS_MAX {
+        let view = app.call_leader(ask::lock(lock.clone(), 0)).await?.body;
+        let (local, _) = app.read(ask::lock(lock.clone(), 0), true).await?;
+        if at(&local.body) == at(&view) {
             return Ok(view);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
-    Err(Refusal::from(ServiceError::Overloaded(
+    Err(ApiError::from(ServiceError::Overloaded(
         "the lock changes too quickly to tell, or this node is behind; ask again".to_owned(),
     )))
 }
 
 /// Returns an obstacle for each permission that the command requires and the caller lacks.
-fn rights<R: Replicator>(app: &App<R>, lock: &LockName, command: &Command) -> Vec<Obstacle> {
+fn missing_permissions<R: Replicator>(
+    app: &App<R>,
+    lock: &LockName,
+    command: &Command,
+) -> Vec<Obstacle> {
     let Descriptor { overrides, takes_over, .. } = Descriptor::of(command);
     let verbs = [Verb::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Verb::Force));
     let scope = Scope::Name(lock.as_str());
-    let lacking = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
-    lacking.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
+    let missing = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
+    missing.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 
 /// Adds an override to the request, so that neither freezes nor newer builds block it.
-fn passing(mut with: AcquireWith) -> AcquireWith {
+fn with_override(mut with: AcquireWith) -> AcquireWith {
     with.asked.terms.passes =
         Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
     with

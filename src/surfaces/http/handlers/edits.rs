@@ -12,7 +12,7 @@ use oarlock_service::replicator::Replicator;
 
 use super::freezes;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::json_response;
 
@@ -20,10 +20,10 @@ use crate::net::http::json_response;
 const TOKENS_SHOWN_MAX: usize = 10;
 
 /// `PATCH /v1/leases/{id}`. Possession of the lease id authorizes the change.
-pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
-    let wanted: wire::EditLeaseRequest = request.json().await?;
-    let (end, reason) = changes(wanted.for_ms, wanted.reason.as_deref())?;
+    let params: wire::EditLeaseRequest = request.json().await?;
+    let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
     let edit = Edit { target: EditTarget::Lease(lease_id), end, reason };
     let Reply { now, body: grant } = request.app.propose(ask::edit(edit)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
@@ -31,28 +31,36 @@ pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 
 /// `POST /v1/freezes/edit` edits a freeze of any client. The response omits the freeze's lease id,
 /// which would authorize further changes.
-pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let wanted: wire::EditFreezeRequest = request.json().await?;
+pub(crate) async fn freeze<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    let params: wire::EditFreezeRequest = request.json().await?;
     let app = &request.app;
-    let covers = freezes::covered(&wanted.name)?;
-    let (end, reason) = changes(wanted.for_ms, wanted.reason.as_deref())?;
-    let mut freeze = chosen(app.ask(ask::freezes_of(covers.clone())).await?.body, &wanted)?;
+    let covers = freezes::covered(&params.name)?;
+    let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
+    let mut freeze =
+        select_freeze(app.call_leader(ask::freezes_of(covers.clone())).await?.body, &params)?;
     let target = EditTarget::Freeze { name: covers.of_freeze(), token: freeze.holder.token };
-    let Reply { now, body } = app.ask(ask::edit(Edit { target, end, reason })).await?;
+    let Reply { now, body } = app.call_leader(ask::edit(Edit { target, end, reason })).await?;
     let grant = match body {
         Ok(grant) => grant,
-        Err(Rejection::LeaseUnknown | Rejection::LeaseGone(_)) => return Err(unknown(&wanted)),
-        Err(rejection) => return Err(app.refusal(&rejection, now).await),
+        Err(Rejection::LeaseUnknown | Rejection::LeaseGone(_)) => {
+            return Err(freeze_unknown(&params));
+        }
+        Err(rejection) => return Err(app.rejection_error(&rejection, now).await),
     };
     freeze.holder.deadline = grant.deadline;
     freeze.holder.metadata = grant.metadata;
     Ok(json_response(&translate::freeze(&freeze, now)))
 }
 
-fn changes(for_ms: TtlMs, reason: Option<&str>) -> Result<(NewEnd, Option<Reason>), Refusal> {
+fn parse_changes(
+    for_ms: TtlMs,
+    reason: Option<&str>,
+) -> Result<(NewEnd, Option<Reason>), ApiError> {
     let end = match for_ms {
         TtlMs::Absent if reason.is_none() => {
-            return Err(Refusal::bad_request("send `for_ms`, `reason`, or both"));
+            return Err(ApiError::bad_request("send `for_ms`, `reason`, or both"));
         }
         TtlMs::Absent => NewEnd::Keep,
         TtlMs::Forever => NewEnd::Never,
@@ -62,25 +70,28 @@ fn changes(for_ms: TtlMs, reason: Option<&str>) -> Result<(NewEnd, Option<Reason
 }
 
 /// Selects the freeze to edit. The request must match exactly one, if necessary by its token.
-fn chosen(mut freezes: Vec<Freeze>, wanted: &wire::EditFreezeRequest) -> Result<Freeze, Refusal> {
-    freezes.retain(|freeze| wanted.token.is_none_or(|token| freeze.holder.token.0 == token));
+fn select_freeze(
+    mut freezes: Vec<Freeze>,
+    params: &wire::EditFreezeRequest,
+) -> Result<Freeze, ApiError> {
+    freezes.retain(|freeze| params.token.is_none_or(|token| freeze.holder.token.0 == token));
     if freezes.len() > 1 {
         let shown = freezes.iter().take(TOKENS_SHOWN_MAX);
         let tokens: Vec<String> = shown.map(|freeze| freeze.holder.token.0.to_string()).collect();
-        return Err(Refusal::bad_request(format!(
+        return Err(ApiError::bad_request(format!(
             "`{}` has {} freezes; send the `token` of one: {}",
-            wanted.name,
+            params.name,
             freezes.len(),
             tokens.join(", ")
         )));
     }
-    freezes.pop().ok_or_else(|| unknown(wanted))
+    freezes.pop().ok_or_else(|| freeze_unknown(params))
 }
 
-fn unknown(wanted: &wire::EditFreezeRequest) -> Refusal {
-    let token = wanted.token.map(|token| format!(" with token {token}")).unwrap_or_default();
-    problems::FREEZE_UNKNOWN.refuse(format!(
+fn freeze_unknown(params: &wire::EditFreezeRequest) -> ApiError {
+    let token = params.token.map(|token| format!(" with token {token}")).unwrap_or_default();
+    problems::FREEZE_UNKNOWN.error(format!(
         "no freeze of exactly `{}`{token} is in force; `GET /v1/freezes` lists all",
-        wanted.name
+        params.name
     ))
 }

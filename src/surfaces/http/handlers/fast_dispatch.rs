@@ -13,13 +13,13 @@ use super::{dry_run, leases, locks, sessions, sse};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW};
-use crate::http::wire::error::Refusal;
-use crate::http::wire::json::JsonAnswer;
+use crate::http::wire::error::ApiError;
+use crate::http::wire::json::JsonResponse;
 use crate::http::wire::{body, name};
 
 /// The operations that the fast path supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FrequentKind {
+pub(crate) enum FastPathOp {
     Acquire,
     Inspect,
     Release,
@@ -27,7 +27,7 @@ pub(crate) enum FrequentKind {
     RenewSession,
 }
 
-impl FrequentKind {
+impl FastPathOp {
     /// Matches a method and path, and returns the operation with the lock name or id from the path.
     /// This must agree with the axum router; a test compares the two.
     pub(crate) fn of<'a>(method: &Method, path: &'a str) -> Option<(Self, &'a str)> {
@@ -57,7 +57,7 @@ impl FrequentKind {
 }
 
 /// A fast path operation with the validated lock name or id that it applies to.
-pub(crate) enum FrequentCall {
+pub(crate) enum FastPathTarget {
     Acquire(LockName),
     Inspect(LockName),
     Release(LeaseId),
@@ -65,22 +65,22 @@ pub(crate) enum FrequentCall {
     RenewSession(SessionId),
 }
 
-impl FrequentCall {
-    pub(crate) fn new(kind: FrequentKind, argument: &str) -> Result<Self, Refusal> {
+impl FastPathTarget {
+    pub(crate) fn new(kind: FastPathOp, argument: &str) -> Result<Self, ApiError> {
         Ok(match kind {
-            FrequentKind::Acquire => Self::Acquire(name::from_path(argument)?),
-            FrequentKind::Inspect => Self::Inspect(name::from_path(argument)?),
-            FrequentKind::Release => Self::Release(name::lease_id(argument)?),
-            FrequentKind::Renew => Self::Renew(name::lease_id(argument)?),
-            FrequentKind::RenewSession => Self::RenewSession(name::session_id(argument)?),
+            FastPathOp::Acquire => Self::Acquire(name::from_path(argument)?),
+            FastPathOp::Inspect => Self::Inspect(name::from_path(argument)?),
+            FastPathOp::Release => Self::Release(name::lease_id(argument)?),
+            FastPathOp::Renew => Self::Renew(name::lease_id(argument)?),
+            FastPathOp::RenewSession => Self::RenewSession(name::session_id(argument)?),
         })
     }
 }
 
 /// A parsed acquire, inspect, release or renew request, independent of the HTTP parser that read
 /// it.
-pub(crate) struct Frequent<'a> {
-    pub(crate) call: FrequentCall,
+pub(crate) struct FastPathRequest<'a> {
+    pub(crate) call: FastPathTarget,
     /// Whether the client accepts a stale read from this node's state.
     pub(crate) is_stale: bool,
     /// Whether an acquire may wait in a queue. If not, its `wait_ms` is ignored.
@@ -90,57 +90,59 @@ pub(crate) struct Frequent<'a> {
 }
 
 /// Calls the handler of the request's operation.
-pub(crate) async fn answer<R: Replicator>(
+pub(crate) async fn dispatch<R: Replicator>(
     app: &App<R>,
-    request: Frequent<'_>,
-) -> Result<JsonAnswer, Refusal> {
-    let Frequent { call, is_stale, may_wait, idempotency_key, body } = request;
-    if let FrequentCall::Release(_) | FrequentCall::Renew(_) | FrequentCall::RenewSession(_) = call
+    request: FastPathRequest<'_>,
+) -> Result<JsonResponse, ApiError> {
+    let FastPathRequest { call, is_stale, may_wait, idempotency_key, body } = request;
+    if let FastPathTarget::Release(_) | FastPathTarget::Renew(_) | FastPathTarget::RenewSession(_) =
+        call
     {
         body::expect_nothing(body)?;
     }
     let json = match call {
-        FrequentCall::Acquire(lock) => {
+        FastPathTarget::Acquire(lock) => {
             return locks::acquire(app, lock, may_wait, idempotency_key, body).await;
         }
         // Boxed to keep this future small for the other operations, which are more frequent.
-        FrequentCall::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
-        FrequentCall::Release(lease_id) => leases::release(app, lease_id).await,
-        FrequentCall::Renew(lease_id) => leases::renew(app, lease_id).await,
-        FrequentCall::RenewSession(session_id) => sessions::renew(app, session_id).await,
+        FastPathTarget::Inspect(lock) => Box::pin(locks::inspect(app, lock, is_stale)).await,
+        FastPathTarget::Release(lease_id) => leases::release(app, lease_id).await,
+        FastPathTarget::Renew(lease_id) => leases::renew(app, lease_id).await,
+        FastPathTarget::RenewSession(session_id) => sessions::renew(app, session_id).await,
     };
-    json.map(JsonAnswer::ok)
+    json.map(JsonResponse::ok)
 }
 
 /// The axum handler of the fast path operations. It also supports what the fast path does not:
 /// query parameters, dry runs and event streams. The path is validated before the body is read.
-pub(crate) async fn answer_routed<R: Replicator>(
-    kind: FrequentKind,
+pub(crate) async fn dispatch_routed<R: Replicator>(
+    kind: FastPathOp,
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
-    let call = FrequentCall::new(kind, request.argument())?;
+) -> Result<Response, ApiError> {
+    let call = FastPathTarget::new(kind, request.argument())?;
     let parameters = request.query(match kind {
-        FrequentKind::Inspect => &["consistency"],
-        FrequentKind::Acquire => &["dry_run"],
-        FrequentKind::Release | FrequentKind::Renew | FrequentKind::RenewSession => &[],
+        FastPathOp::Inspect => &["consistency"],
+        FastPathOp::Acquire => &["dry_run"],
+        FastPathOp::Release | FastPathOp::Renew | FastPathOp::RenewSession => &[],
     })?;
     let is_stale = parameters.stale()?;
     let is_dry_run = parameters.is_set("dry_run")?;
-    let body = if kind == FrequentKind::Inspect { Bytes::new() } else { request.bytes().await? };
+    let body = if kind == FastPathOp::Inspect { Bytes::new() } else { request.bytes().await? };
     let idempotency_key =
-        if kind == FrequentKind::Acquire { request.idempotency_key()? } else { None };
+        if kind == FastPathOp::Acquire { request.idempotency_key()? } else { None };
     let app = &request.app;
     let body = &body[..];
-    let answered = match call {
-        FrequentCall::Acquire(lock) if is_dry_run => {
-            JsonAnswer::ok(dry_run::acquire(app, lock, body).await?)
+    let response = match call {
+        FastPathTarget::Acquire(lock) if is_dry_run => {
+            JsonResponse::ok(dry_run::acquire(app, lock, body).await?)
         }
-        FrequentCall::Acquire(lock) if sse::wanted(request.headers()) => {
+        FastPathTarget::Acquire(lock) if sse::is_requested(request.headers()) => {
             return locks::acquire_with_events(app, lock, idempotency_key, body).await;
         }
         call => {
-            answer(app, Frequent { call, is_stale, may_wait: true, idempotency_key, body }).await?
+            dispatch(app, FastPathRequest { call, is_stale, may_wait: true, idempotency_key, body })
+                .await?
         }
     };
-    Ok(answered.into_response())
+    Ok(response.into_response())
 }

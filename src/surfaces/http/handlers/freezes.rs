@@ -21,7 +21,7 @@ use oarlock_service::replicator::Replicator;
 use super::{command, holder_fields, scheduled_freezes};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::name;
 use crate::http::wire::translate::{self, WithHolder};
 use crate::net::http::json_response;
@@ -30,11 +30,11 @@ use crate::net::http::json_response;
 const RUNNING_SHOWN_MAX: usize = 100;
 /// Page size of the scan for held locks. Multiple pages may be needed, because most locks under a
 /// prefix can be free and retained only for their build number.
-const LISTED: u32 = 1_000;
+const SCAN_PAGE_SIZE: u32 = 1_000;
 const PAGES_MAX: usize = 10;
 
 /// Parses the scope of a freeze: a lock name, a prefix with a trailing slash, or `/` for all locks.
-pub(crate) fn covered(text: &str) -> Result<LockName, Refusal> {
+pub(crate) fn covered(text: &str) -> Result<LockName, ApiError> {
     if text != "/" {
         // Without its trailing slash, a prefix must be a valid lock name.
         name::checked(text.strip_suffix('/').unwrap_or(text))?;
@@ -43,35 +43,35 @@ pub(crate) fn covered(text: &str) -> Result<LockName, Refusal> {
 }
 
 /// Validates `for_ms`, the duration of a freeze or of an edited lease.
-pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, Refusal> {
-    MaxHold::new(for_ms).map_err(|why| Refusal::bad_request(format!("`for_ms`: {why}")))
+pub(crate) fn duration(for_ms: u64) -> Result<MaxHold, ApiError> {
+    MaxHold::new(for_ms).map_err(|why| ApiError::bad_request(format!("`for_ms`: {why}")))
 }
 
 /// Returns the named holder of a new freeze, if any, and the owner that is displayed for it.
-fn maker<R: Replicator>(
+fn holder_and_owner<R: Replicator>(
     app: &App<R>,
-    wanted: &wire::FreezeRequest,
-) -> Result<(Option<AsHolder>, Owner), Refusal> {
-    let Some(name) = &wanted.holder else {
-        if wanted.owner.is_empty() {
-            return Err(Refusal::bad_request(
+    params: &wire::FreezeRequest,
+) -> Result<(Option<AsHolder>, Owner), ApiError> {
+    let Some(name) = &params.holder else {
+        if params.owner.is_empty() {
+            return Err(ApiError::bad_request(
                 "`owner` is missing or empty: send a text that tells people who you are",
             ));
         }
-        return Ok((None, command::given_owner(app, &wanted.owner)?));
+        return Ok((None, command::parse_owner(app, &params.owner)?));
     };
     let id = holder_fields::holder_id(app.caller(), name)?;
     // A freeze without `ttl_ms` must not change the holder's TTL, on which its locks depend.
-    let ttl = holder_fields::holder_ttl(wanted.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
+    let ttl = holder_fields::holder_ttl(params.ttl_ms.map_or(TtlMs::Absent, TtlMs::Ms))?;
     let kind = LeaseKind::Kept { ttl, is_background: false };
-    let owner = if wanted.owner.is_empty() { name } else { &wanted.owner };
-    Ok((Some(AsHolder { id, kind, only_if_held: false }), command::given_owner(app, owner)?))
+    let owner = if params.owner.is_empty() { name } else { &params.owner };
+    Ok((Some(AsHolder { id, kind, only_if_held: false }), command::parse_owner(app, owner)?))
 }
 
-fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refusal> {
+fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, ApiError> {
     let except = names.iter().map(|name| covered(name)).collect::<Result<Vec<_>, _>>()?;
     if let Some(outside) = except.iter().find(|except| !covers.covers(except)) {
-        return Err(Refusal::bad_request(format!(
+        return Err(ApiError::bad_request(format!(
             "`except` names `{outside}`, which a freeze of `{covers}` does not cover"
         )));
     }
@@ -80,35 +80,37 @@ fn exceptions(covers: &LockName, names: &[String]) -> Result<Vec<LockName>, Refu
 
 /// `POST /v1/freezes` creates a freeze, or schedules one if the request has `from` or `every`. A
 /// freeze is stored as a shared lease on a special lock name that is derived from its scope.
-pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let mut wanted: wire::FreezeRequest = request.json().await?;
-    let when = scheduled_freezes::when(&mut wanted, request.app.service.wall_ms())?;
-    let max_hold = match wanted.for_ms {
+pub(crate) async fn freeze<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    let mut params: wire::FreezeRequest = request.json().await?;
+    let when = scheduled_freezes::parse_schedule(&mut params, request.app.service.wall_ms())?;
+    let max_hold = match params.for_ms {
         TtlMs::Ms(ms) => Some(duration(ms)?),
         TtlMs::Absent if when.is_none() => {
-            return Err(Refusal::bad_request(
+            return Err(ApiError::bad_request(
                 "`for_ms` is missing: send a number of milliseconds, or null for a freeze until it is lifted; or plan it \
                  with `from` and `until`, or `every`",
             ));
         }
         TtlMs::Forever | TtlMs::Absent => None,
     };
-    let (covers, except) = names_of(&wanted)?;
+    let (covers, except) = scope_and_exceptions(&params)?;
     let app = &request.app;
-    let (holder, owner) = maker(app, &wanted)?;
-    let mut texts = wanted.metadata.unwrap_or_default();
-    texts.extend(wanted.reason.map(|reason| ("reason".to_owned(), reason)));
-    let mut metadata = command::metadata_of(Some(texts))?;
+    let (holder, owner) = holder_and_owner(app, &params)?;
+    let mut entries = params.metadata.unwrap_or_default();
+    entries.extend(params.reason.map(|reason| ("reason".to_owned(), reason)));
+    let mut metadata = command::metadata_of(Some(entries))?;
     if let Some(holder) = &holder {
-        metadata = holder_fields::labelled(metadata, holder)?;
+        metadata = holder_fields::with_holder_metadata(metadata, holder)?;
     }
-    let request_id = command::request_id(wanted.request_id.as_deref(), request.idempotency_key()?)?;
+    let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
     if let Some(when) = when {
-        if wanted.ttl_ms.is_some() {
-            return Err(Refusal::bad_request("`ttl_ms` is for a freeze that begins now"));
+        if params.ttl_ms.is_some() {
+            return Err(ApiError::bad_request("`ttl_ms` is for a freeze that begins now"));
         }
         let plan = app.service.new_plan(request_id, covers, owner, metadata, except, when);
-        return Ok(json_response(&scheduled_freezes::make(app, plan).await?));
+        return Ok(json_response(&scheduled_freezes::create(app, plan).await?));
     }
     let claim = Claim {
         lease_id: app.service.mint_lease_id(),
@@ -119,7 +121,7 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     let freeze = AcquireMany {
         claims: vec![claim],
         owner,
-        term: match wanted.ttl_ms {
+        term: match params.ttl_ms {
             Some(ms) if holder.is_none() => LeaseTerm::Ttl(Ttl::new(ms)?),
             Some(_) | None => LeaseTerm::Forever,
         },
@@ -131,7 +133,7 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     let asked =
         AcquireAs { request: freeze, terms: Terms { max_hold, except, ..Terms::default() } };
     let command =
-        command::oldest_form(AcquireWith { asked, holder, take_over: None, any_count: None });
+        command::oldest_command(AcquireWith { asked, holder, take_over: None, any_count: None });
     let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();
@@ -141,16 +143,18 @@ pub(crate) async fn freeze<R: Replicator>(mut request: ApiRequest<R>) -> Result<
 }
 
 /// Validates and returns the scope of a freeze and its exceptions.
-fn names_of(wanted: &wire::FreezeRequest) -> Result<(LockName, Vec<LockName>), Refusal> {
-    if wanted.except.len() > EXCEPTIONS_MAX {
+fn scope_and_exceptions(
+    params: &wire::FreezeRequest,
+) -> Result<(LockName, Vec<LockName>), ApiError> {
+    if params.except.len() > EXCEPTIONS_MAX {
         let detail = format!("`except` has at most {EXCEPTIONS_MAX} names");
-        return Err(Refusal::bad_request(detail));
+        return Err(ApiError::bad_request(detail));
     }
-    for name in wanted.except.iter().chain([&wanted.name]).filter(|name| *name != "/") {
+    for name in params.except.iter().chain([&params.name]).filter(|name| *name != "/") {
         name::check_new(name.strip_suffix('/').unwrap_or(name))?;
     }
-    let covers = covered(&wanted.name)?;
-    let except = exceptions(&covers, &wanted.except)?;
+    let covers = covered(&params.name)?;
+    let except = exceptions(&covers, &params.except)?;
     Ok((covers, except))
 }
 
@@ -170,7 +174,7 @@ async fn running<R: Replicator>(
             let lock = app.service.frozen_locks(freeze, ask::lock(covers.clone(), 0)).await;
             lock.map(|lock| (lock.now, vec![lock.body], None))
         } else {
-            let read = ask::locks(prefix.to_owned(), after.take(), LISTED);
+            let read = ask::locks(prefix.to_owned(), after.take(), SCAN_PAGE_SIZE);
             let page = app.service.frozen_locks(freeze, read).await;
             page.map(|page| (page.now, page.body.locks, page.body.next))
         };
@@ -187,7 +191,7 @@ async fn running<R: Replicator>(
     running
 }
 
-pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "lock", "consistency"])?;
     let lock = parameters.text("lock").map(name::checked).transpose()?;
     let prefix = parameters.prefix()?.to_owned();
@@ -196,23 +200,23 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let caller = request.app.caller();
     // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
     // nothing is frozen.
-    let asked = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
-    service.permit_part(caller, needs::ASK, asked, format_args!("GET /v1/freezes"))?;
+    let scope = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
+    service.permit_part(caller, needs::ASK, scope, format_args!("GET /v1/freezes"))?;
     let only = if lock.is_none() { service.part_of_freezes(caller, &prefix) } else { None };
     let read = ask::freezes(lock, prefix);
     let (Reply { now, body: freezes }, staleness_ms) =
         request.app.read(read, parameters.stale()?).await?;
     let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
-    let mut answered = wire::Freezes::new(freezes, plans);
-    (answered.only, answered.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
-    Ok(json_response(&answered))
+    let mut body = wire::Freezes::new(freezes, plans);
+    (body.only, body.staleness_ms) = (only.unwrap_or_default(), staleness_ms);
+    Ok(json_response(&body))
 }
 
-pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let wanted: wire::LiftRequest = request.json().await?;
-    let name = covered(&wanted.name)?.of_freeze();
-    let lift = ask::force_release(name, ForceTarget::All, Reason::new(&wanted.reason)?, None);
+pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+    let params: wire::LiftRequest = request.json().await?;
+    let name = covered(&params.name)?.of_freeze();
+    let lift = ask::force_release(name, ForceTarget::All, Reason::new(&params.reason)?, None);
     let ended = request.app.propose(lift).await?.body;
     let lifted = u64::try_from(ended.len()).unwrap_or(u64::MAX);
-    Ok(json_response(&wire::Lifted { name: wanted.name, lifted }))
+    Ok(json_response(&wire::Lifted { name: params.name, lifted }))
 }

@@ -45,14 +45,14 @@ use super::wait::{self, QueuedEvent, Wait, WaitStep};
 use super::{command, leases, sse};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::query::Parameters;
 use crate::http::wire::translate::{self, WithHolder};
 use crate::http::wire::{contention, name, problems};
 use crate::net::csrf;
 use crate::net::http::TEXT;
 
-const KNOWN: &[&str] =
+const QUERY_PARAMETERS: &[&str] =
     &["owner", "grace_ms", "wait_ms", "mode", "permits", "limit", "request_id", "as", "held"];
 const GRACE_MS: u64 = 10_000;
 /// Minimum `grace_ms`. The node renews three times per grace period, so a shorter one would cause
@@ -66,7 +66,7 @@ const NOTE: &str = "the node keeps the lock while this connection lives, and fre
 enum HoldState<R: Replicator> {
     Waiting(Wait<R, Box<Grant>>, Duration),
     Held(Hold<R>),
-    Over,
+    Finished,
 }
 
 /// An event of a hold stream, before it is encoded as a server-sent event or as text lines.
@@ -75,14 +75,14 @@ enum HoldEvent {
     /// A keep-alive while the request is queued.
     Ping,
     Granted(Box<Grant>, LeaseTime),
-    Refused(Refusal),
+    Rejected(ApiError),
     /// A renewal attempt has finished, successfully or not. `news` is set if the waiters have
     /// changed since they were last reported.
-    Tick {
+    Renewal {
         is_renewed: bool,
-        news: Option<Box<wire::Wanted>>,
+        new_waiters: Option<Box<wire::Wanted>>,
     },
-    Lost(Lost),
+    Lost(LostEvent),
     /// The node closes the stream for the given reason.
     End(&'static str),
 }
@@ -93,66 +93,67 @@ struct Hold<R: Replicator> {
     lease_id: LeaseId,
     lock: LockName,
     /// Delay before the next renewal.
-    pause: Duration,
-    every: Duration,
+    delay: Duration,
+    interval: Duration,
     ended: StreamEnd,
     /// The waiters as of the last successful renewal.
     wanted: Option<wire::Wanted>,
 }
 
-pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
-    if sse::is_return(request.headers()) {
+pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
+    if sse::is_reconnect_after_final(request.headers()) {
         // A 204 stops a browser from reconnecting (HTML standard, "Server-sent events").
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     if !csrf::allows_side_effects(request.headers()) {
-        return Err(problems::FORBIDDEN.refuse(
+        return Err(problems::FORBIDDEN.error(
             "a link or a page of another site can have caused this request, and it would take a lock; \
              browsers tell a node over HTTPS and on loopback that its own page asks",
         ));
     }
     let lock = request.lock()?;
     name::check_new(lock.as_str())?;
-    let parameters = request.query(KNOWN)?;
+    let parameters = request.query(QUERY_PARAMETERS)?;
     let grace_ms = parameters.number("grace_ms", limits::GRACE_MS_MAX)?.unwrap_or(GRACE_MS);
     if grace_ms < GRACE_MS_MIN {
-        return Err(Refusal::bad_request("`grace_ms` has to be at least 1000"));
+        return Err(ApiError::bad_request("`grace_ms` has to be at least 1000"));
     }
     let key = request.idempotency_key()?;
-    let in_lines = plain_text::wanted(request.headers());
-    if !in_lines && parameters.text("request_id").or(key).is_none() {
-        return Err(Refusal::bad_request(
+    let is_plain_text = plain_text::is_requested(request.headers());
+    if !is_plain_text && parameters.text("request_id").or(key).is_none() {
+        return Err(ApiError::bad_request(
             "`request_id` is missing: send a UUID, with which a reconnect finds its lock again",
         ));
     }
     let acquire =
-        command::one(&request.app, lock.clone(), wanted(&parameters, grace_ms)?, key).await?;
+        command::one(&request.app, lock.clone(), acquire_request(&parameters, grace_ms)?, key)
+            .await?;
     // Check the permission before the stream starts, while the status code can still report it.
     request.app.service.permit(request.app.caller(), Verb::Acquire, Scope::Name(lock.as_str()))?;
-    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
-    let every = Duration::from_millis(grace_ms / 3).min(sse::PING_EVERY);
-    let state = HoldState::Waiting(Wait::one(&request.app, acquire), every);
-    let write = if in_lines { HoldEvent::into_lines } else { HoldEvent::into_event };
-    let mut response = sse::respond(place, state, move |state| async move {
+    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
+    let state = HoldState::Waiting(Wait::one(&request.app, acquire), interval);
+    let write = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
+    let mut response = sse::respond(permits, state, move |state| async move {
         let (event, next) = state.next().await?;
         Some((write(event), next))
     });
-    if in_lines {
+    if is_plain_text {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
     }
     Ok(response)
 }
 
 /// Translates the query parameters to the equivalent body of an acquire.
-fn wanted(
+fn acquire_request(
     parameters: &Parameters,
     grace_ms: u64,
-) -> Result<WithTerms<wire::AcquireRequest>, Refusal> {
+) -> Result<WithTerms<wire::AcquireRequest>, ApiError> {
     let text = |key| parameters.text(key).map(str::to_owned);
     let parsed =
         parameters.text("mode").map(|name| wire::Mode::deserialize(name.into_deserializer()));
     let mode = parsed.transpose().map_err(|_: de::value::Error| {
-        Refusal::bad_request("`mode` has to be exclusive, shared or permits")
+        ApiError::bad_request("`mode` has to be exclusive, shared or permits")
     })?;
     let permits_max = u64::from(limits::PERMITS_MAX);
     let mut terms = wire::Terms::default();
@@ -176,24 +177,26 @@ fn wanted(
 impl<R: Replicator> HoldState<R> {
     async fn next(self) -> Option<(HoldEvent, Self)> {
         match self {
-            Self::Over => None,
-            Self::Waiting(mut wait, every) => Some(match wait.step(every).await {
-                WaitStep::Queued(event) => (HoldEvent::Queued(event), Self::Waiting(wait, every)),
-                WaitStep::Ping => (HoldEvent::Ping, Self::Waiting(wait, every)),
-                WaitStep::Over(answer) => match *answer {
+            Self::Finished => None,
+            Self::Waiting(mut wait, interval) => Some(match wait.step(interval).await {
+                WaitStep::Queued(event) => {
+                    (HoldEvent::Queued(event), Self::Waiting(wait, interval))
+                }
+                WaitStep::Ping => (HoldEvent::Ping, Self::Waiting(wait, interval)),
+                WaitStep::Finished(result) => match *result {
                     Ok((grant, now)) => {
-                        let hold = Hold::new(wait.app, &grant, now, every);
+                        let hold = Hold::new(wait.app, &grant, now, interval);
                         (HoldEvent::Granted(grant, now), Self::Held(hold))
                     }
-                    Err(refusal) => (HoldEvent::Refused(refusal), Self::Over),
+                    Err(error) => (HoldEvent::Rejected(error), Self::Finished),
                 },
             }),
             Self::Held(mut hold) => Some(match hold.renew().await {
                 Ok(is_renewed) => {
-                    let news = if is_renewed { hold.news() } else { None };
-                    (HoldEvent::Tick { is_renewed, news }, Self::Held(hold))
+                    let new_waiters = if is_renewed { hold.new_waiters() } else { None };
+                    (HoldEvent::Renewal { is_renewed, new_waiters }, Self::Held(hold))
                 }
-                Err(last) => (last, Self::Over),
+                Err(last) => (last, Self::Finished),
             }),
         }
     }
@@ -203,17 +206,19 @@ impl HoldEvent {
     fn into_event(self) -> Bytes {
         match self {
             Self::Queued(event) => sse::event("queued", None, &event),
-            Self::Ping | Self::Tick { news: None, .. } => sse::ping(),
+            Self::Ping | Self::Renewal { new_waiters: None, .. } => sse::ping(),
             Self::Granted(grant, now) => {
                 let held = Held { lease: translate::lease(&grant, now), note: NOTE.to_owned() };
                 sse::event("granted", None, &WithHolder::new(held, &grant))
             }
             // A server error is retryable, so it is not marked as final: a client that reconnects
             // keeps its queue position.
-            Self::Refused(refusal) if refusal.status() >= 500 => wait::refused(&refusal),
-            Self::Refused(refusal) => sse::event("refused", Some(sse::LAST), refusal.problem()),
-            Self::Tick { news: Some(wanted), .. } => sse::event("wanted", None, &wanted),
-            Self::Lost(lost) => sse::event("lost", Some(sse::LAST), &lost),
+            Self::Rejected(error) if error.status() >= 500 => wait::error_event(&error),
+            Self::Rejected(error) => {
+                sse::event("refused", Some(sse::FINAL_EVENT_ID), error.problem())
+            }
+            Self::Renewal { new_waiters: Some(wanted), .. } => sse::event("wanted", None, &wanted),
+            Self::Lost(lost) => sse::event("lost", Some(sse::FINAL_EVENT_ID), &lost),
             Self::End(why) => sse::event("end", None, &End { why: why.to_owned() }),
         }
     }
@@ -225,15 +230,15 @@ impl HoldEvent {
             Self::Granted(grant, _) => {
                 format!("granted\ntoken {}\nlease {}\n", grant.token.0, grant.lease_id).into()
             }
-            Self::Refused(refusal) => {
-                let (kind, detail) = refusal.words();
+            Self::Rejected(error) => {
+                let (kind, detail) = error.kind_and_detail();
                 line(&["refused", kind, detail])
             }
             // Write nothing after a failed renewal. The client's read timeout then fires before
             // another client can acquire the lock.
-            Self::Tick { is_renewed: false, .. } => Bytes::new(),
-            Self::Tick { news: None, .. } => line(&["renewed"]),
-            Self::Tick { news: Some(wanted), .. } => {
+            Self::Renewal { is_renewed: false, .. } => Bytes::new(),
+            Self::Renewal { new_waiters: None, .. } => line(&["renewed"]),
+            Self::Renewal { new_waiters: Some(wanted), .. } => {
                 format!("renewed\nwanted {}\n", wanted.waiting).into()
             }
             Self::Lost(lost) => {
@@ -246,7 +251,7 @@ impl HoldEvent {
 
 /// The data of the `lost` event, which closes a hold stream whose lease no longer exists.
 #[derive(Serialize)]
-struct Lost {
+struct LostEvent {
     lock: String,
     how: &'static str,
     /// The reason that an operator gave for a force release.
@@ -255,18 +260,18 @@ struct Lost {
 }
 
 impl<R: Replicator> Hold<R> {
-    fn new(app: App<R>, grant: &Grant, now: LeaseTime, every: Duration) -> Self {
+    fn new(app: App<R>, grant: &Grant, now: LeaseTime, interval: Duration) -> Self {
         // A lease that is resumed after a reconnect may be about to expire. Renew it immediately.
         let left = Duration::from_millis(translate::remaining(grant.deadline, now).unwrap_or(0));
-        let pause = if left > every * 2 { every } else { Duration::ZERO };
-        let ended = sse::end_of(&app);
+        let delay = if left > interval * 2 { interval } else { Duration::ZERO };
+        let ended = sse::stream_end(&app);
         let lock = grant.name.clone();
-        Self { app, lease_id: grant.lease_id, lock, pause, every, ended, wanted: None }
+        Self { app, lease_id: grant.lease_id, lock, delay, interval, ended, wanted: None }
     }
 
     /// Returns the lock's waiters if the first waiter or the latest waiting build has changed since
     /// the previous renewal.
-    fn news(&mut self) -> Option<Box<wire::Wanted>> {
+    fn new_waiters(&mut self) -> Option<Box<wire::Wanted>> {
         let previous = std::mem::replace(&mut self.wanted, leases::wanted(&self.app, &self.lock));
         let wanted = self.wanted.as_ref()?;
         let is_sent = previous.is_some_and(|previous| wanted.is_same(&previous));
@@ -280,27 +285,27 @@ impl<R: Replicator> Hold<R> {
     /// A renewal without a response does not mean that the lock is lost. The next renewal follows,
     /// and the lease clock does not advance while there is no leader.
     async fn renew(&mut self) -> Result<bool, HoldEvent> {
-        let pause = std::mem::replace(&mut self.pause, self.every);
-        let Self { app, lease_id, lock, every, ended, .. } = self;
+        let delay = std::mem::replace(&mut self.delay, self.interval);
+        let Self { app, lease_id, lock, interval, ended, .. } = self;
         let renewed = async {
-            tokio::time::sleep(pause).await;
-            app.service.ask(&app.request.clone().within(*every), ask::renew(*lease_id)).await
+            tokio::time::sleep(delay).await;
+            app.service.ask(&app.request.clone().within(*interval), ask::renew(*lease_id)).await
         };
         let reply = tokio::select! {
             biased;
             reply = renewed => reply,
             why = ended => return Err(HoldEvent::End(why)),
         };
-        let Ok(Reply { body: ruling, .. }) = reply else { return Ok(false) };
-        let Err(rejection) = ruling else { return Ok(true) };
+        let Ok(Reply { body: result, .. }) = reply else { return Ok(false) };
+        let Err(rejection) = result else { return Ok(true) };
         let (how, reason) = match rejection {
             Rejection::LeaseGone(ended) => {
-                let reason = app.service.reason_of(&ended).await.filter(contention::is_given);
+                let reason = app.service.reason_of(&ended).await.filter(contention::is_specified);
                 (labels::lease_end(ended.how), reason.map(|reason| reason.to_string()))
             }
             Rejection::LeaseUnknown => ("unknown", None),
             _ => return Ok(false),
         };
-        Err(HoldEvent::Lost(Lost { lock: lock.to_string(), how, reason }))
+        Err(HoldEvent::Lost(LostEvent { lock: lock.to_string(), how, reason }))
     }
 }

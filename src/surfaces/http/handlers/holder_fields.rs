@@ -11,7 +11,7 @@ use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver}
 use oarlock_core::time::HolderTtl;
 use oarlock_service::caller::Caller;
 
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::translate::{self, IDENTITY_KEY};
 
 /// The request fields for a lease's owner and lifetime, whose meaning depends on whether the
@@ -24,8 +24,9 @@ pub(crate) struct LeaseFields<'a> {
 }
 
 /// Returns the id of the caller's named holder with this name.
-pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, Refusal> {
-    let name = HolderName::new(name).map_err(|why| Refusal::bad_request(format!("`as`: {why}")))?;
+pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, ApiError> {
+    let name =
+        HolderName::new(name).map_err(|why| ApiError::bad_request(format!("`as`: {why}")))?;
     Ok(caller.holder(name))
 }
 
@@ -38,38 +39,38 @@ pub(crate) fn holder(
     caller: &Caller,
     terms: &wire::Terms,
     fields: LeaseFields<'_>,
-) -> Result<Option<AsHolder>, Refusal> {
-    let refused = |why: &str| Err(Refusal::bad_request(why));
+) -> Result<Option<AsHolder>, ApiError> {
+    let invalid = |why: &str| Err(ApiError::bad_request(why));
     let is_inside = terms.inside == Some(true);
     let only_if_held = terms.held == Some(true);
     let is_background = terms.background == Some(true);
     let Some(name) = &terms.holder else {
         let flags = [("inside", is_inside), ("held", only_if_held), ("background", is_background)];
         return match flags.iter().find(|(_, is_set)| *is_set) {
-            Some((field, _)) => refused(&format!("`{field}` needs `as` with the name of a holder")),
+            Some((field, _)) => invalid(&format!("`{field}` needs `as` with the name of a holder")),
             None => Ok(None),
         };
     };
     let id = holder_id(caller, name)?;
     let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
     if session_id.is_some() {
-        return refused("send either `as` or `session_id`: each of them keeps the lease alive");
+        return invalid("send either `as` or `session_id`: each of them keeps the lease alive");
     }
     if is_background && is_inside {
-        return refused("send either `background` or `inside`: an inside lease needs its client");
+        return invalid("send either `background` or `inside`: an inside lease needs its client");
     }
     if is_background && wait_ms.is_some_and(|ms| ms > 0) {
-        return refused(
+        return invalid(
             "send either `background` or `wait_ms`: the TTL of the holder ends the wait",
         );
     }
     let kind = match (is_inside, *ttl_ms) {
         (true, TtlMs::Ms(_)) => LeaseKind::Inside,
         (true, TtlMs::Absent | TtlMs::Forever) => {
-            return refused("`inside` needs `ttl_ms` with a number of milliseconds");
+            return invalid("`inside` needs `ttl_ms` with a number of milliseconds");
         }
         (false, TtlMs::Absent) if !only_if_held => {
-            return refused(
+            return invalid(
                 "`ttl_ms` is missing: send how long the holder lives without a use of its name, or null for no expiry",
             );
         }
@@ -82,7 +83,7 @@ pub(crate) fn holder(
     Ok(Some(AsHolder { id, kind, only_if_held }))
 }
 
-pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, Refusal> {
+pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, ApiError> {
     Ok(match ttl_ms {
         TtlMs::Absent => NewHolderTtl::Keep,
         TtlMs::Forever => NewHolderTtl::Never,
@@ -94,27 +95,30 @@ pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, Refusal> {
 pub(crate) fn take_over(
     terms: &wire::Terms,
     lock_count: usize,
-) -> Result<Option<TakeOver>, Refusal> {
-    let refused = |why: &str| Err(Refusal::bad_request(why));
+) -> Result<Option<TakeOver>, ApiError> {
+    let invalid = |why: &str| Err(ApiError::bad_request(why));
     let is_now = terms.now == Some(true);
     let Some(reason) = &terms.take_over else {
-        return if is_now { refused("`now` needs `take_over` with a reason") } else { Ok(None) };
+        return if is_now { invalid("`now` needs `take_over` with a reason") } else { Ok(None) };
     };
     if lock_count > 1 || terms.any == Some(true) {
-        return refused("`take_over` is for one lock");
+        return invalid("`take_over` is for one lock");
     }
     if terms.held == Some(true) {
-        return refused(
+        return invalid(
             "send either `take_over` or `held`: with `held` a request takes no lock anew",
         );
     }
     let reason =
-        Reason::new(reason).map_err(|why| Refusal::bad_request(format!("`take_over`: {why}")))?;
+        Reason::new(reason).map_err(|why| ApiError::bad_request(format!("`take_over`: {why}")))?;
     Ok(Some(TakeOver { reason, is_now }))
 }
 
 /// Adds the holder name, the identity mark and the background flag to a client's metadata.
-pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata, Refusal> {
+pub(crate) fn with_holder_metadata(
+    metadata: Metadata,
+    holder: &AsHolder,
+) -> Result<Metadata, ApiError> {
     let mut map = wire::Metadata::from(metadata);
     map.insert(HOLDER_KEY.to_owned(), holder.id.name.to_string());
     map.extend(identity_mark(&holder.id).map(|mark| (IDENTITY_KEY.to_owned(), mark)));
@@ -122,14 +126,14 @@ pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata
         map.insert(BACKGROUND_KEY.to_owned(), "true".to_owned());
     }
     Metadata::try_from(map).map_err(|why| {
-        Refusal::bad_request(format!("`metadata` has no room for the name in `as`: {why}"))
+        ApiError::bad_request(format!("`metadata` has no room for the name in `as`: {why}"))
     })
 }
 
 /// Whether a past grant belonged to this holder, and not to another identity with the same holder
 /// name.
-pub(crate) fn was_of(grant: &PastGrant, holder: &HolderId) -> bool {
-    let text = |key| translate::text_of(&grant.metadata, key);
+pub(crate) fn belonged_to(grant: &PastGrant, holder: &HolderId) -> bool {
+    let text = |key| translate::metadata_value(&grant.metadata, key);
     text(HOLDER_KEY).as_deref() == Some(holder.name.as_str())
         && text(IDENTITY_KEY) == identity_mark(holder)
 }

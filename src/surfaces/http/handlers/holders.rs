@@ -14,11 +14,11 @@ use oarlock_service::replicator::Replicator;
 
 use super::{freezes, holder_fields};
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
 use crate::net::http::json_response;
 
-pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let wanted: wire::RenewHolderRequest = request.json().await?;
     let app = &request.app;
     let holder = holder_fields::holder_id(app.caller(), &wanted.holder)?;
@@ -27,30 +27,30 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
         ttl: holder_fields::holder_ttl(wanted.ttl_ms)?,
         lock: wanted.lock.as_deref().map(name::checked).transpose()?,
     };
-    let Reply { now, body } = app.ask(ask::renew_holder(renew)).await?;
+    let Reply { now, body } = app.call_leader(ask::renew_holder(renew)).await?;
     match body {
         Ok(view) => Ok(json_response(&shown(&view, now))),
         Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
-        Err(rejection) => Err(app.refusal(&rejection, now).await),
+        Err(rejection) => Err(app.rejection_error(&rejection, now).await),
     }
 }
 
-pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["as"])?;
-    let missing = || Refusal::bad_request("`as` is missing: send the name of the holder");
+    let missing = || ApiError::bad_request("`as` is missing: send the name of the holder");
     let holder =
         holder_fields::holder_id(request.app.caller(), parameters.text("as").ok_or_else(missing)?)?;
-    let Reply { now, body } = request.app.ask(ask::holder(holder)).await?;
-    Ok(json_response(&shown(&*body.ok_or_else(Refusal::holder_unknown)?, now)))
+    let Reply { now, body } = request.app.call_leader(ask::holder(holder)).await?;
+    Ok(json_response(&shown(&*body.ok_or_else(ApiError::holder_unknown)?, now)))
 }
 
 pub(crate) async fn release<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let wanted: wire::ReleaseHolderRequest = request.json().await?;
     let holder = holder_fields::holder_id(request.app.caller(), &wanted.holder)?;
     let lock = match (&wanted.lock, &wanted.freeze) {
-        (Some(_), Some(_)) => return Err(Refusal::bad_request("send either `lock` or `freeze`")),
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("send either `lock` or `freeze`")),
         (Some(lock), None) => Some(name::checked(lock)?),
         (None, Some(frozen)) => Some(freezes::covered(frozen)?.of_freeze()),
         (None, None) => None,
@@ -64,7 +64,7 @@ pub(crate) async fn release<R: Replicator>(
     Ok(json_response(&released))
 }
 
-pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let mut caller = wire::WhoAmI::default();
     caller.name = request.app.caller().credential_name().map(str::to_owned);

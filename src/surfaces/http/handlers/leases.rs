@@ -10,7 +10,7 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::translate::{self, WithHolder};
 use crate::http::wire::{json, name};
 use crate::net::http::json_response;
@@ -19,7 +19,7 @@ use crate::net::http::json_response;
 pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, ApiError> {
     let Reply { now, body: grant } = app.propose(ask::renew(lease_id)).await?;
     let mut renewed = json::lease(&grant, now);
     if let Some(wanted) = wanted(app, &grant.name) {
@@ -38,19 +38,22 @@ pub(crate) fn wanted<R: Replicator>(app: &App<R>, name: &LockName) -> Option<wir
 pub(crate) async fn release<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, ApiError> {
     let ended = app.propose(ask::release(lease_id)).await?.body;
     Ok(json::released(&ended))
 }
 
-pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) = request.app.read(ask::lease(lease_id), parameters.stale()?).await?;
     let state = match &reply.body {
         LeaseView::Held(grant) => {
             let held = wire::LeaseState::Held(translate::lease(grant, reply.now));
-            return Ok(json_response(&wire::Aged { body: WithHolder::new(held, grant), staleness_ms }));
+            return Ok(json_response(&wire::Aged {
+                body: WithHolder::new(held, grant),
+                staleness_ms,
+            }));
         }
         LeaseView::Waiting { name, owner, mode, position, waiting_ms } => {
             wire::LeaseState::Waiting {
@@ -63,7 +66,7 @@ pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
             }
         }
         LeaseView::Ended(ended) => return Err(Box::pin(request.app.lease_gone(ended)).await),
-        LeaseView::Unknown => return Err(Refusal::lease_unknown()),
+        LeaseView::Unknown => return Err(ApiError::lease_unknown()),
     };
     Ok(json_response(&wire::Aged { body: state, staleness_ms }))
 }

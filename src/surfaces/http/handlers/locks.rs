@@ -15,16 +15,16 @@ use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
-use super::acquire_result::AskedFor;
+use super::acquire_result::AcquireContext;
 use super::wait::{self, Wait};
-use super::{command, acquire_result};
+use super::{acquire_result, command};
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::body;
-use crate::http::wire::error::Refusal;
-use crate::http::wire::json::JsonAnswer;
+use crate::http::wire::error::ApiError;
+use crate::http::wire::json::JsonResponse;
 use crate::http::wire::{contention, json, name, problems, translate};
-use crate::net::http::{json_response, encode};
+use crate::net::http::{encode, json_response};
 
 /// Maximum number of waiters that an inspection lists. `queue_length` has the total.
 const WAITERS_SHOWN_MAX: u32 = 100;
@@ -35,7 +35,7 @@ const FENCE_NOTE: &str = "this is true only at the moment of the check and does 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "ForceReleased"))]
-pub(crate) struct AfterForce {
+pub(crate) struct ForceReleaseResponse {
     #[serde(flatten)]
     forced: wire::ForceReleased,
     /// The state of the lock after the force release: free, in lock-delay, or held by the next
@@ -52,29 +52,31 @@ pub(crate) async fn acquire<R: Replicator>(
     may_wait: bool,
     idempotency_key: Option<&str>,
     body: &[u8],
-) -> Result<JsonAnswer, Refusal> {
-    let mut wanted = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
-    let is_background = wanted.terms.background == Some(true);
-    let may_wait = may_wait && (!app.is_shared || may_move(app, &wanted.request, idempotency_key));
+) -> Result<JsonResponse, ApiError> {
+    let mut params = body::parse::<WithTerms<wire::AcquireRequest>>(body)?;
+    let is_background = params.terms.background == Some(true);
+    let may_wait = may_wait
+        && (!app.is_multiplexed
+            || can_move_to_dedicated_connection(app, &params.request, idempotency_key));
     if !may_wait && !is_background {
-        wanted.request.wait_ms = None;
+        params.request.wait_ms = None;
     }
-    let acquire = command::one(app, lock.clone(), wanted, idempotency_key).await?;
-    if !may_wait && app.repeats_waiter(&acquire) {
-        return Err(Refusal::stands_in_queue());
+    let acquire = command::one(app, lock.clone(), params, idempotency_key).await?;
+    if !may_wait && app.is_duplicate_of_waiter(&acquire) {
+        return Err(ApiError::already_queued());
     }
-    let asked = AskedFor::of(&acquire);
-    let reply = app.ask(ask::outcome(acquire)).await?;
-    if let Some(place) = asked.in_background(&reply.body, &lock) {
-        return Ok(JsonAnswer { status: StatusCode::ACCEPTED, json: encode(&place) });
+    let context = AcquireContext::of(&acquire);
+    let reply = app.call_leader(ask::outcome(acquire)).await?;
+    if let Some(place) = context.in_background(&reply.body, &lock) {
+        return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&place) });
     }
     // The request is a duplicate of a queued one that this node had not applied yet when it checked
     // above.
     if let Outcome::Queued(_) | Outcome::QueuedMany(_) = &reply.body {
-        return Err(Refusal::stands_in_queue());
+        return Err(ApiError::already_queued());
     }
-    let (grant, now) = acquire_result::granted(app, reply, &asked).await?;
-    Ok(JsonAnswer::ok(json::lease(&grant, now)))
+    let (grant, now) = acquire_result::granted(app, reply, &context).await?;
+    Ok(JsonResponse::ok(json::lease(&grant, now)))
 }
 
 /// Whether an acquire may wait on a multiplexed connection.
@@ -83,7 +85,7 @@ pub(crate) async fn acquire<R: Replicator>(
 /// queue position only if it has a request id and a long enough grace period. With a quota on
 /// waiting requests, another request could use up the quota during the move, and the lock would
 /// then stay idle for the grace period.
-fn may_move<R: Replicator>(
+fn can_move_to_dedicated_connection<R: Replicator>(
     app: &App<R>,
     request: &wire::AcquireRequest,
     idempotency_key: Option<&str>,
@@ -100,12 +102,12 @@ pub(crate) async fn acquire_with_events<R: Replicator>(
     lock: LockName,
     idempotency_key: Option<&str>,
     body: &[u8],
-) -> Result<Response, Refusal> {
-    let wanted: WithTerms<wire::AcquireRequest> = body::parse(body)?;
-    if wanted.terms.background == Some(true) {
+) -> Result<Response, ApiError> {
+    let params: WithTerms<wire::AcquireRequest> = body::parse(body)?;
+    if params.terms.background == Some(true) {
         return Ok(acquire(app, lock, true, idempotency_key, body).await?.into_response());
     }
-    let acquire = command::one(app, lock, wanted, idempotency_key).await?;
+    let acquire = command::one(app, lock, params, idempotency_key).await?;
     wait::respond(Wait::one(app, acquire), |grant, now| translate::named_lease(grant, now))
 }
 
@@ -114,12 +116,12 @@ pub(crate) async fn inspect<R: Replicator>(
     app: &App<R>,
     name: LockName,
     is_stale: bool,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, ApiError> {
     let (reply, staleness) = app.read(ask::lock(name, WAITERS_SHOWN_MAX), is_stale).await?;
     let view = &reply.body;
     let mut lock = translate::lock(view, reply.now);
     let contention = contention::of_view(view);
-    lock.why = Some(app.why(&contention, reply.now).await);
+    lock.why = Some(app.explain(&contention, reply.now).await);
     lock.staleness_ms = staleness;
     let (freezes, newest_build) = app.service.coordination_of(app.caller(), &view.name);
     let freezes = freezes.iter().map(|it| translate::freeze(it, reply.now)).collect();
@@ -132,14 +134,14 @@ pub(crate) async fn inspect<R: Replicator>(
     Ok(encode(&inspected))
 }
 
-pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "limit", "cursor", "consistency"])?;
     let limit = parameters.limit()?;
-    let after = parameters.text("cursor").map(name_of_cursor).transpose()?;
+    let after = parameters.text("cursor").map(decode_cursor).transpose()?;
     let prefix = parameters.prefix()?;
     let only = request.app.service.part(request.app.caller(), prefix)?.unwrap_or_default();
     let parts = if only.is_empty() { vec![prefix.to_owned()] } else { only.clone() };
-    let page = page_of(&request.app, parts, after, limit, parameters.stale()?).await?;
+    let page = next_page(&request.app, parts, after, limit, parameters.stale()?).await?;
     Ok(json_response(&wire::ListedLocks::new(page, only)))
 }
 
@@ -147,17 +149,17 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
 ///
 /// A caller that may inspect only some prefixes needs one query for each. A page never spans two
 /// prefixes, so it can be shorter than `limit` even though more pages follow.
-async fn page_of<R: Replicator>(
+async fn next_page<R: Replicator>(
     app: &App<R>,
     parts: Vec<String>,
     after: Option<String>,
     limit: u32,
     is_stale: bool,
-) -> Result<wire::Locks, Refusal> {
+) -> Result<wire::Locks, ApiError> {
     let last = parts.len().saturating_sub(1);
-    let is_over =
+    let is_exhausted =
         |part: &String| after.as_ref().is_some_and(|at| at > part && !at.starts_with(part));
-    let mut at = parts.iter().position(|part| !is_over(part)).unwrap_or(last);
+    let mut at = parts.iter().position(|part| !is_exhausted(part)).unwrap_or(last);
     loop {
         let read = ask::locks(parts.get(at).cloned().unwrap_or_default(), after.clone(), limit);
         let (Reply { now, body: page }, staleness_ms) = app.read(read, is_stale).await?;
@@ -176,7 +178,7 @@ async fn page_of<R: Replicator>(
 }
 
 /// Decodes a cursor. It is the last lock name of the previous page, hex-encoded to be URL-safe.
-fn name_of_cursor(cursor: &str) -> Result<String, Refusal> {
+fn decode_cursor(cursor: &str) -> Result<String, ApiError> {
     let is_digits = cursor.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     // Reject an empty cursor. It would select the first page, which a client that lost its cursor
     // would mistake for the next one.
@@ -184,12 +186,12 @@ fn name_of_cursor(cursor: &str) -> Result<String, Refusal> {
     let bytes = if is_digits && fits { bytes_of(cursor) } else { None };
     bytes
         .and_then(|bytes| String::from_utf8(bytes).ok())
-        .ok_or_else(|| Refusal::bad_request("`cursor` has to be the cursor of an earlier page"))
+        .ok_or_else(|| ApiError::bad_request("`cursor` has to be the cursor of an earlier page"))
 }
 
 pub(crate) async fn force_release<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["token", "all", "reason", "lock_delay_ms"])?;
     body::expect_nothing(&request.bytes().await?)?;
@@ -198,7 +200,7 @@ pub(crate) async fn force_release<R: Replicator>(
         (Some(token), None) => ForceTarget::Token(Token(token)),
         (None, Some("true")) => ForceTarget::All,
         (Some(_), Some(_)) | (None, Some(_) | None) => {
-            return Err(Refusal::bad_request(
+            return Err(ApiError::bad_request(
                 "name the grant to end: `?token=` for one holder, or `?all=true` for all holders",
             ));
         }
@@ -223,37 +225,37 @@ pub(crate) async fn force_release<R: Replicator>(
     let released = ended.iter().map(one).collect();
     let why = match request.app.service.look_after_force(&request.app.request, &lock).await {
         Some(Reply { now, body: view }) => {
-            Some(request.app.why(&contention::of_view(&view), now).await)
+            Some(request.app.explain(&contention::of_view(&view), now).await)
         }
         None => None,
     };
     let forced = wire::ForceReleased { lock: lock.to_string(), released };
-    Ok(json_response(&AfterForce { forced, why }))
+    Ok(json_response(&ForceReleaseResponse { forced, why }))
 }
 
-pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let wanted: wire::FenceRequest = request.json().await?;
-    let lock = name::checked(&wanted.name)?;
-    let reply = request.app.ask(ask::fence(lock.clone(), Token(wanted.token))).await?;
+pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+    let params: wire::FenceRequest = request.json().await?;
+    let lock = name::checked(&params.name)?;
+    let reply = request.app.call_leader(ask::fence(lock.clone(), Token(params.token))).await?;
     let Some(grant) = reply.body else {
         let newest = newest_token(&request.app, lock)
             .await
             .map(|newest| format!("; its newest token is {newest}"));
         let detail = format!(
             "token {} does not hold `{}` now; stop acting on it{}",
-            wanted.token,
-            wanted.name,
+            params.token,
+            params.name,
             newest.unwrap_or_default()
         );
-        return Err(problems::TOKEN_STALE.refuse(detail).with(|problem| {
-            problem.lock = Some(wanted.name);
-            problem.token = Some(wanted.token);
+        return Err(problems::TOKEN_STALE.error(detail).with(|problem| {
+            problem.lock = Some(params.name);
+            problem.token = Some(params.token);
         }));
     };
     let fence = wire::Fence {
         held: true,
-        lock: wanted.name,
-        token: wanted.token,
+        lock: params.name,
+        token: params.token,
         remaining_ms: translate::remaining(grant.deadline, reply.now),
         note: FENCE_NOTE.to_owned(),
     };
@@ -263,6 +265,6 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 /// Returns the latest fencing token of a lock, if it is retained and the caller may inspect the
 /// lock.
 async fn newest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
-    let view = app.ask(ask::lock(name, 0)).await.ok()?.body;
+    let view = app.call_leader(ask::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)
 }

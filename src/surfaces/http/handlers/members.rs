@@ -12,27 +12,29 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::{Refusal, unexpected};
+use crate::http::wire::error::{ApiError, unexpected};
 use crate::http::wire::{body, problems, translate};
 use crate::net::http::json_response;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let cluster = translate::cluster(&request.app.service.node_state());
     let members = Members { leader_id: cluster.leader_id, members: cluster.members };
     Ok(json_response(&members))
 }
 
-pub(crate) async fn invite<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn invite<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
     let InvitationRequest { node_id, ttl_ms } = request.json().await?;
     let ttl_ms = ttl_ms.unwrap_or(INVITATION_MS_DEFAULT);
     if !(INVITATION_MS_MIN..=INVITATION_MS_MAX).contains(&ttl_ms) {
-        return Err(Refusal::bad_request(format!(
+        return Err(ApiError::bad_request(format!(
             "`ttl_ms` of an invitation has to be {INVITATION_MS_MIN} to {INVITATION_MS_MAX}"
         )));
     }
-    let invited = request.app.ask(ask::invite(node_id, ttl_ms)).await?.body;
-    let (token, expires_in_ms) = invited.map_err(|refusal| refused(&refusal))?;
+    let invited = request.app.call_leader(ask::invite(node_id, ttl_ms)).await?.body;
+    let (token, expires_in_ms) = invited.map_err(|error| membership_error(&error))?;
     let node_id = token.node_id;
     let join_token = token.to_string();
     Ok(json_response(&Invitation { node_id, join_token, expires_in_ms }))
@@ -40,14 +42,16 @@ pub(crate) async fn invite<R: Replicator>(mut request: ApiRequest<R>) -> Result<
 
 pub(crate) async fn promote<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let node_id = node_id(&request)?;
-    request.nothing().await?;
+    request.expect_empty().await?;
     change(&request.app, MembersCall::Promote(node_id)).await?;
     Ok(changed(node_id, "voter"))
 }
 
-pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn remove<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
     let node_id = node_id(&request)?;
     let parameters = request.query(&["force"])?;
     let force = parameters.is_set("force")?;
@@ -58,11 +62,11 @@ pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<
 
 pub(crate) async fn replace<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let old = node_id(&request)?;
     let ReplaceRequest { with: new } = request.json().await?;
     if old == new {
-        return Err(Refusal::bad_request("`with` has to name another member than the path"));
+        return Err(ApiError::bad_request("`with` has to name another member than the path"));
     }
     change(&request.app, MembersCall::Replace { old, new }).await?;
     Ok(changed(old, "removed"))
@@ -72,51 +76,51 @@ fn changed(node_id: NodeId, is_now: &str) -> Response {
     json_response(&MembersChanged { node_id, is_now: is_now.to_owned() })
 }
 
-fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, Refusal> {
+fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, ApiError> {
     let id = request.argument().parse();
-    id.map_err(|_| Refusal::bad_request("the id of a node has to be a number"))
+    id.map_err(|_| ApiError::bad_request("the id of a node has to be a number"))
 }
 
-async fn change<R: Replicator>(app: &App<R>, call: MembersCall) -> Result<(), Refusal> {
-    match app.ask(ask::members(call)).await?.body {
-        MembersReply::Refused(refusal) => Err(refused(&refusal)),
+async fn change<R: Replicator>(app: &App<R>, call: MembersCall) -> Result<(), ApiError> {
+    match app.call_leader(ask::members(call)).await?.body {
+        MembersReply::Refused(error) => Err(membership_error(&error)),
         MembersReply::Changed | MembersReply::Invited { .. } | MembersReply::Joined(_) => Ok(()),
     }
 }
 
-fn refused(refusal: &MembersRefusal) -> Refusal {
-    match refusal {
-        MembersRefusal::NoSuchMember(id) => problems::MEMBER_UNKNOWN.refuse(format!(
+fn membership_error(error: &MembersRefusal) -> ApiError {
+    match error {
+        MembersRefusal::NoSuchMember(id) => problems::MEMBER_UNKNOWN.error(format!(
             "node {id} is not a member of this cluster; `GET /v1/members` lists the members"
         )),
-        MembersRefusal::IdUsed { next } => problems::MEMBER_ID_USED.refuse(format!(
+        MembersRefusal::IdUsed { next } => problems::MEMBER_ID_USED.error(format!(
             "the cluster uses each id once: send {next} or a higher one, or leave node_id out"
         )),
         MembersRefusal::Behind { node_id, entries: Some(entries) } => {
-            problems::MEMBER_BEHIND.refuse(format!(
+            problems::MEMBER_BEHIND.error(format!(
                 "node {node_id} is {entries} log entries behind and cannot vote yet; try again once it \
                  has caught up"
             ))
         }
-        MembersRefusal::Behind { node_id, entries: None } => problems::MEMBER_BEHIND.refuse(format!(
+        MembersRefusal::Behind { node_id, entries: None } => problems::MEMBER_BEHIND.error(format!(
             "the leader has not heard from node {node_id} yet; check that it runs and that the leader \
              can reach its peer address"
         )),
-        MembersRefusal::Busy => problems::MEMBERS_BUSY.refuse(
+        MembersRefusal::Busy => problems::MEMBERS_BUSY.error(
             "another change of the members is in progress; try again when it is done",
         ),
         MembersRefusal::TooFew { left: 0 } => {
-            problems::QUORUM_AT_RISK.refuse("the last voter cannot be removed")
+            problems::QUORUM_AT_RISK.error("the last voter cannot be removed")
         }
-        MembersRefusal::TooFew { left } => problems::QUORUM_AT_RISK.refuse(format!(
+        MembersRefusal::TooFew { left } => problems::QUORUM_AT_RISK.error(format!(
             "the cluster would have {left} voters left, and the loss of one would stop it; add and \
              promote another member first, or pass force=true"
         )),
-        MembersRefusal::OutOfTouch { answer, needed } => problems::QUORUM_AT_RISK.refuse(format!(
+        MembersRefusal::OutOfTouch { answer, needed } => problems::QUORUM_AT_RISK.error(format!(
             "only {answer} of the remaining voters answer, but the cluster needs {needed}; bring the \
              others back first, or pass force=true"
         )),
-        MembersRefusal::IdTooHigh { highest } => Refusal::bad_request(format!(
+        MembersRefusal::IdTooHigh { highest } => ApiError::bad_request(format!(
             "`node_id` has to be at most {highest}: the cluster uses each id once"
         )),
         MembersRefusal::Token(_) | MembersRefusal::Address(_) => unexpected(),

@@ -7,27 +7,27 @@
 //! - `wait`, `sse` and `plain_text` produce streaming responses.
 //! - `fast_dispatch` is the common entry point of the requests that the fast path supports.
 
+pub(super) mod acquire_result;
 pub(super) mod backup;
 pub(super) mod command;
 pub(super) mod dry_run;
 pub(super) mod edits;
-pub(super) mod freezes;
 pub(super) mod fast_dispatch;
-pub(super) mod acquire_result;
+pub(super) mod freezes;
 pub(super) mod hold;
+pub(super) mod holder_fields;
 pub(super) mod holders;
 pub(super) mod leases;
-pub(super) mod plain_text;
 pub(super) mod locks;
-pub(super) mod multi_lock;
 pub(super) mod members;
-pub(super) mod holder_fields;
+pub(super) mod multi_lock;
 pub(super) mod node;
 pub(super) mod overview;
+pub(super) mod plain_text;
 pub(super) mod scheduled_freezes;
-pub(super) mod values_history;
 pub(super) mod sessions;
 pub(super) mod sse;
 pub(super) mod tokens;
+pub(super) mod values_history;
 pub(super) mod wait;
 pub(super) mod watch;

@@ -13,34 +13,34 @@ use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
-use super::acquire_result::AskedFor;
+use super::acquire_result::AcquireContext;
 use super::holder_fields::{self, LeaseFields};
 use super::wait::{self, Wait};
-use super::{command, acquire_result, sse};
+use super::{acquire_result, command, sse};
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::translate::{self, WithHolder};
 use crate::http::wire::{body, name};
-use crate::net::http::{JSON, json_response, encode, typed_response};
+use crate::net::http::{JSON, encode, json_response, typed_response};
 
 pub(crate) async fn acquire<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     request.query(&[])?;
     let body = request.bytes().await?;
-    let wanted: WithTerms<wire::AcquireManyRequest> = body::parse(&body)?;
-    let is_background = wanted.terms.background == Some(true);
-    let many = command::many(&request.app, wanted, request.idempotency_key()?).await?;
-    if sse::wanted(request.headers()) && !is_background {
+    let params: WithTerms<wire::AcquireManyRequest> = body::parse(&body)?;
+    let is_background = params.terms.background == Some(true);
+    let many = command::many(&request.app, params, request.idempotency_key()?).await?;
+    if sse::is_requested(request.headers()) && !is_background {
         return wait::respond(Wait::many(&request.app, many), |grants, now| leases_of(grants, now));
     }
-    let asked = AskedFor::of(&many);
+    let context = AcquireContext::of(&many);
     let first = Descriptor::of(&many).locks().next().cloned();
-    let reply = request.app.ask(ask::outcome(many)).await?;
-    if let Some(place) = first.and_then(|first| asked.in_background(&reply.body, &first)) {
+    let reply = request.app.call_leader(ask::outcome(many)).await?;
+    if let Some(place) = first.and_then(|first| context.in_background(&reply.body, &first)) {
         return Ok(typed_response(StatusCode::ACCEPTED, JSON, encode(&place)));
     }
-    let (grants, now) = acquire_result::granted_many(&request.app, reply, &asked).await?;
+    let (grants, now) = acquire_result::granted_many(&request.app, reply, &context).await?;
     Ok(json_response(&leases_of(&grants, now)))
 }
 
@@ -56,36 +56,36 @@ fn leases_of(grants: &[Grant], now: LeaseTime) -> NamedLeases {
 
 pub(crate) async fn hand_over<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
-    let WithTerms::<wire::HandOverRequest> { request: mut wanted, terms } = request.json().await?;
+    let WithTerms::<wire::HandOverRequest> { request: mut params, terms } = request.json().await?;
     let app = &request.app;
     let mut only_name = wire::Terms::default();
     only_name.holder.clone_from(&terms.holder);
     if terms != only_name {
-        return Err(Refusal::bad_request(
+        return Err(ApiError::bad_request(
             "of the terms of an acquire, a hand-over takes only `as`",
         ));
     }
     let fields = LeaseFields {
-        owner: &mut wanted.owner,
-        ttl_ms: &mut wanted.ttl_ms,
-        session_id: wanted.session_id.as_deref(),
+        owner: &mut params.owner,
+        ttl_ms: &mut params.ttl_ms,
+        session_id: params.session_id.as_deref(),
         wait_ms: None,
     };
     let holder = holder_fields::holder(app.caller(), &terms, fields)?;
-    let term = command::term(wanted.ttl_ms, wanted.session_id.as_deref())?;
+    let term = command::term(params.ttl_ms, params.session_id.as_deref())?;
     let mut hand_over = HandOver {
         lease_id,
         new_lease_id: app.service.mint_lease_id(),
         term,
-        request_id: command::request_id(wanted.request_id.as_deref(), request.idempotency_key()?)?,
-        metadata: command::metadata_of(wanted.metadata)?,
-        owner: command::owner(app, wanted.owner.as_deref(), term).await?,
+        request_id: command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?,
+        metadata: command::metadata_of(params.metadata)?,
+        owner: command::owner(app, params.owner.as_deref(), term).await?,
     };
     let command = match holder {
         Some(holder) => {
-            hand_over.metadata = holder_fields::labelled(hand_over.metadata, &holder)?;
+            hand_over.metadata = holder_fields::with_holder_metadata(hand_over.metadata, &holder)?;
             let ttl = holder.ttl();
             Command::HandOverTo(Box::new(HandOverTo { hand_over, holder: holder.id, ttl }))
         }

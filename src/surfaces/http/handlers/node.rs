@@ -11,7 +11,7 @@ use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{problems, translate};
 use crate::net::http::{JSON, TEXT, json_response, typed_response};
 
@@ -57,13 +57,13 @@ GET    /livez /readyz /metrics /openapi.json
 
 /// The generated `OpenAPI` document. A test checks it against the code, and regenerates it if
 /// `OARLOCK_WRITE_OPENAPI` is set.
-const DESCRIPTION: &str = include_str!("../openapi.json");
+const OPENAPI_DOCUMENT: &str = include_str!("../openapi.json");
 
 /// The response of `GET /v1/cluster`.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "Cluster"))]
-pub(crate) struct SeenCluster {
+pub(crate) struct ClusterResponse {
     #[serde(flatten)]
     cluster: Cluster,
     /// The members that have not responded to the leader recently. Only the leader reports this
@@ -74,14 +74,14 @@ pub(crate) struct SeenCluster {
 
 /// Serves the `OpenAPI` 3.1 document.
 pub(crate) fn openapi() -> impl IntoResponse + Clone {
-    ([(CONTENT_TYPE, JSON)], DESCRIPTION)
+    ([(CONTENT_TYPE, JSON)], OPENAPI_DOCUMENT)
 }
 
 pub(crate) fn live() -> impl IntoResponse + Clone {
     ([(CONTENT_TYPE, TEXT)], "alive\n")
 }
 
-pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     let accepted = request.headers().get(ACCEPT).and_then(|it| it.to_str().ok());
     let is_scraped = accepted.is_some_and(|it| it.contains("application/openmetrics-text"));
     match request.app.service.readiness() {
@@ -89,17 +89,17 @@ pub(crate) fn ready<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
         // even if its access token is rejected at `/metrics`.
         Ok(()) if is_scraped => Ok(typed_response(StatusCode::OK, METRICS_TEXT, "# EOF\n")),
         Ok(()) => Ok(typed_response(StatusCode::OK, TEXT, "ready\n")),
-        Err(why) => Err(problems::NOT_READY.refuse(why)),
+        Err(why) => Err(problems::NOT_READY.error(why)),
     }
 }
 
 pub(crate) fn metrics<R: Replicator>(request: &ApiRequest<R>) -> Response {
     let app = &request.app;
-    let page = (app.metrics)(&app.service.node_state());
-    typed_response(StatusCode::OK, METRICS_TEXT, page)
+    let text = (app.metrics)(&app.service.node_state());
+    typed_response(StatusCode::OK, METRICS_TEXT, text)
 }
 
-pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let state = request.app.service.node_state();
     let status = &state.status;
@@ -107,10 +107,10 @@ pub(crate) fn cluster<R: Replicator>(request: &ApiRequest<R>) -> Result<Response
         let members = status.members.iter().map(|member| member.id);
         members.filter(|id| *id != status.node_id && !answering.contains(id)).collect()
     });
-    Ok(json_response(&SeenCluster { cluster: translate::cluster(&state), silent }))
+    Ok(json_response(&ClusterResponse { cluster: translate::cluster(&state), silent }))
 }
 
-pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let status = request.app.service.status().level;
     let hold = |(node_id, behaviour_level_max)| LevelHold { node_id, behaviour_level_max };
@@ -121,9 +121,9 @@ pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
     Ok(json_response(&level))
 }
 
-pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let found = request.app.ask(ask::stoppages()).await?.body;
+    let found = request.app.call_leader(ask::stoppages()).await?.body;
     let stoppages = found.into_iter().map(|it| Stoppage {
         reason: it.label().to_owned(),
         detail: it.detail().to_owned(),
@@ -134,9 +134,9 @@ pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<R
 
 pub(crate) async fn transfer_leader<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let LeaderRequest { node_id } = request.json().await?;
-    let transfer = request.app.ask(ask::transfer_leader(node_id)).await?.body;
+    let transfer = request.app.call_leader(ask::transfer_leader(node_id)).await?.body;
     let problem = problems::NOT_TRANSFERRED;
     match transfer {
         Transfer::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {
@@ -144,22 +144,22 @@ pub(crate) async fn transfer_leader<R: Replicator>(
         }
         // The leader has started the transfer, so the outcome is unknown: the cluster may have a
         // new leader by now, or none.
-        Transfer::To(leader_id) => Err(problem.refuse(format!(
+        Transfer::To(leader_id) => Err(problem.error(format!(
             "the node did not take over in time, and node {leader_id} was elected; check that the node \
              runs and has caught up"
         ))
-        .unknown()),
+        .outcome_unknown()),
         Transfer::NotInTime => {
-            Err(problem.refuse("no node took over in time; look at `GET /v1/cluster`").unknown())
+            Err(problem.error("no node took over in time; look at `GET /v1/cluster`").outcome_unknown())
         }
-        Transfer::Unresponsive => Err(problem.refuse(
+        Transfer::Unresponsive => Err(problem.error(
             "the node has not answered the leader lately, so the leader keeps its role; check that the \
              node runs",
         )),
         Transfer::NoSuchVoter if node_id.is_none() => {
-            Err(problem.refuse("the cluster has no other voter"))
+            Err(problem.error("the cluster has no other voter"))
         }
         Transfer::NoSuchVoter => Err(problems::MEMBER_UNKNOWN
-            .refuse("no voter has this id; `GET /v1/cluster` lists the members")),
+            .error("no voter has this id; `GET /v1/cluster` lists the members")),
     }
 }

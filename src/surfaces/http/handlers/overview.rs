@@ -9,7 +9,7 @@ use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
 
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::translate;
 use crate::net::http::json_response;
 
@@ -18,12 +18,12 @@ pub(crate) const SKIP_MAX: u64 = 100_000;
 /// Maximum number of search words. Each is matched against the strings of every holder and waiter.
 const WORDS_MAX: usize = 8;
 
-pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "find", "skip", "limit"])?;
     let find = parameters.text("find").unwrap_or_default();
     if find.len() > NAME_BYTES_MAX || find.split_whitespace().count() > WORDS_MAX {
         let detail = format!("`find` has at most {WORDS_MAX} words and {NAME_BYTES_MAX} bytes");
-        return Err(Refusal::bad_request(detail));
+        return Err(ApiError::bad_request(detail));
     }
     let skip = parameters.number("skip", SKIP_MAX)?.unwrap_or(0);
     let limit = parameters.limit()?;
@@ -32,7 +32,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
     let caller = request.app.caller();
     let (Reply { now, body: found }, age) =
         service.overview(caller, prefix, find, skip, limit).await?;
-    let shown = |view: &LockView| {
+    let to_wire = |view: &LockView| {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
         wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms)
     };
@@ -45,7 +45,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
         wire::LongestWait::new(lock.to_string(), waiter)
     });
     overview.found = found.found;
-    overview.locks = found.locks.iter().map(shown).collect();
+    overview.locks = found.locks.iter().map(to_wire).collect();
     overview.only = service.part(caller, prefix)?.unwrap_or_default();
     overview.staleness_ms = Some(translate::staleness(age));
     Ok(json_response(&overview))

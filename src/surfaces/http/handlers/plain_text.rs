@@ -9,11 +9,11 @@ use super::sse;
 
 /// Whether the client requests plain text. Only the first entry of `Accept` is considered, because
 /// some HTTP libraries list `text/plain` in every request.
-pub(crate) fn wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let first = accept.and_then(|accept| accept.split([',', ';']).next());
     first.is_some_and(|first| first.trim().eq_ignore_ascii_case("text/plain"))
-        && !sse::wanted(headers)
+        && !sse::is_requested(headers)
 }
 
 /// Joins the parts into one line. Control characters and Unicode line separators are replaced by

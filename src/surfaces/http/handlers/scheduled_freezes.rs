@@ -12,81 +12,88 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{problems, translate};
 use crate::net::http::{json_response, rfc3339};
 
-/// How far into the future a response lists the windows of a schedule.
-const SHOWN_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// A response lists the windows of a schedule that start within this time, and at least one.
+const WINDOW_HORIZON_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Parses the schedule of a freeze request. Returns `None` if the freeze starts immediately.
 ///
 /// A request with `until` but no `from` also starts immediately. Its `until` is converted to
 /// `for_ms` in place.
-pub(crate) fn when(wanted: &mut wire::FreezeRequest, now_ms: u64) -> Result<Option<When>, Refusal> {
-    let refused = |why: &str| Err(Refusal::bad_request(why));
-    let parsed = wanted.until.as_deref().map(|text| moment_ms("until", text));
-    let until = parsed.transpose().map_err(Refusal::bad_request)?;
-    let is_said = wanted.for_ms != TtlMs::Absent;
-    if is_said && (until.is_some() || wanted.from.is_some() || wanted.every.is_some()) {
-        return refused(
+pub(crate) fn parse_schedule(
+    params: &mut wire::FreezeRequest,
+    now_ms: u64,
+) -> Result<Option<When>, ApiError> {
+    let invalid = |why: &str| Err(ApiError::bad_request(why));
+    let parsed = params.until.as_deref().map(|text| moment_ms("until", text));
+    let until = parsed.transpose().map_err(ApiError::bad_request)?;
+    let has_duration = params.for_ms != TtlMs::Absent;
+    if has_duration && (until.is_some() || params.from.is_some() || params.every.is_some()) {
+        return invalid(
             "`for_ms` is for a freeze that begins now; leave it out beside `from`, `until` and `every`",
         );
     }
-    if let Some(every) = &wanted.every {
-        if until.is_some() || wanted.from.is_some() {
-            return refused(
+    if let Some(every) = &params.every {
+        if until.is_some() || params.from.is_some() {
+            return invalid(
                 "`every` says when a freeze begins and ends; leave out `from` and `until`",
             );
         }
-        let Some(zone) = &wanted.zone else {
-            return refused("`zone` is missing: the time zone of `every`, such as `Europe/Berlin`");
+        let Some(zone) = &params.zone else {
+            return invalid("`zone` is missing: the time zone of `every`, such as `Europe/Berlin`");
         };
-        Recurrence::parse(every, zone).map_err(Refusal::bad_request)?;
+        Recurrence::parse(every, zone).map_err(ApiError::bad_request)?;
         return Ok(Some(When::Weekly { every: every.clone(), zone: zone.clone() }));
     }
-    if wanted.zone.is_some() {
-        return refused(
+    if params.zone.is_some() {
+        return invalid(
             "`zone` belongs to `every`; `from` and `until` have an offset such as `+01:00`",
         );
     }
     let Some(until_ms) = until else {
-        return match wanted.from {
-            Some(_) => refused("`until` is missing: the end of the freeze"),
+        return match params.from {
+            Some(_) => invalid("`until` is missing: the end of the freeze"),
             None => Ok(None),
         };
     };
-    let from = wanted.from.as_deref().map(|text| moment_ms("from", text));
-    let from_ms = from.transpose().map_err(Refusal::bad_request)?;
+    let from = params.from.as_deref().map(|text| moment_ms("from", text));
+    let from_ms = from.transpose().map_err(ApiError::bad_request)?;
     let lasts_ms = until_ms.saturating_sub(from_ms.unwrap_or(now_ms).max(now_ms));
     if !(MAX_HOLD_MS_MIN..=MAX_HOLD_MS_MAX).contains(&lasts_ms) {
-        return refused(
+        return invalid(
             "`until` is at least a second and at most 366 days after the beginning, and not over yet",
         );
     }
     if let Some(from_ms) = from_ms {
         return Ok(Some(When::Once(Window { from_ms, until_ms })));
     }
-    wanted.for_ms = TtlMs::Ms(lasts_ms);
+    params.for_ms = TtlMs::Ms(lasts_ms);
     Ok(None)
 }
 
 /// Stores a scheduled freeze and returns it with its current state.
-pub(crate) async fn make<R: Replicator>(app: &App<R>, wanted: Plan) -> Result<wire::Plan, Refusal> {
-    let plan = app.service.plan_freeze(&app.request, wanted).await??;
+pub(crate) async fn create<R: Replicator>(
+    app: &App<R>,
+    params: Plan,
+) -> Result<wire::Plan, ApiError> {
+    let plan = app.service.plan_freeze(&app.request, params).await??;
     let now_ms = app.service.wall_ms();
     let (plans, _) = app.service.plans(app.caller());
-    let standing = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, standing)| *standing);
-    Ok(shown(&plan, standing.unwrap_or(Standing::Waits), now_ms, app.caller()))
+    let status = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, status)| *status);
+    Ok(to_wire(&plan, status.unwrap_or(Standing::Waits), now_ms, app.caller()))
 }
 
-pub(crate) async fn remove<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn remove<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
     let plan = request.argument().to_owned();
-    request.nothing().await?;
+    request.expect_empty().await?;
     if !request.app.service.remove_plan(&request.app.request, &plan).await? {
-        return Err(problems::PLAN_UNKNOWN.refuse(format!(
-            "no planned freeze has the id {plan:?}; `GET /v1/freezes` lists all"
-        )));
+        return Err(problems::PLAN_UNKNOWN
+            .error(format!("no planned freeze has the id {plan:?}; `GET /v1/freezes` lists all")));
     }
     Ok(json_response(&wire::PlanRemoved { plan, removed: true }))
 }
@@ -106,14 +113,14 @@ pub(crate) fn list<R: Replicator>(
     let shown = plans
         .iter()
         .filter(concerns)
-        .map(|(plan, standing)| shown(plan, *standing, now_ms, app.caller()));
+        .map(|(plan, status)| to_wire(plan, *status, now_ms, app.caller()));
     shown.filter(|plan| !plan.windows.is_empty() || plan.problem.is_some()).collect()
 }
 
-fn shown(plan: &Plan, standing: Standing, now_ms: u64, caller: &Caller) -> wire::Plan {
+fn to_wire(plan: &Plan, status: Standing, now_ms: u64, caller: &Caller) -> wire::Plan {
     let unreadable = plan.unreadable();
     let mut windows = if unreadable.is_some() { Vec::new() } else { plan.windows(now_ms) };
-    let (state, missing) = match standing {
+    let (state, missing) = match status {
         Standing::Waits => (PlanState::Waits, None),
         Standing::InForce => (PlanState::InForce, None),
         Standing::Lifted => (PlanState::Lifted, None),
@@ -125,7 +132,7 @@ fn shown(plan: &Plan, standing: Standing, now_ms: u64, caller: &Caller) -> wire:
     let problem = unreadable.map(|why| {
         format!("this node cannot tell when it is in force, so it would keep it frozen: {why}")
     });
-    let soon = now_ms.saturating_add(SHOWN_MS);
+    let soon = now_ms.saturating_add(WINDOW_HORIZON_MS);
     let next = windows.iter().take_while(|window| window.from_ms < soon).count();
     windows.truncate(next.max(1));
     let windows = windows.iter().map(|window| PlannedWindow {
@@ -144,9 +151,9 @@ fn shown(plan: &Plan, standing: Standing, now_ms: u64, caller: &Caller) -> wire:
     }
 }
 
-impl From<PlansRefusal> for Refusal {
-    fn from(refusal: PlansRefusal) -> Self {
-        match refusal {
+impl From<PlansRefusal> for ApiError {
+    fn from(error: PlansRefusal) -> Self {
+        match error {
             PlansRefusal::TooMany { limit } => {
                 Self::full(problems::FREEZES_FULL, "planned freezes", limit)
             }

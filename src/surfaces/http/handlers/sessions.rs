@@ -13,42 +13,42 @@ use oarlock_service::replicator::Replicator;
 use super::command;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
-use crate::net::http::{json_response, encode};
+use crate::net::http::{encode, json_response};
 
-pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let wanted: wire::SessionRequest = request.json().await?;
+pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+    let params: wire::SessionRequest = request.json().await?;
     let key = request.idempotency_key()?;
     let open = OpenSession {
         session_id: request.app.service.mint_session_id(),
-        owner: command::given_owner(&request.app, &wanted.owner)?,
-        ttl: Ttl::new(wanted.ttl_ms)?,
-        request_id: command::request_id(wanted.request_id.as_deref(), key)?,
-        metadata: command::metadata_of(wanted.metadata)?,
+        owner: command::parse_owner(&request.app, &params.owner)?,
+        ttl: Ttl::new(params.ttl_ms)?,
+        request_id: command::request_id(params.request_id.as_deref(), key)?,
+        metadata: command::metadata_of(params.metadata)?,
     };
     let Reply { now, body: info } = request.app.propose(ask::open_session(open)).await?;
     Ok(json_response(&translate::session(&info, now)))
 }
 
-/// Answers with the JSON of the session.
+/// Renews a session and returns its JSON.
 pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     session_id: SessionId,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, ApiError> {
     let Reply { now, body: info } = app.propose(ask::renew_session(session_id)).await?;
     Ok(encode(&translate::session(&info, now)))
 }
 
-pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
-    request.nothing().await?;
+    request.expect_empty().await?;
     let leases_ended = request.app.propose(ask::close_session(session_id)).await?.body;
     let session_id = session_id.to_string();
     Ok(json_response(&wire::SessionClosed { closed: true, session_id, leases_ended }))
 }
 
-pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) =
@@ -58,7 +58,7 @@ pub(crate) async fn look<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
             let body = translate::session(info, reply.now);
             Ok(json_response(&wire::Aged { body, staleness_ms }))
         }
-        SessionView::Ended { how } => Err(Refusal::session_gone(*how)),
-        SessionView::Unknown => Err(Refusal::session_unknown()),
+        SessionView::Ended { how } => Err(ApiError::session_gone(*how)),
+        SessionView::Unknown => Err(ApiError::session_unknown()),
     }
 }

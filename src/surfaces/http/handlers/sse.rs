@@ -25,18 +25,18 @@ use crate::net::http::{encode, typed_response};
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 /// Interval of keep-alive comments in an idle stream. They detect dead clients and prevent proxies
 /// from closing the connection.
-pub(crate) const PING_EVERY: Duration = Duration::from_secs(10);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The event id that marks an event as final: the client must not reconnect after it. No other
 /// event of such a stream has an id. See [`is_reconnect_after_final`].
-pub(crate) const LAST: &str = "last";
+pub(crate) const FINAL_EVENT_ID: &str = "last";
 
 /// Resolves to a reason when the node must close a stream. A stream must keep the same future for
 /// its whole life, because the future counts failed checks.
 pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
 /// Creates the [`StreamEnd`] for a stream of this caller.
-pub(crate) fn end_of<R: Replicator>(app: &App<R>) -> StreamEnd {
+pub(crate) fn stream_end<R: Replicator>(app: &App<R>) -> StreamEnd {
     let service = Arc::clone(&app.service);
     let caller = app.caller().clone();
     Box::pin(async move { service.streams_end(&caller).await })
@@ -49,7 +49,7 @@ pub(crate) fn ping() -> Bytes {
 
 /// Encodes a keep-alive comment whose id marks the stream as complete before revision `next`. A
 /// client that reconnects resumes at `next`.
-pub(crate) fn complete_to(next: u64) -> Bytes {
+pub(crate) fn progress_comment(next: u64) -> Bytes {
     format!("id: {}\n: ping\n\n", next.saturating_sub(1)).into()
 }
 
@@ -64,30 +64,30 @@ pub(crate) fn event<T: Serialize>(kind: &str, id: Option<&str>, data: &T) -> Byt
 ///
 /// A browser's `EventSource` reconnects whenever a stream closes, and sends the last event id that
 /// it received in `Last-Event-ID`.
-pub(crate) fn is_return(headers: &HeaderMap) -> bool {
-    headers.get("last-event-id").is_some_and(|id| id == LAST)
+pub(crate) fn is_reconnect_after_final(headers: &HeaderMap) -> bool {
+    headers.get("last-event-id").is_some_and(|id| id == FINAL_EVENT_ID)
 }
 
 /// Whether the client accepts an event stream.
-pub(crate) fn wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     let mut accepts = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     accepts.any(|accept| accept.contains(EVENT_STREAM))
 }
 
 /// A response extension that marks an event stream, regardless of its content type.
 #[derive(Clone)]
-struct Endless;
+struct StreamMarker;
 
 /// Whether the response is an event stream built by [`respond`].
 pub(crate) fn is_stream<B>(response: &HttpResponse<B>) -> bool {
-    response.extensions().get::<Endless>().is_some()
+    response.extensions().get::<StreamMarker>().is_some()
 }
 
 /// Builds a streaming response. `next` produces one frame at a time from the state, until it
 /// returns `None`. `permits` holds a slot in the node's and the caller's stream limits until the
 /// stream is dropped.
 pub(crate) fn respond<S, F, N>(
-    place: (OwnedSemaphorePermit, Counted),
+    permits: (OwnedSemaphorePermit, Counted),
     state: S,
     mut next: N,
 ) -> Response
@@ -97,12 +97,12 @@ where
     N: FnMut(S) -> F + Send + 'static,
 {
     let frames = stream::unfold(state, move |state| {
-        let _stream_guard = &place;
+        let _stream_guard = &permits;
         let frame = next(state);
         async move { frame.await.map(|(frame, state)| (Ok::<_, Infallible>(frame), state)) }
     });
     let mut response = typed_response(StatusCode::OK, EVENT_STREAM, Body::from_stream(frames));
-    response.extensions_mut().insert(Endless);
+    response.extensions_mut().insert(StreamMarker);
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // Without this header, nginx buffers the events.

@@ -15,12 +15,12 @@ use oarlock_service::replicator::Replicator;
 use crate::http::app::App;
 use crate::http::auth::is_local;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::problems;
 use crate::net::http::json_response;
 use crate::net::protocol::Peer;
 
-pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     let credentials = request.app.service.credentials();
     let tokens = credentials.iter().map(|(it, left_ms)| info(it, *left_ms)).collect();
@@ -43,45 +43,49 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
     }
 }
 
-pub(crate) async fn create<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
-    let wanted: AccessTokenRequest = request.json().await?;
-    if wanted.rights.is_empty() || wanted.rights.len() > RIGHTS_MAX {
-        return Err(Refusal::bad_request(format!("`rights` has to name 1 to {RIGHTS_MAX} rights")));
+pub(crate) async fn create<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    let params: AccessTokenRequest = request.json().await?;
+    if params.rights.is_empty() || params.rights.len() > RIGHTS_MAX {
+        return Err(ApiError::bad_request(format!(
+            "`rights` has to name 1 to {RIGHTS_MAX} rights"
+        )));
     }
     let right = |text: &String| Right::for_new(text);
-    let rights = wanted.rights.iter().map(right).collect::<Result<_, _>>();
+    let rights = params.rights.iter().map(right).collect::<Result<_, _>>();
     let quotas = Quotas {
-        requests_per_second: wanted.requests_per_second,
-        waiting: wanted.waiting,
-        streams: wanted.streams,
-        locks: wanted.locks,
-        sessions: wanted.sessions,
+        requests_per_second: params.requests_per_second,
+        waiting: params.waiting,
+        streams: params.streams,
+        locks: params.locks,
+        sessions: params.sessions,
     };
     if quotas.requests_per_second.is_some_and(|it| it == 0 || it > 1_000_000) {
-        return Err(Refusal::bad_request("`requests_per_second` has to be 1 to 1000000"));
+        return Err(ApiError::bad_request("`requests_per_second` has to be 1 to 1000000"));
     }
-    let wanted = NewCredential {
-        name: wanted.name,
-        certificate: wanted.certificate.unwrap_or(false),
-        rights: rights.map_err(|error| Refusal::bad_request(&error.0))?,
-        ttl_ms: wanted.ttl_ms,
+    let params = NewCredential {
+        name: params.name,
+        certificate: params.certificate.unwrap_or(false),
+        rights: rights.map_err(|error| ApiError::bad_request(&error.0))?,
+        ttl_ms: params.ttl_ms,
         quotas,
     };
-    make(&request.app, wanted, false).await
+    create_credential(&request.app, params, false).await
 }
 
 /// `POST /v1/tokens/init` creates the first access token, which has all permissions. No credential
 /// exists yet, so the caller must prove that it is root or the node's user on the node's host.
-pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
     if !is_local(request.peer(), request.headers()) {
-        return Err(problems::FORBIDDEN.refuse(
+        return Err(problems::FORBIDDEN.error(
             "only the machine of a node can create the first token: run `oarlock tokens init --config \
              FILE` there, with the configuration of the node",
         ));
     }
     if !is_of_own_user(&request.app, request.peer().cloned()).await {
-        return Err(problems::FORBIDDEN.refuse(
+        return Err(problems::FORBIDDEN.error(
             "only root and the user that this node runs as can create the first token: run `oarlock \
              tokens init` as one of them, and not through a proxy",
         ));
@@ -89,7 +93,7 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
     let FirstTokenRequest { name } = request.json().await?;
     let rights = Right::all();
     let quotas = Quotas::default();
-    make(
+    create_credential(
         &request.app,
         NewCredential { name, certificate: false, rights, ttl_ms: None, quotas },
         true,
@@ -102,39 +106,41 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
 /// user.
 async fn is_of_own_user<R: Replicator>(app: &App<R>, peer: Option<Peer>) -> bool {
     let Some(Peer { address, local_address: Some(local_address), .. }) = peer else { return false };
-    let is_own = app.is_own;
-    tokio::task::spawn_blocking(move || is_own(address, local_address)).await.unwrap_or(false)
+    let is_own_user = app.is_own_user;
+    tokio::task::spawn_blocking(move || is_own_user(address, local_address)).await.unwrap_or(false)
 }
 
-async fn make<R: Replicator>(
+async fn create_credential<R: Replicator>(
     app: &App<R>,
-    wanted: NewCredential,
+    params: NewCredential,
     first: bool,
-) -> Result<Response, Refusal> {
-    if !credential::is_name(&wanted.name) {
-        return Err(Refusal::bad_request(format!(
+) -> Result<Response, ApiError> {
+    if !credential::is_name(&params.name) {
+        return Err(ApiError::bad_request(format!(
             "`name` has to be 1 to {} letters, digits, dots, hyphens and underscores",
             credential::NAME_BYTES_MAX
         )));
     }
-    if wanted.ttl_ms.is_some_and(|ms| !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ms)) {
-        return Err(Refusal::bad_request(format!(
+    if params.ttl_ms.is_some_and(|ms| !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ms)) {
+        return Err(ApiError::bad_request(format!(
             "`ttl_ms` has to be {TTL_MS_MIN} to {TTL_MS_MAX}; without it the token does not expire"
         )));
     }
-    let name = wanted.name.clone();
-    let expires_in_ms = wanted.ttl_ms;
-    let (token_id, key) = app.service.create_credential(&app.request, wanted, first).await??;
+    let name = params.name.clone();
+    let expires_in_ms = params.ttl_ms;
+    let (token_id, key) = app.service.create_credential(&app.request, params, first).await??;
     tracing::info!(audit = true, id = token_id, name, by = app.caller().name(), "token created");
     let access_token = key.map(|key| key.word());
     Ok(json_response(&AccessToken { token_id, name, access_token, expires_in_ms }))
 }
 
-pub(crate) async fn revoke<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn revoke<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
     let token_id = request.argument().to_owned();
-    request.nothing().await?;
+    request.expect_empty().await?;
     if !request.app.service.revoke_credential(&request.app.request, &token_id).await?? {
-        return Err(problems::ACCESS_TOKEN_UNKNOWN.refuse(format!(
+        return Err(problems::ACCESS_TOKEN_UNKNOWN.error(format!(
             "no access token has the id {token_id:?}; `GET /v1/tokens` lists all tokens"
         )));
     }
@@ -142,20 +148,20 @@ pub(crate) async fn revoke<R: Replicator>(mut request: ApiRequest<R>) -> Result<
     Ok(json_response(&AccessTokenRevoked { token_id, revoked: true }))
 }
 
-impl From<TokensRefusal> for Refusal {
-    fn from(refusal: TokensRefusal) -> Self {
-        match refusal {
-            TokensRefusal::Exists => problems::TOKEN_EXISTS.refuse(
+impl From<TokensRefusal> for ApiError {
+    fn from(error: TokensRefusal) -> Self {
+        match error {
+            TokensRefusal::Exists => problems::TOKEN_EXISTS.error(
                 "the cluster has a credential of this kind and name already; revoke it first",
             ),
-            TokensRefusal::LastAdmin => problems::LAST_ADMIN.refuse(
+            TokensRefusal::LastAdmin => problems::LAST_ADMIN.error(
                 "this is the last token that can administer the cluster; create another one with the \
                  right admin first",
             ),
             TokensRefusal::TooMany { limit } => {
                 Self::full(problems::ACCESS_TOKENS_FULL, "access tokens", limit)
             }
-            TokensRefusal::NotUpgraded => problems::NOT_UPGRADED.refuse(
+            TokensRefusal::NotUpgraded => problems::NOT_UPGRADED.error(
                 "a member is away or runs an older build, which does not know the right `backup`; upgrade \
                  every node first, and remove the setting `behaviour_level_max` if a node has it",
             ),

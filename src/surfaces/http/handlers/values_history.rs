@@ -11,7 +11,7 @@ use oarlock_service::replicator::Replicator;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::query::Parameters;
 use crate::http::wire::{name, problems, translate};
 use crate::net::http::{json_response, rfc3339};
@@ -19,7 +19,7 @@ use crate::net::http::{json_response, rfc3339};
 const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all locks together, and of \
                     older ones the last 16 of up to 1,024 locks";
 
-pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
     let read = ask::lock(lock, 0);
@@ -27,17 +27,17 @@ pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
     let view = &reply.body;
     match translate::lock(view, reply.now).value {
         Some(body) => Ok(json_response(&wire::Aged { body, staleness_ms })),
-        None => Err(problems::NO_VALUE.refuse(format!("the lock `{}` has no value", view.name))),
+        None => Err(problems::NO_VALUE.error(format!("the lock `{}` has no value", view.name))),
     }
 }
 
 pub(crate) async fn set_value<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let lock = request.lock()?;
-    let wanted: wire::ValueRequest = request.json().await?;
-    let lease_id = name::lease_id(&wanted.lease_id)?;
-    let value = wanted.value.as_deref().map(Value::new).transpose()?;
+    let params: wire::ValueRequest = request.json().await?;
+    let lease_id = name::lease_id(&params.lease_id)?;
+    let value = params.value.as_deref().map(Value::new).transpose()?;
     let written = request.app.propose(ask::set_value(lock.clone(), lease_id, value)).await?.body;
     let lock = lock.as_str();
     Ok(match written {
@@ -48,9 +48,9 @@ pub(crate) async fn set_value<R: Replicator>(
 
 pub(crate) async fn delete_value<R: Replicator>(
     mut request: ApiRequest<R>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let lock = request.lock()?;
-    request.nothing().await?;
+    request.expect_empty().await?;
     let existed = request.app.propose(ask::delete_value(lock.clone())).await?.body;
     Ok(deleted(lock.as_str(), existed))
 }
@@ -59,7 +59,7 @@ fn deleted(lock: &str, deleted: bool) -> Response {
     json_response(&wire::ValueDeleted { lock: lock.to_owned(), deleted })
 }
 
-pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["limit", "before", "consistency"])?;
     let limit = parameters.limit()?;
@@ -78,20 +78,22 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
 
 /// `GET /v1/history` looks up a grant by its fencing token. With `prefix` or `lock`, it lists
 /// recent grants instead.
-pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) async fn find_grants<R: Replicator>(
+    request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
     let parameters = request.query(&["token", "consistency", "prefix", "lock", "after"])?;
     if parameters.text("prefix").is_some() || parameters.text("lock").is_some() {
         return recent(&request.app, &parameters).await;
     }
     let Some(token) = parameters.number("token", limits::TOKEN_MAX)? else {
-        return Err(Refusal::bad_request(
+        return Err(ApiError::bad_request(
             "name the grant or the lock: `/v1/history?token=`, `/v1/history?prefix=` or `/v1/history/{name}`",
         ));
     };
     let (reply, staleness_ms) =
         request.app.read(ask::grant(Token(token)), parameters.stale()?).await?;
     let Some(grant) = &reply.body else {
-        return Err(problems::TOKEN_UNKNOWN.refuse(format!(
+        return Err(problems::TOKEN_UNKNOWN.error(format!(
             "the cluster remembers no grant with the token {token}; the history keeps the newest grants"
         )));
     };
@@ -100,32 +102,35 @@ pub(crate) async fn grant<R: Replicator>(request: ApiRequest<R>) -> Result<Respo
 }
 
 /// Lists the recent grants and freezes of a lock or prefix. This is always a stale read.
-async fn recent<R: Replicator>(app: &App<R>, parameters: &Parameters) -> Result<Response, Refusal> {
-    let asked = match (parameters.text("lock"), parameters.text("token")) {
+async fn recent<R: Replicator>(
+    app: &App<R>,
+    parameters: &Parameters,
+) -> Result<Response, ApiError> {
+    let scope = match (parameters.text("lock"), parameters.text("token")) {
         (None, None) => Asked::Prefix(parameters.prefix()?.to_owned()),
         (Some(lock), None) if parameters.text("prefix").is_none() => {
             Asked::Lock(name::checked(lock)?)
         }
         (Some(_) | None, _) => {
-            return Err(Refusal::bad_request("send one of `token`, `prefix` and `lock`"));
+            return Err(ApiError::bad_request("send one of `token`, `prefix` and `lock`"));
         }
     };
     if !parameters.stale()? && parameters.text("consistency").is_some() {
-        return Err(Refusal::bad_request("only the history of one lock can be linearizable"));
+        return Err(ApiError::bad_request("only the history of one lock can be linearizable"));
     }
     let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
-    let only = match &asked {
+    let only = match &scope {
         Asked::Prefix(prefix) => app.service.part(app.caller(), prefix)?.unwrap_or_default(),
         Asked::Lock(_) => Vec::new(),
     };
-    let (found, age) = app.service.recent_grants(app.caller(), asked, after).await?;
+    let (found, age) = app.service.recent_grants(app.caller(), scope, after).await?;
     let (freezes, grants): (Vec<_>, Vec<_>) =
         found.grants.iter().partition(|grant| grant.name.frozen().is_some());
     let (exceptions, freezes): (Vec<_>, Vec<_>) =
         freezes.into_iter().partition(|it| it.is_exception());
-    let shown = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();
+    let to_wire = |grants: Vec<&PastGrant>| grants.into_iter().map(translate::past_grant).collect();
     let mut body = wire::RecentGrants::default();
-    (body.grants, body.freezes) = (shown(grants), shown(freezes));
+    (body.grants, body.freezes) = (to_wire(grants), to_wire(freezes));
     for open in exceptions.into_iter().rev().map(translate::past_grant) {
         body.except.entry(open.token.to_string()).or_default().push(open.lock);
     }

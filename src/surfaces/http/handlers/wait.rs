@@ -29,33 +29,33 @@ use oarlock_service::traces;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::acquire_result::{self, AskedFor};
+use super::acquire_result::{self, AcquireContext};
 use super::sse;
 use crate::http::app::App;
 use crate::http::wire::contention;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 
 /// An acquire that completes within this time produces no `queued` event.
-const QUIET: Duration = Duration::from_millis(50);
+const FIRST_EVENT_DELAY: Duration = Duration::from_millis(50);
 
 /// The result of an acquire, with the lease clock at the time of the response.
-type Answer<T> = Result<(T, LeaseTime), Refusal>;
+type AcquireResult<T> = Result<(T, LeaseTime), ApiError>;
 
 /// An acquire in progress, which also tracks its position in the queue of each requested lock.
 pub(crate) struct Wait<R: Replicator, T> {
     pub(crate) app: App<R>,
-    repeat_key: Option<RepeatKey>,
-    answer: Pin<Box<dyn Future<Output = Answer<T>> + Send>>,
+    dedup_key: Option<RepeatKey>,
+    result: Pin<Box<dyn Future<Output = AcquireResult<T>> + Send>>,
     /// One entry per requested lock.
-    places: Vec<Queued>,
-    began: bool,
+    trackers: Vec<PositionTracker>,
+    has_started: bool,
 }
 
 /// Tracks the position of a waiting acquire in the queue of one lock.
-struct Queued {
+struct PositionTracker {
     name: LockName,
     lease_id: LeaseId,
-    rounds: Option<watch::Receiver<Arc<QueueSnapshot>>>,
+    snapshots: Option<watch::Receiver<Arc<QueueSnapshot>>>,
     /// The position and the freeze tokens that the last event reported.
     last_sent: Option<(u64, Vec<Token>)>,
 }
@@ -76,77 +76,78 @@ pub(crate) struct QueuedEvent {
 pub(crate) enum WaitStep<T> {
     Queued(Box<QueuedEvent>),
     Ping,
-    Over(Box<Answer<T>>),
+    Finished(Box<AcquireResult<T>>),
 }
 
 impl<R: Replicator> Wait<R, Box<Grant>> {
     pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
-        let places = places_of(&acquire);
-        let asks = app.clone();
-        Self::new(app, places, RepeatKey::of(&acquire), async move {
-            let asked = AskedFor::of(&acquire);
-            let reply = asks.ask(ask::outcome(acquire)).await?;
-            acquire_result::granted(&asks, reply, &asked).await
+        let trackers = trackers_for(&acquire);
+        let task_app = app.clone();
+        Self::new(app, trackers, RepeatKey::of(&acquire), async move {
+            let context = AcquireContext::of(&acquire);
+            let reply = task_app.call_leader(ask::outcome(acquire)).await?;
+            acquire_result::granted(&task_app, reply, &context).await
         })
     }
 }
 
 impl<R: Replicator> Wait<R, Vec<Grant>> {
     pub(crate) fn many(app: &App<R>, many: Command) -> Self {
-        let places = places_of(&many);
-        let asks = app.clone();
-        Self::new(app, places, RepeatKey::of(&many), async move {
-            let asked = AskedFor::of(&many);
-            let reply = asks.ask(ask::outcome(many)).await?;
-            acquire_result::granted_many(&asks, reply, &asked).await
+        let trackers = trackers_for(&many);
+        let task_app = app.clone();
+        Self::new(app, trackers, RepeatKey::of(&many), async move {
+            let context = AcquireContext::of(&many);
+            let reply = task_app.call_leader(ask::outcome(many)).await?;
+            acquire_result::granted_many(&task_app, reply, &context).await
         })
     }
 }
 
 /// Creates a tracker for each lock that the command may wait for.
-fn places_of(command: &Command) -> Vec<Queued> {
+fn trackers_for(command: &Command) -> Vec<PositionTracker> {
     let Descriptor { lock, queueing, claims, .. } = Descriptor::of(command);
     let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
     let many = claims.iter().map(|claim| (claim.name.clone(), claim.lease_id));
-    let place = |(name, lease_id)| Queued { name, lease_id, rounds: None, last_sent: None };
-    one.into_iter().chain(many).map(place).collect()
+    let tracker =
+        |(name, lease_id)| PositionTracker { name, lease_id, snapshots: None, last_sent: None };
+    one.into_iter().chain(many).map(tracker).collect()
 }
 
 impl<R: Replicator, T> Wait<R, T> {
     fn new(
         app: &App<R>,
-        places: Vec<Queued>,
-        repeat_key: Option<RepeatKey>,
-        answer: impl Future<Output = Answer<T>> + Send + 'static,
+        trackers: Vec<PositionTracker>,
+        dedup_key: Option<RepeatKey>,
+        result: impl Future<Output = AcquireResult<T>> + Send + 'static,
     ) -> Self {
-        let answer = Box::pin(traces::carried(answer));
-        Self { app: app.clone(), repeat_key, answer, places, began: false }
+        let result = Box::pin(traces::carried(result));
+        Self { app: app.clone(), dedup_key, result, trackers, has_started: false }
     }
 
     /// Waits until the acquire completes, its position changes or a keep-alive is due.
     pub(crate) async fn step(&mut self, ping_every: Duration) -> WaitStep<T> {
-        if !self.began {
-            self.began = true;
+        if !self.has_started {
+            self.has_started = true;
             tokio::select! {
                 biased;
-                answer = &mut self.answer => return WaitStep::Over(Box::new(answer)),
-                () = tokio::time::sleep(QUIET) => {}
+                result = &mut self.result => return WaitStep::Finished(Box::new(result)),
+                () = tokio::time::sleep(FIRST_EVENT_DELAY) => {}
             }
-            self.look_at_places();
+            self.subscribe_to_positions();
         }
         let ping = tokio::time::sleep(ping_every);
         tokio::pin!(ping);
         loop {
             tokio::select! {
                 biased;
-                answer = &mut self.answer => return WaitStep::Over(Box::new(answer)),
-                (at, round) = round(&mut self.places) => {
-                    let is_placed = |place: &Queued| round.position(place.lease_id).is_some();
-                    if !self.places.get(at).is_some_and(is_placed) {
-                        self.resume();
+                result = &mut self.result => return WaitStep::Finished(Box::new(result)),
+                (at, snapshot) = next_snapshot(&mut self.trackers) => {
+                    let is_queued = |it: &PositionTracker| snapshot.position(it.lease_id).is_some();
+                    if !self.trackers.get(at).is_some_and(is_queued) {
+                        self.adopt_original_lease_ids();
                     }
-                    let place = self.places.get_mut(at);
-                    if let Some(event) = place.and_then(|place| place.event(&self.app, &round)) {
+                    let tracker = self.trackers.get_mut(at);
+                    if let Some(event) = tracker.and_then(|it| it.event(&self.app, &snapshot)) {
                         return WaitStep::Queued(Box::new(event));
                     }
                 }
@@ -160,58 +161,58 @@ impl<R: Replicator, T> Wait<R, T> {
     ///
     /// This runs again whenever a lease id is missing from a queue, because a follower may receive
     /// the retry before it has applied the original request.
-    fn resume(&mut self) {
-        let first = self.repeat_key.as_ref().map(|key| self.app.service.waiting_of(key));
+    fn adopt_original_lease_ids(&mut self) {
+        let first = self.dedup_key.as_ref().map(|key| self.app.service.waiting_of(key));
         for (name, lease_id) in first.into_iter().flatten() {
-            if let Some(place) = self.places.iter_mut().find(|place| place.name == name) {
-                place.lease_id = lease_id;
+            if let Some(tracker) = self.trackers.iter_mut().find(|tracker| tracker.name == name) {
+                tracker.lease_id = lease_id;
             }
         }
     }
 
-    fn look_at_places(&mut self) {
-        self.resume();
-        for place in &mut self.places {
-            let mut rounds = self.app.service.queue_positions.watch(&place.name);
-            rounds.mark_changed();
-            place.rounds = Some(rounds);
+    fn subscribe_to_positions(&mut self) {
+        self.adopt_original_lease_ids();
+        for tracker in &mut self.trackers {
+            let mut snapshots = self.app.service.queue_positions.watch(&tracker.name);
+            snapshots.mark_changed();
+            tracker.snapshots = Some(snapshots);
         }
     }
 }
 
-impl Queued {
+impl PositionTracker {
     /// Returns a `queued` event if the position or the freezes have changed since the last event.
     fn event<R: Replicator>(
         &mut self,
         app: &App<R>,
-        ranked: &QueueSnapshot,
+        snapshot: &QueueSnapshot,
     ) -> Option<QueuedEvent> {
-        let position = ranked.position(self.lease_id)?;
-        let news = Some((position, ranked.frozen_by.clone()));
-        if self.last_sent == news {
+        let position = snapshot.position(self.lease_id)?;
+        let current = Some((position, snapshot.frozen_by.clone()));
+        if self.last_sent == current {
             return None;
         }
-        self.last_sent = news;
-        let contention = contention::of_view(&ranked.view);
-        let why = app.why_here(&contention, position.saturating_sub(1), ranked.view.now);
+        self.last_sent = current;
+        let contention = contention::of_view(&snapshot.view);
+        let why = app.explain_locally(&contention, position.saturating_sub(1), snapshot.view.now);
         let estimate_ms = why.estimate_ms;
         let place = Place { lock: self.name.to_string(), position, estimate_ms, why };
         let lease_id = self.lease_id.to_string();
-        let freezes = app.freezes_over(&self.name, ranked.view.now);
+        let freezes = app.freezes_covering(&self.name, snapshot.view.now);
         Some(QueuedEvent { place, lease_id, freezes })
     }
 }
 
 /// Waits for the next snapshot of any of the queues, and returns it with the index of its tracker.
-async fn round(places: &mut [Queued]) -> (usize, Arc<QueueSnapshot>) {
-    let changes = places
+async fn next_snapshot(trackers: &mut [PositionTracker]) -> (usize, Arc<QueueSnapshot>) {
+    let changes = trackers
         .iter_mut()
         .enumerate()
-        .filter_map(|(at, place)| {
-            let rounds = place.rounds.as_mut()?;
+        .filter_map(|(at, tracker)| {
+            let snapshots = tracker.snapshots.as_mut()?;
             Some(Box::pin(async move {
-                match rounds.changed().await {
-                    Ok(()) => (at, Arc::clone(&rounds.borrow_and_update())),
+                match snapshots.changed().await {
+                    Ok(()) => (at, Arc::clone(&snapshots.borrow_and_update())),
                     Err(_closed) => std::future::pending().await,
                 }
             }))
@@ -227,23 +228,23 @@ async fn round(places: &mut [Queued]) -> (usize, Arc<QueueSnapshot>) {
 pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     wait: Wait<R, T>,
     granted: fn(&T, LeaseTime) -> B,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let service = &wait.app.service;
-    let place = (service.stream_place()?, wait.app.caller().count_stream()?);
-    Ok(sse::respond(place, Some(wait), move |wait| async move {
+    let permits = (service.stream_place()?, wait.app.caller().count_stream()?);
+    Ok(sse::respond(permits, Some(wait), move |wait| async move {
         let mut wait = wait?;
-        Some(match wait.step(sse::PING_EVERY).await {
+        Some(match wait.step(sse::PING_INTERVAL).await {
             WaitStep::Queued(event) => (sse::event("queued", None, &event), Some(wait)),
             WaitStep::Ping => (sse::ping(), Some(wait)),
-            WaitStep::Over(answer) => match *answer {
+            WaitStep::Finished(result) => match *result {
                 Ok((grant, now)) => (sse::event("granted", None, &granted(&grant, now)), None),
-                Err(refusal) => (refused(&refusal), None),
+                Err(error) => (error_event(&error), None),
             },
         })
     }))
 }
 
 /// Encodes an error as a `refused` event.
-pub(crate) fn refused(refusal: &Refusal) -> Bytes {
-    sse::event("refused", None, refusal.problem())
+pub(crate) fn error_event(error: &ApiError) -> Bytes {
+    sse::event("refused", None, error.problem())
 }

@@ -33,14 +33,14 @@ use super::sse;
 use super::sse::StreamEnd;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
-use crate::http::wire::error::Refusal;
+use crate::http::wire::error::ApiError;
 use crate::http::wire::{problems, translate};
 use crate::net::http::rfc3339;
 use crate::net::slow_reader::SlowReaderAllowed;
 
 /// Time that a follower with a working connection to the leader gets to catch up with the revision
 /// that a watcher requests.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A [`WatchEvent`] with the leader's wall-clock time. The field cannot be added to `WatchEvent`,
 /// because that would break users of the client library who construct it with a struct literal.
@@ -55,7 +55,7 @@ struct TimedEvent<'a> {
 struct Watch<R: Replicator> {
     app: App<R>,
     /// The watched prefixes. An event is sent if it matches any of them.
-    beginnings: Vec<String>,
+    prefixes: Vec<String>,
     /// The next revision to send.
     from: u64,
     ready: VecDeque<Bytes>,
@@ -63,13 +63,13 @@ struct Watch<R: Replicator> {
     ping: Pin<Box<Sleep>>,
     /// Fires after [`CATCH_UP_TIMEOUT`]. Until then, a requested revision in the future may only
     /// mean that this node lags.
-    catches_up: Pin<Box<Sleep>>,
+    catch_up_timer: Pin<Box<Sleep>>,
     news: watch::Receiver<u64>,
     ended: StreamEnd,
-    over: bool,
+    is_finished: bool,
 }
 
-pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, Refusal> {
+pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
     let part = request.app.service.part(request.app.caller(), &prefix)?;
@@ -81,33 +81,34 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, R
         None => parameters.number("from_revision", u64::MAX)?.unwrap_or(next),
     };
     if from < oldest {
-        let refusal = problems::REVISION_GONE.refuse(format!(
+        let error = problems::REVISION_GONE.error(format!(
             "this node keeps events from revision {oldest} on; inspect the locks, then watch from \
              that revision"
         ));
-        return Err(refusal.with(|problem| problem.oldest_revision = Some(oldest)));
+        return Err(error.with(|problem| problem.oldest_revision = Some(oldest)));
     }
-    let place = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
-    let ended = sse::end_of(&request.app);
+    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let ended = sse::stream_end(&request.app);
     let only = part.as_ref().map(|only| sse::event("only", None, &Only { only: only.clone() }));
-    let ready = only.into_iter().chain([sse::complete_to(from)]).collect();
-    let beginnings = part.unwrap_or(vec![prefix]);
-    let ping = Box::pin(sleep(sse::PING_EVERY));
+    let ready = only.into_iter().chain([sse::progress_comment(from)]).collect();
+    let prefixes = part.unwrap_or(vec![prefix]);
+    let ping = Box::pin(sleep(sse::PING_INTERVAL));
     let app = request.app.clone();
-    let catches_up = Box::pin(sleep(CATCH_UP));
-    let watch = Watch { app, beginnings, from, ready, ping, catches_up, news, ended, over: false };
-    let mut response = sse::respond(place, watch, Watch::next);
+    let catch_up_timer = Box::pin(sleep(CATCH_UP_TIMEOUT));
+    let watch =
+        Watch { app, prefixes, from, ready, ping, catch_up_timer, news, ended, is_finished: false };
+    let mut response = sse::respond(permits, watch, Watch::next);
     response.extensions_mut().insert(SlowReaderAllowed);
     Ok(response)
 }
 
 /// Parses `Last-Event-ID`. It takes precedence over `from_revision`, because a reconnecting browser
 /// sends the header together with its original query string.
-fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
+fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let Some(value) = headers.get("last-event-id") else { return Ok(None) };
     let number = value.to_str().ok().and_then(|text| text.trim().parse().ok());
     number.map(Some).ok_or_else(|| {
-        Refusal::bad_request("Last-Event-ID has to be a revision, which is a number")
+        ApiError::bad_request("Last-Event-ID has to be a revision, which is a number")
     })
 }
 
@@ -117,7 +118,7 @@ impl<R: Replicator> Watch<R> {
             if let Some(frame) = self.ready.pop_front() {
                 return Some((frame, self));
             }
-            if self.over {
+            if self.is_finished {
                 return None;
             }
             // Also checked here, because a watcher that lags always finds events and never reaches
@@ -129,27 +130,27 @@ impl<R: Replicator> Watch<R> {
             // The same applies to the keep-alive: events of unwatched locks may arrive
             // continuously.
             if self.ping.as_mut().now_or_never().is_some() {
-                self.ping = Box::pin(sleep(sse::PING_EVERY));
-                self.ready.push_back(sse::complete_to(self.from));
+                self.ping = Box::pin(sleep(sse::PING_INTERVAL));
+                self.ready.push_back(sse::progress_comment(self.from));
                 continue;
             }
             self.news.borrow_and_update();
             match self.app.service.recent().read(self.from) {
-                FoundEvents::Events(batch) => self.take(&batch),
+                FoundEvents::Events(batch) => self.enqueue(&batch),
                 FoundEvents::Gap { oldest } => {
                     self.from = oldest;
                     let gap = Gap { oldest_revision: oldest };
                     self.ready.push_back(sse::event("gap", None, &gap));
                 }
-                FoundEvents::Nothing if self.is_of_another_cluster() => self.begin_anew(),
+                FoundEvents::Nothing if self.is_from_another_cluster() => self.restart_at_oldest(),
                 FoundEvents::Nothing => self.wait().await,
             }
         }
     }
 
-    fn take(&mut self, batch: &[Event]) {
+    fn enqueue(&mut self, batch: &[Event]) {
         for event in batch.iter().filter(|event| event.revision.0 >= self.from) {
-            if let Some(shown) = watch_event(event, &self.beginnings) {
+            if let Some(shown) = watch_event(event, &self.prefixes) {
                 let id = shown.revision.to_string();
                 let timed = TimedEvent { event: &shown, at: rfc3339(event.wall_ms) };
                 self.ready.push_back(sse::event(&shown.kind, Some(&id), &timed));
@@ -162,17 +163,17 @@ impl<R: Replicator> Watch<R> {
 
     /// Whether the requested revision is still in the future after this node had time to catch up.
     /// The client must then have the revision from another cluster that no longer exists.
-    fn is_of_another_cluster(&self) -> bool {
-        self.catches_up.is_elapsed() && self.from > self.app.service.recent().range().1
+    fn is_from_another_cluster(&self) -> bool {
+        self.catch_up_timer.is_elapsed() && self.from > self.app.service.recent().range().1
     }
 
-    fn begin_anew(&mut self) {
+    fn restart_at_oldest(&mut self) {
         (self.from, _) = self.app.service.recent().range();
         self.ready.push_back(sse::event("gap", None, &Gap { oldest_revision: self.from }));
     }
 
     fn end(&mut self, why: &str) {
-        self.over = true;
+        self.is_finished = true;
         self.ready.push_back(sse::event("end", None, &End { why: why.to_owned() }));
     }
 
@@ -182,7 +183,7 @@ impl<R: Replicator> Watch<R> {
             _ = self.news.changed() => {}
             why = &mut self.ended => self.end(why),
             () = &mut self.ping => {}
-            () = &mut self.catches_up, if !self.catches_up.is_elapsed() => {}
+            () = &mut self.catch_up_timer, if !self.catch_up_timer.is_elapsed() => {}
         }
     }
 }
@@ -204,8 +205,8 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
 
 /// Converts an event to its wire form. Returns `None` if it does not refer to a watched lock. For a
 /// freeze, `lock` is the frozen name or prefix.
-fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
-    let name = lock_of(&event.kind).filter(|name| concerns_one(name, beginnings))?;
+fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
+    let name = lock_of(&event.kind).filter(|name| concerns_one(name, prefixes))?;
     let frozen = name.frozen();
     let of_kind = |kind: &str| WatchEvent {
         kind: kind.to_owned(),
@@ -217,13 +218,13 @@ fn watch_event(event: &Event, beginnings: &[String]) -> Option<WatchEvent> {
         EventKind::Granted { grant, .. } if frozen.is_some() => WatchEvent {
             token: Some(grant.token.0),
             owner: Some(translate::who(&grant.owner, &grant.metadata)),
-            reason: translate::text_of(&grant.metadata, "reason"),
+            reason: translate::metadata_value(&grant.metadata, "reason"),
             ..of_kind("frozen")
         },
         EventKind::Granted { grant, queued, .. } => {
-            let overridden = translate::text_of(&grant.metadata, OVERRIDE);
+            let overridden = translate::metadata_value(&grant.metadata, OVERRIDE);
             let is_background =
-                *queued && translate::text_of(&grant.metadata, BACKGROUND_KEY).is_some();
+                *queued && translate::metadata_value(&grant.metadata, BACKGROUND_KEY).is_some();
             let how =
                 overridden.as_ref().map(|_| "override").or(is_background.then_some("background"));
             WatchEvent {

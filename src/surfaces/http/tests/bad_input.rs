@@ -7,12 +7,12 @@ use oarlock_core::query::Totals;
 use super::Node;
 
 /// Posts each body to `path`, and asserts that all get the same error and change nothing.
-async fn all_refused(path: &str, bodies: &[&str], status: u16, kind: &str) {
+async fn assert_all_rejected(path: &str, bodies: &[&str], status: u16, kind: &str) {
     let node = Node::new();
     for body in bodies {
-        let answer = node.post(path, body).await;
-        assert_eq!(answer.json()["type"], kind, "{body}");
-        let problem = answer.refused(status, kind);
+        let response = node.post(path, body).await;
+        assert_eq!(response.json()["type"], kind, "{body}");
+        let problem = response.expect_error(status, kind);
         assert!(problem["detail"].as_str().is_some_and(|text| text.len() > 10), "{body}");
     }
     assert_eq!(node.service.node_state().totals, Totals::default());
@@ -57,7 +57,7 @@ async fn malformed_acquire_bodies_are_rejected() {
         r#"{"owner":"me","ttl_ms":1000,"request_id":"6fa459ea-ee8a-3ca4-894e-db77e160355z"}"#,
         &deep,
     ];
-    all_refused("/v1/locks/a", &bodies, 400, "bad-request").await;
+    assert_all_rejected("/v1/locks/a", &bodies, 400, "bad-request").await;
 }
 
 #[tokio::test]
@@ -75,11 +75,12 @@ async fn invalid_ttl_error_states_the_valid_range() {
         ("true", "whole number of milliseconds"),
     ] {
         let body = format!(r#"{{"owner":"me","ttl_ms":{ttl}}}"#);
-        let problem = node.post("/v1/locks/a", &body).await.refused(400, "bad-request");
+        let problem = node.post("/v1/locks/a", &body).await.expect_error(400, "bad-request");
         let detail = problem["detail"].as_str().expect("a detail");
         assert!(detail.contains("ttl_ms") && detail.contains(why), "{ttl}: {detail}");
     }
-    let problem = node.post("/v1/locks/a", r#"{"owner":"me"}"#).await.refused(400, "bad-request");
+    let problem =
+        node.post("/v1/locks/a", r#"{"owner":"me"}"#).await.expect_error(400, "bad-request");
     assert!(problem["detail"].as_str().is_some_and(|text| text.contains("ttl_ms is missing")));
 }
 
@@ -87,7 +88,7 @@ async fn invalid_ttl_error_states_the_valid_range() {
 async fn invalid_utf_8_body_is_rejected() {
     let node = Node::new();
     let body = b"{\"owner\":\"\xff\",\"ttl_ms\":1000}".to_vec();
-    node.send("POST", "/v1/locks/a", body).await.refused(400, "bad-request");
+    node.send("POST", "/v1/locks/a", body).await.expect_error(400, "bad-request");
 }
 
 #[tokio::test]
@@ -121,23 +122,23 @@ async fn ambiguous_or_unprintable_lock_names_are_rejected() {
             let path = format!("/v1/locks/{name}");
             node.send(method, &path, r#"{"owner":"me","ttl_ms":1000}"#)
                 .await
-                .refused(400, "bad-name");
+                .expect_error(400, "bad-name");
         }
     }
     let body = r#"{"name":"a/../b","token":1}"#;
-    node.post("/v1/fence", body).await.refused(400, "bad-name");
+    node.post("/v1/fence", body).await.expect_error(400, "bad-name");
     let longest = "n".repeat(512);
-    node.take(&format!("/v1/locks/{longest}")).await;
+    node.acquire(&format!("/v1/locks/{longest}")).await;
 }
 
 #[tokio::test]
 async fn percent_encodings_of_one_name_address_the_same_lock() {
     let node = Node::new();
-    node.take("/v1/locks/a%2Fb+c%20%C3%A9").await;
+    node.acquire("/v1/locks/a%2Fb+c%20%C3%A9").await;
     let seen = node.get("/v1/locks/a/b+c%20é").await.ok();
     assert_eq!(seen["lock"], "a/b+c é");
     assert_eq!(seen["held"], true);
-    node.take("/v1/locks/%252F").await;
+    node.acquire("/v1/locks/%252F").await;
     assert_eq!(node.get("/v1/locks/%252F").await.ok()["lock"], "%2F");
 }
 
@@ -145,22 +146,22 @@ async fn percent_encodings_of_one_name_address_the_same_lock() {
 async fn unknown_ids_get_404_and_malformed_ids_400() {
     let node = Node::new();
     let id = "f".repeat(32);
-    node.get(&format!("/v1/leases/{id}")).await.refused(404, "lease-unknown");
-    node.post(&format!("/v1/leases/{id}/renew"), "").await.refused(404, "lease-unknown");
-    node.delete(&format!("/v1/leases/{id}")).await.refused(404, "lease-unknown");
-    node.get(&format!("/v1/sessions/{id}")).await.refused(404, "session-unknown");
-    node.post(&format!("/v1/sessions/{id}/renew"), "").await.refused(404, "session-unknown");
-    node.delete(&format!("/v1/sessions/{id}")).await.refused(404, "session-unknown");
+    node.get(&format!("/v1/leases/{id}")).await.expect_error(404, "lease-unknown");
+    node.post(&format!("/v1/leases/{id}/renew"), "").await.expect_error(404, "lease-unknown");
+    node.delete(&format!("/v1/leases/{id}")).await.expect_error(404, "lease-unknown");
+    node.get(&format!("/v1/sessions/{id}")).await.expect_error(404, "session-unknown");
+    node.post(&format!("/v1/sessions/{id}/renew"), "").await.expect_error(404, "session-unknown");
+    node.delete(&format!("/v1/sessions/{id}")).await.expect_error(404, "session-unknown");
     let body = format!(r#"{{"session_id":"{id}"}}"#);
-    node.post("/v1/locks/a", &body).await.refused(404, "session-unknown");
-    node.get("/v1/leases/F00").await.refused(400, "bad-request");
-    node.get("/v1/sessions/F00").await.refused(400, "bad-request");
+    node.post("/v1/locks/a", &body).await.expect_error(404, "session-unknown");
+    node.get("/v1/leases/F00").await.expect_error(400, "bad-request");
+    node.get("/v1/sessions/F00").await.expect_error(400, "bad-request");
 }
 
 #[tokio::test]
 async fn invalid_queries_bodies_and_idempotency_keys_are_rejected() {
     let node = Node::new();
-    let (id, _) = node.take("/v1/locks/a").await;
+    let (id, _) = node.acquire("/v1/locks/a").await;
     for path in [
         "/v1/locks?limit=0",
         "/v1/locks?limit=1001",
@@ -188,14 +189,14 @@ async fn invalid_queries_bodies_and_idempotency_keys_are_rejected() {
         assert_eq!(node.delete(path).await.json()["type"], "bad-request", "{path}");
     }
     let body = r#"{"ttl_ms":1}"#;
-    node.post(&format!("/v1/leases/{id}/renew"), body).await.refused(400, "bad-request");
-    node.post(&format!("/v1/leases/{id}/renew"), "[]").await.refused(400, "bad-request");
+    node.post(&format!("/v1/leases/{id}/renew"), body).await.expect_error(400, "bad-request");
+    node.post(&format!("/v1/leases/{id}/renew"), "[]").await.expect_error(400, "bad-request");
     let two_keys = Request::post("/v1/locks/b")
         .header("Idempotency-Key", "6fa459ea-ee8a-3ca4-894e-db77e160355e")
         .body(Body::from(
             r#"{"owner":"me","ttl_ms":1000,"request_id":"7fa459ea-ee8a-3ca4-894e-db77e160355e"}"#,
         ));
-    node.request(two_keys.expect("a request")).await.refused(400, "bad-request");
+    node.request(two_keys.expect("a request")).await.expect_error(400, "bad-request");
     assert_eq!(node.service.node_state().totals.leases_held, 1, "nothing changed");
 }
 
@@ -208,24 +209,24 @@ async fn malformed_session_and_fence_bodies_are_rejected() {
         r#"{"owner":"me","ttl_ms":1000,"name":"a"}"#,
         r#"{"ttl_ms":1000}"#,
     ];
-    all_refused("/v1/sessions", &sessions, 400, "bad-request").await;
+    assert_all_rejected("/v1/sessions", &sessions, 400, "bad-request").await;
     let fences = [r#"{"name":"a"}"#, r#"{"name":"a","token":-1}"#, r#"{"name":"a","token":"1"}"#];
-    all_refused("/v1/fence", &fences, 400, "bad-request").await;
+    assert_all_rejected("/v1/fence", &fences, 400, "bad-request").await;
 }
 
 #[tokio::test]
 async fn unknown_path_gets_404_and_unknown_method_405() {
     let node = Node::new();
     for path in ["/v1/nothing", "/v1/leases", "/v1/leases/a/b", "/v2/locks/a"] {
-        node.get(path).await.refused(404, "not-found");
+        node.get(path).await.expect_error(404, "not-found");
     }
-    let answer = node.send("PUT", "/v1/locks/a", "{}").await;
-    answer.refused(405, "method-not-allowed");
-    assert_eq!(answer.headers["allow"], "GET, HEAD, POST, DELETE");
-    let answer = node.delete("/v1/locks").await;
-    answer.refused(405, "method-not-allowed");
-    assert_eq!(answer.headers["allow"], "GET, HEAD, POST");
-    node.get("/v1/fence").await.refused(405, "method-not-allowed");
+    let response = node.send("PUT", "/v1/locks/a", "{}").await;
+    response.expect_error(405, "method-not-allowed");
+    assert_eq!(response.headers["allow"], "GET, HEAD, POST, DELETE");
+    let response = node.delete("/v1/locks").await;
+    response.expect_error(405, "method-not-allowed");
+    assert_eq!(response.headers["allow"], "GET, HEAD, POST");
+    node.get("/v1/fence").await.expect_error(405, "method-not-allowed");
 }
 
 #[tokio::test]
@@ -233,7 +234,7 @@ async fn oversized_body_gets_413() {
     let node = Node::new();
     let padding = " ".repeat(65 * 1024);
     let body = format!(r#"{{"owner":"me","ttl_ms":1000}}{padding}"#);
-    node.post("/v1/locks/a", &body).await.refused(413, "body-too-large");
+    node.post("/v1/locks/a", &body).await.expect_error(413, "body-too-large");
     let object = r#"{"owner":"me","ttl_ms":1000}"#;
     let at_the_limit = " ".repeat(64 * 1024 - object.len()) + object;
     node.post("/v1/locks/a", &at_the_limit).await.ok();

@@ -14,10 +14,10 @@ use super::{Node, tls};
 use crate::net::listener::{Limits, serve};
 
 /// An upper bound for every wait in these tests, generous enough for a loaded machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node that listens on a loopback port.
-pub(super) struct Running {
+pub(super) struct TestServer {
     pub(super) node: Node,
     pub(super) address: std::net::SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -30,11 +30,14 @@ impl Default for Limits {
     }
 }
 
-pub(super) async fn running(limits: Limits) -> Running {
-    running_over(limits, None).await
+pub(super) async fn start_server(limits: Limits) -> TestServer {
+    start_server_with_tls(limits, None).await
 }
 
-pub(super) async fn running_over(limits: Limits, tls: Option<Arc<CertStore>>) -> Running {
+pub(super) async fn start_server_with_tls(
+    limits: Limits,
+    tls: Option<Arc<CertStore>>,
+) -> TestServer {
     let node = Node::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -42,10 +45,10 @@ pub(super) async fn running_over(limits: Limits, tls: Option<Arc<CertStore>>) ->
     let serving = tokio::spawn(serve(listener, node.api.clone(), limits, tls, async move {
         let _dropped_counts_too = stopped.await;
     }));
-    Running { node, address, stop: Some(stop), serving }
+    TestServer { node, address, stop: Some(stop), serving }
 }
 
-impl Running {
+impl TestServer {
     pub(super) async fn connect(&self) -> TcpStream {
         TcpStream::connect(self.address).await.expect("a connection")
     }
@@ -57,7 +60,7 @@ impl Running {
 
     /// Waits until the listener has shut down.
     pub(super) async fn ended(self) {
-        timeout(PATIENCE, self.serving).await.expect("an end in time").expect("no panic");
+        timeout(TEST_TIMEOUT, self.serving).await.expect("an end in time").expect("no panic");
     }
 
     pub(super) async fn waiters(&self, count: u64) {
@@ -66,7 +69,7 @@ impl Running {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(PATIENCE, all_there).await.expect("the waiters in time");
+        timeout(TEST_TIMEOUT, all_there).await.expect("the waiters in time");
     }
 }
 
@@ -75,7 +78,7 @@ pub(super) fn post(path: &str, body: &str) -> String {
 }
 
 /// Reads one response that has a `Content-Length`. Returns the head in lower case, and the body.
-pub(super) async fn response<S: AsyncRead + Unpin>(stream: &mut S) -> (String, String) {
+pub(super) async fn read_response<S: AsyncRead + Unpin>(stream: &mut S) -> (String, String) {
     let read = async {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -90,12 +93,12 @@ pub(super) async fn response<S: AsyncRead + Unpin>(stream: &mut S) -> (String, S
         stream.read_exact(&mut body).await.expect("the body");
         (head, String::from_utf8(body).expect("UTF-8"))
     };
-    timeout(PATIENCE, read).await.expect("a response in time")
+    timeout(TEST_TIMEOUT, read).await.expect("a response in time")
 }
 
 pub(super) async fn closed(stream: &mut TcpStream) -> String {
     let mut rest = Vec::new();
-    let end = timeout(PATIENCE, stream.read_to_end(&mut rest)).await.expect("an end in time");
+    let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.expect("an end in time");
     // A reset also counts as a close.
     drop(end);
     String::from_utf8_lossy(&rest).into_owned()
@@ -103,12 +106,12 @@ pub(super) async fn closed(stream: &mut TcpStream) -> String {
 
 #[tokio::test]
 async fn keep_alive_connection_serves_multiple_requests() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
     for name in ["a", "b", "c"] {
         let request = post(&format!("/v1/locks/{name}"), r#"{"owner":"me","ttl_ms":30000}"#);
         stream.write_all(request.as_bytes()).await.expect("a write");
-        let (head, body) = response(&mut stream).await;
+        let (head, body) = read_response(&mut stream).await;
         assert!(head.starts_with("http/1.1 200"), "{head}");
         assert!(body.contains("lease_id"), "{body}");
     }
@@ -116,8 +119,8 @@ async fn keep_alive_connection_serves_multiple_requests() {
 
 /// Reads a response and normalizes it for comparison: sorts the headers, and removes the date, the
 /// length and all digits of the body, which depend on timing.
-async fn told(stream: &mut TcpStream) -> (Vec<String>, String) {
-    let (head, body) = response(stream).await;
+async fn normalized_response(stream: &mut TcpStream) -> (Vec<String>, String) {
+    let (head, body) = read_response(stream).await;
     let mut lines: Vec<String> = head.lines().map(str::to_owned).collect();
     assert!(lines.iter().any(|line| line.starts_with("date: ")), "{head}");
     lines.retain(|line| !line.starts_with("date: ") && !line.starts_with("content-length: "));
@@ -144,157 +147,160 @@ async fn fast_path_and_hyper_send_identical_responses() {
         ("GET", "/v1/locks/free", ""),
         ("GET", "/v1/locks/a//b", ""),
     ] {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         // The second value is valid too, but makes the fast path leave the request to hyper.
         for connection in ["keep-alive", "keep-alive, x-none"] {
-            let running = running(Limits::default()).await;
-            running.node.take("/v1/locks/held").await;
-            let mut stream = running.connect().await;
+            let server = start_server(Limits::default()).await;
+            server.node.acquire("/v1/locks/held").await;
+            let mut stream = server.connect().await;
             let request = format!(
                 "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: {connection}\r\n\
                  content-length: {}\r\n\r\n{body}",
                 body.len()
             );
             stream.write_all(request.as_bytes()).await.expect("a write");
-            answers.push(told(&mut stream).await);
+            responses.push(normalized_response(&mut stream).await);
         }
-        assert_eq!(answers[0], answers[1], "{method} {path} {body}");
+        assert_eq!(responses[0], responses[1], "{method} {path} {body}");
     }
 }
 
 #[tokio::test]
 async fn pipelined_responses_stay_in_order_across_switch_to_hyper() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
     let take = |name: &str| post(&format!("/v1/locks/{name}"), r#"{"owner":"me","ttl_ms":30000}"#);
-    let look = |query: &str| format!("GET /v1/locks/b{query} HTTP/1.1\r\nhost: x\r\n\r\n");
+    let inspect = |query: &str| format!("GET /v1/locks/b{query} HTTP/1.1\r\nhost: x\r\n\r\n");
     // A query string moves the connection to hyper.
-    let all =
-        [take("a"), take("b"), look(""), look("?consistency=linearizable"), take("c")].concat();
+    let all = [take("a"), take("b"), inspect(""), inspect("?consistency=linearizable"), take("c")]
+        .concat();
     // The last request arrives in two pieces.
     let (now, later) = all.split_at(all.len() - 9);
     stream.write_all(now.as_bytes()).await.expect("a write");
     for lock in ["a", "b", "b", "b"] {
-        let (head, body) = response(&mut stream).await;
+        let (head, body) = read_response(&mut stream).await;
         assert!(head.starts_with("http/1.1 200"), "{head}");
         assert!(body.contains(&format!(r#""lock":"{lock}""#)), "{body}");
     }
     stream.write_all(later.as_bytes()).await.expect("a write");
-    assert!(response(&mut stream).await.1.contains(r#""lock":"c""#));
+    assert!(read_response(&mut stream).await.1.contains(r#""lock":"c""#));
 }
 
 #[tokio::test]
 async fn disconnected_waiter_is_removed_from_queue() {
-    let running = running(Limits::default()).await;
-    running.node.take("/v1/locks/a").await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    server.node.acquire("/v1/locks/a").await;
+    let mut stream = server.connect().await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":0}"#;
     stream.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("a write");
-    running.waiters(1).await;
+    server.waiters(1).await;
     drop(stream);
-    running.waiters(0).await;
+    server.waiters(0).await;
 }
 
 #[tokio::test]
 async fn large_body_is_drained_and_huge_body_closes_connection() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
     let large = "x".repeat(500 * 1024);
     stream.write_all(post("/v1/locks/a", &large).as_bytes()).await.expect("a write");
-    let (head, body) = response(&mut stream).await;
+    let (head, body) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 413"), "{head}");
     assert!(body.contains("body-too-large"), "{body}");
     let again = post("/v1/locks/a", r#"{"owner":"me","ttl_ms":30000}"#);
     stream.write_all(again.as_bytes()).await.expect("the connection still works");
-    assert!(response(&mut stream).await.0.starts_with("http/1.1 200"));
+    assert!(read_response(&mut stream).await.0.starts_with("http/1.1 200"));
 
-    let mut stream = running.connect().await;
+    let mut stream = server.connect().await;
     let head = "POST /v1/locks/a HTTP/1.1\r\nhost: x\r\ncontent-length: 99999999\r\n\r\n";
     stream.write_all(head.as_bytes()).await.expect("a write");
-    let (head, _) = response(&mut stream).await;
+    let (head, _) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 413") && head.contains("connection: close"), "{head}");
     closed(&mut stream).await;
 }
 
 #[tokio::test]
 async fn incomplete_request_head_times_out() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n").await.expect("a write");
     let began = std::time::Instant::now();
-    let heard = closed(&mut stream).await;
-    assert!(heard.starts_with("HTTP/1.1 408 ") && heard.contains("head-timeout"), "{heard}");
+    let received = closed(&mut stream).await;
+    assert!(
+        received.starts_with("HTTP/1.1 408 ") && received.contains("head-timeout"),
+        "{received}"
+    );
     assert!(began.elapsed() >= Duration::from_secs(4), "the client had its time");
 }
 
 #[tokio::test]
 async fn shutdown_responds_to_waiters_and_closes_idle_connections() {
-    let mut running = running(Limits::default()).await;
-    running.node.take("/v1/locks/a").await;
-    let mut idle = running.connect().await;
-    let mut waiting = running.connect().await;
+    let mut server = start_server(Limits::default()).await;
+    server.node.acquire("/v1/locks/a").await;
+    let mut idle = server.connect().await;
+    let mut waiting = server.connect().await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#;
     waiting.write_all(post("/v1/locks/a", body).as_bytes()).await.expect("a write");
-    running.waiters(1).await;
-    running.node.service.drain();
-    running.stop();
-    let (head, body) = response(&mut waiting).await;
+    server.waiters(1).await;
+    server.node.service.drain();
+    server.stop();
+    let (head, body) = read_response(&mut waiting).await;
     assert!(head.starts_with("http/1.1 503"), "{head}");
     assert!(body.contains("same request id"), "{body}");
     assert_eq!(closed(&mut idle).await, "");
-    running.ended().await;
+    server.ended().await;
 }
 
 #[tokio::test]
 async fn stream_outlives_idle_timeout_and_stops_on_disconnect() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
     stream.write_all(b"GET /v1/watch HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("a write");
-    until(&mut stream, ": ping").await;
+    read_until(&mut stream, ": ping").await;
     tokio::time::pause();
     for _ in 0..20 {
         tokio::time::advance(Duration::from_secs(5)).await;
     }
     tokio::time::resume();
-    running.node.take("/v1/locks/a").await;
-    until(&mut stream, "event: granted").await;
+    server.node.acquire("/v1/locks/a").await;
+    read_until(&mut stream, "event: granted").await;
 
     let hold = "GET /v1/hold/b?owner=me&grace_ms=1000\
                 &request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111 HTTP/1.1\r\nhost: x\r\n\r\n";
-    let mut stream = running.connect().await;
+    let mut stream = server.connect().await;
     stream.write_all(hold.as_bytes()).await.expect("a write");
-    until(&mut stream, "event: granted").await;
+    read_until(&mut stream, "event: granted").await;
     drop(stream);
     let free = async {
-        while running.node.service.node_state().totals.leases_held != 1 {
+        while server.node.service.node_state().totals.leases_held != 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, free).await.expect("the hold ends");
+    timeout(TEST_TIMEOUT, free).await.expect("the hold ends");
 }
 
 /// Reads until `text` has arrived.
-async fn until(stream: &mut TcpStream, text: &str) {
+async fn read_until(stream: &mut TcpStream, text: &str) {
     let read = async {
         let mut seen = Vec::new();
         while !String::from_utf8_lossy(&seen).contains(text) {
             seen.push(stream.read_u8().await.expect("more of the stream"));
         }
     };
-    timeout(PATIENCE, read).await.expect("the text in time");
+    timeout(TEST_TIMEOUT, read).await.expect("the text in time");
 }
 
 /// Reads until the connection closes.
-pub(super) async fn everything<S: AsyncRead + Unpin>(mut stream: S) -> String {
+pub(super) async fn read_to_close<S: AsyncRead + Unpin>(mut stream: S) -> String {
     let mut bytes = Vec::new();
-    let reading = timeout(PATIENCE, stream.read_to_end(&mut bytes));
+    let reading = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes));
     let _may_be_reset = reading.await.expect("an end in time");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[tokio::test]
 async fn ambiguous_body_length_is_rejected_and_closes_connection() {
-    let running = running(Limits::default()).await;
+    let server = start_server(Limits::default()).await;
     let hidden = "DELETE /v1/locks/a?all=true HTTP/1.1\r\nhost: x\r\n\r\n";
     for lengths in [
         "content-length: 2\r\ncontent-length: 60",
@@ -304,19 +310,19 @@ async fn ambiguous_body_length_is_rejected_and_closes_connection() {
         "transfer-encoding: chunked, identity",
         "transfer-encoding: xchunked",
     ] {
-        let mut stream = running.connect().await;
+        let mut stream = server.connect().await;
         let sent = format!("POST /v1/locks/a HTTP/1.1\r\nhost: x\r\n{lengths}\r\n\r\n{{}}{hidden}");
         stream.write_all(sent.as_bytes()).await.expect("sent");
-        let heard = everything(stream).await;
-        assert!(heard.starts_with("HTTP/1.1 400 "), "{lengths}: {heard}");
-        assert!(heard.contains(r#""type":"bad-request""#), "{lengths}: {heard}");
-        assert_eq!(heard.matches("HTTP/1.1 ").count(), 1, "{lengths}: {heard}");
+        let received = read_to_close(stream).await;
+        assert!(received.starts_with("HTTP/1.1 400 "), "{lengths}: {received}");
+        assert!(received.contains(r#""type":"bad-request""#), "{lengths}: {received}");
+        assert_eq!(received.matches("HTTP/1.1 ").count(), 1, "{lengths}: {received}");
     }
 }
 
 #[tokio::test]
 async fn unparsable_request_head_gets_problem_document() {
-    let running = running(Limits::default()).await;
+    let server = start_server(Limits::default()).await;
     let good = "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
     let long = format!("GET /livez HTTP/1.1\r\nhost: x\r\nx-long: {}\r\n\r\n", "x".repeat(99_999));
     let many = format!("GET /livez HTTP/1.1\r\n{}\r\n", "x-many: 1\r\n".repeat(101));
@@ -331,13 +337,13 @@ async fn unparsable_request_head_gets_problem_document() {
         (&many, 431, "head-too-large"),
     ] {
         for before in ["", good] {
-            let mut stream = running.connect().await;
+            let mut stream = server.connect().await;
             stream.write_all(before.as_bytes()).await.expect("a write");
             if !before.is_empty() {
-                response(&mut stream).await;
+                read_response(&mut stream).await;
             }
             stream.write_all(sent.as_bytes()).await.expect("a write");
-            let (head, body) = response(&mut stream).await;
+            let (head, body) = read_response(&mut stream).await;
             assert!(head.starts_with(&format!("http/1.1 {status} ")), "{sent:.40}: {head}");
             assert!(head.contains("content-type: application/problem+json"), "{sent:.40}: {head}");
             assert!(head.contains("connection: close"), "{sent:.40}: {head}");
@@ -350,10 +356,10 @@ async fn unparsable_request_head_gets_problem_document() {
 
 #[tokio::test]
 async fn plaintext_request_to_tls_listener_gets_readable_error() {
-    let pair = tls::Pair::new();
-    let running = running_over(Limits::default(), Some(pair.material())).await;
-    let mut stream = running.connect().await;
+    let pair = tls::TlsFixture::new();
+    let server = start_server_with_tls(Limits::default(), Some(pair.material())).await;
+    let mut stream = server.connect().await;
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("a write");
-    let (head, body) = response(&mut stream).await;
+    let (head, body) = read_response(&mut stream).await;
     assert!(head.starts_with("http/1.1 400 ") && body.contains("https://"), "{head}{body}");
 }

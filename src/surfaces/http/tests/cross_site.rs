@@ -4,12 +4,12 @@ use axum::body::Body;
 use axum::http::Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Node, every_call};
+use super::{Node, all_operations};
 
 #[tokio::test(start_paused = true)]
 async fn cross_site_requests_are_rejected_on_every_route() {
     let node = Node::new().with_mirror();
-    let calls = every_call().await.into_iter().map(|(route, method)| (route.pattern, method));
+    let calls = all_operations().await.into_iter().map(|(route, method)| (route.pattern, method));
     let others = [("/mirror/a", "GET"), ("/none", "POST"), ("/v1/locks/a", "OPTIONS")];
     let others = others.map(|(path, method)| (path, method.parse().expect("a method")));
     for (path, method) in calls.chain(others) {
@@ -17,7 +17,7 @@ async fn cross_site_requests_are_rejected_on_every_route() {
         for site in [("sec-fetch-site", "cross-site"), ("origin", "http://page.example")] {
             let request = Request::builder().method(&method).uri(&path).header("host", "node-1");
             let request = request.header(site.0, site.1).body(Body::empty()).expect("a request");
-            node.request(request).await.refused(403, "forbidden");
+            node.request(request).await.expect_error(403, "forbidden");
         }
     }
 }
@@ -35,8 +35,8 @@ async fn cross_site_check_cannot_be_bypassed_via_fast_path() {
         let mut client = node.connect();
         let sent = format!("{call} HTTP/1.1\r\n{headers}connection: close\r\n\r\n");
         client.write_all(sent.as_bytes()).await.expect("it is open");
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.expect("an end");
-        assert!(answer.starts_with("HTTP/1.1 403"), "{sent}{answer}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.expect("an end");
+        assert!(response.starts_with("HTTP/1.1 403"), "{sent}{response}");
     }
 }

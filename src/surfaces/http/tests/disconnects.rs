@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Node;
 use super::connections::post;
-use super::half_closed::{TAKE, WAIT, both_ways};
+use super::half_closed::{TAKE, WAIT, for_both_parsers};
 
 impl Node {
     /// Makes the node leaderless, then sends a request on a new connection.
@@ -32,18 +32,19 @@ impl Node {
     }
 }
 
-fn takes() -> Vec<String> {
+fn acquires() -> Vec<String> {
     let many = r#"{"owner":"you","ttl_ms":30000,"locks":[{"name":"b"},{"name":"a"}]}"#;
     let with_id = TAKE.replacen('{', r#"{"request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111","#, 1);
     let bodies = [TAKE, WAIT, &with_id];
     let mut requests = vec![post("/v1/locks", many)];
-    requests.extend(bodies.into_iter().flat_map(|body| both_ways(&post("/v1/locks/a", body))));
+    requests
+        .extend(bodies.into_iter().flat_map(|body| for_both_parsers(&post("/v1/locks/a", body))));
     requests
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_disconnected_during_election_gets_no_lock() {
-    for request in takes() {
+    for request in acquires() {
         let node = Node::new();
         let client = node.without_leader(&request).await;
         sleep(Duration::from_millis(400)).await;
@@ -57,14 +58,14 @@ async fn client_disconnected_during_election_gets_no_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn client_half_closed_with_its_request_gets_lock_after_election() {
-    for request in takes() {
+    for request in acquires() {
         let node = Node::new();
         let mut client = node.without_leader(&request).await;
         client.shutdown().await.expect("the sending side is closed");
         node.elect().await;
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{request}: {answer}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.expect("a response");
+        assert!(response.starts_with("HTTP/1.1 200 "), "{request}: {response}");
         assert_ne!(node.service.node_state().totals.leases_held, 0, "{request}");
     }
 }
@@ -73,9 +74,9 @@ async fn client_half_closed_with_its_request_gets_lock_after_election() {
 async fn release_is_applied_despite_disconnect() {
     for way in [0, 1] {
         let node = Node::new();
-        let (lease_id, _) = node.take("/v1/locks/a").await;
+        let (lease_id, _) = node.acquire("/v1/locks/a").await;
         let release = format!("DELETE /v1/leases/{lease_id} HTTP/1.1\r\nhost: x\r\n\r\n");
-        let client = node.without_leader(&both_ways(&release)[way]).await;
+        let client = node.without_leader(&for_both_parsers(&release)[way]).await;
         sleep(Duration::from_millis(400)).await;
         drop(client);
         node.elect().await;
@@ -85,9 +86,11 @@ async fn release_is_applied_despite_disconnect() {
 
 #[tokio::test(start_paused = true)]
 async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
-    let look = "GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n";
-    let takes = takes().into_iter().map(|request| (request, "HTTP/1.1 503 "));
-    for (request, status) in takes.chain(both_ways(look).map(|look| (look, "HTTP/1.1 200 "))) {
+    let inspect = "GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n";
+    let acquires = acquires().into_iter().map(|request| (request, "HTTP/1.1 503 "));
+    for (request, status) in
+        acquires.chain(for_both_parsers(inspect).map(|inspect| (inspect, "HTTP/1.1 200 ")))
+    {
         let node = Node::new();
         let mut watch = Box::pin(node.service.pauses.watch());
         assert!(watch.as_mut().now_or_never().is_none(), "it has read the clock once");
@@ -95,16 +98,16 @@ async fn half_close_after_process_pause_cancels_acquires_but_not_reads() {
         let mut client = node.connect();
         client.write_all(request.as_bytes()).await.expect("a write");
         client.shutdown().await.expect("the sending side is closed");
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.expect("an answer");
-        assert!(answer.starts_with(status), "{request}: {answer}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.expect("a response");
+        assert!(response.starts_with(status), "{request}: {response}");
         assert_eq!(node.service.node_state().totals.leases_held, 0, "{request}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
-    for (patience_ms, leases) in [(1, 0), (1_000, 1)] {
+    for (timeout_ms, leases) in [(1, 0), (1_000, 1)] {
         let node = Node::new().with_mirror();
         let io = TokioIo::new(node.connect());
         let (mut client, connection) = handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
@@ -114,8 +117,8 @@ async fn cancelled_http2_request_after_process_pause_gets_no_lock() {
         sleep(Duration::from_secs(1)).await;
         let take = Request::post("http://x/v1/locks/a").body(Body::from(TAKE)).expect("a request");
         // A client that times out resets its stream but keeps the connection open.
-        let _ = timeout(Duration::from_millis(patience_ms), client.send_request(take)).await;
+        let _ = timeout(Duration::from_millis(timeout_ms), client.send_request(take)).await;
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(node.service.node_state().totals.leases_held, leases, "{patience_ms} ms");
+        assert_eq!(node.service.node_state().totals.leases_held, leases, "{timeout_ms} ms");
     }
 }

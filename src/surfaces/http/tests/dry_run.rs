@@ -17,27 +17,27 @@ fn kinds(found: &Value) -> Vec<&str> {
 #[tokio::test(start_paused = true)]
 async fn dry_run_lists_all_obstacles_without_acquiring() {
     let node = Node::new();
-    let ask = async |body: &str| node.post("/v1/locks/prod/web?dry_run=true", body).await.ok();
+    let dry_run = async |body: &str| node.post("/v1/locks/prod/web?dry_run=true", body).await.ok();
     let free = json!({ "lock": "prod/web", "would_get": true, "obstacles": [] });
-    assert_eq!(ask(CI).await, free);
+    assert_eq!(dry_run(CI).await, free);
     assert_eq!(node.get("/v1/locks/prod/web").await.ok()["held"], false);
 
     let build = r#"{"owner":"ci","ttl_ms":60000,"build":12}"#;
     let lease = node.post("/v1/locks/prod/web", build).await.ok();
-    assert_eq!(kinds(&ask(CI).await), ["held"]);
+    assert_eq!(kinds(&dry_run(CI).await), ["held"]);
     let freeze = r#"{"name":"prod/","owner":"anna","reason":"migration","for_ms":null}"#;
     let freeze = node.post("/v1/freezes", freeze).await.ok();
     let older = r#"{"owner":"ci","ttl_ms":60000,"build":11}"#;
-    assert_eq!(kinds(&ask(older).await), ["held", "frozen", "superseded"]);
+    assert_eq!(kinds(&dry_run(older).await), ["held", "frozen", "superseded"]);
 
     let lease = lease["lease_id"].as_str().expect("a lease id");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let found = ask(CI).await;
+    let found = dry_run(CI).await;
     assert_eq!(kinds(&found), ["frozen"]);
-    assert!(found["obstacles"][0]["text"].as_str().expect("a text").contains("migration"));
+    assert!(found["obstacles"][0]["text"].as_str().expect("a string").contains("migration"));
     let under = json!({ "owner": "anna", "ttl_ms": 60_000, "under": freeze["lease_id"] });
-    assert_eq!(ask(&under.to_string()).await, free);
-    node.post("/v1/locks/a?dry_run=maybe", CI).await.refused(400, "bad-request");
+    assert_eq!(dry_run(&under.to_string()).await, free);
+    node.post("/v1/locks/a?dry_run=maybe", CI).await.expect_error(400, "bad-request");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,14 +20,14 @@ async fn lease_edit_changes_expiry_and_reason_but_not_token() {
     let node = Node::new();
     let lease = node.post("/v1/locks/a", r#"{"owner":"anna","ttl_ms":null}"#).await.ok();
     let path = format!("/v1/leases/{}", text(&lease["lease_id"]));
-    node.send("PATCH", &path, "{}").await.refused(400, "bad-request");
-    node.send("PATCH", &path, r#"{"for_ms":1}"#).await.refused(400, "bad-request");
+    node.send("PATCH", &path, "{}").await.expect_error(400, "bad-request");
+    node.send("PATCH", &path, r#"{"for_ms":1}"#).await.expect_error(400, "bad-request");
     let edited = node.send("PATCH", &path, r#"{"for_ms":5000,"reason":"demo"}"#).await.ok();
     assert_eq!((&edited["token"], &edited["remaining_ms"]), (&lease["token"], &json!(5000)));
     assert_eq!(edited["metadata"]["reason"], "demo");
     sleep(Duration::from_secs(6)).await;
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
-    node.send("PATCH", &path, r#"{"for_ms":null}"#).await.refused(410, "lease-gone");
+    node.send("PATCH", &path, r#"{"for_ms":null}"#).await.expect_error(410, "lease-gone");
 }
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +39,7 @@ async fn named_holder_updates_and_releases_its_freeze_by_name() {
     let second = frozen(&node, longer).await;
     assert_eq!((&second["token"], &second["ends_in_ms"]), (&first["token"], &Value::Null));
     sleep(Duration::from_secs(6)).await;
-    node.post("/v1/locks/prod/web", CI).await.refused(409, "frozen");
+    node.post("/v1/locks/prod/web", CI).await.expect_error(409, "frozen");
     node.post("/v1/locks/prod/status", CI).await.ok();
     let lease = node.get("/v1/holders?as=file").await.ok()["leases"][0].take();
     assert_eq!([&lease["lock"], &lease["freeze"]], ["prod/"; 2]);
@@ -53,13 +53,13 @@ async fn freeze_edit_requires_exactly_one_match() {
     let node = Node::new();
     let edit = r#"{"name":"/","reason":"longer"}"#;
     frozen(&node, json!({ "name": "prod/", "owner": "anna", "for_ms": 5000 })).await;
-    node.post("/v1/freezes/edit", edit).await.refused(404, "freeze-unknown");
+    node.post("/v1/freezes/edit", edit).await.expect_error(404, "freeze-unknown");
     let all = json!({ "name": "/", "owner": "anna", "for_ms": 5000 });
     frozen(&node, all.clone()).await;
     let edited = node.post("/v1/freezes/edit", edit).await.ok();
     assert_eq!((&edited["reason"], &edited["ends_in_ms"]), (&json!("longer"), &json!(5000)));
     let token = frozen(&node, all).await["token"].take();
-    node.post("/v1/freezes/edit", edit).await.refused(400, "bad-request");
+    node.post("/v1/freezes/edit", edit).await.expect_error(400, "bad-request");
     let one = json!({ "name": "/", "token": token, "for_ms": null });
     node.post("/v1/freezes/edit", &one.to_string()).await.ok();
     sleep(Duration::from_secs(6)).await;

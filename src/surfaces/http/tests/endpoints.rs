@@ -10,16 +10,16 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::Node;
-use crate::http::handlers::fast_dispatch::{Frequent, FrequentCall, FrequentKind, answer};
+use crate::http::handlers::fast_dispatch::{FastPathOp, FastPathRequest, FastPathTarget, dispatch};
 use crate::net::http::encode;
 
 #[tokio::test(start_paused = true)]
 async fn acquire_returns_lease_and_leader_header() {
     let node = Node::new();
     let body = r#"{"owner":"ci-42","ttl_ms":30000,"metadata":{"job":"17"}}"#;
-    let answer = node.post("/v1/locks/deploy/prod", body).await;
-    assert_eq!(answer.headers["oarlock-leader"], "1");
-    let lease = answer.ok();
+    let response = node.post("/v1/locks/deploy/prod", body).await;
+    assert_eq!(response.headers["oarlock-leader"], "1");
+    let lease = response.ok();
     assert_eq!(lease["lock"], "deploy/prod");
     assert_eq!(lease["mode"], "exclusive");
     assert_eq!(lease["owner"], "ci-42");
@@ -42,60 +42,60 @@ async fn fast_path_and_router_agree_on_every_path() {
         paths.push(path.replace(id, "/renew"));
         paths.push(path.replace(id, ""));
     }
-    let mut frequent = 0;
+    let mut matched = 0;
     for (path, method) in paths
         .iter()
         .flat_map(|path| [Method::POST, Method::DELETE, Method::GET].map(|method| (path, method)))
     {
-        let Some((kind, argument)) = FrequentKind::of(&method, path) else { continue };
-        frequent += 1;
+        let Some((kind, argument)) = FastPathOp::of(&method, path) else { continue };
+        matched += 1;
         let node = Node::new();
-        let answered = match FrequentCall::new(kind, argument) {
+        let result = match FastPathTarget::new(kind, argument) {
             Ok(call) => {
                 let (is_stale, idempotency_key) = (false, None);
                 let request =
-                    Frequent { call, is_stale, may_wait: true, idempotency_key, body: &[] };
-                answer(&node.api.app, request).await
+                    FastPathRequest { call, is_stale, may_wait: true, idempotency_key, body: &[] };
+                dispatch(&node.api.app, request).await
             }
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
-        let (status, json) = match answered {
-            Ok(answer) => (answer.status.as_u16(), answer.json),
-            Err(refusal) => (refusal.status(), encode(refusal.problem())),
+        let (status, json) = match result {
+            Ok(response) => (response.status.as_u16(), response.json),
+            Err(error) => (error.status(), encode(error.problem())),
         };
         let routed = Node::new().send(method.as_str(), path, "").await;
         assert_eq!(routed.status.as_u16(), status, "{method} {path}");
         assert_eq!(routed.text.as_bytes(), json, "{method} {path}");
     }
-    assert_eq!(frequent, 7, "requests for the fast path");
+    assert_eq!(matched, 7, "requests for the fast path");
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquire_of_held_lock_reports_holder_and_queue_length() {
     let node = Node::new();
-    let (lease_id, token) = node.take("/v1/locks/a").await;
-    let answer = node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await;
-    let problem = answer.refused(409, "lock-held");
+    let (lease_id, token) = node.acquire("/v1/locks/a").await;
+    let response = node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await;
+    let problem = response.expect_error(409, "lock-held");
     assert_eq!(problem["holders"][0]["owner"], "me");
     assert_eq!(problem["holders"][0]["token"], token);
     assert_eq!(problem["holders"][0]["remaining_ms"], 30_000);
     assert_eq!(problem["queue_length"], 0);
-    assert!(!answer.text.contains(&lease_id), "the lease id is the holder's alone");
+    assert!(!response.text.contains(&lease_id), "the lease id is the holder's alone");
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiter_is_granted_on_release() {
     let node = Arc::new(Node::new());
-    let (lease_id, _) = node.take("/v1/locks/a").await;
+    let (lease_id, _) = node.acquire("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
     let waiter = tokio::spawn(async move {
         let body = r#"{"owner":"you","ttl_ms":1000,"wait_ms":60000}"#;
         waiting.post("/v1/locks/a", body).await.ok()
     });
     sleep(Duration::from_secs(5)).await;
-    let seen = node.get("/v1/locks/a").await.ok();
-    assert_eq!(seen["waiters"][0]["owner"], "you");
-    assert_eq!(seen["waiters"][0]["position"], 1);
+    let inspected = node.get("/v1/locks/a").await.ok();
+    assert_eq!(inspected["waiters"][0]["owner"], "you");
+    assert_eq!(inspected["waiters"][0]["position"], 1);
     assert_eq!(node.delete(&format!("/v1/leases/{lease_id}")).await.ok()["released"], true);
     let lease = waiter.await.expect("no panic");
     assert_eq!(lease["token"], 2);
@@ -105,9 +105,9 @@ async fn waiter_is_granted_on_release() {
 #[tokio::test(start_paused = true)]
 async fn wait_timeout_reports_current_holder() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let body = r#"{"owner":"you","ttl_ms":1000,"wait_ms":2000}"#;
-    let problem = node.post("/v1/locks/a", body).await.refused(409, "wait-timeout");
+    let problem = node.post("/v1/locks/a", body).await.expect_error(409, "wait-timeout");
     assert_eq!(problem["holders"][0]["owner"], "me");
     assert_eq!(problem["queue_length"], 0);
     assert_eq!(problem["how"], "wait-timeout");
@@ -121,19 +121,19 @@ async fn shared_lock_with_null_ttl_has_multiple_holders_without_expiry() {
     assert_eq!(first["ttl_ms"], json!(null));
     assert_eq!(first["remaining_ms"], json!(null));
     assert_eq!(node.post("/v1/locks/a", body).await.ok()["token"], 2);
-    let seen = node.get("/v1/locks/a").await.ok();
-    assert_eq!(seen["holder_count"], 2);
-    assert_eq!(seen["last_token"], 2);
+    let inspected = node.get("/v1/locks/a").await.ok();
+    assert_eq!(inspected["holder_count"], 2);
+    assert_eq!(inspected["last_token"], 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn lease_can_be_inspected_renewed_and_released() {
     let node = Node::new();
-    let (id, token) = node.take("/v1/locks/a").await;
+    let (id, token) = node.acquire("/v1/locks/a").await;
     sleep(Duration::from_secs(10)).await;
-    let look = node.get(&format!("/v1/leases/{id}")).await.ok();
-    assert_eq!(look["state"], "held");
-    assert_eq!(look["remaining_ms"], 20_000);
+    let inspected = node.get(&format!("/v1/leases/{id}")).await.ok();
+    assert_eq!(inspected["state"], "held");
+    assert_eq!(inspected["remaining_ms"], 20_000);
     let renewed = node.post(&format!("/v1/leases/{id}/renew"), "{}").await.ok();
     assert_eq!(renewed["remaining_ms"], 30_000);
     assert_eq!(node.post(&format!("/v1/leases/{id}/renew"), "").await.ok()["token"], token);
@@ -141,18 +141,18 @@ async fn lease_can_be_inspected_renewed_and_released() {
         let released = node.delete(&format!("/v1/leases/{id}")).await.ok();
         assert_eq!(released, json!({"released":true,"lease_id":id,"lock":"a","token":token}));
     }
-    let gone = node.get(&format!("/v1/leases/{id}")).await.refused(410, "lease-gone");
+    let gone = node.get(&format!("/v1/leases/{id}")).await.expect_error(410, "lease-gone");
     assert_eq!(gone["how"], "released");
     let gone = node.post(&format!("/v1/leases/{id}/renew"), "").await;
-    gone.refused(410, "lease-gone");
+    gone.expect_error(410, "lease-gone");
 }
 
 #[tokio::test(start_paused = true)]
 async fn expired_lease_gets_410_with_cause() {
     let node = Node::new();
-    let (id, _) = node.take("/v1/locks/a").await;
+    let (id, _) = node.acquire("/v1/locks/a").await;
     sleep(Duration::from_secs(31)).await;
-    let gone = node.delete(&format!("/v1/leases/{id}")).await.refused(410, "lease-gone");
+    let gone = node.delete(&format!("/v1/leases/{id}")).await.expect_error(410, "lease-gone");
     assert_eq!(gone["how"], "expired");
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
 }
@@ -169,14 +169,14 @@ async fn retry_with_same_request_id_returns_same_lease() {
     let second = node.request(by_header.expect("a request")).await.ok();
     assert_eq!(first["lease_id"], second["lease_id"]);
     assert_eq!(first["token"], second["token"]);
-    node.post("/v1/locks/b", &body).await.refused(422, "request-id-reused");
+    node.post("/v1/locks/b", &body).await.expect_error(422, "request-id-reused");
 }
 
 #[tokio::test(start_paused = true)]
 async fn lock_list_paginates_within_prefix() {
     let node = Node::new();
     for name in ["a/1", "a/2", "a/3", "b/1"] {
-        node.take(&format!("/v1/locks/{name}")).await;
+        node.acquire(&format!("/v1/locks/{name}")).await;
     }
     let page = node.get("/v1/locks?prefix=a%2F&limit=2").await.ok();
     assert_eq!(page["locks"][0]["lock"], "a/1");
@@ -191,14 +191,15 @@ async fn lock_list_paginates_within_prefix() {
 #[tokio::test(start_paused = true)]
 async fn force_release_is_idempotent_and_reported_to_holder() {
     let node = Node::new();
-    let (id, token) = node.take("/v1/locks/a").await;
+    let (id, token) = node.acquire("/v1/locks/a").await;
     let path = format!("/v1/locks/a?token={token}&reason=stuck&lock_delay_ms=0");
     let ended = node.delete(&path).await.ok();
     assert_eq!((&ended["lock"], &ended["released"]), (&json!("a"), &json!([{"token":token}])));
     assert_eq!(node.delete(&path).await.ok()["released"], json!([]));
-    let gone = node.post(&format!("/v1/leases/{id}/renew"), "").await.refused(410, "lease-gone");
+    let gone =
+        node.post(&format!("/v1/leases/{id}/renew"), "").await.expect_error(410, "lease-gone");
     assert_eq!(gone["how"], "forced");
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let all = node.delete("/v1/locks/a?all=true").await.ok();
     assert_eq!(all["released"].as_array().map(Vec::len), Some(1));
 }
@@ -215,34 +216,34 @@ async fn session_keeps_leases_alive_until_closed() {
     sleep(Duration::from_secs(9)).await;
     node.post(&format!("/v1/sessions/{id}/renew"), "{}").await.ok();
     sleep(Duration::from_secs(9)).await;
-    let look = node.get(&format!("/v1/sessions/{id}")).await.ok();
-    assert_eq!(look["leases"], 1);
-    assert_eq!(look["remaining_ms"], 1_000);
+    let inspected = node.get(&format!("/v1/sessions/{id}")).await.ok();
+    assert_eq!(inspected["leases"], 1);
+    assert_eq!(inspected["remaining_ms"], 1_000);
     let closed = node.delete(&format!("/v1/sessions/{id}")).await.ok();
     assert_eq!(closed["leases_ended"], 1);
     assert_eq!(node.delete(&format!("/v1/sessions/{id}")).await.ok()["closed"], true);
-    node.get(&format!("/v1/sessions/{id}")).await.refused(410, "session-gone");
-    node.post("/v1/locks/a", &body).await.refused(410, "session-gone");
+    node.get(&format!("/v1/sessions/{id}")).await.expect_error(410, "session-gone");
+    node.post("/v1/locks/a", &body).await.expect_error(410, "session-gone");
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fence_check_succeeds_only_while_token_holds_lock() {
     let node = Node::new();
-    let (id, token) = node.take("/v1/locks/a").await;
+    let (id, token) = node.acquire("/v1/locks/a").await;
     let body = format!(r#"{{"name":"a","token":{token}}}"#);
     let held = node.post("/v1/fence", &body).await.ok();
     assert_eq!(held["held"], true);
     assert!(held["note"].as_str().is_some_and(|note| note.contains("does not protect")));
-    node.post("/v1/fence", r#"{"name":"a","token":99}"#).await.refused(409, "token-stale");
+    node.post("/v1/fence", r#"{"name":"a","token":99}"#).await.expect_error(409, "token-stale");
     node.delete(&format!("/v1/leases/{id}")).await.ok();
-    node.post("/v1/fence", &body).await.refused(409, "token-stale");
+    node.post("/v1/fence", &body).await.expect_error(409, "token-stale");
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_stale_reads_report_staleness() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let fresh = node.get("/v1/locks/a").await.ok();
     assert_eq!(fresh.get("staleness_ms"), None);
     let stale = node.get("/v1/locks/a?consistency=stale").await.ok();
@@ -257,18 +258,18 @@ async fn node_without_leader_rejects_requests_and_is_not_ready() {
     let node = Node::new();
     node.get("/readyz").await.headers.get("oarlock-leader").expect("a leader");
     node.solo.set_leadership(Leadership::default());
-    let answer = node.post("/v1/locks/a", r#"{"owner":"me","ttl_ms":1000}"#).await;
-    answer.refused(503, "no-leader");
-    assert_eq!(answer.headers["retry-after"], "1");
-    assert_eq!(answer.headers.get("oarlock-leader"), None);
-    node.get("/readyz").await.refused(503, "not-ready");
+    let response = node.post("/v1/locks/a", r#"{"owner":"me","ttl_ms":1000}"#).await;
+    response.expect_error(503, "no-leader");
+    assert_eq!(response.headers["retry-after"], "1");
+    assert_eq!(response.headers.get("oarlock-leader"), None);
+    node.get("/readyz").await.expect_error(503, "not-ready");
     assert_eq!(node.get("/livez").await.status, 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_instructs_waiter_to_retry() {
     let node = Arc::new(Node::new());
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
     let waiter = tokio::spawn(async move {
         let body = r#"{"owner":"you","ttl_ms":1000,"wait_ms":60000}"#;
@@ -276,19 +277,19 @@ async fn shutdown_instructs_waiter_to_retry() {
     });
     sleep(Duration::from_secs(1)).await;
     node.service.drain();
-    let answer = waiter.await.expect("no panic");
-    assert_eq!(answer.status, 503);
-    let problem = answer.json();
+    let response = waiter.await.expect("no panic");
+    assert_eq!(response.status, 503);
+    let problem = response.json();
     assert_eq!(problem["type"], "shutting-down");
     assert_eq!(problem["outcome"], "unknown");
     assert!(problem["detail"].as_str().is_some_and(|text| text.contains("same request id")));
-    node.get("/v1/locks/a").await.refused(503, "shutting-down");
+    node.get("/v1/locks/a").await.expect_error(503, "shutting-down");
 }
 
 #[tokio::test(start_paused = true)]
 async fn cluster_index_and_metrics_endpoints_describe_the_node() {
     let node = Node::new();
-    node.take("/v1/locks/secret-name").await;
+    node.acquire("/v1/locks/secret-name").await;
     node.post("/v1/locks/secret-name", r#"{"owner":"you","ttl_ms":1000}"#).await;
     let cluster = node.get("/v1/cluster").await.ok();
     assert_eq!(cluster["leader_id"], 1);

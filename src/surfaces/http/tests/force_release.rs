@@ -20,13 +20,13 @@ async fn lock_delay_is_explained_and_can_be_shortened_by_operator() {
     sleep(Duration::from_millis(1_500)).await;
 
     let text = "closed for 24 h more (forced: runner died)";
-    let look = node.get("/v1/locks/a").await.ok();
-    assert_eq!((&look["held"], &look["why"]["text"]), (&json!(false), &json!(text)));
+    let inspected = node.get("/v1/locks/a").await.ok();
+    assert_eq!((&inspected["held"], &inspected["why"]["text"]), (&json!(false), &json!(text)));
     let stale = node.get("/v1/locks/a?consistency=stale").await.ok();
     assert_eq!(stale["why"]["text"], text);
-    let refused = node.post("/v1/locks/a", DAY).await.refused(409, "lock-held");
-    assert_eq!(refused["why"]["text"], text);
-    assert!(refused["detail"].as_str().expect("a text").contains(text), "{refused}");
+    let rejected = node.post("/v1/locks/a", DAY).await.expect_error(409, "lock-held");
+    assert_eq!(rejected["why"]["text"], text);
+    assert!(rejected["detail"].as_str().expect("a string").contains(text), "{rejected}");
 
     // Nothing changes without `lock_delay_ms`, or with a token that the lock never had.
     for target in ["all=true", "token=1", "token=2&lock_delay_ms=0"] {
@@ -81,25 +81,25 @@ async fn shortened_lock_delay_grants_waiter_at_new_deadline() {
 #[tokio::test(start_paused = true)]
 async fn former_holder_receives_force_release_reason() {
     let node = Node::new();
-    let (id, _) = node.take("/v1/locks/a").await;
+    let (id, _) = node.acquire("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0&reason=runner+died").await.ok();
     let lease = format!("/v1/leases/{id}");
-    let answers = [
+    let responses = [
         node.post(&format!("{lease}/renew"), "").await,
         node.delete(&lease).await,
         node.get(&lease).await,
         node.send("PUT", "/v1/values/a", format!(r#"{{"lease_id":"{id}","value":"x"}}"#)).await,
     ];
-    for answer in answers {
-        let gone = answer.refused(410, "lease-gone");
+    for response in responses {
+        let gone = response.expect_error(410, "lease-gone");
         let detail = "the lease on `a` ended: it was force-released: runner died";
         assert_eq!((&gone["detail"], &gone["how"]), (&json!(detail), &json!("forced")));
     }
 
     // The reason is optional.
-    let (id, _) = node.take("/v1/locks/a").await;
+    let (id, _) = node.acquire("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true").await.ok();
-    let gone = node.delete(&format!("/v1/leases/{id}")).await.refused(410, "lease-gone");
+    let gone = node.delete(&format!("/v1/leases/{id}")).await.expect_error(410, "lease-gone");
     assert_eq!(gone["detail"], "the lease on `a` ended: it was force-released");
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["text"], "closed for 30 s more (forced)");
 }

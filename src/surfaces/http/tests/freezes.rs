@@ -16,17 +16,20 @@ async fn frozen_error_reports_owner_reason_and_expiry() {
     assert_eq!(frozen["running"][0]["lock"], "prod/api");
     assert_eq!(frozen["running"][0]["holder"]["owner"], "build 41");
 
-    let refused = node.post("/v1/locks/prod/web", CI).await.refused(409, "frozen");
-    assert_eq!(refused["freezes"][0]["reason"], "migration");
-    let detail = refused["detail"].as_str().expect("a text");
+    let rejected = node.post("/v1/locks/prod/web", CI).await.expect_error(409, "frozen");
+    assert_eq!(rejected["freezes"][0]["reason"], "migration");
+    let detail = rejected["detail"].as_str().expect("a string");
     assert!(detail.contains("`prod/` by anna") && detail.contains("\"migration\""), "{detail}");
-    let held = node.post("/v1/locks/prod/api", CI).await.refused(409, "frozen");
-    let detail = held["detail"].as_str().expect("a text");
+    let held = node.post("/v1/locks/prod/api", CI).await.expect_error(409, "frozen");
+    let detail = held["detail"].as_str().expect("a string");
     assert!(detail.contains("build 41 still holds it"), "{detail}");
-    let look = node.get("/v1/locks/prod/web").await.ok();
-    assert_eq!(look["freezes"][0]["name"], "prod/");
-    assert!(look["why"]["text"].as_str().expect("a text").starts_with("frozen: "), "{look}");
-    assert_eq!(node.get("/v1/freezes?lock=prod/web").await.ok()["freezes"], look["freezes"]);
+    let inspected = node.get("/v1/locks/prod/web").await.ok();
+    assert_eq!(inspected["freezes"][0]["name"], "prod/");
+    assert!(
+        inspected["why"]["text"].as_str().expect("a string").starts_with("frozen: "),
+        "{inspected}"
+    );
+    assert_eq!(node.get("/v1/freezes?lock=prod/web").await.ok()["freezes"], inspected["freezes"]);
     assert_eq!(node.get("/v1/freezes?prefix=stage/").await.ok()["freezes"], json!([]));
     let held = node.get("/v1/locks").await.ok();
     assert_eq!(held["locks"].as_array().map(Vec::len), Some(1), "a freeze is no lock: {held}");
@@ -48,7 +51,7 @@ async fn waiter_is_granted_when_freeze_expires() {
     node.post("/v1/freezes", freeze).await.ok();
     node.post("/v1/locks/status", CI).await.ok();
     let brief = r#"{"owner":"ci","ttl_ms":60000,"wait_ms":1000}"#;
-    let timed_out = node.post("/v1/locks/prod/web", brief).await.refused(409, "wait-timeout");
+    let timed_out = node.post("/v1/locks/prod/web", brief).await.expect_error(409, "wait-timeout");
     assert_eq!(timed_out["freezes"][0]["owner"], "anna");
     let waits = r#"{"owner":"ci","ttl_ms":60000,"wait_ms":60000}"#;
     assert_eq!(node.post("/v1/locks/prod/web", waits).await.ok()["waited_ms"], 4_000);
@@ -74,11 +77,11 @@ async fn older_build_is_rejected_as_superseded() {
         newer.ok()
     };
     let (older, newer) = tokio::join!(older, newer);
-    let older = older.refused(412, "superseded");
+    let older = older.expect_error(412, "superseded");
     assert_eq!(older["how"], "superseded");
     assert_eq!(older["newer_build"], 12);
     assert_eq!(newer["owner"], "ci");
-    let late = node.post("/v1/locks/web", &build(11, 0)).await.refused(412, "superseded");
+    let late = node.post("/v1/locks/web", &build(11, 0)).await.expect_error(412, "superseded");
     assert_eq!(late["newer_build"], 12);
     assert_eq!(node.get("/v1/locks/web").await.ok()["newest_build"], 12);
     let history = node.get("/v1/history/web").await.ok();
@@ -99,8 +102,8 @@ async fn expired_lease_error_distinguishes_ttl_from_max_hold() {
             .ok();
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         let renew = format!("/v1/leases/{}/renew", lease["lease_id"].as_str().expect("a lease id"));
-        let gone = node.post(&renew, "").await.refused(410, "lease-gone");
-        assert!(gone["detail"].as_str().expect("a text").ends_with(reason), "{gone}");
+        let gone = node.post(&renew, "").await.expect_error(410, "lease-gone");
+        assert!(gone["detail"].as_str().expect("a string").ends_with(reason), "{gone}");
     }
 }
 
@@ -126,7 +129,7 @@ async fn any_acquire_grants_one_free_lock() {
     let taken = node.post("/v1/locks", any).await.ok();
     assert_eq!(taken["leases"].as_array().map(Vec::len), Some(1));
     assert_eq!(taken["leases"][0]["lock"], "nexus");
-    assert_eq!(node.post("/v1/locks", any).await.refused(409, "lock-held")["lock"], "pixel");
+    assert_eq!(node.post("/v1/locks", any).await.expect_error(409, "lock-held")["lock"], "pixel");
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,10 +143,10 @@ async fn any_acquire_with_count_grants_atomically() {
         format!(r#"{{"locks":{locks},"owner":"ci","ttl_ms":60000,{fields}}}"#)
     };
     for wrong in [r#""count":2"#, r#""any":true,"count":0"#, r#""any":true,"count":4"#] {
-        let refused = node.post("/v1/locks", &pool(wrong)).await.refused(400, "bad-request");
-        assert!(refused["detail"].as_str().is_some_and(|it| it.contains("`count`")), "{refused}");
+        let rejected = node.post("/v1/locks", &pool(wrong)).await.expect_error(400, "bad-request");
+        assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("`count`")), "{rejected}");
     }
-    node.post("/v1/locks", &pool(r#""any":true,"count":2"#)).await.refused(409, "lock-held");
+    node.post("/v1/locks", &pool(r#""any":true,"count":2"#)).await.expect_error(409, "lock-held");
     let taken = node.post("/v1/locks", &pool(r#""any":true,"count":2,"wait_ms":5000"#)).await.ok();
     let leases = taken["leases"].as_array().expect("leases");
     assert_eq!(leases.iter().map(|lease| &lease["lock"]).collect::<Vec<_>>(), ["b", "c"]);
@@ -163,8 +166,8 @@ async fn invalid_acquire_option_error_specifies_field() {
         (r#""build":1,"build":2"#, "`build`"),
         (r#""bild":1"#, "`bild`"),
     ] {
-        let refused = node.post("/v1/locks/a", &one(field)).await.refused(400, "bad-request");
-        let detail = refused["detail"].as_str().expect("a text");
+        let rejected = node.post("/v1/locks/a", &one(field)).await.expect_error(400, "bad-request");
+        let detail = rejected["detail"].as_str().expect("a string");
         assert!(detail.contains(named), "{field}: {detail}");
     }
     for (body, named) in [
@@ -173,13 +176,16 @@ async fn invalid_acquire_option_error_specifies_field() {
         (r#"{"owner":"x","for_ms":null}"#, "`name`"),
         (r#"{"name":"a/","for_ms":null}"#, "`owner`"),
     ] {
-        let refused = node.post("/v1/freezes", body).await.refused(400, "bad-request");
-        assert!(refused["detail"].as_str().expect("a text").contains(named), "{body}: {refused}");
+        let rejected = node.post("/v1/freezes", body).await.expect_error(400, "bad-request");
+        assert!(
+            rejected["detail"].as_str().expect("a string").contains(named),
+            "{body}: {rejected}"
+        );
     }
     node.post("/v1/freezes", r#"{"name":"a//","owner":"x","for_ms":null}"#)
         .await
-        .refused(400, "bad-name");
+        .expect_error(400, "bad-name");
     let any =
         r#"{"locks":[{"name":"a"},{"name":"b"}],"owner":"ci","ttl_ms":60000,"any":true,"build":3}"#;
-    node.post("/v1/locks", any).await.refused(400, "bad-request");
+    node.post("/v1/locks", any).await.expect_error(400, "bad-request");
 }

@@ -4,7 +4,7 @@
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::connections::{Running, everything, post, running, running_over};
+use super::connections::{TestServer, post, read_to_close, start_server, start_server_with_tls};
 use super::tls;
 use crate::net::listener::Limits;
 
@@ -12,31 +12,35 @@ pub(super) const TAKE: &str = r#"{"owner":"me","ttl_ms":30000}"#;
 pub(super) const WAIT: &str = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":0}"#;
 
 /// Sends the bytes, half-closes the connection, and reads until EOF.
-async fn ask<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, sent: &str) -> String {
+async fn send_and_half_close<S: AsyncRead + AsyncWrite + Unpin>(
+    mut stream: S,
+    sent: &str,
+) -> String {
     stream.write_all(sent.as_bytes()).await.expect("a write");
     stream.shutdown().await.expect("the sending side is closed");
-    everything(stream).await
+    read_to_close(stream).await
 }
 
 /// Returns two equivalent requests: one for the fast path, and one that only hyper accepts.
-pub(super) fn both_ways(request: &str) -> [String; 2] {
+pub(super) fn for_both_parsers(request: &str) -> [String; 2] {
     [request.to_owned(), request.replacen("host: x", "host: x\r\nconnection: x-none", 1)]
 }
 
 /// Connects, in plaintext or over TLS, and sends a request with a half-close.
-async fn ask_over(running: &Running, tls: Option<&tls::Pair>, sent: &str) -> String {
-    let stream = TcpStream::connect(running.address).await.expect("a connection");
+async fn request_over(server: &TestServer, tls: Option<&tls::TlsFixture>, sent: &str) -> String {
+    let stream = TcpStream::connect(server.address).await.expect("a connection");
     match tls {
-        None => ask(stream, sent).await,
-        Some(tls) => ask(tls.connect(stream).await, sent).await,
+        None => send_and_half_close(stream, sent).await,
+        Some(tls) => send_and_half_close(tls.connect(stream).await, sent).await,
     }
 }
 
 #[tokio::test]
 async fn half_closed_client_gets_response() {
-    let pair = tls::Pair::new();
+    let pair = tls::TlsFixture::new();
     for tls in [None, Some(&pair)] {
-        let running = running_over(Limits::default(), tls.map(tls::Pair::material)).await;
+        let server =
+            start_server_with_tls(Limits::default(), tls.map(tls::TlsFixture::material)).await;
         let chunked = "POST /v1/locks/chunked HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n\
                        1d\r\n{\"owner\":\"me\",\"ttl_ms\":30000}\r\n0\r\n\r\n";
         let mut requests = vec![
@@ -44,40 +48,43 @@ async fn half_closed_client_gets_response() {
             "GET /livez HTTP/1.0\r\n\r\n".to_owned(),
             chunked.to_owned(),
         ];
-        requests.extend(both_ways("GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n"));
+        requests.extend(for_both_parsers("GET /v1/locks/a HTTP/1.1\r\nhost: x\r\n\r\n"));
         for (at, take) in [TAKE, WAIT].into_iter().enumerate() {
-            let [fast, slow] = both_ways(&post("/v1/locks/NAME", take));
+            let [fast, slow] = for_both_parsers(&post("/v1/locks/NAME", take));
             requests.push(fast.replace("NAME", &format!("fast/{at}")));
             requests.push(slow.replace("NAME", &format!("slow/{at}")));
         }
         for request in requests {
-            let heard = ask_over(&running, tls, &request).await;
+            let received = request_over(&server, tls, &request).await;
             assert!(
-                heard.starts_with("HTTP/1.1 200 ") || heard.starts_with("HTTP/1.0 200 "),
-                "{request}: {heard}"
+                received.starts_with("HTTP/1.1 200 ") || received.starts_with("HTTP/1.0 200 "),
+                "{request}: {received}"
             );
         }
-        assert_eq!(running.node.service.node_state().totals.leases_held, 5);
+        assert_eq!(server.node.service.node_state().totals.leases_held, 5);
     }
 }
 
 #[tokio::test]
 async fn half_closed_client_gets_all_pipelined_responses() {
-    let running = running(Limits::default()).await;
+    let server = start_server(Limits::default()).await;
     for way in [0, 1] {
-        let take =
-            |name: &str| both_ways(&post(&format!("/v1/locks/{way}/{name}"), TAKE))[way].clone();
-        let heard = ask_over(&running, None, &[take("a"), take("b"), take("c")].concat()).await;
-        assert_eq!(heard.matches("HTTP/1.1 200 ").count(), 3, "{heard}");
+        let take = |name: &str| {
+            for_both_parsers(&post(&format!("/v1/locks/{way}/{name}"), TAKE))[way].clone()
+        };
+        let received =
+            request_over(&server, None, &[take("a"), take("b"), take("c")].concat()).await;
+        assert_eq!(received.matches("HTTP/1.1 200 ").count(), 3, "{received}");
     }
 }
 
 #[tokio::test]
 async fn queued_request_is_dropped_on_half_close() {
-    let pair = tls::Pair::new();
+    let pair = tls::TlsFixture::new();
     for tls in [None, Some(&pair)] {
-        let running = running_over(Limits::default(), tls.map(tls::Pair::material)).await;
-        running.node.take("/v1/locks/a").await;
+        let server =
+            start_server_with_tls(Limits::default(), tls.map(tls::TlsFixture::material)).await;
+        server.node.acquire("/v1/locks/a").await;
         let events = post("/v1/locks/a", WAIT).replacen(
             "host: x",
             "host: x\r\naccept: text/event-stream",
@@ -85,49 +92,49 @@ async fn queued_request_is_dropped_on_half_close() {
         );
         let many = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000,"grace_ms":0,"locks":[{"name":"b"},{"name":"a"}]}"#;
         let mut requests = vec![events, post("/v1/locks", many)];
-        requests.extend(both_ways(&post("/v1/locks/a", WAIT)));
+        requests.extend(for_both_parsers(&post("/v1/locks/a", WAIT)));
         for request in requests {
-            let heard = ask_over(&running, tls, &request).await;
+            let received = request_over(&server, tls, &request).await;
             assert!(
-                !heard.contains("granted") && !heard.contains("lease_id"),
-                "{request}: {heard}"
+                !received.contains("granted") && !received.contains("lease_id"),
+                "{request}: {received}"
             );
-            running.waiters(0).await;
+            server.waiters(0).await;
         }
         // The EOF is detected even behind a pipelined request.
         let two = [post("/v1/locks/a", WAIT), post("/v1/locks/c", TAKE)].concat();
-        for request in [two.clone(), both_ways(&two)[1].clone()] {
-            assert_eq!(ask_over(&running, tls, &request).await, "");
-            running.waiters(0).await;
+        for request in [two.clone(), for_both_parsers(&two)[1].clone()] {
+            assert_eq!(request_over(&server, tls, &request).await, "");
+            server.waiters(0).await;
         }
     }
 }
 
 #[tokio::test]
 async fn truncated_request_is_rejected() {
-    let running = running(Limits::default()).await;
+    let server = start_server(Limits::default()).await;
     let whole = post("/v1/locks/a", TAKE);
     for sent in [&whole[..20], &whole[..whole.len() - 5]] {
-        let heard = ask_over(&running, None, sent).await;
-        assert!(heard.starts_with("HTTP/1.1 400 "), "{sent}: {heard}");
-        assert!(heard.contains("before the end of the"), "{sent}: {heard}");
+        let received = request_over(&server, None, sent).await;
+        assert!(received.starts_with("HTTP/1.1 400 "), "{sent}: {received}");
+        assert!(received.contains("before the end of the"), "{sent}: {received}");
     }
-    assert_eq!(ask_over(&running, None, "").await, "");
-    assert_eq!(running.node.service.node_state().totals.leases_held, 0);
+    assert_eq!(request_over(&server, None, "").await, "");
+    assert_eq!(server.node.service.node_state().totals.leases_held, 0);
 }
 
 #[tokio::test]
 async fn watch_and_hold_stop_on_half_close() {
-    let running = running(Limits::default()).await;
+    let server = start_server(Limits::default()).await;
     let hold = "/v1/hold/b?owner=me&grace_ms=1000&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111";
     for path in ["/v1/watch", hold] {
         // This returns only if the node closes the stream.
-        ask_over(&running, None, &format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n")).await;
+        request_over(&server, None, &format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n")).await;
     }
     let free = async {
-        while running.node.service.node_state().totals.leases_held != 0 {
+        while server.node.service.node_state().totals.leases_held != 0 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(super::connections::PATIENCE, free).await.expect("the lock is free");
+    tokio::time::timeout(super::connections::TEST_TIMEOUT, free).await.expect("the lock is free");
 }

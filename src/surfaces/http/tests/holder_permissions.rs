@@ -7,15 +7,15 @@ use super::Node;
 use super::holders::text;
 
 /// A node that requires access tokens, and its administrator's token.
-struct Guarded {
+struct SecuredNode {
     node: Node,
     admin: String,
 }
 
-impl Guarded {
+impl SecuredNode {
     async fn new() -> Self {
         let node = Node::new();
-        let admin = node.close().await;
+        let admin = node.enable_auth().await;
         Self { node, admin }
     }
 
@@ -24,7 +24,7 @@ impl Guarded {
     }
 
     async fn post(&self, token: &str, path: &str, body: Value) -> (u16, Value) {
-        self.node.ask("POST", path, body, token).await
+        self.node.send_json("POST", path, body, token).await
     }
 }
 
@@ -38,20 +38,20 @@ fn named() -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn same_holder_name_under_other_identity_is_another_holder() {
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let ci = it.token("ci", &["acquire"]).await;
     let other = it.token("other", &["acquire"]).await;
     let held = json!({ "as": "run 17", "held": true });
-    let answers = async || {
+    let responses = async || {
         let renewed = it.post(&other, "/v1/holders/renew", named()).await;
         let released = it.post(&other, "/v1/holders/release", named()).await;
-        let seen = it.node.ask("GET", "/v1/holders?as=run+17", Value::Null, &other).await;
+        let seen = it.node.send_json("GET", "/v1/holders?as=run+17", Value::Null, &other).await;
         [renewed, released, seen]
     };
-    let without_holder = answers().await;
+    let without_holder = responses().await;
     let (_, lease) = it.post(&ci, "/v1/locks/a", kept()).await;
     assert_eq!(lease["metadata"], json!({ "oarlock.as": "run 17" }));
-    assert_eq!(answers().await, without_holder);
+    assert_eq!(responses().await, without_holder);
     assert_eq!(it.post(&other, "/v1/locks/a", kept()).await.1["type"], "lock-held");
 
     let rotated = it.token("ci", &["acquire"]).await;
@@ -63,14 +63,14 @@ async fn same_holder_name_under_other_identity_is_another_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn narrower_token_cannot_see_or_release_other_locks_of_holder() {
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let wide = it.token("ci", &["acquire"]).await;
     let narrow = it.token("ci", &["acquire:stage/"]).await;
     for lock in ["/v1/locks/prod/web", "/v1/locks/stage/web"] {
         assert_eq!(it.post(&wide, lock, kept()).await.0, 200);
     }
     let (_, renewed) = it.post(&narrow, "/v1/holders/renew", named()).await;
-    let (_, seen) = it.node.ask("GET", "/v1/holders?as=run+17", Value::Null, &narrow).await;
+    let (_, seen) = it.node.send_json("GET", "/v1/holders?as=run+17", Value::Null, &narrow).await;
     for holder in [renewed, seen].map(|holder| holder.to_string()) {
         assert!(holder.contains("stage/web") && !holder.contains("prod/web"), "{holder}");
     }
@@ -92,7 +92,7 @@ async fn narrower_token_cannot_see_or_release_other_locks_of_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn take_over_and_freeze_edit_require_force_permission() {
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let ci = it.token("ci", &["acquire", "force:stage/"]).await;
     let operator = it.token("operator", &["force:prod/"]).await;
     let take = json!({ "as": "anna", "ttl_ms": null, "take_over": "outage", "now": true });
@@ -111,7 +111,7 @@ async fn take_over_and_freeze_edit_require_force_permission() {
 
 #[tokio::test(start_paused = true)]
 async fn scheduled_freeze_is_replaced_only_by_its_creator() {
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let plan =
         json!({ "name": "prod/", "as": "file", "every": "daily 12:00 to 13:00", "zone": "UTC" });
     let mut ids = Vec::new();
@@ -121,27 +121,28 @@ async fn scheduled_freeze_is_replaced_only_by_its_creator() {
     }
     assert!(ids[0] == ids[1] && text(&ids[0]) != text(&ids[2]), "{ids:?}");
     let ci = it.token("ci", &["acquire", "inspect"]).await;
-    let (_, listed) = it.node.ask("GET", "/v1/freezes", Value::Null, &ci).await;
+    let (_, listed) = it.node.send_json("GET", "/v1/freezes", Value::Null, &ci).await;
     let plans = listed["plans"].as_array().expect("plans");
     assert!(plans.len() == 2 && plans.iter().all(|it| it["own"] == (it["plan"] == ids[0])));
 }
 
 #[tokio::test(start_paused = true)]
 async fn named_holder_counts_against_session_quota() {
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let (ci, _) = it.node.token(&it.admin, &["acquire"], json!({ "sessions": 1 })).await;
     assert_eq!(it.post(&ci, "/v1/locks/a", kept()).await.0, 200);
     assert_eq!(it.post(&ci, "/v1/locks/b", kept()).await.0, 200);
-    let (_, refused) = it.post(&ci, "/v1/locks/c", json!({ "as": "run 18", "ttl_ms": null })).await;
-    assert_eq!(refused["type"], "quota-exceeded", "{refused}");
+    let (_, rejected) =
+        it.post(&ci, "/v1/locks/c", json!({ "as": "run 18", "ttl_ms": null })).await;
+    assert_eq!(rejected["type"], "quota-exceeded", "{rejected}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn default_owner_is_prefixed_with_credential_name() {
     assert_eq!(Node::new().get("/v1/whoami").await.ok(), json!({ "name": null }));
-    let it = Guarded::new().await;
+    let it = SecuredNode::new().await;
     let anna = it.token("anna", &["acquire"]).await;
-    assert_eq!(it.node.ask("GET", "/v1/whoami", Value::Null, &anna).await.1["name"], "anna");
+    assert_eq!(it.node.send_json("GET", "/v1/whoami", Value::Null, &anna).await.1["name"], "anna");
     for (sent, shown) in
         [("@vm:123", "anna@vm:123"), ("@ben", "@ben"), ("root@vm:123", "root@vm:123")]
     {

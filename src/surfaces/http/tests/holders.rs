@@ -30,10 +30,10 @@ async fn requests_with_same_holder_name_share_one_grant() {
     let first = node.post("/v1/locks/deploy", KEPT).await.ok();
     assert_eq!([&first["as"], &first["owner"], &first["metadata"]["oarlock.as"]], ["run 17"; 3]);
     let again = r#"{"as":"run 17","owner":"job 2","ttl_ms":172800000}"#;
-    let repeat = node.post("/v1/locks/deploy", again).await.ok();
-    assert_eq!((&repeat["lease_id"], &repeat["token"]), (&first["lease_id"], &first["token"]));
-    let refused = node.post("/v1/locks/deploy", OTHER).await.refused(409, "lock-held");
-    assert!(text(&refused["detail"]).contains("held by run 17 (job 2)"), "{refused}");
+    let retry = node.post("/v1/locks/deploy", again).await.ok();
+    assert_eq!((&retry["lease_id"], &retry["token"]), (&first["lease_id"], &first["token"]));
+    let rejected = node.post("/v1/locks/deploy", OTHER).await.expect_error(409, "lock-held");
+    assert!(text(&rejected["detail"]).contains("held by run 17 (job 2)"), "{rejected}");
 
     let inside = node.post("/v1/locks/deploy", INSIDE).await.ok();
     assert_eq!(inside["token"], first["token"]);
@@ -44,11 +44,11 @@ async fn requests_with_same_holder_name_share_one_grant() {
     assert_eq!(node.get("/v1/holders?as=run+17").await.ok(), holder);
 
     let released = json!([{ "lock": "deploy", "token": first["token"] }]);
-    let answer = node.post("/v1/holders/release", NAME).await.ok();
-    assert_eq!(answer, json!({ "as": "run 17", "released": released, "running": 1 }));
+    let response = node.post("/v1/holders/release", NAME).await.ok();
+    assert_eq!(response, json!({ "as": "run 17", "released": released, "running": 1 }));
     assert_eq!(node.post("/v1/holders/release", NAME).await.ok()["released"], json!([]));
-    node.post("/v1/holders/renew", NAME).await.refused(404, "holder-unknown");
-    let closed = node.post("/v1/locks/deploy", OTHER).await.refused(409, "lock-held");
+    node.post("/v1/holders/renew", NAME).await.expect_error(404, "holder-unknown");
+    let closed = node.post("/v1/locks/deploy", OTHER).await.expect_error(409, "lock-held");
     assert_eq!(closed["why"]["cause"], "lock-delay", "{closed}");
     assert_ne!(closed["in_shortest_hold"], true, "no client has done the work");
     seconds(11).await;
@@ -59,7 +59,10 @@ async fn requests_with_same_holder_name_share_one_grant() {
 async fn held_request_after_loss_reports_cause_and_new_holder() {
     let node = Node::new();
     let held = r#"{"as":"run 17","held":true}"#;
-    assert_eq!(node.post("/v1/locks/a", held).await.refused(409, "not-held")["how"], Value::Null);
+    assert_eq!(
+        node.post("/v1/locks/a", held).await.expect_error(409, "not-held")["how"],
+        Value::Null
+    );
     node.post("/v1/locks/a", KEPT).await.ok();
     assert_eq!(node.post("/v1/locks/a", held).await.ok()["ttl_ms"], 900_000);
     seconds(901).await;
@@ -69,7 +72,7 @@ async fn held_request_after_loss_reports_cause_and_new_holder() {
         ("/v1/locks", r#"{"as":"run 17","held":true,"locks":[{"name":"a"}]}"#),
         ("/v1/holders/renew", r#"{"as":"run 17","lock":"a"}"#),
     ] {
-        let lost = node.post(path, body).await.refused(409, "not-held");
+        let lost = node.post(path, body).await.expect_error(409, "not-held");
         assert_eq!([&lost["how"], &lost["holders"][0]["owner"]], ["expired", "ben"], "{lost}");
         assert!(text(&lost["detail"]).contains("held by ben"), "{lost}");
     }
@@ -86,7 +89,7 @@ async fn holder_requests_share_queue_position_despite_one_disconnect() {
         seconds(1).await;
         node.post("/v1/locks/a", WAITS).await.ok()
     };
-    let (hung_up, second, third, ()) = tokio::join!(first, later(), later(), async {
+    let (disconnected, second, third, ()) = tokio::join!(first, later(), later(), async {
         seconds(60).await;
         let lock = node.get("/v1/locks/a").await.ok();
         assert_eq!(
@@ -95,7 +98,7 @@ async fn holder_requests_share_queue_position_despite_one_disconnect() {
         );
         node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
     });
-    assert!(hung_up.is_err());
+    assert!(disconnected.is_err());
     assert_eq!(second["lease_id"], third["lease_id"]);
     seconds(60).await;
     assert_eq!(node.get("/v1/locks/a").await.ok()["holders"][0]["token"], second["token"]);
@@ -107,14 +110,14 @@ async fn duplicate_holder_request_sees_position_and_release_cancels_wait() {
     node.post("/v1/locks/a", OTHER).await.ok();
     let (first, ()) = tokio::join!(node.post("/v1/locks/a", WAITS), async {
         let request = Request::post("/v1/locks/a").header("accept", "text/event-stream");
-        let mut events = node.api.answer(request.body(Body::from(WAITS)).expect("a request")).await;
+        let mut events = node.api.handle(request.body(Body::from(WAITS)).expect("a request")).await;
         let frame = events.frame().await.expect("a frame").expect("no error");
         let event = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
         assert!(event.contains("event: queued") && event.contains(r#""position":1"#), "{event}");
         let released = node.post("/v1/holders/release", NAME).await.ok();
         assert_eq!(released["released"], json!([{ "lock": "a", "token": null }]));
     });
-    assert_eq!(first.refused(410, "lease-gone")["how"], "released");
+    assert_eq!(first.expect_error(410, "lease-gone")["how"], "released");
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,7 +125,7 @@ async fn background_wait_needs_no_connection() {
     let node = Node::new();
     node.post("/v1/locks/a", OTHER).await.ok();
     let mut watch =
-        node.api.answer(Request::get("/v1/watch").body(Body::empty()).expect("a request")).await;
+        node.api.handle(Request::get("/v1/watch").body(Body::empty()).expect("a request")).await;
     for (path, body) in [
         ("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"background":true}"#),
         ("/v1/locks", r#"{"as":"anna","ttl_ms":null,"background":true,"locks":[{"name":"a"}]}"#),
@@ -154,18 +157,20 @@ async fn take_over_waits_for_former_lease_to_expire() {
     let former = node.post("/v1/locks/a", OTHER).await.ok();
     let renew = format!("/v1/leases/{}/renew", text(&former["lease_id"]));
     let impatient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage"}"#;
-    node.post("/v1/locks/a", impatient).await.refused(409, "lock-held");
+    node.post("/v1/locks/a", impatient).await.expect_error(409, "lock-held");
     node.post(&renew, "").await.ok();
     let patient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage","wait_ms":600000}"#;
     assert_eq!(node.post("/v1/locks/a", patient).await.ok()["waited_ms"], 60_000);
-    let gone = node.post(&renew, "").await.refused(410, "lease-gone");
+    let gone = node.post(&renew, "").await.expect_error(410, "lease-gone");
     assert!(text(&gone["detail"]).ends_with("outage"), "{gone}");
 
     let now = r#"{"owner":"cara","ttl_ms":5000,"take_over":"anna left","now":true}"#;
     assert_eq!(node.post("/v1/locks/a?dry_run=true", now).await.ok()["would_get"], true);
     node.post("/v1/locks/a", now).await.ok();
-    let lost =
-        node.post("/v1/locks/a", r#"{"as":"anna","held":true}"#).await.refused(409, "not-held");
+    let lost = node
+        .post("/v1/locks/a", r#"{"as":"anna","held":true}"#)
+        .await
+        .expect_error(409, "not-held");
     assert_eq!(lost["how"], "forced");
     assert!(text(&lost["detail"]).contains("anna left"), "{lost}");
 }
@@ -173,11 +178,11 @@ async fn take_over_waits_for_former_lease_to_expire() {
 #[tokio::test(start_paused = true)]
 async fn hand_over_to_named_holder_creates_persistent_lease() {
     let node = Node::new();
-    let (lease, token) = node.take("/v1/locks/a").await;
+    let (lease, token) = node.acquire("/v1/locks/a").await;
     let path = format!("/v1/leases/{lease}/hand-over");
     node.post(&path, r#"{"as":"run 17","ttl_ms":5000,"inside":true}"#)
         .await
-        .refused(400, "bad-request");
+        .expect_error(400, "bad-request");
     let kept = node.post(&path, KEPT).await.ok();
     assert_eq!((&kept["as"], &kept["token"]), (&json!("run 17"), &json!(token + 1)));
     assert_eq!(node.post("/v1/locks/a", KEPT).await.ok()["lease_id"], kept["lease_id"]);
@@ -187,7 +192,7 @@ async fn hand_over_to_named_holder_creates_persistent_lease() {
 async fn named_holder_cannot_wait_for_its_own_shared_lock() {
     let node = Node::new();
     node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":5000,"mode":"shared"}"#).await.ok();
-    node.post("/v1/locks/a", WAITS).await.refused(409, "held-in-other-mode");
+    node.post("/v1/locks/a", WAITS).await.expect_error(409, "held-in-other-mode");
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,14 +222,15 @@ async fn invalid_holder_request_error_specifies_fields() {
         (json!({ "owner": "a", "ttl_ms": 5000, "now": true }), "`now` needs `take_over`"),
         (json!({ "owner": "a", "ttl_ms": 5000, "take_over": "" }), "`take_over`"),
     ] {
-        let refused = node.post("/v1/locks/a", &body.to_string()).await.refused(400, "bad-request");
-        assert!(text(&refused["detail"]).contains(words), "{words}: {refused}");
+        let rejected =
+            node.post("/v1/locks/a", &body.to_string()).await.expect_error(400, "bad-request");
+        assert!(text(&rejected["detail"]).contains(words), "{words}: {rejected}");
     }
     let two =
         r#"{"owner":"a","ttl_ms":5000,"take_over":"why","locks":[{"name":"a"},{"name":"b"}]}"#;
-    node.post("/v1/locks", two).await.refused(400, "bad-request");
-    node.get("/v1/holders").await.refused(400, "bad-request");
+    node.post("/v1/locks", two).await.expect_error(400, "bad-request");
+    node.get("/v1/holders").await.expect_error(400, "bad-request");
     let both = r#"{"as":"a","lock":"a","freeze":"a"}"#;
-    node.post("/v1/holders/release", both).await.refused(400, "bad-request");
+    node.post("/v1/holders/release", both).await.expect_error(400, "bad-request");
     assert_eq!(node.get("/v1/locks").await.ok()["locks"], json!([]));
 }

@@ -17,13 +17,13 @@ const LEASE: &str = r#"{"owner":"me","ttl_ms":30000}"#;
 async fn byte_order_mark_is_skipped_and_utf_16_is_rejected() {
     let node = Node::new();
     node.post("/v1/locks/a", &format!("\u{feff}{LEASE}\r\n")).await.ok();
-    let (id, _) = node.take("/v1/locks/b").await;
+    let (id, _) = node.acquire("/v1/locks/b").await;
     node.post(&format!("/v1/leases/{id}/renew"), "\u{feff}{}").await.ok();
     node.post(&format!("/v1/leases/{id}/renew"), "\u{feff}\r\n").await.ok();
     for mark in [&b"\xff\xfe"[..], b""] {
         let wide = LEASE.encode_utf16().flat_map(u16::to_le_bytes);
         let body: Vec<u8> = mark.iter().copied().chain(wide).collect();
-        let problem = node.send("POST", "/v1/locks/c", body).await.refused(400, "bad-request");
+        let problem = node.send("POST", "/v1/locks/c", body).await.expect_error(400, "bad-request");
         assert!(problem["detail"].as_str().is_some_and(|it| it.contains("UTF-16")), "{problem}");
     }
 }
@@ -51,11 +51,11 @@ async fn integer_fields_accept_float_notation() {
         ("GET", "/v1/locks?limit=10.0", ""),
         ("DELETE", "/v1/locks/a?token=1.0&lock_delay_ms=0.0", ""),
     ] {
-        let answer = node.send(method, path, body.to_owned()).await;
-        assert_eq!(answer.status, 200, "{body}: {}", answer.text);
+        let response = node.send(method, path, body.to_owned()).await;
+        assert_eq!(response.status, 200, "{body}: {}", response.text);
     }
     let exact = r#"{"name":"a","token":9007199254740993.0}"#;
-    let problem = node.post("/v1/fence", exact).await.refused(409, "token-stale");
+    let problem = node.post("/v1/fence", exact).await.expect_error(409, "token-stale");
     assert_eq!(problem["token"], 9_007_199_254_740_993_u64);
 }
 
@@ -78,11 +78,11 @@ async fn type_error_specifies_field() {
         ("/v1/locks/a", r#"{"owner":"me","ttl_ms":6e4,"tll_ms":6e4}"#, "`tll_ms`"),
         ("/v1/locks/a", r#"{"owner":"me","ttl_ms":6e4,"ttl_ms":6e4}"#, "`ttl_ms`"),
     ] {
-        let problem = node.post(path, body).await.refused(400, "bad-request");
+        let problem = node.post(path, body).await.expect_error(400, "bad-request");
         let detail = problem["detail"].as_str().expect("a detail");
         assert!(detail.contains(field), "{body}: {detail}");
     }
-    let problem = node.get("/v1/locks?limit=1.5").await.refused(400, "bad-request");
+    let problem = node.get("/v1/locks?limit=1.5").await.expect_error(400, "bad-request");
     assert!(problem["detail"].as_str().is_some_and(|it| it.contains("`limit`")), "{problem}");
 }
 
@@ -101,8 +101,8 @@ async fn all_uuid_spellings_are_one_request_id() {
     let mut tokens = Vec::new();
     for form in &forms {
         let request = Request::post("/v1/locks/a").header("Idempotency-Key", form);
-        let answer = node.request(request.body(Body::from(LEASE)).expect("a request")).await;
-        tokens.push(answer.ok()["token"].clone());
+        let response = node.request(request.body(Body::from(LEASE)).expect("a request")).await;
+        tokens.push(response.ok()["token"].clone());
         let body = serde_json::json!({ "owner": "me", "ttl_ms": 30000, "request_id": form });
         tokens.push(node.post("/v1/locks/a", &body.to_string()).await.ok()["token"].clone());
     }
@@ -115,12 +115,12 @@ async fn confusable_lock_name_is_rejected_on_acquire() {
     let hold = "owner=me&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111";
     for name in ["prod%20", "%20prod", "%EF%BB%BFprod", "prod%C2%A0", "pr%E2%80%8Bod", "cafe%CC%81"]
     {
-        node.post(&format!("/v1/locks/{name}"), LEASE).await.refused(400, "bad-name");
-        node.get(&format!("/v1/hold/{name}?{hold}")).await.refused(400, "bad-name");
+        node.post(&format!("/v1/locks/{name}"), LEASE).await.expect_error(400, "bad-name");
+        node.get(&format!("/v1/hold/{name}?{hold}")).await.expect_error(400, "bad-name");
         let name = percent_encoding::percent_decode_str(name).decode_utf8().expect("UTF-8");
         let many =
             serde_json::json!({ "owner": "me", "ttl_ms": 30000, "locks": [{ "name": name }] });
-        node.post("/v1/locks", &many.to_string()).await.refused(400, "bad-name");
+        node.post("/v1/locks", &many.to_string()).await.expect_error(400, "bad-name");
     }
 }
 

@@ -21,8 +21,10 @@ fn near(page: &str, series: &str, expected: f64) {
 #[tokio::test(start_paused = true)]
 async fn metrics_count_grants_rejections_waits_holds_and_expiries() {
     let node = Node::new();
-    let (first, _) = node.take("/v1/locks/a").await;
-    node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await.refused(409, "lock-held");
+    let (first, _) = node.acquire("/v1/locks/a").await;
+    node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#)
+        .await
+        .expect_error(409, "lock-held");
     let waits = r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#;
     let (granted, ()) = tokio::join!(node.post("/v1/locks/a", waits), async {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -32,7 +34,7 @@ async fn metrics_count_grants_rejections_waits_holds_and_expiries() {
     granted.ok();
     node.post("/v1/locks/b", r#"{"owner":"me","ttl_ms":1000}"#).await.ok();
     let late = r#"{"owner":"me","ttl_ms":1000,"wait_ms":500}"#;
-    node.post("/v1/locks/a", late).await.refused(409, "wait-timeout");
+    node.post("/v1/locks/a", late).await.expect_error(409, "wait-timeout");
     tokio::time::sleep(Duration::from_secs(2)).await;
     let page = node.get("/metrics").await.text;
     for (series, expected) in [

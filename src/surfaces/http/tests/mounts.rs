@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
 use super::Node;
-use crate::net::http::{HttpRequest, HttpProtocol, AuthResult, typed_response};
+use crate::net::http::{AuthResult, HttpProtocol, HttpRequest, typed_response};
 use crate::net::protocol::{CloseReason, Peer, Protocol as _};
 
 /// A mounted protocol that responds with the caller's name, or with the authentication error.
@@ -38,7 +38,7 @@ impl HttpProtocol for Mirror {
 
 impl Node {
     pub(super) fn with_mirror(mut self) -> Self {
-        self.api = self.api.clone().beside(Arc::new([Box::new(Mirror)]));
+        self.api = self.api.clone().mount(Arc::new([Box::new(Mirror)]));
         self
     }
 
@@ -62,18 +62,18 @@ impl Node {
 async fn mounted_protocol_receives_authenticated_caller() {
     let node = Node::new().with_mirror();
     assert_eq!(node.get("/mirror").await.text, "-");
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     let (token, _) = node.token(&admin, &["acquire"], json!({})).await;
     let basic = |token: &str| format!("Basic {}", STANDARD.encode(format!("any:{token}")));
-    for (header, told) in [
+    for (header, expected) in [
         (format!("Bearer {token}"), "one"),
         (basic(&token), "one"),
         (basic("guessed"), "token"),
         (String::new(), "Bearer"),
     ] {
         let request = Request::builder().uri("/mirror/a/b").header("authorization", &header);
-        let answer = node.request(request.body(Body::empty()).expect("a request")).await;
-        assert!(answer.text.contains(told), "{header}: {}", answer.text);
+        let response = node.request(request.body(Body::empty()).expect("a request")).await;
+        assert!(response.text.contains(expected), "{header}: {}", response.text);
     }
     assert_eq!(node.get("/mirrors").await.status, StatusCode::NOT_FOUND);
 }
@@ -88,8 +88,8 @@ async fn listener_serves_both_http1_and_http2() {
     for (path, expected) in [("/mirror", "-"), ("/livez", "alive\n"), ("/mirror", "-")] {
         let request = Request::builder().uri(format!("http://x{path}"));
         let request = request.body(Body::empty()).expect("a request");
-        let answer = client.send_request(request).await.expect("an answer");
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let response = client.send_request(request).await.expect("a response");
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
         assert_eq!(body, expected, "{path}");
     }
     let mut old = node.connect();
@@ -97,7 +97,7 @@ async fn listener_serves_both_http1_and_http2() {
         old.write_all(piece.as_bytes()).await.expect("it is open");
         tokio::task::yield_now().await;
     }
-    let mut answer = String::new();
-    old.read_to_string(&mut answer).await.expect("an end");
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\n-"), "{answer}");
+    let mut response = String::new();
+    old.read_to_string(&mut response).await.expect("an end");
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n-"), "{response}");
 }

@@ -22,12 +22,12 @@ async fn multi_lock_grants_follow_request_order() {
     let node = Node::new();
     let body = r#"{"owner":"me","ttl_ms":5000,"locks":[{"name":"b"},{"name":"a/x","mode":"shared"},
                   {"name":"c","mode":"permits","permits":2,"limit":3}]}"#;
-    let answer = node.post("/v1/locks", body).await.ok();
-    let leases = answer["leases"].as_array().expect("leases");
-    let told: Vec<_> = leases.iter().map(|l| (l["lock"].clone(), l["token"].clone())).collect();
+    let response = node.post("/v1/locks", body).await.ok();
+    let leases = response["leases"].as_array().expect("leases");
+    let granted: Vec<_> = leases.iter().map(|l| (l["lock"].clone(), l["token"].clone())).collect();
     let expected =
         [("b", 1), ("a/x", 2), ("c", 3)].map(|(lock, token)| (json!(lock), json!(token)));
-    assert_eq!(told, expected);
+    assert_eq!(granted, expected);
     node.delete(&format!("/v1/leases/{}", id(&leases[1]))).await.ok();
     assert_eq!(node.get("/v1/locks/b").await.ok()["held"], true);
 }
@@ -35,9 +35,9 @@ async fn multi_lock_grants_follow_request_order() {
 #[tokio::test(start_paused = true)]
 async fn multi_lock_rejection_is_atomic_and_reports_holder() {
     let node = Node::new();
-    node.take("/v1/locks/b").await;
+    node.acquire("/v1/locks/b").await;
     let body = r#"{"owner":"you","ttl_ms":5000,"locks":[{"name":"a"},{"name":"b"}]}"#;
-    let problem = node.post("/v1/locks", body).await.refused(409, "lock-held");
+    let problem = node.post("/v1/locks", body).await.expect_error(409, "lock-held");
     assert_eq!((&problem["lock"], &problem["holders"][0]["owner"]), (&json!("b"), &json!("me")));
     assert_eq!(problem["why"]["cause"], "held");
     assert_eq!(problem["why"]["holders"][0]["owner"], "me");
@@ -47,8 +47,8 @@ async fn multi_lock_rejection_is_atomic_and_reports_holder() {
 #[tokio::test(start_paused = true)]
 async fn multi_lock_wait_is_granted_when_all_locks_are_free() {
     let node = Arc::new(Node::new());
-    let (first, _) = node.take("/v1/locks/a").await;
-    let (second, _) = node.take("/v1/locks/b").await;
+    let (first, _) = node.acquire("/v1/locks/a").await;
+    let (second, _) = node.acquire("/v1/locks/b").await;
     let waiting = Arc::clone(&node);
     let waiter = tokio::spawn(async move {
         let body =
@@ -60,18 +60,18 @@ async fn multi_lock_wait_is_granted_when_all_locks_are_free() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false, "none is held before all are");
     node.delete(&format!("/v1/leases/{second}")).await.ok();
-    let answer = waiter.await.expect("no panic");
-    assert_eq!(answer["leases"][1]["lock"], "b");
-    assert_eq!(answer["leases"][0]["waited_ms"], 2_000);
+    let response = waiter.await.expect("no panic");
+    assert_eq!(response["leases"][1]["lock"], "b");
+    assert_eq!(response["leases"][0]["waited_ms"], 2_000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn multi_lock_timeout_reports_a_held_lock() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let body =
         r#"{"owner":"you","ttl_ms":5000,"wait_ms":1000,"locks":[{"name":"b"},{"name":"a"}]}"#;
-    let problem = node.post("/v1/locks", body).await.refused(409, "wait-timeout");
+    let problem = node.post("/v1/locks", body).await.expect_error(409, "wait-timeout");
     assert_eq!((&problem["lock"], &problem["holders"][0]["owner"]), (&json!("a"), &json!("me")));
     assert!(problem["detail"].as_str().is_some_and(|it| it.contains("`a`")), "{problem}");
     assert_eq!(node.get("/v1/locks/b").await.ok()["queue_length"], 0);
@@ -80,7 +80,7 @@ async fn multi_lock_timeout_reports_a_held_lock() {
 #[tokio::test(start_paused = true)]
 async fn disconnected_multi_lock_waiter_leaves_all_queues_after_grace() {
     let node = Arc::new(Node::new());
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let waiting = Arc::clone(&node);
     let waiter = tokio::spawn(async move {
         let body = r#"{"owner":"you","ttl_ms":5000,"wait_ms":60000,"grace_ms":2000,
@@ -107,10 +107,10 @@ async fn invalid_multi_lock_requests_are_rejected() {
         json!({"ttl_ms": 5000, "locks": [{"name": "a"}]}),
         json!({"owner": "me", "ttl_ms": 5000}),
     ] {
-        node.post("/v1/locks", &body.to_string()).await.refused(400, "bad-request");
+        node.post("/v1/locks", &body.to_string()).await.expect_error(400, "bad-request");
     }
     let bad = json!({"owner": "me", "ttl_ms": 5000, "locks": [{"name": "a//b"}]}).to_string();
-    node.post("/v1/locks", &bad).await.refused(400, "bad-name");
+    node.post("/v1/locks", &bad).await.expect_error(400, "bad-name");
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,35 +131,35 @@ async fn session_can_reacquire_its_lock() {
 #[tokio::test(start_paused = true)]
 async fn hand_over_issues_new_token() {
     let node = Node::new();
-    let (lease_id, token) = node.take("/v1/locks/a").await;
+    let (lease_id, token) = node.acquire("/v1/locks/a").await;
     let path = format!("/v1/leases/{lease_id}/hand-over");
     let lease = node.post(&path, r#"{"owner":"next","ttl_ms":60000}"#).await.ok();
     assert_eq!((&lease["owner"], &lease["ttl_ms"]), (&json!("next"), &json!(60_000)));
     assert!(lease["token"].as_u64() > Some(token));
     let gone = node.post(&format!("/v1/leases/{lease_id}/renew"), "").await;
-    assert_eq!(gone.refused(410, "lease-gone")["how"], "handed-over");
-    node.post(&path, r#"{"owner":"next","ttl_ms":60000}"#).await.refused(410, "lease-gone");
-    node.post(&path, r#"{"owner":"next"}"#).await.refused(400, "bad-request");
+    assert_eq!(gone.expect_error(410, "lease-gone")["how"], "handed-over");
+    node.post(&path, r#"{"owner":"next","ttl_ms":60000}"#).await.expect_error(410, "lease-gone");
+    node.post(&path, r#"{"owner":"next"}"#).await.expect_error(400, "bad-request");
     node.post("/v1/leases/nonsense/hand-over", r#"{"owner":"next","ttl_ms":1000}"#)
         .await
-        .refused(400, "bad-request");
+        .expect_error(400, "bad-request");
 }
 
 #[tokio::test(start_paused = true)]
 async fn deadlock_error_lists_the_cycle() {
     let node = Arc::new(Node::new());
     let (ann, ben) = (session(&node, "ann").await, session(&node, "ben").await);
-    let ask = |session: &str, wait_ms: u64| {
+    let acquire_body = |session: &str, wait_ms: u64| {
         json!({"session_id": session, "wait_ms": wait_ms}).to_string()
     };
-    node.post("/v1/locks/a", &ask(&ann, 0)).await.ok();
-    node.post("/v1/locks/b", &ask(&ben, 0)).await.ok();
-    let (waiting, body) = (Arc::clone(&node), ask(&ann, 60_000));
+    node.post("/v1/locks/a", &acquire_body(&ann, 0)).await.ok();
+    node.post("/v1/locks/b", &acquire_body(&ben, 0)).await.ok();
+    let (waiting, body) = (Arc::clone(&node), acquire_body(&ann, 60_000));
     let waiter = tokio::spawn(async move { waiting.post("/v1/locks/b", &body).await });
     sleep(Duration::from_millis(100)).await;
-    let problem = node.post("/v1/locks/a", &ask(&ben, 60_000)).await;
+    let problem = node.post("/v1/locks/a", &acquire_body(&ben, 60_000)).await;
     assert!(!problem.text.contains(&ann) && !problem.text.contains(&ben), "ids are rights");
-    let problem = problem.refused(409, "deadlock");
+    let problem = problem.expect_error(409, "deadlock");
     assert_eq!(problem["cycle"][0], json!({"owner": "ben", "waits_for": "a", "held_by": "ann"}));
     assert_eq!(problem["cycle"][1], json!({"owner": "ann", "waits_for": "b", "held_by": "ben"}));
     waiter.abort();

@@ -12,21 +12,21 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
-use super::connections::{closed, post, response, running};
+use super::connections::{closed, post, read_response, start_server};
 use super::half_closed::{TAKE, WAIT};
 use crate::http::App;
-use crate::http::batch::Together;
+use crate::http::batch::CommandBatch;
 use crate::net::listener::Limits;
 
-const ASK: &str =
+const UPGRADE: &str =
     "GET /v1/calls HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n\r\n";
 
-pub(super) async fn begin(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
-    begin_with(stream, ASK).await;
+pub(super) async fn upgrade(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    upgrade_with(stream, UPGRADE).await;
 }
 
-async fn begin_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), ask: &str) {
-    stream.write_all(ask.as_bytes()).await.expect("a write");
+async fn upgrade_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), request: &str) {
+    stream.write_all(request.as_bytes()).await.expect("a write");
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.expect("more of the head"));
@@ -35,19 +35,19 @@ async fn begin_with(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), ask: &st
 }
 
 /// An acquire with a request id. It is idempotent and can therefore be batched.
-pub(super) fn take(lock: &str, number: usize) -> String {
+pub(super) fn acquire_request(lock: &str, number: usize) -> String {
     let id = format!("{{\"request_id\":\"8a4f31b4-5a5c-4a3a-9d50-{number:012x}\",");
     post(&format!("/v1/locks/{lock}"), &TAKE.replacen('{', &id, 1))
 }
 
 /// Reads `count` responses, and returns the status and body of each.
-pub(super) async fn answers(
+pub(super) async fn read_responses(
     stream: &mut (impl AsyncRead + Unpin),
     count: usize,
 ) -> Vec<(u16, String)> {
     let mut all = Vec::new();
     for _ in 0..count {
-        let (head, body) = response(stream).await;
+        let (head, body) = read_response(stream).await;
         all.push((head[9..12].parse().expect("a status"), body));
     }
     all
@@ -55,64 +55,67 @@ pub(super) async fn answers(
 
 #[tokio::test]
 async fn multiplexed_responses_keep_request_order() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     let names: Vec<String> = (0..1_000).map(|number| format!("job/{number}")).collect();
     let requests = names.iter().enumerate().map(|(number, name)| match number % 3 {
         0 => post(&format!("/v1/locks/{name}"), TAKE),
-        _ => take(name, number),
+        _ => acquire_request(name, number),
     });
     let requests: String = requests.collect();
     let (mut reader, mut writer) = stream.split();
     let writing = async { writer.write_all(requests.as_bytes()).await.expect("a write") };
-    let ((), answers) = tokio::join!(writing, answers(&mut reader, names.len()));
-    for (name, (status, body)) in names.iter().zip(answers) {
+    let ((), responses) = tokio::join!(writing, read_responses(&mut reader, names.len()));
+    for (name, (status, body)) in names.iter().zip(responses) {
         assert!(status == 200 && body.contains(&format!("\"lock\":\"{name}\"")), "{name}: {body}");
     }
 }
 
 #[tokio::test]
 async fn unnumbered_request_never_waits_for_lock() {
-    let running = running(Limits::default()).await;
-    running.node.take("/v1/locks/a").await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    let server = start_server(Limits::default()).await;
+    server.node.acquire("/v1/locks/a").await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     let requests =
         [post("/v1/locks/a", WAIT), post("/v1/locks/b", WAIT), post("/v1/locks/c", "{}")];
     stream.write_all(requests.concat().as_bytes()).await.expect("a write");
-    let answers = answers(&mut stream, 3).await;
-    assert_eq!(answers.iter().map(|it| it.0).collect::<Vec<_>>(), [409, 200, 400]);
-    assert!(answers[0].1.contains("lock-held"), "{answers:?}");
+    let responses = read_responses(&mut stream, 3).await;
+    assert_eq!(responses.iter().map(|it| it.0).collect::<Vec<_>>(), [409, 200, 400]);
+    assert!(responses[0].1.contains("lock-held"), "{responses:?}");
 }
 
 #[tokio::test]
 async fn unnumbered_duplicate_of_queued_request_does_not_wait() {
-    let running = running(Limits::default()).await;
-    running.node.take("/v1/locks/a").await;
+    let server = start_server(Limits::default()).await;
+    server.node.acquire("/v1/locks/a").await;
     let id = r#"{"request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111","#;
     let request = post("/v1/locks/a", &WAIT.replacen('{', id, 1));
-    let mut waiting = running.connect().await;
+    let mut waiting = server.connect().await;
     waiting.write_all(request.as_bytes()).await.expect("a write");
-    running.waiters(1).await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    server.waiters(1).await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     stream.write_all(request.as_bytes()).await.expect("a write");
-    let answers = answers(&mut stream, 1).await;
-    assert!(answers[0].0 == 409 && answers[0].1.contains("stands in the queue"), "{answers:?}");
+    let responses = read_responses(&mut stream, 1).await;
+    assert!(
+        responses[0].0 == 409 && responses[0].1.contains("stands in the queue"),
+        "{responses:?}"
+    );
 }
 
 #[tokio::test]
 async fn unsupported_request_is_rejected_and_closes_connection() {
-    let running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    let server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     let requests =
         [&post("/v1/locks/a", TAKE), "GET /v1/watch HTTP/1.1\r\n\r\n", &post("/v1/locks/b", TAKE)];
     stream.write_all(requests.concat().as_bytes()).await.expect("a write");
-    let answers = answers(&mut stream, 2).await;
-    assert_eq!((answers[0].0, answers[1].0), (200, 400), "{answers:?}");
-    assert!(answers[1].1.contains("acquire, inspect, renew and release"), "{answers:?}");
+    let responses = read_responses(&mut stream, 2).await;
+    assert_eq!((responses[0].0, responses[1].0), (200, 400), "{responses:?}");
+    assert!(responses[1].1.contains("acquire, inspect, renew and release"), "{responses:?}");
     assert_eq!(closed(&mut stream).await, "");
 }
 
@@ -120,7 +123,7 @@ async fn unsupported_request_is_rejected_and_closes_connection() {
 async fn disconnected_multiplexed_client_gets_no_locks() {
     let node = Node::new();
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     let requests = [post("/v1/locks/a", TAKE), post("/v1/locks/b", TAKE)];
     client.write_all(requests.concat().as_bytes()).await.expect("a write");
@@ -134,27 +137,30 @@ async fn disconnected_multiplexed_client_gets_no_locks() {
 
 #[tokio::test]
 async fn batched_requests_get_individual_outcomes() {
-    let running = running(Limits::default()).await;
-    let (lease, _) = running.node.take("/v1/locks/held").await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    let server = start_server(Limits::default()).await;
+    let (lease, _) = server.node.acquire("/v1/locks/held").await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     let gone = format!("{:032x}", 7);
     let requests = [
-        take("a", 1),
-        take("held", 2),
+        acquire_request("a", 1),
+        acquire_request("held", 2),
         format!("POST /v1/leases/{lease}/renew HTTP/1.1\r\n\r\n"),
         format!("DELETE /v1/leases/{gone} HTTP/1.1\r\n\r\n"),
-        take("a", 1),
-        take("a", 3),
+        acquire_request("a", 1),
+        acquire_request("a", 3),
         format!("DELETE /v1/leases/{lease} HTTP/1.1\r\n\r\n"),
-        take("held", 4),
+        acquire_request("held", 4),
     ];
     stream.write_all(requests.concat().as_bytes()).await.expect("a write");
-    let answers = answers(&mut stream, requests.len()).await;
-    let statuses: Vec<u16> = answers.iter().map(|it| it.0).collect();
-    assert_eq!(statuses, [200, 409, 200, 404, 200, 409, 200, 200], "{answers:?}");
-    assert!(answers[1].1.contains("lock-held") && answers[2].1.contains(&lease), "{answers:?}");
-    let lease_of = |nth: usize| serde_json::from_str::<Value>(&answers[nth].1).expect("JSON");
+    let responses = read_responses(&mut stream, requests.len()).await;
+    let statuses: Vec<u16> = responses.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [200, 409, 200, 404, 200, 409, 200, 200], "{responses:?}");
+    assert!(
+        responses[1].1.contains("lock-held") && responses[2].1.contains(&lease),
+        "{responses:?}"
+    );
+    let lease_of = |nth: usize| serde_json::from_str::<Value>(&responses[nth].1).expect("JSON");
     assert_eq!(lease_of(0)["lease_id"], lease_of(4)["lease_id"], "it was repeated");
 }
 
@@ -162,92 +168,99 @@ async fn batched_requests_get_individual_outcomes() {
 async fn batched_requests_wait_for_leader() {
     let node = Node::new();
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    client.write_all([take("a", 1), take("b", 2)].concat().as_bytes()).await.expect("a write");
+    client
+        .write_all([acquire_request("a", 1), acquire_request("b", 2)].concat().as_bytes())
+        .await
+        .expect("a write");
     sleep(Duration::from_secs(3)).await;
     node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
-    let told = answers(&mut client, 2).await;
-    assert_eq!((told[0].0, told[1].0), (200, 200), "{told:?}");
+    let responses = read_responses(&mut client, 2).await;
+    assert_eq!((responses[0].0, responses[1].0), (200, 200), "{responses:?}");
     // If no leader is elected, all requests fail at the request deadline.
     node.solo.set_leadership(Leadership { leader_id: None, term: 4, serving_here: false });
-    client.write_all([take("c", 3), take("d", 4)].concat().as_bytes()).await.expect("a write");
+    client
+        .write_all([acquire_request("c", 3), acquire_request("d", 4)].concat().as_bytes())
+        .await
+        .expect("a write");
     sleep(REQUEST_DEADLINE).await;
-    let told = timeout(Duration::from_secs(1), answers(&mut client, 2)).await.expect("in time");
-    assert!(told.iter().all(|it| it.0 == 503 && it.1.contains("not_done")), "{told:?}");
+    let responses =
+        timeout(Duration::from_secs(1), read_responses(&mut client, 2)).await.expect("in time");
+    assert!(responses.iter().all(|it| it.0 == 503 && it.1.contains("not_done")), "{responses:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_batch_response_keeps_outcome_unknown_after_failed_retry() {
     let node = Node::new();
-    let together = Arc::<Together>::default();
+    let batch = Arc::<CommandBatch>::default();
     let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
-    let app = app.gathering(&together);
+    let app = app.batching(&batch);
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     let lose = async {
-        while together.take().is_empty() {
+        while batch.take().is_empty() {
             yield_now().await;
         }
     };
     let renew = oarlock_service::ask::renew(LeaseId(7));
-    let (answer, ()) = tokio::join!(app.ask(renew), lose);
-    let refusal = answer.expect_err("there is no leader");
-    let problem = serde_json::to_value(refusal.problem()).expect("JSON");
+    let (result, ()) = tokio::join!(app.call_leader(renew), lose);
+    let error = result.expect_err("there is no leader");
+    let problem = serde_json::to_value(error.problem()).expect("JSON");
     assert_eq!(problem["outcome"], "unknown", "{problem}");
 }
 
 #[tokio::test]
 async fn shutdown_closes_multiplexed_connection_after_responding() {
-    let mut running = running(Limits::default()).await;
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    let mut server = start_server(Limits::default()).await;
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     stream.write_all(post("/v1/locks/a", TAKE).as_bytes()).await.expect("a write");
-    assert_eq!(answers(&mut stream, 1).await[0].0, 200);
-    running.stop();
+    assert_eq!(read_responses(&mut stream, 1).await[0].0, 200);
+    server.stop();
     assert_eq!(closed(&mut stream).await, "");
-    running.ended().await;
+    server.ended().await;
 }
 
 #[tokio::test]
 async fn upgrade_token_is_default_credential_until_revoked() {
-    let running = running(Limits::default()).await;
-    let admin = running.node.close().await;
-    let (token, id) = running.node.token(&admin, &["acquire:team/"], json!({})).await;
-    let mut stream = running.connect().await;
+    let server = start_server(Limits::default()).await;
+    let admin = server.node.enable_auth().await;
+    let (token, id) = server.node.token(&admin, &["acquire:team/"], json!({})).await;
+    let mut stream = server.connect().await;
     let with_token = format!("upgrade\r\nauthorization: Bearer {token}\r\n");
-    begin_with(&mut stream, &ASK.replacen("upgrade\r\n", &with_token, 1)).await;
+    upgrade_with(&mut stream, &UPGRADE.replacen("upgrade\r\n", &with_token, 1)).await;
     let as_admin = format!(" HTTP/1.1\r\nauthorization: Bearer {admin}\r\n");
     let requests = [
-        take("team/a", 1),
-        take("other", 2),
-        take("other", 3).replacen(" HTTP/1.1\r\n", &as_admin, 1),
-        take("other", 4),
+        acquire_request("team/a", 1),
+        acquire_request("other", 2),
+        acquire_request("other", 3).replacen(" HTTP/1.1\r\n", &as_admin, 1),
+        acquire_request("other", 4),
     ];
     stream.write_all(requests.concat().as_bytes()).await.expect("a write");
-    let told = answers(&mut stream, 4).await;
-    let statuses: Vec<u16> = told.iter().map(|it| it.0).collect();
-    assert_eq!(statuses, [200, 403, 200, 403], "{told:?}");
+    let responses = read_responses(&mut stream, 4).await;
+    let statuses: Vec<u16> = responses.iter().map(|it| it.0).collect();
+    assert_eq!(statuses, [200, 403, 200, 403], "{responses:?}");
     let path = format!("/v1/tokens/{id}");
-    assert_eq!(running.node.ask("DELETE", &path, Value::Null, &admin).await.0, 200);
+    assert_eq!(server.node.send_json("DELETE", &path, Value::Null, &admin).await.0, 200);
     stream.write_all(post("/v1/locks/team/b", TAKE).as_bytes()).await.expect("a write");
-    assert_eq!(answers(&mut stream, 1).await[0].0, 401);
+    assert_eq!(read_responses(&mut stream, 1).await[0].0, 401);
 }
 
 #[tokio::test]
 async fn named_holder_waits_only_in_background_on_unnumbered_request() {
-    let running = running(Limits::default()).await;
-    running.node.take("/v1/locks/a").await;
+    let server = start_server(Limits::default()).await;
+    server.node.acquire("/v1/locks/a").await;
     let id = r#""request_id":"8a4f31b4-5a5c-4a3a-9d50-000000000001""#;
     let background =
         post("/v1/locks/a", &format!(r#"{{"as":"anna","ttl_ms":null,"background":true,{id}}}"#));
     let waits = post("/v1/locks/a", r#"{"as":"anna","ttl_ms":null,"wait_ms":60000}"#);
-    let mut plain = running.connect().await;
+    let mut plain = server.connect().await;
     plain.write_all(background.as_bytes()).await.expect("a write");
-    assert_eq!(answers(&mut plain, 1).await[0].0, 202);
-    let mut stream = running.connect().await;
-    begin(&mut stream).await;
+    assert_eq!(read_responses(&mut plain, 1).await[0].0, 202);
+    let mut stream = server.connect().await;
+    upgrade(&mut stream).await;
     stream.write_all((background + &waits).as_bytes()).await.expect("a write");
-    let statuses: Vec<u16> = answers(&mut stream, 2).await.iter().map(|it| it.0).collect();
+    let statuses: Vec<u16> = read_responses(&mut stream, 2).await.iter().map(|it| it.0).collect();
     assert_eq!(statuses, [202, 409]);
-    assert_eq!(running.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
+    assert_eq!(server.node.get("/v1/locks/a").await.ok()["queue_length"], 1);
 }

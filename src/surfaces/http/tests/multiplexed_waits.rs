@@ -9,9 +9,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::sleep;
 
 use super::Node;
-use super::connections::{post, response};
+use super::connections::{post, read_response};
 use super::half_closed::WAIT;
-use super::multiplexed::{answers, begin, take};
+use super::multiplexed::{acquire_request, read_responses, upgrade};
 
 /// A numbered acquire of the lock `a`, with a request id and a wait of 60 s.
 fn numbered(number: usize, fields: &str) -> String {
@@ -29,15 +29,18 @@ fn with_number(number: usize, body: &str) -> String {
 #[tokio::test(start_paused = true)]
 async fn numbered_request_waits_without_blocking_others() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = node.connect();
-    begin(&mut client).await;
-    client.write_all([numbered(7, ""), take("b", 1)].concat().as_bytes()).await.expect("a write");
-    let (head, body) = response(&mut client).await;
+    upgrade(&mut client).await;
+    client
+        .write_all([numbered(7, ""), acquire_request("b", 1)].concat().as_bytes())
+        .await
+        .expect("a write");
+    let (head, body) = read_response(&mut client).await;
     assert!(!head.contains("oarlock-call") && body.contains(r#""lock":"b""#), "{head}{body}");
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let (head, body) = response(&mut client).await;
+    let (head, body) = read_response(&mut client).await;
     assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 7\r\n"), "{head}");
     assert!(body.contains(r#""lock":"a""#), "{body}");
 }
@@ -45,11 +48,11 @@ async fn numbered_request_waits_without_blocking_others() {
 #[tokio::test(start_paused = true)]
 async fn long_wait_keeps_queue_position_on_dedicated_connection() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     client.write_all(numbered(1, "").as_bytes()).await.expect("a write");
-    let (head, body) = response(&mut client).await;
+    let (head, body) = read_response(&mut client).await;
     assert!(head.contains("oarlock-call: 1") && body.contains("stands in the queue"), "{body}");
     assert!(body.contains(r#""outcome":"unknown""#), "{body}");
     let mut later = node.connect();
@@ -60,31 +63,31 @@ async fn long_wait_keeps_queue_position_on_dedicated_connection() {
     // Advance the paused clock past the grace period.
     sleep(Duration::from_secs(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert_eq!(answers(&mut own, 1).await[0].0, 200);
+    assert_eq!(read_responses(&mut own, 1).await[0].0, 200);
     assert_eq!(node.service.node_state().totals.leases_waiting, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn numbered_request_with_idempotency_key_waits() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     let request = with_number(1, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
     let key = "\r\nIdempotency-Key: 8a4f31b4-5a5c-4a3a-9d50-000000000001\r\n";
     client.write_all(request.replacen("\r\n", key, 1).as_bytes()).await.expect("a write");
-    let told = answers(&mut client, 1).await;
-    assert!(told[0].1.contains("stands in the queue"), "{told:?}");
+    let responses = read_responses(&mut client, 1).await;
+    assert!(responses[0].1.contains("stands in the queue"), "{responses:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn numbered_request_does_not_wait_if_it_cannot_keep_its_position() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     let without_id = with_number(2, r#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#);
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     let (token, _) = node.token(&admin, &["acquire"], json!({ "waiting": 9 })).await;
     let by = |token: &str, request: String| {
         request.replacen("\r\n", &format!("\r\nauthorization: Bearer {token}\r\n"), 1)
@@ -93,8 +96,11 @@ async fn numbered_request_does_not_wait_if_it_cannot_keep_its_position() {
     for request in [by(&admin, without_grace), by(&admin, without_id), by(&token, numbered(3, ""))]
     {
         client.write_all(request.as_bytes()).await.expect("a write");
-        let told = answers(&mut client, 1).await;
-        assert!(told[0].0 == 409 && !told[0].1.contains("stands in the queue"), "{told:?}");
+        let responses = read_responses(&mut client, 1).await;
+        assert!(
+            responses[0].0 == 409 && !responses[0].1.contains("stands in the queue"),
+            "{responses:?}"
+        );
         assert_eq!(node.service.node_state().totals.leases_waiting, 0);
     }
 }
@@ -102,7 +108,7 @@ async fn numbered_request_does_not_wait_if_it_cannot_keep_its_position() {
 #[tokio::test(start_paused = true)]
 async fn disconnected_numbered_waiter_holds_lock_only_for_grace_period() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     drop(queued(&node, &numbered(1, "")).await);
     sleep(Duration::from_millis(10)).await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
@@ -115,7 +121,7 @@ async fn disconnected_numbered_waiter_holds_lock_only_for_grace_period() {
 /// Opens a multiplexed connection, sends the request, and asserts that it is the only waiter.
 async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
     let mut client = node.connect();
-    begin(&mut client).await;
+    upgrade(&mut client).await;
     client.write_all(request.as_bytes()).await.expect("a write");
     // The paused clock advances only once the node is idle, so the request has been applied.
     sleep(Duration::from_millis(10)).await;
@@ -124,63 +130,63 @@ async fn queued(node: &Node, request: &str) -> impl AsyncRead + AsyncWrite + Unp
 }
 
 /// Reads the next response, asserts its status, and returns its body.
-async fn answer(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
-    let told = answers(client, 1).await;
-    assert_eq!(told[0].0, status, "{told:?}");
-    serde_json::from_str(&told[0].1).expect("JSON")
+async fn expect_response(client: &mut (impl AsyncRead + Unpin), status: u16) -> Value {
+    let responses = read_responses(client, 1).await;
+    assert_eq!(responses[0].0, status, "{responses:?}");
+    serde_json::from_str(&responses[0].1).expect("JSON")
 }
 
 #[tokio::test(start_paused = true)]
 async fn freeze_during_brief_wait_blocks_waiter_until_lifted() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
     node.post("/v1/freezes", r#"{"name":"/","owner":"anna","for_ms":60000}"#).await.ok();
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert_eq!(answer(&mut client, 409).await["outcome"], "unknown");
+    assert_eq!(expect_response(&mut client, 409).await["outcome"], "unknown");
     assert_eq!(node.get("/v1/locks/a").await.ok()["held"], false);
     let mut own = node.connect();
     own.write_all(numbered(1, "").as_bytes()).await.expect("a write");
     node.post("/v1/freezes/lift", r#"{"name":"/","reason":"done"}"#).await.ok();
-    assert_eq!(answer(&mut own, 200).await["waited_ms"], 150);
+    assert_eq!(expect_response(&mut own, 200).await["waited_ms"], 150);
 }
 
 #[tokio::test(start_paused = true)]
 async fn brief_wait_fails_when_its_session_closes() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let session = node.post("/v1/sessions", r#"{"owner":"svc","ttl_ms":10000}"#).await.ok();
     let session_id = session["session_id"].as_str().expect("an id");
     let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
     let body = json!({ "session_id": session_id, "wait_ms": 60_000, "request_id": request_id });
     let mut client = queued(&node, &with_number(1, &body.to_string())).await;
     node.delete(&format!("/v1/sessions/{session_id}")).await.ok();
-    assert_eq!(answer(&mut client, 410).await["outcome"], "not_done");
+    assert_eq!(expect_response(&mut client, 410).await["outcome"], "not_done");
     assert_eq!(node.service.node_state().totals.leases_waiting, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn brief_wait_is_superseded_by_newer_build() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, r#""build":11,"#)).await;
     client.write_all(numbered(2, r#""build":12,"#).as_bytes()).await.expect("a write");
-    assert_eq!(answer(&mut client, 412).await["type"], "superseded");
+    assert_eq!(expect_response(&mut client, 412).await["type"], "superseded");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    let (head, _) = response(&mut client).await;
+    let (head, _) = read_response(&mut client).await;
     assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 2\r\n"), "{head}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn brief_wait_survives_leader_change() {
     let node = Node::new();
-    let (lease, token) = node.take("/v1/locks/a").await;
+    let (lease, token) = node.acquire("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     sleep(Duration::from_millis(10)).await;
     node.solo.set_leadership(Leadership { leader_id: Some(1), term: 3, serving_here: true });
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    assert!(answer(&mut client, 200).await["token"].as_u64() > Some(token));
+    assert!(expect_response(&mut client, 200).await["token"].as_u64() > Some(token));
     let totals = node.service.node_state().totals;
     assert_eq!((totals.leases_held, totals.leases_waiting), (1, 0));
 }
@@ -188,26 +194,26 @@ async fn brief_wait_survives_leader_change() {
 #[tokio::test(start_paused = true)]
 async fn brief_wait_without_leader_reports_unknown_outcome() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let mut client = queued(&node, &numbered(1, "")).await;
     node.solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
-    let (_, body) = response(&mut client).await;
+    let (_, body) = read_response(&mut client).await;
     assert!(body.contains(r#""outcome":"unknown""#), "{body}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn named_holder_keeps_queue_position_after_brief_wait() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let request_id = "8a4f31b4-5a5c-4a3a-9d50-000000000001";
     let body = json!({ "as": "anna", "ttl_ms": null, "wait_ms": 60_000, "request_id": request_id });
     let mut client = queued(&node, &with_number(1, &body.to_string())).await;
-    assert_eq!(answer(&mut client, 409).await["outcome"], "unknown");
+    assert_eq!(expect_response(&mut client, 409).await["outcome"], "unknown");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     let held = node.get("/v1/locks/a").await.ok();
     assert_eq!(held["held"], true, "the holder had kept its place");
-    let repeated = node.post("/v1/locks/a", &body.to_string()).await.ok();
-    assert_eq!(repeated["token"], held["holders"][0]["token"], "{held}");
+    let retried = node.post("/v1/locks/a", &body.to_string()).await.ok();
+    assert_eq!(retried["token"], held["holders"][0]["token"], "{held}");
     let totals = node.service.node_state().totals;
     assert_eq!((totals.leases_held, totals.leases_waiting), (1, 0));
 }

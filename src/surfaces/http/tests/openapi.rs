@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::limits;
 use serde_json::{Map, Value, json};
 
-use self::operations::{Body, CALLS, Call, Sort};
-use super::{Node, every_call};
+use self::operations::{Body, Executor, OPERATIONS, Operation};
+use super::{Node, all_operations};
 use crate::http::handlers::overview::SKIP_MAX;
 use crate::http::wire::problems::PROBLEMS;
 
@@ -22,8 +22,8 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api/openapi.
 
 fn document() -> Value {
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
-    for call in CALLS {
-        paths.entry(call.path).or_default().insert(call.method.to_owned(), operation(call));
+    for op in OPERATIONS {
+        paths.entry(op.path).or_default().insert(op.method.to_owned(), operation(op));
     }
     json!({
         "openapi": "3.1.0",
@@ -47,18 +47,18 @@ fn document() -> Value {
     })
 }
 
-fn operation(call: &Call) -> Value {
+fn operation(op: &Operation) -> Value {
     let mut operation = json!({
-        "operationId": call.id,
-        "tags": [call.group],
-        "summary": call.summary,
-        "responses": responses(call),
+        "operationId": op.id,
+        "tags": [op.group],
+        "summary": op.summary,
+        "responses": responses(op),
     });
-    let parameters = parameters(call);
+    let parameters = parameters(op);
     if !parameters.is_empty() {
         operation["parameters"] = parameters.into();
     }
-    let (schema, required) = match call.body {
+    let (schema, required) = match op.body {
         Body::None => return operation,
         Body::Empty => ("Nothing", false),
         Body::Schema(schema) | Body::Once(schema) => (schema, true),
@@ -72,35 +72,35 @@ fn reference(schema: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{schema}") })
 }
 
-fn parameters(call: &Call) -> Vec<Value> {
+fn parameters(op: &Operation) -> Vec<Value> {
     let mut all = Vec::new();
-    let mut add = |name: &str, place: &str, required: bool, schema: Value| {
-        all.push(json!({ "name": name, "in": place, "required": required, "schema": schema }));
+    let mut add = |name: &str, location: &str, required: bool, schema: Value| {
+        all.push(json!({ "name": name, "in": location, "required": required, "schema": schema }));
     };
     let typed = |kind: &str, mut schema: Value| {
         schema["type"] = kind.into();
         schema
     };
-    if call.path.contains("{name}") {
+    if op.path.contains("{name}") {
         add("name", "path", true, typed("string", schemas::name()));
     }
-    if call.path.contains("{id}") {
+    if op.path.contains("{id}") {
         let node = json!({ "type": "integer", "minimum": 1 });
-        let other = match call.group {
+        let other = match op.group {
             "members" => node,
             "tokens" => json!({ "type": "string" }),
             _ => typed("string", schemas::lease_or_session_id()),
         };
         add("id", "path", true, other);
     }
-    if call.path.contains("{file}") {
+    if op.path.contains("{file}") {
         add("file", "path", true, json!({ "type": "string" }));
     }
-    for name in call.query {
-        let required = matches!((call.id, *name), ("look-at-holder", "as"));
-        add(name, "query", required, query(call.id, name));
+    for name in op.query {
+        let required = matches!((op.id, *name), ("look-at-holder", "as"));
+        add(name, "query", required, query(op.id, name));
     }
-    if matches!(call.body, Body::Once(_)) {
+    if matches!(op.body, Body::Once(_)) {
         let uuid = "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$";
         let schema = json!({ "type": "string", "format": "uuid", "pattern": uuid });
         add("Idempotency-Key", "header", false, schema);
@@ -108,11 +108,11 @@ fn parameters(call: &Call) -> Vec<Value> {
     all
 }
 
-fn query(call: &str, name: &str) -> Value {
+fn query(op: &str, name: &str) -> Value {
     let hexadecimal = format!("^([0-9a-f]{{2}}){{1,{}}}$", limits::NAME_BYTES_MAX);
     match name {
         // For all other operations, `limit` is the page size.
-        "limit" if call == "hold" => query(call, "permits"),
+        "limit" if op == "hold" => query(op, "permits"),
         "consistency" => json!({ "enum": ["linearizable", "stale"], "default": "linearizable" }),
         "token" | "before" => {
             json!({ "type": "integer", "minimum": 0, "maximum": limits::TOKEN_MAX })
@@ -142,41 +142,41 @@ fn query(call: &str, name: &str) -> Value {
 }
 
 /// Returns all error types of an operation: its own, and those of the layers around it.
-fn problems(call: &Call) -> BTreeSet<&'static str> {
-    let mut kinds: BTreeSet<&str> = call.problems.iter().copied().collect();
-    if call.sort != Sort::Here {
+fn problems(op: &Operation) -> BTreeSet<&'static str> {
+    let mut kinds: BTreeSet<&str> = op.problems.iter().copied().collect();
+    if op.executor != Executor::Local {
         kinds.extend(["bad-request", "no-leader", "overloaded", "shutting-down"]);
         kinds.insert("unknown-outcome");
     }
-    if call.path.starts_with("/v1/") || call.path == "/metrics" {
+    if op.path.starts_with("/v1/") || op.path == "/metrics" {
         kinds.extend(["unauthenticated", "forbidden", "quota-exceeded"]);
     }
     let administers = ["/v1/tokens", "/v1/members", "/v1/backup", "/v1/cluster/leader", "/metrics"];
-    if administers.iter().any(|path| call.path.starts_with(path)) {
+    if administers.iter().any(|path| op.path.starts_with(path)) {
         kinds.insert("other-listener");
     }
-    if call.body != Body::None {
+    if op.body != Body::None {
         kinds.extend(["body-timeout", "body-too-large"]);
     }
-    if call.path.contains("{name}") {
+    if op.path.contains("{name}") {
         kinds.insert("bad-name");
     }
     kinds
 }
 
-fn responses(call: &Call) -> Value {
+fn responses(op: &Operation) -> Value {
     let mut responses = Map::new();
-    let content = match call.answer {
+    let content = match op.response {
         // Browsers get the web UI.
-        it if call.id == "index" => json!({ it: { "schema": {} }, "text/html": { "schema": {} } }),
-        it if call.id == "hold" => json!({ it: { "schema": {} }, "text/plain": { "schema": {} } }),
+        it if op.id == "index" => json!({ it: { "schema": {} }, "text/html": { "schema": {} } }),
+        it if op.id == "hold" => json!({ it: { "schema": {} }, "text/plain": { "schema": {} } }),
         it if it.contains('/') => json!({ it: { "schema": {} } }),
         // A waiting acquire can also stream its queue position as events.
-        it if matches!(call.id, "acquire" | "acquire-many") => json!({
-            "application/json": { "schema": answer(it) },
+        it if matches!(op.id, "acquire" | "acquire-many") => json!({
+            "application/json": { "schema": response_schema(it) },
             "text/event-stream": { "schema": {} },
         }),
-        it => json!({ "application/json": { "schema": answer(it) } }),
+        it => json!({ "application/json": { "schema": response_schema(it) } }),
     };
     let leader = json!({
         "description": "The id of the node that leads, if known.",
@@ -187,18 +187,18 @@ fn responses(call: &Call) -> Value {
         "200".to_owned(),
         json!({ "description": "Done.", "headers": headers, "content": content }),
     );
-    if matches!(call.id, "acquire" | "acquire-many") {
+    if matches!(op.id, "acquire" | "acquire-many") {
         let content = json!({ "application/json": { "schema": reference("Queued") } });
         let description = "The request waits in the background.";
         responses
             .insert("202".to_owned(), json!({ "description": description, "content": content }));
     }
-    if call.id == "hold" {
+    if op.id == "hold" {
         let description = "The hold is over: a browser that reconnects by itself has to stop.";
         responses.insert("204".to_owned(), json!({ "description": description }));
     }
     let mut by_status: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
-    for kind in problems(call) {
+    for kind in problems(op) {
         let found = PROBLEMS.iter().find(|known| known.name == kind);
         let known = found.unwrap_or_else(|| panic!("no problem {kind}"));
         by_status.entry(known.status).or_default().push(kind);
@@ -216,9 +216,9 @@ fn responses(call: &Call) -> Value {
     Value::Object(responses)
 }
 
-fn answer(name: &str) -> Value {
+fn response_schema(name: &str) -> Value {
     if let Some((one, other)) = name.split_once('|') {
-        return json!({ "oneOf": [answer(one), answer(other)] });
+        return json!({ "oneOf": [response_schema(one), response_schema(other)] });
     }
     let Some(fresh) = name.strip_prefix("Aged") else { return reference(name) };
     let age = json!({ "oneOf": [{ "type": "integer", "minimum": 0 }, { "const": "unknown" }] });
@@ -243,28 +243,28 @@ fn committed_openapi_document_is_up_to_date() {
 #[tokio::test]
 async fn openapi_operations_match_served_routes() {
     let described: BTreeSet<(&str, String)> =
-        CALLS.iter().map(|call| (call.path, call.method.to_uppercase())).collect();
-    let served = every_call().await.into_iter();
+        OPERATIONS.iter().map(|op| (op.path, op.method.to_uppercase())).collect();
+    let served = all_operations().await.into_iter();
     let served = served.map(|(route, method)| (route.pattern, method.to_string())).collect();
     assert_eq!(described, served);
 }
 
 #[test]
 fn every_error_type_belongs_to_an_operation() {
-    let told: BTreeSet<&str> = CALLS.iter().flat_map(problems).collect();
+    let used: BTreeSet<&str> = OPERATIONS.iter().flat_map(problems).collect();
     let everywhere =
         ["head-timeout", "head-too-large", "method-not-allowed", "not-found", "tls-required"];
-    let untold = PROBLEMS.iter().map(|kind| kind.name);
-    let untold: Vec<&str> =
-        untold.filter(|kind| !told.contains(kind) && !everywhere.contains(kind)).collect();
-    assert!(untold.is_empty(), "no call has {untold:?}");
+    let unused = PROBLEMS.iter().map(|kind| kind.name);
+    let unused: Vec<&str> =
+        unused.filter(|kind| !used.contains(kind) && !everywhere.contains(kind)).collect();
+    assert!(unused.is_empty(), "no operation has {unused:?}");
 }
 
 #[test]
 fn request_schemas_forbid_unknown_fields() {
     let schemas = schemas::schemas();
-    for call in CALLS {
-        let (Body::Schema(name) | Body::Once(name)) = call.body else { continue };
+    for op in OPERATIONS {
+        let (Body::Schema(name) | Body::Once(name)) = op.body else { continue };
         assert_eq!(schemas[name]["additionalProperties"], false, "{name}");
     }
 }

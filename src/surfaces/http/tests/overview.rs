@@ -17,12 +17,12 @@ fn numbers(overview: &Value) -> [u64; 4] {
 }
 
 /// Advances the clock by a second, then acquires a lock or queues for it in the background.
-async fn ask(node: &Node, lock: &str, name: &str, more: Value) {
+async fn acquire_or_queue(node: &Node, lock: &str, name: &str, more: Value) {
     sleep(Duration::from_secs(1)).await;
     let mut body = json!({ "as": name, "ttl_ms": null, "background": true });
     body.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
-    let answer = node.post(&format!("/v1/locks/{lock}"), &body.to_string()).await;
-    assert!(answer.status.is_success(), "{}", answer.text);
+    let response = node.post(&format!("/v1/locks/{lock}"), &body.to_string()).await;
+    assert!(response.status.is_success(), "{}", response.text);
 }
 
 /// Creates a node with a free lock that retains a build number, a held lock, a lock in lock-delay,
@@ -31,14 +31,19 @@ async fn node() -> Node {
     let node = Node::new();
     let built = node.post("/v1/locks/a/free", r#"{"owner":"ci","ttl_ms":5000,"build":7}"#).await;
     node.delete(&format!("/v1/leases/{}", built.ok()["lease_id"].as_str().expect("an id"))).await;
-    ask(&node, "b/held", "Jürgen", json!({ "metadata": { "reason": "Änderung", "x": "secret" } }))
-        .await;
-    node.take("/v1/locks/c/closed").await;
+    acquire_or_queue(
+        &node,
+        "b/held",
+        "Jürgen",
+        json!({ "metadata": { "reason": "Änderung", "x": "secret" } }),
+    )
+    .await;
+    node.acquire("/v1/locks/c/closed").await;
     node.delete("/v1/locks/c/closed?all=true&lock_delay_ms=60000").await.ok();
     for (lock, name) in [("d/new", "ann"), ("e/old", "bob"), ("e/old", "cleo"), ("d/new", "dan")] {
-        ask(&node, lock, name, json!({})).await;
+        acquire_or_queue(&node, lock, name, json!({})).await;
     }
-    ask(&node, "e/old", "urgent", json!({ "priority": 9 })).await;
+    acquire_or_queue(&node, "e/old", "urgent", json!({ "priority": 9 })).await;
     node.post("/v1/freezes", r#"{"name":"b/","owner":"eve","for_ms":null}"#).await.ok();
     node
 }
@@ -64,7 +69,7 @@ async fn overview_orders_locks_by_urgency_and_counts_all() {
 async fn waiting_time_advances_without_log_entries() {
     let node = Node::new();
     for name in ["ann", "bob"] {
-        ask(&node, "stage", name, json!({})).await;
+        acquire_or_queue(&node, "stage", name, json!({})).await;
     }
     sleep(Duration::from_hours(1)).await;
     let overview = node.get("/v1/overview").await.ok();
@@ -90,7 +95,7 @@ async fn overview_search_matches_names_owners_and_reasons_ignoring_case() {
         assert_eq!(numbers(&overview), [3, 2, 3, found.len() as u64], "{find}");
     }
     for bad in ["find=1+2+3+4+5+6+7+8+9", "skip=100001", "limit=0", "consistency=stale"] {
-        node.get(&format!("/v1/overview?{bad}")).await.refused(400, "bad-request");
+        node.get(&format!("/v1/overview?{bad}")).await.expect_error(400, "bad-request");
     }
 }
 
@@ -98,9 +103,9 @@ async fn overview_search_matches_names_owners_and_reasons_ignoring_case() {
 async fn overview_orders_by_urgency_across_scan_chunks() {
     let node = Node::new();
     for number in 0..1_100 {
-        node.take(&format!("/v1/locks/many/{number:04}")).await;
+        node.acquire(&format!("/v1/locks/many/{number:04}")).await;
     }
-    ask(&node, "many/1099", "ann", json!({})).await;
+    acquire_or_queue(&node, "many/1099", "ann", json!({})).await;
     // A search scans in the smallest chunks.
     let overview = node.get("/v1/overview?find=many&limit=1000").await.ok();
     assert_eq!(numbers(&overview), [1_100, 1, 1, 1_100]);
@@ -112,12 +117,12 @@ async fn overview_orders_by_urgency_across_scan_chunks() {
 #[tokio::test(start_paused = true)]
 async fn overview_hides_locks_without_permission() {
     let node = node().await;
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     let (few, _) = node.token(&admin, &["inspect:b/", "inspect:d/"], json!({})).await;
-    let (_, part) = node.ask("GET", "/v1/overview", Value::Null, &few).await;
+    let (_, part) = node.send_json("GET", "/v1/overview", Value::Null, &few).await;
     assert_eq!((names(&part), numbers(&part)), (vec!["d/new", "b/held"], [2, 1, 1, 2]));
     assert_eq!((&part["only"], &part["longest"]["owner"]), (&json!(["b/", "d/"]), &json!("dan")));
-    assert_eq!(node.ask("GET", "/v1/overview?prefix=e/", Value::Null, &few).await.0, 403);
-    let (_, caller) = node.ask("GET", "/v1/whoami", Value::Null, &few).await;
+    assert_eq!(node.send_json("GET", "/v1/overview?prefix=e/", Value::Null, &few).await.0, 403);
+    let (_, caller) = node.send_json("GET", "/v1/whoami", Value::Null, &few).await;
     assert_eq!(caller["rights"], json!(["inspect:b/", "inspect:d/"]));
 }

@@ -14,20 +14,20 @@ fn names(page: &Value) -> Vec<&str> {
 }
 
 async fn get(node: &Node, path: &str, token: &str) -> Value {
-    let (status, answer) = node.ask("GET", path, Value::Null, token).await;
-    assert_eq!(status, 200, "{path}: {answer}");
-    answer
+    let (status, response) = node.send_json("GET", path, Value::Null, token).await;
+    assert_eq!(status, 200, "{path}: {response}");
+    response
 }
 
 /// Creates a node with locks under four prefixes. Also returns the administrator's token, and a
 /// token that may inspect two of the prefixes.
 async fn node() -> (Node, String, String) {
     let node = Node::new();
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     let (few, _) = node.token(&admin, &["inspect:dev/", "inspect:stage/"], json!({})).await;
     for lock in ["dev/a", "dev/b", "prod/hidden", "stage/a", "test/hidden"] {
         let body = json!({ "owner": "ci", "ttl_ms": null });
-        assert_eq!(node.ask("POST", &format!("/v1/locks/{lock}"), body, &admin).await.0, 200);
+        assert_eq!(node.send_json("POST", &format!("/v1/locks/{lock}"), body, &admin).await.0, 200);
     }
     (node, admin, few)
 }
@@ -50,7 +50,7 @@ async fn lists_are_filtered_by_permission_and_report_their_scope() {
     }
     for lock in ["stage/a", "dev/b", "prod/hidden", "dev/a"] {
         let path = format!("/v1/locks/{lock}?all=true&reason=done");
-        assert_eq!(node.ask("DELETE", &path, Value::Null, &admin).await.0, 200);
+        assert_eq!(node.send_json("DELETE", &path, Value::Null, &admin).await.0, 200);
         sleep(Duration::from_secs(1)).await;
     }
     let past = get(&node, "/v1/history?prefix=", &few).await;
@@ -58,8 +58,9 @@ async fn lists_are_filtered_by_permission_and_report_their_scope() {
         past["grants"].as_array().expect("grants").iter().map(|it| &it["lock"]).collect();
     assert_eq!(ended, ["dev/a", "dev/b", "stage/a"], "the newest end first");
     assert_eq!(past["only"], json!(["dev/", "stage/"]));
-    let (status, refused) = node.ask("GET", "/v1/locks?prefix=prod/", Value::Null, &few).await;
-    assert_eq!((status, refused["type"].as_str()), (403, Some("forbidden")));
+    let (status, rejected) =
+        node.send_json("GET", "/v1/locks?prefix=prod/", Value::Null, &few).await;
+    assert_eq!((status, rejected["type"].as_str()), (403, Some("forbidden")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,18 +68,21 @@ async fn watch_announces_its_scope_and_omits_hidden_locks() {
     let (node, admin, few) = node().await;
     let watch = node.open(&Method::GET, "/v1/watch?from_revision=1", "", Some(&few)).await;
     assert_eq!(watch.status(), 200);
-    let (_, all) = node.ask("GET", "/v1/tokens", Value::Null, &admin).await;
+    let (_, all) = node.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
     let tokens = all["tokens"].as_array().expect("tokens");
     let id = tokens.iter().find(|it| it["rights"] == json!(["inspect:dev/", "inspect:stage/"]));
     let id = id.and_then(|it| it["token_id"].as_str()).expect("an id");
     let revoke = async {
         sleep(Duration::from_secs(1)).await;
-        node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await
+        node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await
     };
-    let (heard, _) = tokio::join!(watch.into_body().collect(), revoke);
-    let heard = String::from_utf8(heard.expect("it ends").to_bytes().to_vec()).expect("text");
-    assert!(heard.starts_with("event: only\ndata: {\"only\":[\"dev/\",\"stage/\"]}"), "{heard}");
-    assert!(heard.contains("stage/a") && !heard.contains("hidden"), "{heard}");
+    let (received, _) = tokio::join!(watch.into_body().collect(), revoke);
+    let received = String::from_utf8(received.expect("it ends").to_bytes().to_vec()).expect("text");
+    assert!(
+        received.starts_with("event: only\ndata: {\"only\":[\"dev/\",\"stage/\"]}"),
+        "{received}"
+    );
+    assert!(received.contains("stage/a") && !received.contains("hidden"), "{received}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,20 +94,20 @@ async fn freeze_responses_report_their_scope_and_omit_hidden_names() {
     assert_eq!(get(&node, "/v1/freezes", &admin).await["only"], Value::Null);
     let freeze =
         json!({ "name": "/", "owner": "op", "for_ms": null, "except": ["secret/", "team/a"] });
-    assert_eq!(node.ask("POST", "/v1/freezes", freeze, &admin).await.0, 200);
+    assert_eq!(node.send_json("POST", "/v1/freezes", freeze, &admin).await.0, 200);
     let weekly = json!({ "name": "/", "owner": "op", "except": ["secret/"], "every": "sat 00:00 to 24:00", "zone": "UTC" });
-    assert_eq!(node.ask("POST", "/v1/freezes", weekly, &admin).await.0, 200);
+    assert_eq!(node.send_json("POST", "/v1/freezes", weekly, &admin).await.0, 200);
     // The permission covers names that start with `team/`, but not the lock `team`.
     for hidden in ["lock=dev/a", "prefix=dev/", "lock=team"] {
         let path = format!("/v1/freezes?{hidden}");
-        assert_eq!(node.ask("GET", &path, Value::Null, &team).await.0, 403, "{path}");
+        assert_eq!(node.send_json("GET", &path, Value::Null, &team).await.0, 403, "{path}");
     }
     let listed = get(&node, "/v1/freezes", &team).await;
     assert_eq!(listed["freezes"][0]["except"], json!(["team/a"]));
-    let ask = json!({ "owner": "me", "ttl_ms": 1000 });
+    let acquire = json!({ "owner": "me", "ttl_ms": 1000 });
     for path in ["/v1/locks/team/b", "/v1/locks/team/b?dry_run=true"] {
-        let (_, refused) = node.ask("POST", path, ask.clone(), &team).await;
-        let texts = format!("{listed}{refused}");
+        let (_, rejected) = node.send_json("POST", path, acquire.clone(), &team).await;
+        let texts = format!("{listed}{rejected}");
         assert!(texts.contains("frozen") && !texts.contains("secret"), "{texts}");
     }
 }
@@ -113,9 +117,9 @@ async fn freeze_history_lists_only_visible_exceptions() {
     let (node, admin, few) = node().await;
     let except = json!(["dev/a", "secret/", "stage/"]);
     let freeze = json!({ "name": "/", "owner": "op", "for_ms": null, "except": except });
-    let (_, frozen) = node.ask("POST", "/v1/freezes", freeze, &admin).await;
+    let (_, frozen) = node.send_json("POST", "/v1/freezes", freeze, &admin).await;
     let thaw = format!("/v1/leases/{}", frozen["lease_id"].as_str().expect("an id"));
-    assert_eq!(node.ask("DELETE", &thaw, Value::Null, &admin).await.0, 200);
+    assert_eq!(node.send_json("DELETE", &thaw, Value::Null, &admin).await.0, 200);
     let token = frozen["token"].to_string();
     let all = get(&node, "/v1/history?prefix=", &admin).await;
     assert_eq!(all["except"], json!({ &token: except }));
@@ -129,16 +133,16 @@ async fn freeze_history_lists_only_visible_exceptions() {
 #[tokio::test(start_paused = true)]
 async fn inspection_flags_minimum_hold_unless_lease_expired() {
     let node = Node::new();
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     for (lock, is_lost) in [("kept", false), ("lost", true)] {
         let path = format!("/v1/locks/{lock}");
         let job = json!({ "owner": "job", "ttl_ms": 1000, "min_hold_ms": 600_000 });
-        let (_, lease) = node.ask("POST", &path, job, &admin).await;
+        let (_, lease) = node.send_json("POST", &path, job, &admin).await;
         if is_lost {
             sleep(Duration::from_secs(3)).await;
         }
         let release = format!("/v1/leases/{}", lease["lease_id"].as_str().expect("an id"));
-        node.ask("DELETE", &release, Value::Null, &admin).await;
+        node.send_json("DELETE", &release, Value::Null, &admin).await;
         let inspected = get(&node, &path, &admin).await;
         assert_eq!(inspected["held"], false, "{inspected}");
         assert_eq!(inspected["in_shortest_hold"] == true, !is_lost, "{inspected}");
@@ -158,15 +162,18 @@ async fn scheduled_freeze_removal_requires_creator_or_force_permission() {
         json!({ "name": "prod/", "owner": "anna", "every": "daily 00:00 to 12:00", "zone": "UTC" });
     let lock = json!({ "owner": "me", "ttl_ms": 1000 });
     for remover in [&maker, &operator, &renewed] {
-        let (status, plan) = node.ask("POST", "/v1/freezes", now.clone(), &maker).await;
+        let (status, plan) = node.send_json("POST", "/v1/freezes", now.clone(), &maker).await;
         assert_eq!((status, &plan["state"]), (200, &json!("in-force")), "{plan}");
         let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("an id"));
-        assert_eq!(node.ask("DELETE", &path, Value::Null, &other).await.0, 403);
-        let (status, unknown) = node.ask("DELETE", &path, Value::Null, &stranger).await;
+        assert_eq!(node.send_json("DELETE", &path, Value::Null, &other).await.0, 403);
+        let (status, unknown) = node.send_json("DELETE", &path, Value::Null, &stranger).await;
         assert_eq!((status, unknown["type"].as_str()), (404, Some("plan-unknown")));
-        assert_eq!(node.ask("POST", "/v1/locks/prod/x", lock.clone(), &other).await.0, 409);
-        assert_eq!(node.ask("DELETE", &path, Value::Null, remover).await.0, 200);
+        assert_eq!(node.send_json("POST", "/v1/locks/prod/x", lock.clone(), &other).await.0, 409);
+        assert_eq!(node.send_json("DELETE", &path, Value::Null, remover).await.0, 200);
     }
-    assert_eq!(node.ask("DELETE", &format!("/v1/tokens/{old}"), Value::Null, &admin).await.0, 200);
-    assert_eq!(node.ask("POST", "/v1/locks/prod/x", lock, &other).await.0, 200);
+    assert_eq!(
+        node.send_json("DELETE", &format!("/v1/tokens/{old}"), Value::Null, &admin).await.0,
+        200
+    );
+    assert_eq!(node.send_json("POST", "/v1/locks/prod/x", lock, &other).await.0, 200);
 }

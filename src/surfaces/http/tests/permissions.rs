@@ -13,7 +13,7 @@ use oarlock_service::Options;
 use oarlock_service::auth::right::Verb;
 use serde_json::{Value, json};
 
-use super::{Node, PORT_OF_A_PROXY, every_call};
+use super::{Node, PORT_OF_A_PROXY, all_operations};
 use crate::http::route::Route;
 use crate::http::{Api, App};
 use crate::net::protocol::Peer;
@@ -89,10 +89,10 @@ impl Node {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        self.api.answer(request).await
+        self.api.handle(request).await
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn send_json(
         &self,
         method: &str,
         path: &str,
@@ -108,9 +108,9 @@ impl Node {
     }
 
     /// Requests the first token from the source address `from`, optionally with a proxy header.
-    async fn init(&self, from: &str, passed_on: bool) -> (u16, Value) {
+    async fn init(&self, from: &str, is_proxied: bool) -> (u16, Value) {
         let mut request = Request::builder().method("POST").uri("/v1/tokens/init");
-        if passed_on {
+        if is_proxied {
             request = request.header("x-forwarded-for", "203.0.113.9");
         }
         let mut request = request.body(Body::from(r#"{"name":"root"}"#)).expect("a request");
@@ -122,21 +122,21 @@ impl Node {
             certificate: None,
             is_over_limit: false,
         });
-        let response = self.api.answer(request).await;
+        let response = self.api.handle(request).await;
         let status = response.status().as_u16();
         let bytes = response.into_body().collect().await.expect("a body").to_bytes();
         (status, serde_json::from_slice(&bytes).expect("JSON"))
     }
 
     /// Creates a node that requires authentication, and returns it with the administrator's token.
-    async fn closed() -> (Self, String) {
+    async fn with_auth() -> (Self, String) {
         let node = Self::new();
-        let admin = node.close().await;
+        let admin = node.enable_auth().await;
         (node, admin)
     }
 
     /// Creates the first token, which enables authentication, and returns its secret.
-    pub(super) async fn close(&self) -> String {
+    pub(super) async fn enable_auth(&self) -> String {
         let (status, first) = self.init("127.0.0.1:40000", false).await;
         assert_eq!(status, 200, "{first}");
         first["access_token"].as_str().expect("a secret").to_owned()
@@ -152,9 +152,9 @@ impl Node {
         body.as_object_mut()
             .expect("an object")
             .extend(more.as_object().cloned().unwrap_or_default());
-        let (status, made) = self.ask("POST", "/v1/tokens", body, admin).await;
+        let (status, made) = self.send_json("POST", "/v1/tokens", body, admin).await;
         assert_eq!(status, 200, "{made}");
-        let text = |field: &str| made[field].as_str().expect("a text").to_owned();
+        let text = |field: &str| made[field].as_str().expect("a string").to_owned();
         (text("access_token"), text("token_id"))
     }
 }
@@ -168,13 +168,16 @@ fn scoped(verb: Verb, prefix: &str) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn every_route_enforces_authentication_and_permissions() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let unknown = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef";
     let (revoked, id) =
         node.token(&admin, &["acquire", "inspect", "force", "admin"], json!({})).await;
-    assert_eq!(node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await.0, 200);
-    let mut refused = 0;
-    for (route, method) in every_call().await {
+    assert_eq!(
+        node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await.0,
+        200
+    );
+    let mut rejected = 0;
+    for (route, method) in all_operations().await {
         let verbs = route.verbs(&method);
         let (path, body) = example(route, &method);
         let status = async |token: Option<&str>| {
@@ -188,7 +191,7 @@ async fn every_route_enforces_authentication_and_permissions() {
             assert_eq!(status(Some(unknown)).await, expected, "{what}");
             continue;
         }
-        refused += 1;
+        rejected += 1;
         for nobody in [None, Some(unknown), Some(revoked.as_str()), Some("nonsense"), Some("")] {
             assert_eq!(status(nobody).await, 401, "{what} with {nobody:?}");
         }
@@ -205,52 +208,52 @@ async fn every_route_enforces_authentication_and_permissions() {
         }
         for verb in verbs {
             let (elsewhere, _) = node.token(&admin, &[&scoped(*verb, "other/")], json!({})).await;
-            let answered = status(Some(&elsewhere)).await;
-            assert_eq!(answered == 403, is_about_names(route), "{what} over other names");
+            let actual = status(Some(&elsewhere)).await;
+            assert_eq!(actual == 403, is_about_names(route), "{what} over other names");
             let (with, _) = node.token(&admin, &[&scoped(*verb, "team/jobs/")], json!({})).await;
-            let answered = status(Some(&with)).await;
-            assert!(![401, 403].contains(&answered), "{what} with the right: {answered}");
+            let actual = status(Some(&with)).await;
+            assert!(![401, 403].contains(&actual), "{what} with the right: {actual}");
         }
     }
-    assert!(refused > 25, "only {refused} calls were tried");
+    assert!(rejected > 25, "only {rejected} calls were tried");
 }
 
 #[tokio::test(start_paused = true)]
 async fn first_token_is_created_only_locally_and_only_once() {
     let node = Node::new();
-    for (from, passed_on) in
+    for (from, is_proxied) in
         [("192.0.2.7:9", false), ("127.0.0.1:9", true), ("[2001:db8::1]:9", false)]
     {
-        assert_eq!(node.init(from, passed_on).await.0, 403, "{from}");
+        assert_eq!(node.init(from, is_proxied).await.0, 403, "{from}");
     }
     // A local proxy that adds no headers is detected by the user that it runs as.
-    let (status, refused) = node.init(&format!("127.0.0.1:{PORT_OF_A_PROXY}"), false).await;
+    let (status, rejected) = node.init(&format!("127.0.0.1:{PORT_OF_A_PROXY}"), false).await;
     assert_eq!(status, 403);
-    assert!(refused["detail"].as_str().is_some_and(|it| it.contains("a proxy")), "{refused}");
+    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("a proxy")), "{rejected}");
     // An unauthenticated caller cannot create an admin token on the regular route either.
     let body = json!({ "name": "me", "rights": ["admin"] });
-    assert_eq!(node.ask("POST", "/v1/tokens", body, "x").await.0, 403);
+    assert_eq!(node.send_json("POST", "/v1/tokens", body, "x").await.0, 403);
     assert_eq!(node.get("/v1/locks").await.status, 200, "nothing is configured yet");
     let (status, first) = node.init("[::ffff:127.0.0.1]:9", false).await;
     assert_eq!(status, 200, "{first}");
     assert_eq!(node.get("/v1/locks").await.status, 401, "and now it is");
     assert_eq!(node.init("127.0.0.1:9", false).await.0, 403, "there is one to ask");
     let admin = first["access_token"].as_str().expect("a secret");
-    let (status, all) = node.ask("GET", "/v1/tokens", Value::Null, admin).await;
+    let (status, all) = node.send_json("GET", "/v1/tokens", Value::Null, admin).await;
     assert_eq!((status, all["tokens"].as_array().map(Vec::len)), (200, Some(1)));
     assert!(!all.to_string().contains(admin), "{all}");
     let last = format!("/v1/tokens/{}", first["token_id"].as_str().expect("an id"));
-    let (status, refused) = node.ask("DELETE", &last, Value::Null, admin).await;
-    assert_eq!((status, refused["type"].as_str()), (409, Some("last-admin")), "{refused}");
+    let (status, rejected) = node.send_json("DELETE", &last, Value::Null, admin).await;
+    assert_eq!((status, rejected["type"].as_str()), (409, Some("last-admin")), "{rejected}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_listener_rejects_administration_for_every_caller() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
     let clients = Node { api: Api::new(app.for_clients()), ..node };
     let mut elsewhere = 0;
-    for (route, method) in every_call().await {
+    for (route, method) in all_operations().await {
         let (path, body) = example(route, &method);
         for token in [None, Some(admin.as_str())] {
             let status = clients.open(&method, &path, body, token).await.status().as_u16();
@@ -263,30 +266,33 @@ async fn client_listener_rejects_administration_for_every_caller() {
         }
     }
     assert!(elsewhere > 20, "only {elsewhere}");
-    let (_, refused) = clients.ask("GET", "/v1/tokens", Value::Null, &admin).await;
-    assert_eq!(refused["type"], "other-listener");
-    assert!(refused["detail"].as_str().is_some_and(|it| it.contains("admin_address")), "{refused}");
+    let (_, rejected) = clients.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
+    assert_eq!(rejected["type"], "other-listener");
+    assert!(
+        rejected["detail"].as_str().is_some_and(|it| it.contains("admin_address")),
+        "{rejected}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn auth_required_rejects_requests_before_first_token() {
     let node = Node::with(Options { auth_required: true, ..Options::default() });
-    assert_eq!(node.get("/v1/locks/a").await.refused(401, "unauthenticated")["status"], 401);
+    assert_eq!(node.get("/v1/locks/a").await.expect_error(401, "unauthenticated")["status"], 401);
     assert_eq!(node.get("/readyz").await.status, 200, "health has no secrets");
     assert_eq!(node.init("127.0.0.1:9", false).await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn permissions_are_checked_for_each_lock_name() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let rights = ["acquire:a/", "inspect:a/"];
     let (one, _) = node.token(&admin, &rights, json!({})).await;
     let (other, _) = node.token(&admin, &["acquire:b/", "inspect"], json!({})).await;
     let both =
         json!({ "owner": "me", "ttl_ms": 5000, "locks": [{ "name": "a/x" }, { "name": "b/x" }] });
-    let (status, refused) = node.ask("POST", "/v1/locks", both, &one).await;
+    let (status, rejected) = node.send_json("POST", "/v1/locks", both, &one).await;
     assert_eq!(status, 403);
-    assert!(refused["detail"].as_str().is_some_and(|it| it.contains("`b/x`")), "{refused}");
+    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("`b/x`")), "{rejected}");
     for (path, status) in [
         ("/v1/locks", 200),
         ("/v1/locks?prefix=a", 200),
@@ -301,40 +307,44 @@ async fn permissions_are_checked_for_each_lock_name() {
         ("/v1/history?lock=b/x", 403),
         ("/v1/locks/a%2Fx", 200),
     ] {
-        let answered = node.open(&Method::GET, path, "", Some(&one)).await.status();
-        assert_eq!(answered, status, "{path}");
+        let actual = node.open(&Method::GET, path, "", Some(&one)).await.status();
+        assert_eq!(actual, status, "{path}");
     }
     // A fencing token can be looked up only by callers that may inspect its lock.
     let taken = json!({ "owner": "them", "ttl_ms": 60000 });
-    let (_, lease) = node.ask("POST", "/v1/locks/b/x", taken, &other).await;
+    let (_, lease) = node.send_json("POST", "/v1/locks/b/x", taken, &other).await;
     let grant = format!("/v1/history?token={}", lease["token"]);
-    assert_eq!(node.ask("GET", &grant, Value::Null, &one).await.0, 404);
-    assert_eq!(node.ask("GET", &grant, Value::Null, &other).await.0, 200);
+    assert_eq!(node.send_json("GET", &grant, Value::Null, &one).await.0, 404);
+    assert_eq!(node.send_json("GET", &grant, Value::Null, &other).await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn lock_and_session_quota_errors_state_the_limit() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let (one, _) = node.token(&admin, &["acquire"], json!({ "locks": 1, "sessions": 1 })).await;
     let body = json!({ "owner": "me", "ttl_ms": 60000 });
-    assert_eq!(node.ask("POST", "/v1/locks/a", body.clone(), &one).await.0, 200);
-    assert_eq!(node.ask("POST", "/v1/sessions", body.clone(), &one).await.0, 200);
+    assert_eq!(node.send_json("POST", "/v1/locks/a", body.clone(), &one).await.0, 200);
+    assert_eq!(node.send_json("POST", "/v1/sessions", body.clone(), &one).await.0, 200);
     for (path, what) in [("/v1/locks/b", "1 locks"), ("/v1/sessions", "1 open sessions")] {
-        let (status, refused) = node.ask("POST", path, body.clone(), &one).await;
-        assert_eq!((status, refused["type"].as_str()), (429, Some("quota-exceeded")), "{refused}");
+        let (status, rejected) = node.send_json("POST", path, body.clone(), &one).await;
         assert_eq!(
-            (refused["outcome"].as_str(), refused["limit"].as_u64()),
+            (status, rejected["type"].as_str()),
+            (429, Some("quota-exceeded")),
+            "{rejected}"
+        );
+        assert_eq!(
+            (rejected["outcome"].as_str(), rejected["limit"].as_u64()),
             (Some("not_done"), Some(1))
         );
-        assert!(refused["detail"].as_str().is_some_and(|it| it.contains(what)), "{refused}");
+        assert!(rejected["detail"].as_str().is_some_and(|it| it.contains(what)), "{rejected}");
     }
-    let (_, all) = node.ask("GET", "/v1/tokens", Value::Null, &admin).await;
+    let (_, all) = node.send_json("GET", "/v1/tokens", Value::Null, &admin).await;
     let listed = all["tokens"].as_array().expect("a list");
     assert!(listed.iter().any(|it| it["locks"] == 1 && it["sessions"] == 1), "{all}");
 }
 
 /// Reads a stream until it is complete.
-async fn rest(response: Response) -> String {
+async fn read_stream(response: Response) -> String {
     assert_eq!(response.status(), 200);
     let body = tokio::time::timeout(Duration::from_mins(5), response.into_body().collect());
     let bytes = body.await.expect("the stream ends").expect("it is whole").to_bytes();
@@ -343,84 +353,89 @@ async fn rest(response: Response) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn streams_and_waits_stop_when_token_is_revoked() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let (one, id) = node.token(&admin, &["acquire", "inspect"], json!({})).await;
-    let (_, taken) =
-        node.ask("POST", "/v1/locks/q", json!({ "owner": "o", "ttl_ms": null }), &admin).await;
+    let (_, taken) = node
+        .send_json("POST", "/v1/locks/q", json!({ "owner": "o", "ttl_ms": null }), &admin)
+        .await;
     assert_eq!(taken["token"], 1, "{taken}");
     let hold = "/v1/hold/h?owner=me&request_id=8b0f3f9e-4b4e-4c07-9a3e-2f6a3a1c9a01";
     let watch = node.open(&Method::GET, "/v1/watch", "", Some(&one)).await;
     let hold = node.open(&Method::GET, hold, "", Some(&one)).await;
     let queue = json!({ "owner": "me", "ttl_ms": 5000, "wait_ms": 3_600_000 });
-    let waits = node.ask("POST", "/v1/locks/q", queue, &one);
+    let waits = node.send_json("POST", "/v1/locks/q", queue, &one);
     let revoke = async {
         while node.service.node_state().totals.leases_waiting == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await
+        node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await
     };
-    let ((watch, hold), (waited, refused), (status, _)) =
-        tokio::join!(async { tokio::join!(rest(watch), rest(hold)) }, waits, revoke);
+    let ((watch, hold), (waited, rejected), (status, _)) =
+        tokio::join!(async { tokio::join!(read_stream(watch), read_stream(hold)) }, waits, revoke);
     assert_eq!(status, 200);
     assert!(watch.contains("event: end") && watch.contains("revoked"), "{watch}");
     assert!(hold.contains("event: granted") && hold.contains("revoked"), "{hold}");
-    assert_eq!((waited, refused["outcome"].as_str()), (401, Some("unknown")), "{refused}");
+    assert_eq!((waited, rejected["outcome"].as_str()), (401, Some("unknown")), "{rejected}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn backup_download_aborts_when_token_is_revoked() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let (nightly, id) = node.token(&admin, &["backup"], json!({})).await;
     let take = || node.open(&Method::POST, "/v1/backup", "", Some(&nightly));
-    assert!(!rest(take().await).await.is_empty());
+    assert!(!read_stream(take().await).await.is_empty());
     let copy = take().await;
-    assert_eq!(node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await.0, 200);
+    assert_eq!(
+        node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await.0,
+        200
+    );
     copy.into_body().collect().await.expect_err("the rest is not for everybody");
 }
 
 #[tokio::test(start_paused = true)]
 async fn token_expires_by_lease_clock_and_closes_its_streams() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let (one, _) = node.token(&admin, &["inspect"], json!({ "ttl_ms": 60_000 })).await;
     let watch = node.open(&Method::GET, "/v1/watch", "", Some(&one)).await;
     tokio::time::advance(Duration::from_secs(59)).await;
-    assert_eq!(node.ask("GET", "/v1/locks", Value::Null, &one).await.0, 200);
-    assert!(rest(watch).await.contains("expired"));
-    let (status, refused) = node.ask("GET", "/v1/locks", Value::Null, &one).await;
+    assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0, 200);
+    assert!(read_stream(watch).await.contains("expired"));
+    let (status, rejected) = node.send_json("GET", "/v1/locks", Value::Null, &one).await;
     assert_eq!(status, 401);
-    assert!(refused["detail"].as_str().is_some_and(|it| it.contains("expired")), "{refused}");
+    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("expired")), "{rejected}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn rate_wait_and_stream_quotas_apply_per_identity() {
-    let (node, admin) = Node::closed().await;
+    let (node, admin) = Node::with_auth().await;
     let limits = json!({ "requests_per_second": 5, "waiting": 1, "streams": 1 });
     let (one, _) = node.token(&admin, &["acquire", "inspect"], limits).await;
     let watch = node.open(&Method::GET, "/v1/watch", "", Some(&one)).await;
-    let (status, refused) = node.ask("GET", "/v1/watch", Value::Null, &one).await;
-    assert_eq!((status, refused["type"].as_str()), (429, Some("quota-exceeded")), "{refused}");
-    assert!(refused["detail"].as_str().is_some_and(|it| it.contains("1 streams")), "{refused}");
+    let (status, rejected) = node.send_json("GET", "/v1/watch", Value::Null, &one).await;
+    assert_eq!((status, rejected["type"].as_str()), (429, Some("quota-exceeded")), "{rejected}");
+    assert!(rejected["detail"].as_str().is_some_and(|it| it.contains("1 streams")), "{rejected}");
     drop(watch);
     assert_eq!(node.open(&Method::GET, "/v1/watch", "", Some(&one)).await.status(), 200);
 
     tokio::time::advance(Duration::from_secs(2)).await;
-    let (_, held) =
-        node.ask("POST", "/v1/locks/q", json!({ "owner": "o", "ttl_ms": null }), &admin).await;
+    let (_, held) = node
+        .send_json("POST", "/v1/locks/q", json!({ "owner": "o", "ttl_ms": null }), &admin)
+        .await;
     assert_eq!(held["lock"], "q");
     let queue = || json!({ "owner": "me", "ttl_ms": 5000, "wait_ms": 1000 });
     let (first, second) = tokio::join!(
-        node.ask("POST", "/v1/locks/q", queue(), &one),
-        node.ask("POST", "/v1/locks/q", queue(), &one)
+        node.send_json("POST", "/v1/locks/q", queue(), &one),
+        node.send_json("POST", "/v1/locks/q", queue(), &one)
     );
     assert_eq!((first.0, second.0), (409, 429), "{second:?}");
 
     tokio::time::advance(Duration::from_secs(2)).await;
     let mut statuses = Vec::new();
     for _ in 0..8 {
-        statuses.push(node.ask("GET", "/v1/locks", Value::Null, &one).await.0);
+        statuses.push(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0);
     }
     assert_eq!(statuses, [200, 200, 200, 200, 200, 429, 429, 429]);
-    assert_eq!(node.ask("GET", "/v1/locks", Value::Null, &admin).await.0, 200, "it has none");
+    assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &admin).await.0, 200, "it has none");
     tokio::time::advance(Duration::from_millis(200)).await;
-    assert_eq!(node.ask("GET", "/v1/locks", Value::Null, &one).await.0, 200);
+    assert_eq!(node.send_json("GET", "/v1/locks", Value::Null, &one).await.0, 200);
 }

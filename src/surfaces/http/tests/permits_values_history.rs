@@ -7,17 +7,17 @@ use super::Node;
 #[tokio::test(start_paused = true)]
 async fn permits_are_granted_up_to_the_stored_limit() {
     let node = Node::new();
-    let ask = |permits: u64, limit: u64| {
+    let acquire_body = |permits: u64, limit: u64| {
         format!(
             r#"{{"owner":"me","ttl_ms":5000,"mode":"permits","permits":{permits},"limit":{limit}}}"#
         )
     };
-    let lease = node.post("/v1/locks/pool", &ask(2, 3)).await.ok();
+    let lease = node.post("/v1/locks/pool", &acquire_body(2, 3)).await.ok();
     assert_eq!((&lease["mode"], &lease["permits"]), (&json!("permits"), &json!(2)));
-    node.post("/v1/locks/pool", &ask(1, 3)).await.ok();
-    node.post("/v1/locks/pool", &ask(1, 3)).await.refused(409, "lock-held");
-    let problem = node.post("/v1/locks/pool", &ask(1, 4)).await;
-    assert_eq!(problem.refused(409, "permit-limit-differs")["limit"], 3);
+    node.post("/v1/locks/pool", &acquire_body(1, 3)).await.ok();
+    node.post("/v1/locks/pool", &acquire_body(1, 3)).await.expect_error(409, "lock-held");
+    let problem = node.post("/v1/locks/pool", &acquire_body(1, 4)).await;
+    assert_eq!(problem.expect_error(409, "permit-limit-differs")["limit"], 3);
     let lock = node.get("/v1/locks/pool").await.ok();
     assert_eq!(
         (&lock["holders"][0]["permits"], &lock["holders"][0]["limit"]),
@@ -37,7 +37,7 @@ async fn invalid_permits_are_rejected() {
         r#"{"owner":"me","ttl_ms":5000,"permits":1,"limit":2}"#,
         r#"{"owner":"me","ttl_ms":5000,"lock_delay_ms":3600001}"#,
     ] {
-        node.post("/v1/locks/pool", body).await.refused(400, "bad-request");
+        node.post("/v1/locks/pool", body).await.expect_error(400, "bad-request");
     }
     assert_eq!(node.get("/v1/locks/pool").await.ok()["token_ceiling"], 0);
 }
@@ -45,13 +45,13 @@ async fn invalid_permits_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn force_released_lock_reports_remaining_lock_delay() {
     let node = Node::new();
-    let (_, token) = node.take("/v1/locks/a").await;
+    let (_, token) = node.acquire("/v1/locks/a").await;
     node.delete(&format!("/v1/locks/a?token={token}&reason=stuck")).await.ok();
     let problem = node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000}"#).await;
-    let problem = problem.refused(409, "lock-held");
+    let problem = problem.expect_error(409, "lock-held");
     assert_eq!(problem["why"]["cause"], "lock-delay");
     assert_eq!(problem["why"]["reopens_in_ms"], 30_000);
-    assert!(problem["detail"].as_str().expect("a text").contains("closed for 30 s"), "{problem}");
+    assert!(problem["detail"].as_str().expect("a string").contains("closed for 30 s"), "{problem}");
     let lease =
         node.post("/v1/locks/a", r#"{"owner":"you","ttl_ms":1000,"wait_ms":60000}"#).await.ok();
     assert_eq!(lease["waited_ms"], 30_000);
@@ -60,17 +60,17 @@ async fn force_released_lock_reports_remaining_lock_delay() {
 #[tokio::test(start_paused = true)]
 async fn zero_lock_delay_frees_lock_immediately() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0").await.ok();
-    node.take("/v1/locks/a").await;
-    node.delete("/v1/locks/a?all=true&lock_delay_ms=-1").await.refused(400, "bad-request");
+    node.acquire("/v1/locks/a").await;
+    node.delete("/v1/locks/a?all=true&lock_delay_ms=-1").await.expect_error(400, "bad-request");
 }
 
 #[tokio::test(start_paused = true)]
 async fn inspection_explains_free_and_held_lock() {
     let node = Node::new();
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["cause"], "free");
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let lock = node.get("/v1/locks/a").await.ok();
     assert_eq!(lock["why"]["cause"], "held");
     assert_eq!(lock["holders"][0]["renewed_ms_ago"], 0);
@@ -79,38 +79,38 @@ async fn inspection_explains_free_and_held_lock() {
 #[tokio::test(start_paused = true)]
 async fn value_is_written_by_holder_and_readable_by_all() {
     let node = Node::new();
-    node.get("/v1/values/svc/leader").await.refused(404, "no-value");
-    let (lease_id, token) = node.take("/v1/locks/svc/leader").await;
+    node.get("/v1/values/svc/leader").await.expect_error(404, "no-value");
+    let (lease_id, token) = node.acquire("/v1/locks/svc/leader").await;
     let body = json!({"lease_id": lease_id, "value": "10.0.0.1:80"}).to_string();
     let value = node.send("PUT", "/v1/values/svc/leader", body).await.ok();
     assert_eq!((&value["token"], &value["current"]), (&json!(token), &json!(true)));
     let read = node.get("/v1/values/svc/leader").await;
     assert!(!read.text.contains(&lease_id), "the lease id is the holder's alone");
     assert_eq!(read.ok()["value"], "10.0.0.1:80");
-    node.delete("/v1/values/svc/leader").await.refused(409, "lock-held");
+    node.delete("/v1/values/svc/leader").await.expect_error(409, "lock-held");
     node.delete(&format!("/v1/leases/{lease_id}")).await.ok();
     assert_eq!(node.get("/v1/values/svc/leader").await.ok()["current"], false);
     assert_eq!(node.delete("/v1/values/svc/leader").await.ok()["deleted"], true);
     assert_eq!(node.delete("/v1/values/svc/leader").await.ok()["deleted"], false);
-    node.get("/v1/values/svc/leader").await.refused(404, "no-value");
+    node.get("/v1/values/svc/leader").await.expect_error(404, "no-value");
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_value_write_changes_nothing() {
     let node = Node::new();
-    let (lease_id, _) = node.take("/v1/locks/a").await;
-    let (other, _) = node.take("/v1/locks/b").await;
+    let (lease_id, _) = node.acquire("/v1/locks/a").await;
+    let (other, _) = node.acquire("/v1/locks/b").await;
     let put = async |body: String| node.send("PUT", "/v1/values/a", body).await;
     let stranger = "0".repeat(32);
     let of = |lease: &str| json!({"lease_id": lease, "value": "x"}).to_string();
-    put(of(&stranger)).await.refused(404, "lease-unknown");
-    put(of(&other)).await.refused(409, "lease-of-another-lock");
-    put(of("me")).await.refused(400, "bad-request");
+    put(of(&stranger)).await.expect_error(404, "lease-unknown");
+    put(of(&other)).await.expect_error(409, "lease-of-another-lock");
+    put(of("me")).await.expect_error(400, "bad-request");
     // Omitting `value` is an error, not a deletion.
-    put(json!({"lease_id": lease_id}).to_string()).await.refused(400, "bad-request");
+    put(json!({"lease_id": lease_id}).to_string()).await.expect_error(400, "bad-request");
     let long = json!({"lease_id": lease_id, "value": "x".repeat(4097)}).to_string();
-    put(long).await.refused(400, "bad-request");
-    node.get("/v1/values/a").await.refused(404, "no-value");
+    put(long).await.expect_error(400, "bad-request");
+    node.get("/v1/values/a").await.expect_error(404, "no-value");
     put(json!({"lease_id": lease_id, "value": "x".repeat(4096)}).to_string()).await.ok();
     let deleted = put(json!({"lease_id": lease_id, "value": null}).to_string()).await.ok();
     assert_eq!(deleted["deleted"], true);
@@ -119,12 +119,12 @@ async fn invalid_value_write_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn history_reports_grants_without_lease_ids() {
     let node = Node::new();
-    let (lease_id, first) = node.take("/v1/locks/a/b").await;
+    let (lease_id, first) = node.acquire("/v1/locks/a/b").await;
     node.delete(&format!("/v1/leases/{lease_id}")).await.ok();
-    let (held, second) = node.take("/v1/locks/a/b").await;
-    let answer = node.get("/v1/history/a/b").await;
-    assert!(!answer.text.contains(&lease_id) && !answer.text.contains(&held));
-    let history = answer.ok();
+    let (held, second) = node.acquire("/v1/locks/a/b").await;
+    let response = node.get("/v1/history/a/b").await;
+    assert!(!response.text.contains(&lease_id) && !response.text.contains(&held));
+    let history = response.ok();
     assert_eq!(
         (&history["grants"][0]["token"], &history["grants"][0]["how"]),
         (&json!(second), &json!(null))
@@ -140,20 +140,20 @@ async fn history_reports_grants_without_lease_ids() {
     assert_eq!(page["grants"][0]["token"], first);
     let grant = node.get(&format!("/v1/history?token={first}")).await.ok();
     assert_eq!((&grant["lock"], &grant["owner"]), (&json!("a/b"), &json!("me")));
-    node.get("/v1/history?token=99").await.refused(404, "token-unknown");
-    node.get("/v1/history").await.refused(400, "bad-request");
-    node.get("/v1/history/a/b?limit=0").await.refused(400, "bad-request");
-    node.get("/v1/history/").await.refused(400, "bad-name");
-    node.post("/v1/history/a", "{}").await.refused(405, "method-not-allowed");
+    node.get("/v1/history?token=99").await.expect_error(404, "token-unknown");
+    node.get("/v1/history").await.expect_error(400, "bad-request");
+    node.get("/v1/history/a/b?limit=0").await.expect_error(400, "bad-request");
+    node.get("/v1/history/").await.expect_error(400, "bad-name");
+    node.post("/v1/history/a", "{}").await.expect_error(405, "method-not-allowed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn recent_grants_are_listed_by_prefix_and_incrementally() {
     let node = Node::new();
-    let (lease_id, first) = node.take("/v1/locks/a/b").await;
+    let (lease_id, first) = node.acquire("/v1/locks/a/b").await;
     node.delete(&format!("/v1/leases/{lease_id}")).await.ok();
-    let (_, held) = node.take("/v1/locks/a/c").await;
-    node.take("/v1/locks/b").await;
+    let (_, held) = node.acquire("/v1/locks/a/c").await;
+    node.acquire("/v1/locks/b").await;
     let freeze = json!({"name": "a/", "owner": "eve", "for_ms": 60_000}).to_string();
     node.post("/v1/freezes", &freeze).await.ok();
     let lift = json!({"name": "a/", "reason": "done"}).to_string();
@@ -170,6 +170,6 @@ async fn recent_grants_are_listed_by_prefix_and_incrementally() {
     assert_eq!(tokens(&node.get(&next).await.ok()), [json!(first)]);
     assert_eq!(tokens(&node.get("/v1/history?lock=a").await.ok()), [json!(null); 0]);
     for wrong in ["lock=a&prefix=a", "prefix=a&token=1", "prefix=a&consistency=linearizable"] {
-        node.get(&format!("/v1/history?{wrong}")).await.refused(400, "bad-request");
+        node.get(&format!("/v1/history?{wrong}")).await.expect_error(400, "bad-request");
     }
 }

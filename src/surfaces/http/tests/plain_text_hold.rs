@@ -15,7 +15,7 @@ use super::Node;
 async fn hold(node: &Node, query: &str, accept: &str) -> Response {
     let request =
         Request::get(format!("/v1/hold/a?grace_ms=3000&{query}")).header("accept", accept);
-    node.api.answer(request.body(Body::empty()).expect("a request")).await
+    node.api.handle(request.body(Body::empty()).expect("a request")).await
 }
 
 /// Returns the next non-empty frame, or `None` when the stream is complete.
@@ -31,12 +31,12 @@ async fn next(response: &mut Response) -> Option<String> {
 #[tokio::test(start_paused = true)]
 async fn plain_text_hold_reports_each_state_change() {
     let node = Node::new();
-    let (lease, token) = node.take("/v1/locks/a").await;
-    let mut refused = hold(&node, "owner=me", "text/plain").await;
+    let (lease, token) = node.acquire("/v1/locks/a").await;
+    let mut rejected = hold(&node, "owner=me", "text/plain").await;
     assert!(
-        next(&mut refused).await.is_some_and(|it| it.starts_with("refused lock-held the lock"))
+        next(&mut rejected).await.is_some_and(|it| it.starts_with("refused lock-held the lock"))
     );
-    assert_eq!(next(&mut refused).await, None);
+    assert_eq!(next(&mut rejected).await, None);
 
     let mut lines = hold(&node, "owner=me&wait_ms=60000", "text/plain").await;
     assert_eq!(lines.headers()["content-type"], "text/plain; charset=utf-8");
@@ -84,7 +84,7 @@ async fn error_flags_minimum_hold_after_release_but_not_after_loss() {
     let node = Node::new();
     let once = r#"{"owner":"me","ttl_ms":5000,"min_hold_ms":60000}"#;
     let in_shortest_hold = async |lock: &str| {
-        node.post(lock, once).await.refused(409, "lock-held")["in_shortest_hold"] == true
+        node.post(lock, once).await.expect_error(409, "lock-held")["in_shortest_hold"] == true
     };
     let done = node.post("/v1/locks/done", once).await.ok();
     node.post("/v1/locks/lost", once).await.ok();

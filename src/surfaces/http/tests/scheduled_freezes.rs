@@ -25,8 +25,8 @@ async fn recurring_freeze_follows_its_schedule() {
 
     hours(11).await;
     sleep(Duration::from_secs(2)).await;
-    let refused = node.post("/v1/locks/prod/api", CI).await.refused(409, "frozen");
-    assert_eq!(refused["freezes"][0]["reason"], "peak");
+    let rejected = node.post("/v1/locks/prod/api", CI).await.expect_error(409, "frozen");
+    assert_eq!(rejected["freezes"][0]["reason"], "peak");
     let listed = node.get("/v1/freezes").await.ok();
     assert_eq!(listed["freezes"][0]["ends_in_ms"], 6 * 3_600_000 - 2_000);
     assert_eq!(listed["plans"][0]["windows"][0], window);
@@ -36,12 +36,12 @@ async fn recurring_freeze_follows_its_schedule() {
     hours(1).await;
     node.post("/v1/locks/prod/api", CI).await.ok();
     hours(24).await;
-    node.post("/v1/locks/prod/api", CI).await.refused(409, "frozen");
+    node.post("/v1/locks/prod/api", CI).await.expect_error(409, "frozen");
 
     let path = format!("/v1/freezes/{}", plan["plan"].as_str().expect("an id"));
     node.delete(&path).await.ok();
     node.post("/v1/locks/prod/api", CI).await.ok();
-    node.delete(&path).await.refused(404, "plan-unknown");
+    node.delete(&path).await.expect_error(404, "plan-unknown");
     assert_eq!(node.get("/v1/freezes").await.ok(), json!({ "freezes": [], "plans": [] }));
 }
 
@@ -54,7 +54,7 @@ async fn one_time_freeze_is_removed_after_its_window() {
     assert_eq!(node.get("/v1/freezes?lock=api").await.ok()["plans"], json!([]));
     hours(10).await;
     sleep(Duration::from_secs(2)).await;
-    node.post("/v1/locks/web", CI).await.refused(409, "frozen");
+    node.post("/v1/locks/web", CI).await.expect_error(409, "frozen");
     hours(1).await;
     node.post("/v1/locks/web", CI).await.ok();
     assert_eq!(node.get("/v1/freezes").await.ok()["plans"], json!([]));
@@ -66,7 +66,7 @@ async fn schedule_with_current_window_freezes_immediately() {
     let begun = r#"{"name":"web","owner":"anna","from":"2025-12-31T00:00:00Z","until":"2026-01-01T01:00:00Z"}"#;
     node.post("/v1/freezes", begun).await.ok()["plan"].as_str().expect("a plan");
     sleep(Duration::from_secs(1)).await;
-    node.post("/v1/locks/web", CI).await.refused(409, "frozen");
+    node.post("/v1/locks/web", CI).await.expect_error(409, "frozen");
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,8 +90,8 @@ async fn invalid_schedule_error_specifies_field() {
         (r#""until":"2026-01-01T10:00:00Z","for_ms":null"#, "`for_ms`"),
     ] {
         let body = format!(r#"{{"name":"prod/","owner":"anna",{fields}}}"#);
-        let refused = node.post("/v1/freezes", &body).await.refused(400, "bad-request");
-        assert!(refused["detail"].as_str().expect("a text").contains(field), "{refused}");
+        let rejected = node.post("/v1/freezes", &body).await.expect_error(400, "bad-request");
+        assert!(rejected["detail"].as_str().expect("a string").contains(field), "{rejected}");
     }
 }
 
@@ -105,7 +105,7 @@ async fn freeze_has_no_gap_when_clock_jumps_into_next_window() {
     node.solo.advance_wall_clock(24 * 3_600_000);
     // The leader reads the wall clock once per minute.
     for _ in 0..180 {
-        node.post("/v1/locks/prod/web", CI).await.refused(409, "frozen");
+        node.post("/v1/locks/prod/web", CI).await.expect_error(409, "frozen");
         sleep(Duration::from_secs(1)).await;
     }
     let after = node.get("/v1/freezes").await.ok();

@@ -21,7 +21,7 @@ struct Events {
     status: StatusCode,
 }
 
-struct Told {
+struct SseEvent {
     kind: String,
     id: Option<u64>,
     data: Value,
@@ -34,7 +34,7 @@ impl Events {
     }
 
     /// Returns the next event, skipping keep-alive comments.
-    async fn next(&mut self) -> Option<Told> {
+    async fn next(&mut self) -> Option<SseEvent> {
         loop {
             let frame = self.frame().await?;
             let field = |name: &str| frame.lines().find_map(|line| line.strip_prefix(name));
@@ -44,14 +44,14 @@ impl Events {
             };
             let data = serde_json::from_str(field("data: ").expect("data")).expect("JSON");
             let id = field("id: ").and_then(|id| id.parse().ok());
-            return Some(Told { kind: kind.to_owned(), id, data });
+            return Some(SseEvent { kind: kind.to_owned(), id, data });
         }
     }
 
-    async fn expect(&mut self, kind: &str) -> Told {
-        let told = self.next().await.unwrap_or_else(|| panic!("an end instead of {kind}"));
-        assert_eq!(told.kind, kind, "{}", told.data);
-        told
+    async fn expect(&mut self, kind: &str) -> SseEvent {
+        let event = self.next().await.unwrap_or_else(|| panic!("an end instead of {kind}"));
+        assert_eq!(event.kind, kind, "{}", event.data);
+        event
     }
 }
 
@@ -63,7 +63,7 @@ impl Node {
             request = request.header("last-event-id", last);
         }
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let response: Response = self.api.answer(request).await;
+        let response: Response = self.api.handle(request).await;
         Events { status: response.status(), body: response.into_body() }
     }
 
@@ -91,8 +91,8 @@ impl Node {
 async fn watch_reports_events_under_prefix_without_lease_ids() {
     let node = Node::new();
     let mut events = node.watch("?prefix=a").await;
-    let (lease, token) = node.take("/v1/locks/a/1").await;
-    node.take("/v1/locks/b").await;
+    let (lease, token) = node.acquire("/v1/locks/a/1").await;
+    node.acquire("/v1/locks/b").await;
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
     let granted = events.expect("granted").await;
     assert_eq!(granted.data["token"], token);
@@ -100,8 +100,8 @@ async fn watch_reports_events_under_prefix_without_lease_ids() {
     let released = events.expect("released").await;
     assert_eq!(released.id, released.data["revision"].as_u64());
     assert!(released.id > granted.id);
-    for told in [granted, released] {
-        assert!(!told.data.to_string().contains(&lease), "{}", told.data);
+    for event in [granted, released] {
+        assert!(!event.data.to_string().contains(&lease), "{}", event.data);
     }
 }
 
@@ -109,7 +109,7 @@ async fn watch_reports_events_under_prefix_without_lease_ids() {
 async fn watch_events_include_time_and_holder_name() {
     let node = Node::new();
     let mut events = node.watch("").await;
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let granted = events.expect("granted").await.data;
     assert_eq!(granted["at"], node.get("/v1/locks/a").await.ok()["holders"][0]["since"]);
     let request = r#"{"owner":"job 7","as":"release","ttl_ms":5000,"wait_ms":60000}"#;
@@ -131,7 +131,7 @@ async fn wait_estimate_for_reservation_is_its_deadline_or_absent() {
         ("c", r#""ttl_ms":28800000,"as":"pipeline""#, Some(4_000)),
     ] {
         let path = format!("/v1/locks/{lock}");
-        let (lease, _) = node.take(&path).await;
+        let (lease, _) = node.acquire(&path).await;
         tokio::time::sleep(Duration::from_secs(4)).await;
         node.delete(&format!("/v1/leases/{lease}")).await.ok();
         node.post(&path, &format!(r#"{{"owner":"anna",{terms}}}"#)).await.ok();
@@ -147,10 +147,10 @@ async fn wait_estimate_for_reservation_is_its_deadline_or_absent() {
 async fn watch_resumes_after_last_event_id() {
     let node = Node::new();
     let mut events = node.watch("").await;
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let first = events.expect("granted").await.id;
     drop(events);
-    node.take("/v1/locks/b").await;
+    node.acquire("/v1/locks/b").await;
     let mut events = node.stream("GET", "/v1/watch?from_revision=1", "", first).await;
     assert_eq!(events.expect("granted").await.data["lock"], "b");
     let mut events = node.watch("?from_revision=1").await;
@@ -165,19 +165,19 @@ async fn idle_watch_on_busy_node_gets_keep_alives_with_resume_revision() {
     let busy = async {
         for lock in 0..9 {
             tokio::time::sleep(Duration::from_secs(4)).await;
-            node.take(&format!("/v1/locks/{lock}")).await;
+            node.acquire(&format!("/v1/locks/{lock}")).await;
         }
     };
-    let told = tokio::select! {
-        told = events.frame() => told.expect("a comment"),
+    let event = tokio::select! {
+        event = events.frame() => event.expect("a comment"),
         () = busy => panic!("no sign of life for 36 s"),
     };
     drop(events);
     let last =
-        told.lines().find_map(|line| line.strip_prefix("id: ")).and_then(|id| id.parse().ok());
+        event.lines().find_map(|line| line.strip_prefix("id: ")).and_then(|id| id.parse().ok());
     let mut events = node.stream("GET", "/v1/watch?prefix=quiet/&from_revision=1", "", last).await;
     assert_eq!(events.status, StatusCode::OK);
-    node.take("/v1/locks/quiet/one").await;
+    node.acquire("/v1/locks/quiet/one").await;
     assert_eq!(events.expect("granted").await.data["lock"], "quiet/one");
 }
 
@@ -212,10 +212,10 @@ fn small() -> Node {
 async fn watch_from_evicted_revision_gets_410_with_oldest_revision() {
     let node = small();
     for lock in 0..9 {
-        node.take(&format!("/v1/locks/{lock}")).await;
+        node.acquire(&format!("/v1/locks/{lock}")).await;
     }
-    let answer = node.get("/v1/watch?from_revision=1").await;
-    let problem = answer.refused(410, "revision-gone");
+    let response = node.get("/v1/watch?from_revision=1").await;
+    let problem = response.expect_error(410, "revision-gone");
     let oldest = problem["oldest_revision"].as_u64().expect("a revision");
     let mut events = node.watch(&format!("?from_revision={oldest}")).await;
     assert_eq!(events.expect("granted").await.id, Some(oldest));
@@ -226,7 +226,7 @@ async fn slow_watcher_gets_gap_event_and_continues() {
     let node = small();
     let mut events = node.watch("").await;
     for lock in 0..9 {
-        node.take(&format!("/v1/locks/{lock}")).await;
+        node.acquire(&format!("/v1/locks/{lock}")).await;
     }
     let oldest = events.expect("gap").await.data["oldest_revision"].as_u64();
     assert_eq!(events.expect("granted").await.id, oldest);
@@ -236,7 +236,7 @@ async fn slow_watcher_gets_gap_event_and_continues() {
 async fn streams_above_limit_are_rejected_until_one_closes() {
     let node = small();
     let events = node.watch("").await;
-    node.get("/v1/watch").await.refused(503, "overloaded");
+    node.get("/v1/watch").await.expect_error(503, "overloaded");
     drop(events);
     assert_eq!(node.watch("").await.status, StatusCode::OK);
 }
@@ -286,7 +286,7 @@ async fn hold_survives_election() {
 #[tokio::test(start_paused = true)]
 async fn lagging_watcher_gets_every_gap_and_stops_on_revocation() {
     let node = Node::with(Options { events_kept_max: 4, ..Options::default() });
-    let admin = node.close().await;
+    let admin = node.enable_auth().await;
     let (one, id) = node.token(&admin, &["inspect"], serde_json::json!({})).await;
     let watch = node.open(&axum::http::Method::GET, "/v1/watch", "", Some(&one)).await;
     let mut events = Events { status: watch.status(), body: watch.into_body() };
@@ -295,31 +295,31 @@ async fn lagging_watcher_gets_every_gap_and_stops_on_revocation() {
     let mut overtake = async || {
         for lock in happens.by_ref().take(9) {
             let body = serde_json::json!({ "owner": "me", "ttl_ms": null });
-            let taken = node.ask("POST", &format!("/v1/locks/{lock}"), body, &admin).await;
+            let taken = node.send_json("POST", &format!("/v1/locks/{lock}"), body, &admin).await;
             assert_eq!(taken.0, 200, "{}", taken.1);
         }
     };
     let mut oldest = 0;
     for _ in 0..10 {
         overtake().await;
-        let told = loop {
-            let told = events.next().await.expect("it goes on");
-            if told.kind == "gap" {
-                break told.data["oldest_revision"].as_u64().expect("a revision");
+        let event = loop {
+            let event = events.next().await.expect("it goes on");
+            if event.kind == "gap" {
+                break event.data["oldest_revision"].as_u64().expect("a revision");
             }
             overtake().await;
         };
-        assert!(told > oldest, "{told} after {oldest}");
-        oldest = told;
+        assert!(event > oldest, "{event} after {oldest}");
+        oldest = event;
     }
-    let revoked = node.ask("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
+    let revoked = node.send_json("DELETE", &format!("/v1/tokens/{id}"), Value::Null, &admin).await;
     assert_eq!(revoked.0, 200, "{}", revoked.1);
     // Only events that were already encoded may precede the final event.
     let mut last = None;
     for _ in 0..8 {
         overtake().await;
         match events.next().await {
-            Some(told) => last = Some(told),
+            Some(event) => last = Some(event),
             None => break,
         }
     }
@@ -331,7 +331,7 @@ async fn lagging_watcher_gets_every_gap_and_stops_on_revocation() {
 #[tokio::test(start_paused = true)]
 async fn wait_stream_sends_queued_then_granted() {
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let mut events = node.wait("a").await;
     let queued = events.expect("queued").await.data;
     assert_eq!((&queued["position"], &queued["why"]["cause"]), (&1.into(), &"held".into()));
@@ -345,16 +345,16 @@ async fn wait_stream_sends_queued_then_granted() {
 #[tokio::test(start_paused = true)]
 async fn waiter_leaves_queue_with_lease_id_from_queued_event() {
     let node = Node::new();
-    let (held, _) = node.take("/v1/locks/a").await;
+    let (held, _) = node.acquire("/v1/locks/a").await;
     let body =
         format!(r#"{{"owner":"you","ttl_ms":30000,"wait_ms":600000,"request_id":"{REQUEST}"}}"#);
     let mut events = node.stream("POST", "/v1/locks/a", &body, None).await;
     let lease = events.expect("queued").await.data["lease_id"].as_str().expect("an id").to_owned();
     assert_ne!(lease, held);
-    let mut repeat = node.stream("POST", "/v1/locks/a", &body, None).await;
-    assert_eq!(repeat.expect("queued").await.data["lease_id"], lease, "a repeat keeps the place");
+    let mut retry = node.stream("POST", "/v1/locks/a", &body, None).await;
+    assert_eq!(retry.expect("queued").await.data["lease_id"], lease, "a repeat keeps the place");
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    for mut events in [events, repeat] {
+    for mut events in [events, retry] {
         assert_eq!(events.expect("refused").await.data["how"], "released");
     }
     assert_eq!(node.holders("a"), 1);
@@ -363,7 +363,7 @@ async fn waiter_leaves_queue_with_lease_id_from_queued_event() {
 #[tokio::test(start_paused = true)]
 async fn rejected_wait_stream_sends_problem_document() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let body = r#"{"owner":"you","ttl_ms":30000}"#;
     let mut events = node.stream("POST", "/v1/locks/a", body, None).await;
     let problem = events.expect("refused").await.data;
@@ -419,11 +419,11 @@ async fn hold_reports_new_waiter_once() {
 async fn wait_estimate_is_within_factor_two_for_steady_hold_times() {
     let node = Node::new();
     for _ in 0..5 {
-        let (lease, _) = node.take("/v1/locks/a").await;
+        let (lease, _) = node.acquire("/v1/locks/a").await;
         tokio::time::sleep(Duration::from_secs(4)).await;
         node.delete(&format!("/v1/leases/{lease}")).await.ok();
     }
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut events = node.wait("a").await;
     let estimate = events.expect("queued").await.data["estimate_ms"].as_u64().expect("a guess");
@@ -437,34 +437,34 @@ async fn wait_estimate_is_within_factor_two_for_steady_hold_times() {
 #[tokio::test(start_paused = true)]
 async fn multi_lock_stream_reports_position_in_each_queue() {
     let node = Node::new();
-    let (first, _) = node.take("/v1/locks/a").await;
-    let (second, _) = node.take("/v1/locks/b").await;
+    let (first, _) = node.acquire("/v1/locks/a").await;
+    let (second, _) = node.acquire("/v1/locks/b").await;
     let mut before = node.wait("b").await;
     before.expect("queued").await;
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":600000,"locks":[{"name":"a"},{"name":"b"}],
         "request_id":"8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a112"}"#;
     let mut events = node.stream("POST", "/v1/locks", body, None).await;
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     for _ in 0..2 {
-        let told = events.expect("queued").await.data;
-        places.push((told["lock"].to_string(), told["position"].to_string()));
+        let event = events.expect("queued").await.data;
+        positions.push((event["lock"].to_string(), event["position"].to_string()));
     }
-    places.sort();
+    positions.sort();
     let expected = [("\"a\"", "1"), ("\"b\"", "2")].map(|(l, p)| (l.to_owned(), p.to_owned()));
-    assert_eq!(places, expected);
+    assert_eq!(positions, expected);
     // A retry gets the same positions, under the lease ids of the original request.
-    let mut repeat = node.stream("POST", "/v1/locks", body, None).await;
-    repeat.expect("queued").await;
-    repeat.expect("queued").await;
+    let mut retry = node.stream("POST", "/v1/locks", body, None).await;
+    retry.expect("queued").await;
+    retry.expect("queued").await;
     node.delete(&format!("/v1/leases/{first}")).await.ok();
     node.delete(&format!("/v1/leases/{second}")).await.ok();
     let lease = before.expect("granted").await.data["lease_id"].as_str().expect("an id").to_owned();
     node.delete(&format!("/v1/leases/{lease}")).await.ok();
-    for mut stream in [events, repeat] {
+    for mut stream in [events, retry] {
         let granted = loop {
-            let told = stream.next().await.expect("an event");
-            if told.kind == "granted" {
-                break told.data;
+            let event = stream.next().await.expect("an event");
+            if event.kind == "granted" {
+                break event.data;
             }
         };
         assert_eq!(granted["leases"].as_array().map(Vec::len), Some(2));
@@ -476,13 +476,13 @@ async fn multi_lock_stream_reports_position_in_each_queue() {
 async fn errors_and_inspections_explain_contention() {
     let node = Node::new();
     assert_eq!(node.get("/v1/locks/a").await.ok()["why"]["cause"], "free");
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     tokio::time::sleep(Duration::from_millis(700)).await;
     let why = node.get("/v1/locks/a").await.ok()["why"].clone();
     assert_eq!(why["holders"][0]["renewed_ms_ago"], 700);
     node.post(&format!("/v1/leases/{lease}/renew"), "").await.ok();
     let body = r#"{"owner":"you","ttl_ms":30000,"wait_ms":100}"#;
-    let why = node.post("/v1/locks/a", body).await.refused(409, "wait-timeout")["why"].clone();
+    let why = node.post("/v1/locks/a", body).await.expect_error(409, "wait-timeout")["why"].clone();
     assert_eq!((&why["cause"], &why["ahead"]), (&"held".into(), &0.into()));
     assert_eq!(why["holders"][0]["renewed_ms_ago"], 100);
 }
@@ -495,7 +495,7 @@ async fn release_wakes_one_of_5000_waiting_streams() {
     use std::sync::atomic::{AtomicUsize, Ordering};
     const WAITERS: usize = 5_000;
     let node = Node::new();
-    let (lease, _) = node.take("/v1/locks/a").await;
+    let (lease, _) = node.acquire("/v1/locks/a").await;
     let frames = Arc::new(AtomicUsize::new(0));
     let (granted, mut grants) = tokio::sync::mpsc::channel(8);
     for _ in 0..WAITERS {
@@ -504,9 +504,9 @@ async fn release_wakes_one_of_5000_waiting_streams() {
         tokio::spawn(async move {
             let mut polls = std::pin::pin!(async {
                 loop {
-                    let told = events.next().await.expect("an event");
-                    if told.kind == "granted" {
-                        return told.data["lease_id"].as_str().expect("an id").to_owned();
+                    let event = events.next().await.expect("an event");
+                    if event.kind == "granted" {
+                        return event.data["lease_id"].as_str().expect("an id").to_owned();
                     }
                 }
             });
@@ -533,13 +533,13 @@ async fn release_wakes_one_of_5000_waiting_streams() {
 }
 
 /// Reconnects to a hold as a browser does after its stream has closed, and returns the status.
-async fn come_back(node: &Node, last: Option<&str>) -> StatusCode {
+async fn reconnect(node: &Node, last: Option<&str>) -> StatusCode {
     let path = format!("/v1/hold/a?owner=me&grace_ms=3000&request_id={REQUEST}");
     let mut request = Request::get(path).header("accept", "text/event-stream");
     if let Some(last) = last {
         request = request.header("last-event-id", last);
     }
-    node.api.answer(request.body(Body::empty()).expect("a request")).await.status()
+    node.api.handle(request.body(Body::empty()).expect("a request")).await.status()
 }
 
 #[tokio::test(start_paused = true)]
@@ -550,14 +550,14 @@ async fn browser_reconnect_after_final_hold_event_gets_204() {
     node.delete("/v1/locks/a?all=true&lock_delay_ms=0").await.ok();
     let lost = last_frame(&mut events).await;
     assert!(lost.starts_with("id: last\nevent: lost\n"), "{lost}");
-    assert_eq!(come_back(&node, Some("last")).await, StatusCode::NO_CONTENT);
+    assert_eq!(reconnect(&node, Some("last")).await, StatusCode::NO_CONTENT);
     assert_eq!(node.holders("a"), 0, "it was not taken again");
 
     let node = Node::new();
-    node.take("/v1/locks/a").await;
-    let refused = last_frame(&mut node.hold("a").await).await;
-    assert!(refused.starts_with("id: last\nevent: refused\n"), "{refused}");
-    assert_eq!(come_back(&node, Some("last")).await, StatusCode::NO_CONTENT);
+    node.acquire("/v1/locks/a").await;
+    let rejected = last_frame(&mut node.hold("a").await).await;
+    assert!(rejected.starts_with("id: last\nevent: refused\n"), "{rejected}");
+    assert_eq!(reconnect(&node, Some("last")).await, StatusCode::NO_CONTENT);
 }
 
 #[tokio::test(start_paused = true)]
@@ -570,19 +570,19 @@ async fn browser_may_resume_hold_after_node_shutdown() {
     assert!(end.starts_with("event: end\n"), "{end}");
     // Another node accepts the reconnect.
     let other = Node::new();
-    assert_eq!(come_back(&other, None).await, StatusCode::OK);
+    assert_eq!(reconnect(&other, None).await, StatusCode::OK);
 }
 
 #[tokio::test(start_paused = true)]
 async fn browser_may_resume_wait_after_node_shutdown() {
     let node = Node::new();
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     let path = format!("/v1/hold/a?owner=me&wait_ms=60000&request_id={REQUEST}");
     let mut events = node.stream("GET", &path, "", None).await;
     events.expect("queued").await;
     node.service.drain();
-    let refused = last_frame(&mut events).await;
-    assert!(refused.starts_with("event: refused\n") && refused.contains("503"), "{refused}");
+    let rejected = last_frame(&mut events).await;
+    assert!(rejected.starts_with("event: refused\n") && rejected.contains("503"), "{rejected}");
 }
 
 async fn last_frame(events: &mut Events) -> String {
@@ -599,6 +599,6 @@ async fn watch_from_future_revision_restarts_with_gap() {
     let mut events = node.stream("GET", "/v1/watch", "", Some(5_000_000)).await;
     let gap = events.expect("gap").await;
     assert_eq!(gap.data["oldest_revision"], 1, "{}", gap.data);
-    node.take("/v1/locks/a").await;
+    node.acquire("/v1/locks/a").await;
     events.expect("granted").await;
 }

@@ -11,12 +11,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// A temporary CA and a certificate for `localhost`, used by both the server and the client.
-pub(super) struct Pair {
+pub(super) struct TlsFixture {
     material: Arc<CertStore>,
     _files: TempDir,
 }
 
-impl Pair {
+impl TlsFixture {
     pub(super) fn new() -> Self {
         let files = tempfile::tempdir().expect("a directory");
         let path = |name: &str| files.path().join(name).display().to_string();

@@ -3,9 +3,9 @@
 use axum::body::Body;
 use axum::http::Request;
 
-use super::{Answer, Node};
+use super::{Node, TestResponse};
 
-async fn index(node: &Node, accept: &str) -> Answer {
+async fn index(node: &Node, accept: &str) -> TestResponse {
     let request = Request::builder().uri("/").header("accept", accept);
     node.request(request.body(Body::empty()).expect("a request")).await
 }
@@ -31,7 +31,7 @@ async fn index_serves_html_to_browsers_and_plain_text_to_others() {
 async fn web_ui_has_no_inline_code_and_references_only_served_assets() {
     let node = Node::new();
     let page = index(&node, "text/html").await;
-    let policy = page.headers["content-security-policy"].to_str().expect("a text");
+    let policy = page.headers["content-security-policy"].to_str().expect("a string");
     assert!(
         policy.starts_with("default-src 'none'; script-src 'self';") && !policy.contains("unsafe")
     );

@@ -22,7 +22,7 @@ export function scaled(range, widthPx) {
 }
 
 /** Positions an element on the track according to its interval. */
-function placed(element, { from, until }, range) {
+function positioned(element, { from, until }, range) {
   const share = (ms) => `${((100 * ms) / (range.until - range.from)).toFixed(3)}%`;
   // Anchor on the right, so that the minimum bar width cannot push the latest bar off the track.
   element.style.right = share(range.until - until);
@@ -33,8 +33,8 @@ function placed(element, { from, until }, range) {
 /** Returns the labels of the time axis. */
 export function axis(range) {
   const text = (at) => (range.until - range.from > 86_400_000 && moment(at, at) === '00:00' ? dayOf(at) : moment(at, at));
-  const hasRoom = (at) => Math.min(at - range.from, range.until - at) > (range.pixelMs * TICK_PX) / 3;
-  return range.ticks.filter(hasRoom).map((at) => placed(make('span', '', text(at)), { from: at, until: at }, range));
+  const fits = (at) => Math.min(at - range.from, range.until - at) > (range.pixelMs * TICK_PX) / 3;
+  return range.ticks.filter(fits).map((at) => positioned(make('span', '', text(at)), { from: at, until: at }, range));
 }
 
 /**
@@ -45,7 +45,7 @@ export function drawTrack(box, lane, frozen, range) {
   const track = make('div', 'track');
   track.setAttribute('role', 'group');
   track.setAttribute('aria-label', `Time line of ${lane.name}; the arrow keys move along it`);
-  for (const at of range.ticks) track.append(placed(make('span', 'tick'), { from: at, until: at }, range));
+  for (const at of range.ticks) track.append(positioned(make('span', 'tick'), { from: at, until: at }, range));
   const bars = [['frozen', frozen], ['wait', lane.waits], ['hold', lane.holds]].flatMap(([kind, spans]) => (
     joined(spans.map((it) => ({ from: it.from, until: it.until, all: [it] })), BAR_PX * range.pixelMs).map((group) => bar(kind, group, range))
   ));
@@ -61,7 +61,7 @@ const VERBS = { hold: 'held by', wait: 'waited for by', frozen: 'frozen by' };
 function bar(kind, group, range) {
   const [first, ...others] = group.all;
   const isBad = kind === 'hold' && group.all.some((it) => isLost(it.grant));
-  const element = placed(make('span', `bar ${kind}${isBad ? ' lost' : ''}`), group, range);
+  const element = positioned(make('span', `bar ${kind}${isBad ? ' lost' : ''}`), group, range);
   element.setAttribute('role', 'img');
   // The full label is built on focus, because building it for thousands of bars is slow.
   const { owner } = first.client ?? first.grant;
@@ -70,7 +70,7 @@ function bar(kind, group, range) {
 }
 
 /** Returns the tooltip content of a bar. */
-function explained(kind, { until, all }) {
+function tooltipContent(kind, { until, all }) {
   const now = clusterNow();
   const begun = all.reduce((least, it) => Math.min(least, it.begun), Infinity);
   const times = all.some((it) => it.isNow) ? `since ${moment(begun, now)}` : period(begun, until, now);
@@ -110,10 +110,10 @@ let shown = null;
 const barAt = (element) => element?.closest('.track .bar') ?? null;
 
 /** Shows the tooltip of a bar, or hides the tooltip if `target` is `null`. */
-export function explain(target) {
+export function showTooltip(target) {
   if (target === shown?.target) return;
   shown?.about.remove();
-  shown = target && { target, about: make('div', 'about', explained(target.kind, target.group)) };
+  shown = target && { target, about: make('div', 'about', tooltipContent(target.kind, target.group)) };
   if (!shown) return;
   target.setAttribute('aria-label', [...shown.about.children].map((it) => it.textContent).join('. '));
   target.parentElement.after(shown.about);
@@ -135,7 +135,7 @@ function move(event) {
   if (event.key === 'Escape' && shown) {
     // The first Escape closes only the tooltip, not the lock panel.
     event.stopPropagation();
-    explain(null);
+    showTooltip(null);
     return;
   }
   const bars = [...from.parentElement.querySelectorAll('.bar')];
@@ -149,12 +149,12 @@ function move(event) {
 }
 
 // The tooltip stays open under the mouse or the focus, because it may contain links.
-const isInText = (element) => Boolean(element?.closest('.about'));
+const isInTooltip = (element) => Boolean(element?.closest('.about'));
 const { body } = document;
-body.addEventListener('focusin', ({ target }) => isInText(target) || explain(barAt(target)));
-body.addEventListener('focusout', ({ relatedTarget }) => isInText(relatedTarget) || explain(null));
+body.addEventListener('focusin', ({ target }) => isInTooltip(target) || showTooltip(barAt(target)));
+body.addEventListener('focusout', ({ relatedTarget }) => isInTooltip(relatedTarget) || showTooltip(null));
 body.addEventListener('pointerover', ({ pointerType, target }) => {
-  if (pointerType === 'mouse' && !isInText(target)) explain(barAt(target) ?? barAt(document.activeElement));
+  if (pointerType === 'mouse' && !isInTooltip(target)) showTooltip(barAt(target) ?? barAt(document.activeElement));
 });
 body.addEventListener('click', (event) => nearest(event)?.focus());
 body.addEventListener('keydown', move);

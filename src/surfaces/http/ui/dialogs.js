@@ -2,7 +2,7 @@
 
 import { call, pathOf, useToken } from './node.js';
 import { who, whyClosed } from './people.js';
-import { byId, fill, named, sentence, tell } from './show.js';
+import { byId, fill, fillOrHide, named, sentence } from './show.js';
 
 /** Emits `change` after a dialog has submitted a request, so that the UI can reload its data. */
 export const changes = new EventTarget();
@@ -13,7 +13,7 @@ function empty(dialog) {
   form.reset();
   form.onsubmit = null;
   for (const element of dialog.querySelectorAll('[data-filled]')) fill(element);
-  tell(dialog.querySelector('.problem'));
+  fillOrHide(dialog.querySelector('.problem'));
 }
 
 for (const dialog of document.querySelectorAll('dialog')) {
@@ -22,13 +22,13 @@ for (const dialog of document.querySelectorAll('dialog')) {
 }
 
 /** Opens a modal dialog. It closes when `submit` succeeds, and shows the error if it fails. */
-export function ask(id, title, note, submit) {
+export function openDialog(id, title, note, submit) {
   const dialog = byId(id);
   const form = dialog.querySelector('form');
   const send = form.querySelector('[type="submit"]');
   empty(dialog);
   fill(dialog.querySelector('h2'), title);
-  tell(dialog.querySelector('.note'), note);
+  fillOrHide(dialog.querySelector('.note'), note);
   send.disabled = false;
   const onSubmit = async (event) => {
     event.preventDefault();
@@ -38,7 +38,7 @@ export function ask(id, title, note, submit) {
     // The user may have closed the dialog while the request was in flight.
     if (form.onsubmit !== onSubmit) return;
     send.disabled = false;
-    if (problem) tell(dialog.querySelector('.problem'), sentence(problem.message));
+    if (problem) fillOrHide(dialog.querySelector('.problem'), sentence(problem.message));
     else dialog.close();
   };
   form.onsubmit = onSubmit;
@@ -48,9 +48,9 @@ export function ask(id, title, note, submit) {
 }
 
 /** Prompts for an access token, and calls `onUse` after storing it. */
-export function askToken(isNeeded, onUse) {
+export function openTokenDialog(isNeeded, onUse) {
   const note = 'The token stays in this tab, and is forgotten when you close it. Leave it empty to sign out.';
-  ask('token', isNeeded ? 'This cluster needs an access token' : 'Access token', note, async () => {
+  openDialog('token', isNeeded ? 'This cluster needs an access token' : 'Access token', note, async () => {
     useToken(byId('secret').value);
     onUse();
   });
@@ -60,9 +60,9 @@ export function askToken(isNeeded, onUse) {
  * Confirms a force release. The request carries the holder's fencing token, so it has no effect if
  * another client has acquired the lock in the meantime.
  */
-export function askForce(lock, holder) {
+export function openForceDialog(lock, holder) {
   const note = `This does not stop the holder of token ${holder.token}: it may go on working until it notices.`;
-  ask('force', ['Take ', named(lock), ' from ', who(holder), '?'], note, async () => {
+  openDialog('force', ['Take ', named(lock), ' from ', who(holder), '?'], note, async () => {
     const query = new URLSearchParams({ token: holder.token, reason: byId('reason').value });
     if (byId('delay').value) query.set('lock_delay_ms', byId('delay').value);
     const { released } = await call('DELETE', `${pathOf('locks', lock)}?${query}`);
@@ -74,8 +74,8 @@ export function askForce(lock, holder) {
  * Confirms cancelling a lock-delay. The request has no effect if another client has acquired the
  * lock in the meantime.
  */
-export function askOpen({ lock, last_token: token, grants }) {
-  ask('open', ['Open ', named(lock), ' at once?'], [whyClosed(grants[0]), '.'], async () => {
+export function openLockDelayDialog({ lock, last_token: token, grants }) {
+  openDialog('open', ['Open ', named(lock), ' at once?'], [whyClosed(grants[0]), '.'], async () => {
     const query = new URLSearchParams({ token, lock_delay_ms: 0, reason: byId('open-reason').value });
     const { why } = await call('DELETE', `${pathOf('locks', lock)}?${query}`);
     if (why?.reopens_in_ms > 0) throw new Error(`Nothing changed: the lock is ${why.text}`);

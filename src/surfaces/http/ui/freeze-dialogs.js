@@ -1,6 +1,6 @@
 // The dialogs that create, schedule, edit and lift a freeze, and that remove a scheduled freeze.
 
-import { ask } from './dialogs.js';
+import { openDialog } from './dialogs.js';
 import { call, clusterNow } from './node.js';
 import { nameOf } from './people.js';
 import { prefixesOf } from './rights.js';
@@ -44,10 +44,10 @@ function timesOfFreeze() {
   return { for_ms: lengthOf(valueOf('freeze-hours'), 'freeze-until') };
 }
 
-export function askFreeze(prefix, me) {
+export function openFreezeDialog(prefix, me) {
   const limit = !prefixesOf(me, 'force').length && 'Your access token cannot lift a freeze before its end.';
   const note = between(' ', ['Holders go on, and no new client gets in until the freeze ends.', limit]);
-  ask('freeze', 'Freeze', note, async () => call('POST', '/v1/freezes', undefined, {
+  openDialog('freeze', 'Freeze', note, async () => call('POST', '/v1/freezes', undefined, {
     name: valueOf('freeze-name').trim(),
     owner: valueOf('freeze-owner'),
     reason: valueOf('freeze-reason'),
@@ -64,13 +64,13 @@ export function askFreeze(prefix, me) {
  * Returns a warning if a freeze belongs to a named holder, e.g. because it is declared in a file.
  * The holder's next request may undo the user's change.
  */
-function comesBack(freeze) {
+function declaredWarning(freeze) {
   return nameOf(freeze) !== undefined && ['It is declared by ', named(nameOf(freeze)), ', whose next request may undo this.'];
 }
 
-export function askChange(freeze) {
-  const note = between(' ', ['It stays in force without a gap. A planned freeze still ends with its window.', comesBack(freeze)]);
-  ask('change', ['Change the freeze of ', covered(freeze.name)], note, async () => {
+export function openEditDialog(freeze) {
+  const note = between(' ', ['It stays in force without a gap. A planned freeze still ends with its window.', declaredWarning(freeze)]);
+  openDialog('change', ['Change the freeze of ', covered(freeze.name)], note, async () => {
     const end = valueOf('change-hours') === 'keep' ? {} : { for_ms: lengthOf(valueOf('change-hours'), 'change-until') };
     return call('POST', '/v1/freezes/edit', undefined, { name: freeze.name, token: freeze.token, reason: valueOf('change-reason'), ...end });
   });
@@ -79,16 +79,16 @@ export function askChange(freeze) {
 }
 
 /** Prompts for a reason and lifts the freezes, which must all have the same name. */
-export function askLift(freezes) {
+export function openLiftDialog(freezes) {
   const [{ name }] = freezes;
   const all = freezes.length > 1 && `This ends all ${freezes.length} freezes of this name.`;
-  const note = between(' ', [all, 'Requests that wait go on, and new ones get in.', freezes.map(comesBack).find(Boolean)]);
+  const note = between(' ', [all, 'Requests that wait go on, and new ones get in.', freezes.map(declaredWarning).find(Boolean)]);
   const lift = () => call('POST', '/v1/freezes/lift', undefined, { name, reason: valueOf('lift-reason') });
-  ask('lift', ['Lift the freeze of ', covered(name), '?'], note, lift);
+  openDialog('lift', ['Lift the freeze of ', covered(name), '?'], note, lift);
 }
 
-export function askUnplan(plan) {
+export function openRemovePlanDialog(plan) {
   const effect = plan.state === 'in-force' ? 'This also lifts its freeze, which is in force.' : 'None of its windows will begin.';
   const remove = () => call('DELETE', `/v1/freezes/${encodeURIComponent(plan.plan)}`);
-  ask('unplan', ['Remove the planned freeze of ', covered(plan.name), '?'], between(' ', [effect, comesBack(plan)]), remove);
+  openDialog('unplan', ['Remove the planned freeze of ', covered(plan.name), '?'], between(' ', [effect, declaredWarning(plan)]), remove);
 }

@@ -1,23 +1,23 @@
 // Shows active freezes as banners at the top, and scheduled freezes in one collapsed line.
 
-import { askChange, askLift, askUnplan } from './freeze-dialogs.js';
+import { openEditDialog, openLiftDialog, openRemovePlanDialog } from './freeze-dialogs.js';
 import { call, inMs } from './node.js';
 import { linked, nameOf, who } from './people.js';
 import { may } from './rights.js';
-import { between, button, byId, fill, keyed, make, named, sentence, tell } from './show.js';
+import { between, button, byId, fill, fillOrHide, keyed, make, named, sentence } from './show.js';
 import { counted, moment, period, until } from './words.js';
 
 // Further banners are collapsed, so that they do not push the lock list off the screen.
-const BANDS_MAX = 3;
+const BANNERS_MAX = 3;
 
 /** Adds the absolute expiry time to a freeze that was just fetched. */
-export const stampedFreeze = (freeze) => ({ ...freeze, except: freeze.except ?? [], end: inMs(freeze.ends_in_ms) });
+export const withExpiry = (freeze) => ({ ...freeze, except: freeze.except ?? [], end: inMs(freeze.ends_in_ms) });
 
 export const endOf = ({ end }, now) => (end === Infinity ? 'until it is lifted' : until(end, now));
 
 export async function readFreezes(signal) {
   const { freezes, plans = [] } = await call('GET', '/v1/freezes?consistency=stale', signal);
-  return { freezes: freezes.map(stampedFreeze), plans };
+  return { freezes: freezes.map(withExpiry), plans };
 }
 
 const covered = (name) => (name === '/' ? 'All locks' : named(name));
@@ -26,11 +26,11 @@ const staysOpen = ({ except = [] }) => except.length > 0 && [between(', ', excep
 
 /** Shows active and scheduled freezes, with the buttons that the user has permission for. */
 export function showFreezes(freezes, plans, me, now) {
-  const bands = freezes.map((freeze) => band(freeze, freezes, plans, me, now));
-  tell(byId('freezes'), bands.slice(0, BANDS_MAX));
-  const folded = freezes.slice(BANDS_MAX);
+  const banners = freezes.map((freeze) => banner(freeze, freezes, plans, me, now));
+  fillOrHide(byId('freezes'), banners.slice(0, BANNERS_MAX));
+  const folded = freezes.slice(BANNERS_MAX);
   const names = between(', ', folded.map((it) => covered(it.name)));
-  fold('more-freezes', [`${counted(folded.length, 'more freeze')}: `, names], bands.slice(BANDS_MAX));
+  fold('more-freezes', [`${counted(folded.length, 'more freeze')}: `, names], banners.slice(BANNERS_MAX));
   const coming = plans.map((plan) => ({ ...plan, later: windowsAfter(plan, now) }));
   coming.sort((a, b) => (a.later[0]?.from ?? Number.MAX_VALUE) - (b.later[0]?.from ?? Number.MAX_VALUE));
   const [next] = coming;
@@ -53,14 +53,14 @@ function windowsAfter({ windows }, now) {
   return windows.map((it) => ({ from: Date.parse(it.from), until: Date.parse(it.until) })).filter((it) => it.from > now);
 }
 
-function band(freeze, all, plans, me, now) {
+function banner(freeze, all, plans, me, now) {
   const { name } = freeze;
   const plan = plans.find((it) => it.state === 'in-force' && it.name === name && it.owner === freeze.owner && it.reason === freeze.reason);
   const origin = plan && (plan.every ? `every ${plan.every}, ${plan.zone}` : 'as planned');
   const title = [covered(name), name === '/' ? ' are frozen ' : ' is frozen '];
   const actions = may(me, 'force', name) && make('div', 'actions',
-    button('Change…', `Change the freeze of ${name}`, () => askChange(freeze)),
-    button('Lift…', `Lift the freeze of ${name}`, () => askLift(all.filter((it) => it.name === name))));
+    button('Change…', `Change the freeze of ${name}`, () => openEditDialog(freeze)),
+    button('Lift…', `Lift the freeze of ${name}`, () => openLiftDialog(all.filter((it) => it.name === name))));
   const by = ['by ', who(freeze), ` since ${moment(Date.parse(freeze.since), now)}`];
   return keyed(freeze.token, make('li', 'band',
     make('div', '',
@@ -81,5 +81,5 @@ function planItem(plan, me, now) {
       make('p', '', make('b', '', covered(plan.name)), ' ', between(' · ', [...times, STATES[plan.state]])),
       make('p', 'soft', between(' · ', [plan.reason && linked(plan.reason), [declared ? 'declared by ' : 'by ', who(plan)], staysOpen(plan)])),
       plan.problem && make('p', 'bad', sentence(plan.problem))),
-    mayRemove && button('Remove…', `Remove the planned freeze of ${plan.name}`, () => askUnplan(plan))));
+    mayRemove && button('Remove…', `Remove the planned freeze of ${plan.name}`, () => openRemovePlanDialog(plan))));
 }

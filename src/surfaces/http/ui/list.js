@@ -5,18 +5,18 @@
 
 import { lockLink, shown } from './address.js';
 import { axis, drawTrack, scaled } from './bars.js';
-import { call, clusterNow, inMs, stamped } from './node.js';
+import { call, clusterNow, inMs, withAbsoluteTimes } from './node.js';
 import { keeperOf, linked, marksOf, reasonOf, sharing, who, whoAndJob, whyClosed } from './people.js';
-import { between, byId, fill, make, tell } from './show.js';
+import { between, byId, fill, fillOrHide, make } from './show.js';
 import { stops } from './spans.js';
-import { pictureOf } from './timeline.js';
+import { timelineOf } from './timeline.js';
 import { counted, moment, number, span } from './words.js';
 
 const PAGE = 50;
 // The largest `skip` that the node accepts.
 const SKIP_MAX = 100_000;
 // Initial number of rows for free locks from the history.
-const FORGOTTEN = 10;
+const FREE_ROWS = 10;
 // A lease with a TTL of at least this is shown as a reservation. Applications renew far more often,
 // so such a holder intends to keep the lock until it expires.
 const RESERVED_MS = 30 * 60_000;
@@ -24,24 +24,24 @@ const RESERVED_MS = 30 * 60_000;
 const USUAL_HOLDS = 3;
 
 let skip = 0;
-let forgottenCount = FORGOTTEN;
+let freeRowCount = FREE_ROWS;
 /** The table rows by lock name. */
 let rows = new Map();
 
 export function toFirstPage() {
-  [skip, forgottenCount] = [0, FORGOTTEN];
+  [skip, freeRowCount] = [0, FREE_ROWS];
 }
 
 /**
  * Moves to the next (`step` 1) or previous (-1) page. The current `page` may have fewer than `PAGE`
  * locks if they carry long strings.
  */
-export function turn(step, page) {
+export function changePage(step, page) {
   skip = Math.min(Math.max(page.skip + (step > 0 ? page.locks.length : -PAGE), 0), SKIP_MAX);
 }
 
-export function moreForgotten() {
-  forgottenCount += 2 * FORGOTTEN;
+export function showMoreFreeLocks() {
+  freeRowCount += 2 * FREE_ROWS;
 }
 
 export async function readOverview(signal) {
@@ -52,7 +52,7 @@ export async function readOverview(signal) {
     skip = Math.max(Math.min(page.found, skip) - PAGE, 0);
     return readOverview(signal);
   }
-  page.locks.forEach(stamped);
+  page.locks.forEach(withAbsoluteTimes);
   if (page.longest) page.longest.from = inMs(-page.longest.waiting_ms);
   return { ...page, skip, prefix, find };
 }
@@ -68,7 +68,7 @@ const isLast = (page) => page.skip + page.locks.length >= page.found;
  * Returns the locks that are in the history but no longer listed by the node, most recently used
  * first. They are appended to the last page.
  */
-function forgottenOf(page, past, lanes) {
+function freeLocksOf(page, past, lanes) {
   const isWhole = page.skip === 0 && !page.find;
   if (!past || !isLast(page) || !(isWhole || past.hasAllHeld)) return [];
   const listed = new Set(page.locks.map((lock) => lock.lock));
@@ -86,22 +86,22 @@ function forgottenOf(page, past, lanes) {
 
 /** Renders a page of locks, or clears the list for `null`. Returns the number of rows. */
 export function showList(page, past, freezes) {
-  const picture = pictureOf(past, page?.locks ?? [], freezes);
-  const forgotten = page ? forgottenOf(page, past, picture.lanes) : [];
-  const locks = [...(page?.locks ?? []), ...forgotten.slice(0, forgottenCount)];
+  const timeline = timelineOf(past, page?.locks ?? [], freezes);
+  const freeLocks = page ? freeLocksOf(page, past, timeline.lanes) : [];
+  const locks = [...(page?.locks ?? []), ...freeLocks.slice(0, freeRowCount)];
   byId('list').hidden = !locks.length;
-  const range = scaled(picture.range, byId('axis').clientWidth);
+  const range = scaled(timeline.range, byId('axis').clientWidth);
   byId('axis').replaceChildren(...(locks.length ? axis(range) : []));
   rows = new Map(locks.map((lock) => {
     const row = rows.get(lock.lock) ?? newRow();
-    const lane = picture.lanes.get(lock.lock);
+    const lane = timeline.lanes.get(lock.lock);
     row.shows = { lock, lane, freezes: freezes.filter((freeze) => stops(freeze, lock.lock)) };
-    drawTrack(row.lastChild, lane, picture.frozenOf(lock.lock), range);
+    drawTrack(row.lastChild, lane, timeline.frozenOf(lock.lock), range);
     return [lock.lock, row];
   }));
   writeRows();
   arrange([...rows.values()]);
-  showFoot(page, forgotten.length, range);
+  showFoot(page, freeLocks.length, range);
   return locks.length;
 }
 
@@ -119,16 +119,16 @@ function arrange(wanted) {
   if (body.contains(focused)) focused.focus({ preventScroll: true });
 }
 
-function showFoot(page, forgottenTotal, range) {
-  const unshown = forgottenTotal - forgottenCount;
+function showFoot(page, freeLockCount, range) {
+  const unshown = freeLockCount - freeRowCount;
   const isPaged = Boolean(page) && (page.skip > 0 || !isLast(page));
-  const all = page && `${counted(page.found + (isPaged ? 0 : forgottenTotal), 'lock')}${page.find ? ' found' : ''}`;
+  const all = page && `${counted(page.found + (isPaged ? 0 : freeLockCount), 'lock')}${page.find ? ' found' : ''}`;
   fill(byId('count'), isPaged && `${number(page.skip + 1)} to ${number(page.skip + page.locks.length)} of `, all);
   byId('pages').hidden = !isPaged;
   byId('back').disabled = !isPaged || page.skip === 0;
   byId('more').disabled = !isPaged || isLast(page) || page.skip >= SKIP_MAX;
-  tell(byId('more-past'), unshown > 0 && `Show more of ${counted(unshown, 'free lock')}`);
-  tell(byId('past-note'), range.completeFrom > range.from && `The history begins ${moment(range.completeFrom, range.until)}.`);
+  fillOrHide(byId('more-past'), unshown > 0 && `Show more of ${counted(unshown, 'free lock')}`);
+  fillOrHide(byId('past-note'), range.completeFrom > range.from && `The history begins ${moment(range.completeFrom, range.until)}.`);
 }
 
 /** Updates the text of all rows. Also called between fetches, so that durations keep advancing. */

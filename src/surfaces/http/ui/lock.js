@@ -3,15 +3,15 @@
 
 import { shown } from './address.js';
 import { axis, drawTrack, scaled } from './bars.js';
-import { askForce, askOpen } from './dialogs.js';
-import { askLift } from './freeze-dialogs.js';
-import { endOf, stampedFreeze } from './freezes.js';
-import { call, clusterNow, pathOf, stamped } from './node.js';
+import { openForceDialog, openLockDelayDialog } from './dialogs.js';
+import { openLiftDialog } from './freeze-dialogs.js';
+import { endOf, withExpiry } from './freezes.js';
+import { call, clusterNow, pathOf, withAbsoluteTimes } from './node.js';
 import { because, howOf, isLost, keeperOf, linked, marksOf, nameOf, purposeOf, reasonOf, sharing, textsOf, who, whoText, whyClosed } from './people.js';
 import { may } from './rights.js';
 import { between, button, byId, fill, keyed, make, named, sentence } from './show.js';
 import { WAIT_MS } from './spans.js';
-import { pictureOf } from './timeline.js';
+import { timelineOf } from './timeline.js';
 import { counted, moment, number, quoted, span, until } from './words.js';
 
 const GRANTS = 20;
@@ -30,11 +30,11 @@ export function wantOlder() {
 export async function readLock(signal, earlier) {
   const { lock: name } = shown();
   if (!name) return null;
-  const lock = stamped(await call('GET', `${pathOf('locks', name)}?consistency=stale`, signal));
-  lock.freezes = (lock.freezes ?? []).map(stampedFreeze);
+  const lock = withAbsoluteTimes(await call('GET', `${pathOf('locks', name)}?consistency=stale`, signal));
+  lock.freezes = (lock.freezes ?? []).map(withExpiry);
   const grantsBefore = (before) => call('GET', `${pathOf('history', name)}?limit=${GRANTS}${before}&consistency=stale`, signal);
   const newest = await grantsBefore('');
-  const isSame = earlier && JSON.stringify(earlier.grants.slice(0, GRANTS).map(fate)) === JSON.stringify(newest.grants.map(fate));
+  const isSame = earlier && JSON.stringify(earlier.grants.slice(0, GRANTS).map(grantState)) === JSON.stringify(newest.grants.map(grantState));
   [lock.grants, lock.older] = isSame ? [earlier.grants, earlier.older] : [newest.grants, newest.next];
   if (wantsOlder && lock.older) {
     const page = await grantsBefore(`&before=${lock.older}`);
@@ -44,7 +44,7 @@ export async function readLock(signal, earlier) {
   return lock;
 }
 
-const fate = ({ token, how, metadata }) => [token, how, metadata];
+const grantState = ({ token, how, metadata }) => [token, how, metadata];
 
 /** Updates the text of the panel, or clears it if the lock has not been fetched. */
 export function writeLock({ value: lock, problem }, me, isServing) {
@@ -57,11 +57,11 @@ export function writeLock({ value: lock, problem }, me, isServing) {
   fill(byId('advice'), lock && advice(lock, me, isServing));
   const mayForce = Boolean(lock) && may(me, 'force', name);
   byId('open-lock').hidden = !mayForce || lock.reopens === null;
-  byId('open-lock').onclick = lock && (() => askOpen(lock));
+  byId('open-lock').onclick = lock && (() => openLockDelayDialog(lock));
   const frozen = [...new Set(lock?.freezes.map((it) => it.name))].filter((it) => may(me, 'force', it));
   fill(byId('lifts'), frozen.map((it) => {
     const text = frozen.length > 1 ? ['Lift ', named(it), '…'] : 'Lift the freeze…';
-    return button(text, `Lift the freeze of ${it}`, () => askLift(lock.freezes.filter((freeze) => freeze.name === it)));
+    return button(text, `Lift the freeze of ${it}`, () => openLiftDialog(lock.freezes.filter((freeze) => freeze.name === it)));
   }));
   part('holders', lock && [lock.holders.map((it) => holderItem(lock, it, mayForce, now)), unnamed(lock.holder_count - lock.holders.length)]);
   part('waiters', lock && [lock.waiters.map((it) => waiterItem(it, now)), unnamed(lock.queue_length - lock.waiters.length)]);
@@ -78,16 +78,16 @@ function part(id, children) {
 
 /** Draws the timeline of the selected lock. */
 export function drawLock(lock, past) {
-  const picture = lock && pictureOf(past, [lock], lock.freezes);
-  const lane = picture?.lanes.get(lock.lock);
+  const timeline = lock && timelineOf(past, [lock], lock.freezes);
+  const lane = timeline?.lanes.get(lock.lock);
   const [line, times, facts] = ['.line', '.axis', '.facts'].map((it) => byId('lock-times').querySelector(it));
   byId('lock-times').hidden = !lane?.holds.length && !lane?.waits.length;
   if (byId('lock-times').hidden) {
     for (const element of [line, times, facts]) element.replaceChildren();
     return;
   }
-  const range = scaled(picture.range, line.clientWidth);
-  drawTrack(line, lane, picture.frozenOf(lock.lock), range);
+  const range = scaled(timeline.range, line.clientWidth);
+  drawTrack(line, lane, timeline.frozenOf(lock.lock), range);
   times.replaceChildren(...axis(range));
   const { usualMs, longest } = lane;
   const waited = longest && [`longest wait ${span(longest.ms)}: `, who(longest.client), ` from ${moment(longest.until - longest.ms, range.until)}`];
@@ -153,7 +153,7 @@ function person(client, facts, action) {
 
 function holderItem(lock, holder, mayForce, now) {
   const end = holder.end === Infinity ? 'no end' : `${until(holder.end, now)} unless renewed`;
-  const force = mayForce && button('Force release…', `Force release: take it from ${whoText(holder)}`, () => askForce(lock.lock, holder));
+  const force = mayForce && button('Force release…', `Force release: take it from ${whoText(holder)}`, () => openForceDialog(lock.lock, holder));
   return keyed(holder.token, person(holder, [`since ${moment(holder.from, now)}`, end, modeOf(holder), `token ${holder.token}`], force));
 }
 

@@ -10,49 +10,49 @@
 // working without a quorum, when operators need the UI most.
 
 import { address, shown } from './address.js';
-import { explain } from './bars.js';
-import { askToken, changes } from './dialogs.js';
-import { askFreeze } from './freeze-dialogs.js';
+import { showTooltip } from './bars.js';
+import { changes, openTokenDialog } from './dialogs.js';
+import { openFreezeDialog } from './freeze-dialogs.js';
 import { readFreezes, showFreezes } from './freezes.js';
-import { focusRow, moreForgotten, readOverview, showList, toFirstPage, turn, writeRows } from './list.js';
+import { changePage, focusRow, readOverview, showList, showMoreFreeLocks, toFirstPage, writeRows } from './list.js';
 import { drawLock, readLock, wantOlder, writeLock } from './lock.js';
 import { showMembers, showOutage } from './members.js';
 import { call, clusterNow, hasToken, watch } from './node.js';
-import { Reading, sleep } from './reading.js';
+import { PolledResource, sleep } from './reading.js';
 import { prefixesOf, whatYouMay } from './rights.js';
-import { byId, fill, named, sentence, tell } from './show.js';
+import { byId, fill, fillOrHide, named, sentence } from './show.js';
 import { touches } from './spans.js';
 import { showEmpty, showNumbers } from './summary.js';
-import { readPast } from './timeline.js';
+import { readHistory } from './timeline.js';
 import { searchOf } from './words.js';
 
 // Renewals produce no events, so the remaining TTLs have to be polled.
-const READ_AGAIN_MS = 5_000;
+const POLL_INTERVAL_MS = 5_000;
 const RECONNECT_MS = 1_000;
 const BURST_MS = 200;
 // Timelines cover hours, so they need not be refreshed for every event.
-const PICTURE_MS = 2_000;
+const TIMELINE_REFRESH_MS = 2_000;
 
-const reading = (read, gapMs = BURST_MS) => new Reading(read, gapMs, drawSoon);
+const resource = (read, gapMs = BURST_MS) => new PolledResource(read, gapMs, drawSoon);
 const pastOf = (key) => async (signal, earlier) => {
   const value = shown()[key];
-  return key === 'lock' && !value ? null : readPast(`${key}=${encodeURIComponent(value)}`, signal, earlier);
+  return key === 'lock' && !value ? null : readHistory(`${key}=${encodeURIComponent(value)}`, signal, earlier);
 };
 
-const overview = reading(readOverview);
-const frozen = reading(readFreezes);
-const me = reading((signal) => call('GET', '/v1/whoami', signal));
-const cluster = reading((signal) => call('GET', '/v1/cluster', signal));
-const past = reading(pastOf('prefix'), PICTURE_MS);
-const lock = reading(readLock);
-const lockPast = reading(pastOf('lock'), PICTURE_MS);
-const readings = [overview, frozen, me, cluster, past, lock, lockPast];
+const overview = resource(readOverview);
+const frozen = resource(readFreezes);
+const me = resource((signal) => call('GET', '/v1/whoami', signal));
+const cluster = resource((signal) => call('GET', '/v1/cluster', signal));
+const past = resource(pastOf('prefix'), TIMELINE_REFRESH_MS);
+const lock = resource(readLock);
+const lockPast = resource(pastOf('lock'), TIMELINE_REFRESH_MS);
+const resources = [overview, frozen, me, cluster, past, lock, lockPast];
 
 let routed = {};
 let stream = null;
 let isLive = false;
 let isDrawDue = false;
-let hasAskedForToken = false;
+let hasPromptedForToken = false;
 let rowCount = 0;
 
 /** Schedules one redraw for all responses that arrive within an animation frame. */
@@ -71,8 +71,8 @@ function draw() {
   rowCount = showList(overview.value, past.value, frozen.value?.freezes ?? []);
   drawLock(lock.value, lockPast.value);
   write();
-  if (me.problem?.kind === 'unauthenticated' && !hasToken() && !hasAskedForToken) {
-    hasAskedForToken = true;
+  if (me.problem?.kind === 'unauthenticated' && !hasToken() && !hasPromptedForToken) {
+    hasPromptedForToken = true;
     signIn();
   }
 }
@@ -96,34 +96,34 @@ function write() {
   fill(byId('sign-in'), me.value?.name ? named(me.value.name) : 'Sign in');
   byId('sign-in').setAttribute('aria-label', me.value?.name ? `${me.value.name}: change the access token` : 'Sign in with an access token');
   byId('ask-freeze').hidden = Boolean(me.problem?.isDenied) || !prefixesOf(me.value, 'acquire').length;
-  tell(byId('status'), !overview.problem?.isDenied && (!isLive ? 'Not live' : isServing() ? 'Live' : 'May be old'));
+  fillOrHide(byId('status'), !overview.problem?.isDenied && (!isLive ? 'Not live' : isServing() ? 'Live' : 'May be old'));
   byId('status').classList.toggle('live', isLive && isServing());
 }
 
 /** Shows the first error that is not already displayed elsewhere. */
 function showProblem() {
-  const toldElsewhere = ['unreachable', 'forbidden', !hasToken() && 'unauthenticated'];
-  const isUntold = ({ problem }) => problem && !toldElsewhere.includes(problem.kind);
-  const failed = [overview, frozen, me, cluster, past].find(isUntold);
+  const shownElsewhere = ['unreachable', 'forbidden', !hasToken() && 'unauthenticated'];
+  const isUnreported = ({ problem }) => problem && !shownElsewhere.includes(problem.kind);
+  const failed = [overview, frozen, me, cluster, past].find(isUnreported);
   // Report this explicitly, because missing banners would suggest that nothing is frozen.
   const lacksFreezes = frozen.problem && !frozen.problem.isDenied && frozen.problem.kind !== 'unreachable';
-  tell(byId('problem'), lacksFreezes && 'What is frozen is not known. ', failed && sentence(failed.problem.message));
+  fillOrHide(byId('problem'), lacksFreezes && 'What is frozen is not known. ', failed && sentence(failed.problem.message));
 }
 
 function readAll() {
-  for (const it of readings) it.again();
+  for (const it of resources) it.refresh();
 }
 
 function onEvent(kind, event) {
   if (kind === 'gap') readAll();
   if (!event.lock) return;
   const isFreeze = kind === 'frozen' || kind === 'thawed';
-  if (isFreeze) frozen.again();
-  overview.again();
-  past.again();
+  if (isFreeze) frozen.refresh();
+  overview.refresh();
+  past.refresh();
   if (!isFreeze && event.lock !== routed.lock) return;
-  lock.again();
-  lockPast.again();
+  lock.refresh();
+  lockPast.refresh();
 }
 
 /**
@@ -158,15 +158,15 @@ function route() {
   if (document.activeElement !== byId('find')) byId('find').value = `${now.prefix} ${now.find}`.trim();
   if (now.prefix !== before.prefix || now.find !== before.find) {
     toFirstPage();
-    overview.anew();
+    overview.restart();
   }
   if (now.prefix !== before.prefix) {
-    past.afresh();
+    past.reset();
     follow();
   }
   if (now.lock === before.lock) return;
-  lock.afresh();
-  lockPast.afresh();
+  lock.reset();
+  lockPast.reset();
   draw();
   if (now.lock) byId('lock-title').focus();
   else if (before.lock) focusRow(before.lock);
@@ -174,12 +174,12 @@ function route() {
 
 function signIn() {
   const hadToken = hasToken() && Boolean(me.value);
-  askToken(me.problem?.kind === 'unauthenticated', () => {
+  openTokenDialog(me.problem?.kind === 'unauthenticated', () => {
     // Clear the fragment, which may contain names that only the previous token could see.
     if (hadToken) history.replaceState(null, '', location.pathname);
-    explain(null);
+    showTooltip(null);
     isLive = false;
-    for (const it of readings) it.afresh();
+    for (const it of resources) it.reset();
     routed = {};
     route();
   });
@@ -198,22 +198,22 @@ byId('filter').addEventListener('input', () => {
 const onClick = (id, act) => byId(id).addEventListener('click', act);
 const closeLock = () => location.assign(address({ lock: '' }));
 const turnPage = (step) => () => {
-  turn(step, overview.value);
-  overview.anew();
+  changePage(step, overview.value);
+  overview.restart();
   byId('locks').scrollIntoView();
 };
 
 onClick('sign-in', signIn);
-onClick('ask-freeze', () => askFreeze(routed.lock || routed.prefix, me.value));
+onClick('ask-freeze', () => openFreezeDialog(routed.lock || routed.prefix, me.value));
 onClick('close', closeLock);
 onClick('back', turnPage(-1));
 onClick('more', turnPage(1));
 onClick('older', () => {
   wantOlder();
-  lock.anew();
+  lock.restart();
 });
 onClick('more-past', () => {
-  moreForgotten();
+  showMoreFreeLocks();
   draw();
 });
 byId('range').addEventListener('change', draw);
@@ -232,12 +232,12 @@ addEventListener('hashchange', route);
 addEventListener('resize', drawSoon);
 // The back-forward cache may restore a page that was rendered with a previous token.
 addEventListener('pageshow', (event) => event.persisted && location.reload());
-setInterval(() => document.hidden || readAll(), READ_AGAIN_MS);
+setInterval(() => document.hidden || readAll(), POLL_INTERVAL_MS);
 setInterval(() => {
   if (document.hidden) return;
   write();
   writeRows();
   writeLock(lock, me.value, isServing());
 }, 1_000);
-for (const it of [frozen, me, cluster]) it.again();
+for (const it of [frozen, me, cluster]) it.refresh();
 route();

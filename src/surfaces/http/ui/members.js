@@ -1,6 +1,6 @@
 // The cluster status as this node sees it: a short summary, and a banner during an outage.
 
-import { between, byId, fill, link, make, tell } from './show.js';
+import { between, byId, fill, fillOrHide, link, make } from './show.js';
 import { counted, number, span } from './words.js';
 
 const addressOf = (member, text) => link(`${location.protocol}//${member.api_address}/`, '', text);
@@ -21,21 +21,21 @@ export function showMembers(cluster) {
       make('td', '', addressOf(member, member.api_address)),
       make('td', 'number', lag === null ? 'unknown here' : number(lag)));
   }));
-  tell(byId('lag'), leader && !silent && `Only the leader, node ${leader}, knows which members answer and how far each is behind.`);
+  fillOrHide(byId('lag'), leader && !silent && `Only the leader, node ${leader}, knows which members answer and how far each is behind.`);
 }
 
 /** Shows a banner while this node is unreachable or has no quorum. */
 export function showOutage(cluster, isUnreachable) {
   const others = cluster?.members.filter((member) => member.id !== cluster.node_id) ?? [];
   const links = others.length > 0 && between(', ', others.map((member) => addressOf(member, `node ${member.id}`)));
-  const band = (title, ...text) => make('div', '', make('p', 'headline', make('b', '', title)), make('p', '', text));
+  const banner = (title, ...text) => make('div', '', make('p', 'headline', make('b', '', title)), make('p', '', text));
   if (isUnreachable) {
-    tell(byId('outage'), band('This node does not answer', 'The page shows what it knew last, and tries again.', links && [' Try ', links, '.']));
+    fillOrHide(byId('outage'), banner('This node does not answer', 'The page shows what it knew last, and tries again.', links && [' Try ', links, '.']));
     return;
   }
   // Show whole minutes only, because a screen reader announces every change of the banner.
   const since = cluster?.quorum_age_ms >= 60_000 && ` for ${span(cluster.quorum_age_ms)}`;
-  tell(byId('outage'), cluster && !cluster.ready && band(
+  fillOrHide(byId('outage'), cluster && !cluster.ready && banner(
     'No majority: nothing is granted',
     `Node ${cluster.node_id} has not heard from a leader with a majority`, since, ', so what you see may be old.',
     links && [' If only this node is cut off, the others go on: ', links, '.'],

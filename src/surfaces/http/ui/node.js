@@ -5,7 +5,7 @@ const KEY = 'oarlock-access-token';
 let token = sessionStorage.getItem(KEY);
 
 /** An error response from the node, or a network failure (kind `unreachable`). */
-class Refused extends Error {
+class ApiError extends Error {
   constructor(problem) {
     super(problem.detail || problem.title || 'the node gave no reason');
     this.kind = problem.type;
@@ -39,12 +39,12 @@ async function send(method, path, signal, body) {
     response = await fetch(path, { method, headers, signal, body, cache: 'no-store', redirect: 'error' });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Refused({ type: 'unreachable', detail: 'This node does not answer.' });
+    throw new ApiError({ type: 'unreachable', detail: 'This node does not answer.' });
   }
   const date = Date.parse(response.headers.get('Date'));
   if (date) aheadMs = date - Date.now();
   if (response.ok) return response;
-  throw new Refused(await response.json().catch(() => ({ title: `status ${response.status}` })));
+  throw new ApiError(await response.json().catch(() => ({ title: `status ${response.status}` })));
 }
 
 /** Sends a request with an optional JSON `body`, and returns the parsed response. */
@@ -58,7 +58,7 @@ export const inMs = (ms) => (ms === null ? Infinity : clusterNow() + ms);
 /**
  * Adds absolute times to a lock that was just fetched, so that its durations can keep advancing.
  */
-export function stamped(lock) {
+export function withAbsoluteTimes(lock) {
   for (const holder of lock.holders) Object.assign(holder, { from: inMs(-holder.held_ms), end: inMs(holder.remaining_ms) });
   for (const waiter of lock.waiters) waiter.from = inMs(-waiter.waiting_ms);
   const closedMs = lock.reopens_in_ms ?? lock.why?.reopens_in_ms ?? null;
@@ -72,7 +72,7 @@ export function pathOf(group, lock) {
 }
 
 // The node sends a keep-alive every 10 s. A stream that is idle for this long is considered dead.
-const SILENCE_MS = 25_000;
+const IDLE_TIMEOUT_MS = 25_000;
 
 /**
  * Reads events from `/v1/watch` until the stream closes. Calls `onOpen` once the watch is
@@ -88,7 +88,7 @@ export async function watch(prefix, signal, onOpen, onEvent) {
   let rest = '';
   onOpen();
   for (;;) {
-    const timer = setTimeout(() => silent.abort(), SILENCE_MS);
+    const timer = setTimeout(() => silent.abort(), IDLE_TIMEOUT_MS);
     const { done, value } = await reader.read().finally(() => clearTimeout(timer));
     if (done) return;
     const frames = (rest + value).split('\n\n');

@@ -80,12 +80,12 @@ export function marksOf({ metadata = {} }) {
   ];
 }
 
-const TOLD = ['reason', 'oarlock.as', 'oarlock.background', 'oarlock.kept', 'oarlock.max_hold', 'oarlock.override'];
+const DISPLAYED_KEYS = ['reason', 'oarlock.as', 'oarlock.background', 'oarlock.kept', 'oarlock.max_hold', 'oarlock.override'];
 
 /** Returns the metadata entries that `who`, `reasonOf` and `marksOf` do not display. */
 export function textsOf({ owner, metadata = {} }) {
-  const isTold = ([key, text]) => TOLD.includes(key) || (key === 'job' && text === owner);
-  return Object.entries(metadata).filter((entry) => !isTold(entry));
+  const isDisplayed = ([key, text]) => DISPLAYED_KEYS.includes(key) || (key === 'job' && text === owner);
+  return Object.entries(metadata).filter((entry) => !isDisplayed(entry));
 }
 
 /** Describes how a lock is shared. Returns an empty string for an exclusive lock. */

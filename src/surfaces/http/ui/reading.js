@@ -17,7 +17,7 @@ for (const kind of ['pointerup', 'pointercancel']) addEventListener(kind, () => 
 
 export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
-export class Reading {
+export class PolledResource {
   /**
    * The latest response. It is kept if the node is unreachable, and cleared if access is denied.
    */
@@ -35,7 +35,7 @@ export class Reading {
   }
 
   /** Schedules a fetch. Calls are coalesced, so that at most one fetch is in flight. */
-  async again() {
+  async refresh() {
     this.#run ??= { stop: new AbortController(), isWanted: false, isRunning: false };
     const run = this.#run;
     run.isWanted = true;
@@ -52,16 +52,16 @@ export class Reading {
   }
 
   /** Fetches immediately because the query has changed, and discards any response in flight. */
-  anew() {
+  restart() {
     this.#run?.stop.abort();
     this.#run = null;
-    this.again();
+    this.refresh();
   }
 
   /** Clears the latest response and fetches immediately. */
-  afresh() {
+  reset() {
     [this.value, this.problem] = [null, null];
-    this.anew();
+    this.restart();
   }
 
   /** Fetches once, and returns the response time, or 0 on failure. */

@@ -20,7 +20,7 @@ export const may = (me, verb, name) => prefixesOf(me, verb).some((prefix) => (na
 const below = (prefixes) => ['below ', between(', ', prefixes.map(prefixLink))];
 
 /** Describes which prefixes the user may inspect. Returns a falsy value if there is no limit. */
-export function ownPart(me) {
+export function visibleScope(me) {
   const sees = prefixesOf(me, 'inspect');
   if (!sees.length) return 'Your access token lacks the right inspect, so it shows freezes and no locks.';
   return sees[0] && ['Your access token shows locks only ', below(sees), '.'];
@@ -37,6 +37,6 @@ export function whatYouMay(me, freezes, isServing) {
     forces.length > 0 && ['End the locks and freezes of others', forces[0] && [' ', below(forces)], '.'],
     !takes.length && !forces.length && 'Only look.',
     !forces.length && takes.length > 0 && 'Ending those of others needs the right force.',
-    ownPart(me),
+    visibleScope(me),
   ]);
 }

@@ -64,7 +64,7 @@ function adjust(old, fresh) {
 }
 
 /** Like `fill`, but hides the element if it ends up empty. */
-export function tell(element, ...children) {
+export function fillOrHide(element, ...children) {
   fill(element, children);
   element.hidden = !element.firstChild;
 }

@@ -112,7 +112,7 @@ export function gathered(holds, present, now) {
 /**
  * Clips a lock's intervals to a range, and adds its median hold time, longest wait and latest hold.
  */
-export function summed(lock, range) {
+export function summarize(lock, range) {
   const [holds, waits] = [lock.holds, lock.waits].map((spans) => within(spans, range.from, range.until));
   const longest = waits.reduce((worst, wait) => (wait.ms > (worst?.ms ?? 0) ? wait : worst), null);
   const usualMs = median(holds.filter((hold) => !hold.isNow).map((hold) => hold.grant.held_ms));

@@ -3,8 +3,8 @@
 import { address, lockLink } from './address.js';
 import { hasToken } from './node.js';
 import { who } from './people.js';
-import { ownPart } from './rights.js';
-import { button, byId, link, make, named, tell } from './show.js';
+import { visibleScope } from './rights.js';
+import { button, byId, fillOrHide, link, make, named } from './show.js';
 import { number, span } from './words.js';
 
 const figure = (className, value, ...label) => make('li', className, make('b', '', value), ' ', label);
@@ -13,7 +13,7 @@ const figure = (className, value, ...label) => make('li', className, make('b', '
 export function showNumbers(overview, freezes, now) {
   const { held, waiting, longest } = overview ?? {};
   const frozen = new Set(freezes.map((it) => it.name)).size;
-  tell(byId('numbers'), overview && [
+  fillOrHide(byId('numbers'), overview && [
     figure('', number(held), 'held'),
     figure(waiting ? 'waits' : '', number(waiting), 'waiting'),
     frozen > 0 && figure('frozen', number(frozen), frozen === 1 ? 'freeze' : 'freezes'),
@@ -23,7 +23,7 @@ export function showNumbers(overview, freezes, now) {
 
 /** Explains why the list is empty, and what the user can do. */
 export function showEmpty({ value: overview, problem }, me, rowCount) {
-  tell(byId('empty'), rowCount === 0 && whyEmpty(overview, problem, me));
+  fillOrHide(byId('empty'), rowCount === 0 && whyEmpty(overview, problem, me));
 }
 
 function whyEmpty(overview, problem, me) {
@@ -33,7 +33,7 @@ function whyEmpty(overview, problem, me) {
     const title = hasToken() ? 'Your access token does not work' : 'This cluster needs an access token';
     return card(title, ['An administrator creates one with ', make('code', '', 'oarlock tokens create'), '.'], enter);
   }
-  if (problem?.kind === 'forbidden') return card('You may not see these locks', ownPart(me));
+  if (problem?.kind === 'forbidden') return card('You may not see these locks', visibleScope(me));
   if (!overview) return null;
   const { prefix, find } = overview;
   if (prefix || find) {

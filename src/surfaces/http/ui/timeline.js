@@ -5,7 +5,7 @@
 
 import { call, clusterNow } from './node.js';
 import { byId } from './show.js';
-import { gathered, rangeFor, spanOf, stops, summed, within } from './spans.js';
+import { gathered, rangeFor, spanOf, stops, summarize, within } from './spans.js';
 
 // Above this many finished grants, the cache is discarded and fetched again.
 const GRANTS_MAX = 20_000;
@@ -16,9 +16,9 @@ const HELD_MAX = 1_000;
  * Extends an earlier result with the grants that have finished since. `query` selects the locks; if
  * it has changed, the earlier result is discarded.
  */
-export async function readPast(query, signal, earlier) {
-  const goesOn = earlier?.query === query && earlier.ended.size <= GRANTS_MAX;
-  const past = goesOn ? { ...earlier } : { query, ended: new Map(), thawed: new Map(), next: 0, completeFrom: null };
+export async function readHistory(query, signal, earlier) {
+  const isIncremental = earlier?.query === query && earlier.ended.size <= GRANTS_MAX;
+  const past = isIncremental ? { ...earlier } : { query, ended: new Map(), thawed: new Map(), next: 0, completeFrom: null };
   const found = await call('GET', `/v1/history?${query}&after=${past.next}`, signal);
   for (const grant of found.grants) if (grant.how) past.ended.set(grant.token, spanOf(grant));
   for (const freeze of found.freezes) past.thawed.set(freeze.token, spanOf({ ...freeze, except: found.except?.[freeze.token] }));
@@ -34,7 +34,7 @@ export async function readPast(query, signal, earlier) {
 }
 
 /** Returns the time range to draw, and a lane for each lock in `locks` or in the history. */
-export function pictureOf(past, locks, freezes) {
+export function timelineOf(past, locks, freezes) {
   const now = clusterNow();
   const holds = past ? [...past.ended.values(), ...past.held.map((grant) => spanOf(grant, now))] : [];
   const all = gathered(holds, locks, now);
@@ -45,7 +45,7 @@ export function pictureOf(past, locks, freezes) {
   const range = { from, until: now, completeFrom: past?.completeFrom ?? null };
   return {
     range,
-    lanes: new Map(all.map((lock) => [lock.name, summed(lock, range)])),
+    lanes: new Map(all.map((lock) => [lock.name, summarize(lock, range)])),
     frozenOf: (lock) => frozen.filter(({ name, grant }) => stops({ name, except: grant.except }, lock)),
   };
 }

@@ -6,44 +6,44 @@ use oarlock_client::wire::Nothing;
 use oarlock_text::text;
 use serde::de::DeserializeOwned;
 
-use super::error::Refusal;
+use super::error::ApiError;
 use super::{numbers, problems};
-use crate::net::http::{self, BodyLimits, BodyError};
+use crate::net::http::{self, BodyError, BodyLimits};
 
 /// Reads a complete body, subject to the size and time limits.
-pub(crate) async fn read(body: Body) -> Result<Bytes, Refusal> {
-    http::read(body, BodyLimits::SMALL).await.map_err(|unread| {
-        let kind = match unread {
+pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
+    http::read(body, BodyLimits::SMALL).await.map_err(|cause| {
+        let kind = match cause {
             BodyError::TooLarge(_) | BodyError::FarTooLarge(_) => problems::BODY_TOO_LARGE,
             BodyError::TooSlow => problems::BODY_TIMEOUT,
             BodyError::Broken => problems::BAD_REQUEST,
         };
-        let refusal = kind.refuse(unread.to_string());
-        if unread.closes_connection() { refusal.closing() } else { refusal }
+        let error = kind.error(cause.to_string());
+        if cause.closes_connection() { error.and_close() } else { error }
     })
 }
 
 /// Checks that a body is blank or `{}`.
-pub(crate) fn expect_nothing(bytes: &[u8]) -> Result<(), Refusal> {
+pub(crate) fn expect_nothing(bytes: &[u8]) -> Result<(), ApiError> {
     if bytes.is_empty() || decode(bytes)?.trim_ascii().is_empty() {
         return Ok(());
     }
     parse::<Nothing>(bytes).map(|Nothing {}| ())
 }
 
-fn decode(bytes: &[u8]) -> Result<&str, Refusal> {
+fn decode(bytes: &[u8]) -> Result<&str, ApiError> {
     text::decode(bytes)
-        .map_err(|why| Refusal::bad_request(format!("the body cannot be read: {why}")))
+        .map_err(|why| ApiError::bad_request(format!("the body cannot be read: {why}")))
 }
 
 /// Parses a body that must be a JSON object.
-pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let json = decode(bytes)?;
     // serde would also deserialize a struct from an array of its field values.
     match json.trim_ascii_start().bytes().next() {
         Some(b'{') => {}
-        Some(_) => return Err(Refusal::bad_request("the body is not a JSON object")),
-        None => return Err(Refusal::bad_request("the body is empty; send a JSON object")),
+        Some(_) => return Err(ApiError::bad_request("the body is not a JSON object")),
+        None => return Err(ApiError::bad_request("the body is empty; send a JSON object")),
     }
     serde_json::from_str(json).or_else(|error| parse_again(json, &error))
 }
@@ -51,16 +51,18 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 /// Retries a failed parse after rewriting integers such as `6e4` in the plain form that serde
 /// requires.
 #[cold]
-fn parse_again<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> Result<T, Refusal> {
-    let Some(json) = numbers::in_digits(json) else { return Err(not_expected(json, error)) };
-    serde_json::from_str(&json).map_err(|error| not_expected(&json, &error))
+fn parse_again<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> Result<T, ApiError> {
+    let Some(json) = numbers::normalize_integers(json) else {
+        return Err(invalid_body(json, error));
+    };
+    serde_json::from_str(&json).map_err(|error| invalid_body(&json, &error))
 }
 
 /// Converts a serde error to a `bad-request` that specifies the offending field.
-fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
+fn invalid_body(json: &str, error: &serde_json::Error) -> ApiError {
     let text = error.to_string();
     if !error.is_data() {
-        return Refusal::bad_request(format!("the body is not valid JSON: {text}"));
+        return ApiError::bad_request(format!("the body is not valid JSON: {text}"));
     }
     let why = text
         .rsplit_once(" at line ")
@@ -72,5 +74,5 @@ fn not_expected(json: &str, error: &serde_json::Error) -> Refusal {
         Some(field) if why.starts_with("invalid ") => format!("`{field}`: "),
         _ => String::new(),
     };
-    Refusal::bad_request(format!("the body is not as expected: {field}{why}"))
+    ApiError::bad_request(format!("the body is not as expected: {field}{why}"))
 }

@@ -21,7 +21,7 @@ pub(crate) const UNSPECIFIED: &str = "unspecified";
 /// Facts about an unavailable lock that are not part of its [`Contention`] and that the gateway
 /// node looks up separately. The default has none.
 #[derive(Debug, Default)]
-pub(crate) struct Circumstances {
+pub(crate) struct ContentionContext {
     /// The grant whose loss started the lock-delay.
     pub(crate) loss: Option<PastGrant>,
     /// Whether the lock is unavailable because of a minimum hold time.
@@ -43,11 +43,15 @@ pub(crate) fn of_view(view: &LockView) -> Contention {
 
 /// Explains a contention without additional context and without a wait estimate.
 pub(crate) fn why(contention: &Contention, now: LeaseTime) -> Why {
-    why_with(contention, now, &Circumstances::default())
+    why_with(contention, now, &ContentionContext::default())
 }
 
 /// Explains a contention with the gateway node's context, without a wait estimate.
-pub(crate) fn why_with(contention: &Contention, now: LeaseTime, known: &Circumstances) -> Why {
+pub(crate) fn why_with(
+    contention: &Contention,
+    now: LeaseTime,
+    context: &ContentionContext,
+) -> Why {
     let cause = match (contention.closed_until, contention.holder_count, contention.queue_length) {
         (Some(_), _, _) => Cause::LockDelay,
         (None, 0, 0) => Cause::Free,
@@ -56,7 +60,9 @@ pub(crate) fn why_with(contention: &Contention, now: LeaseTime, known: &Circumst
     };
     let text = match cause {
         Cause::Free => "it is free, and no client waits".to_owned(),
-        Cause::Held | Cause::Queue | Cause::LockDelay => in_the_way(contention, now, known),
+        Cause::Held | Cause::Queue | Cause::LockDelay => {
+            describe_obstacles(contention, now, context)
+        }
     };
     Why {
         cause,
@@ -75,7 +81,7 @@ pub(crate) fn frozen(freezes: &[Freeze]) -> String {
             || "until it is lifted".to_owned(),
             |ms| format!("for {} more", span_ms(ms)),
         );
-        let reason = freeze.reason.as_ref().map(|reason| format!(": \"{}\"", short(reason)));
+        let reason = freeze.reason.as_ref().map(|reason| format!(": \"{}\"", sanitize(reason)));
         let since = freeze.since.get(..16).unwrap_or(&freeze.since).replace('T', " ");
         let reason = reason.unwrap_or_default();
         let who = wire::who(&freeze.owner, &freeze.metadata);
@@ -85,18 +91,23 @@ pub(crate) fn frozen(freezes: &[Freeze]) -> String {
 }
 
 /// Whether the operator gave a reason, i.e. it is not the placeholder [`UNSPECIFIED`].
-pub(crate) fn is_given(reason: &Reason) -> bool {
+pub(crate) fn is_specified(reason: &Reason) -> bool {
     reason.as_str() != UNSPECIFIED
 }
 
 /// Describes the lock-delay, holders and waiters that block an acquire, as a sentence fragment.
-fn in_the_way(contention: &Contention, now: LeaseTime, known: &Circumstances) -> String {
+fn describe_obstacles(
+    contention: &Contention,
+    now: LeaseTime,
+    context: &ContentionContext,
+) -> String {
     let closed_ms = remaining(contention.closed_until, now);
-    let closed =
-        closed_ms.map(|ms| format!("closed for {} more ({})", span_ms(ms), closed_by(known)));
+    let closed = closed_ms
+        .map(|ms| format!("closed for {} more ({})", span_ms(ms), describe_lock_delay(context)));
     // A lock in lock-delay is rarely held, so holders are mentioned only if there are any.
     let is_held = contention.holder_count > 0;
-    let held = (is_held || closed.is_none()).then(|| held_by(contention, now, known.is_reserved));
+    let held = (is_held || closed.is_none())
+        .then(|| describe_holders(contention, now, context.is_reserved));
     let waiting = match contention.queue_length {
         0 if closed.is_some() => None,
         0 => Some("no client waits".to_owned()),
@@ -108,9 +119,10 @@ fn in_the_way(contention: &Contention, now: LeaseTime, known: &Circumstances) ->
 }
 
 /// Describes the cause of a lock-delay.
-fn closed_by(known: &Circumstances) -> String {
-    let Some((grant, end)) = known.loss.as_ref().and_then(|it| Some((it, it.end.as_ref()?))) else {
-        let text = if known.has_minimum {
+fn describe_lock_delay(context: &ContentionContext) -> String {
+    let Some((grant, end)) = context.loss.as_ref().and_then(|it| Some((it, it.end.as_ref()?)))
+    else {
+        let text = if context.has_minimum {
             "its last holder asked to keep others out for a minimum time"
         } else {
             "its last holder may still be at work, or asked to keep others out for a minimum time"
@@ -122,11 +134,11 @@ fn closed_by(known: &Circumstances) -> String {
         let how = if grant.reached_max_hold() { "reached its max hold" } else { "expired" };
         return format!("its last holder, {who}, {how}");
     }
-    let reason = end.reason.as_ref().filter(|reason| is_given(reason));
+    let reason = end.reason.as_ref().filter(|reason| is_specified(reason));
     reason.map_or_else(|| "forced".to_owned(), |reason| format!("forced: {reason}"))
 }
 
-fn held_by(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String {
+fn describe_holders(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String {
     let Some(first) = contention.holders.first() else { return "no client holds it".to_owned() };
     let unless = if is_reserved { "" } else { " unless renewed" };
     let left = remaining(first.deadline, now)
@@ -140,7 +152,7 @@ fn held_by(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String
     } else {
         String::new()
     };
-    let text = |key| translate::text_of(&first.metadata, key).map(|text| short(&text));
+    let text = |key| translate::metadata_value(&first.metadata, key).map(|text| sanitize(&text));
     let reason = text("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
     let who = translate::who(&first.owner, &first.metadata);
     // Omit the job link if the owner already contains it.
@@ -152,7 +164,7 @@ fn held_by(contention: &Contention, now: LeaseTime, is_reserved: bool) -> String
 
 /// Prepares client-supplied text for a message: truncates it, and escapes control characters that
 /// could hide other text.
-fn short(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let is_cut = text.chars().nth(REASON_CHARS_MAX).is_some();
     let kept = text.chars().take(REASON_CHARS_MAX).flat_map(|it| {
         let escaped = it.is_control().then(|| it.escape_unicode());

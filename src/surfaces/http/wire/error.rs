@@ -22,11 +22,11 @@ use crate::net::http::{encode, typed_response};
 /// The outcome is `not_done` unless [`ApiError::outcome_unknown`] is called. The contents are boxed
 /// to keep the `Result`s of handlers small.
 #[derive(Debug)]
-pub(crate) struct Refusal(Box<Parts>);
+pub(crate) struct ApiError(Box<ErrorParts>);
 
 #[derive(Debug)]
-struct Parts {
-    problem: Body,
+struct ErrorParts {
+    problem: ProblemBody,
     retry_after: bool,
     closes: bool,
 }
@@ -35,7 +35,7 @@ struct Parts {
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "Problem"))]
-pub(crate) struct Body {
+pub(crate) struct ProblemBody {
     #[serde(flatten)]
     problem: Problem,
     #[serde(flatten)]
@@ -44,26 +44,30 @@ pub(crate) struct Body {
 
 impl ProblemKind {
     /// Creates an error of this kind. `detail` should tell the user what to do.
-    pub(crate) fn refuse(self, detail: impl Into<String>) -> Refusal {
+    pub(crate) fn error(self, detail: impl Into<String>) -> ApiError {
         let problem = Problem::new(self.name, self.title, self.status, detail.into());
-        let body = Body { problem, extensions: ProblemExtensions::default() };
-        Refusal(Box::new(Parts { problem: body, retry_after: self.is_temporary(), closes: false }))
+        let body = ProblemBody { problem, extensions: ProblemExtensions::default() };
+        ApiError(Box::new(ErrorParts {
+            problem: body,
+            retry_after: self.is_temporary(),
+            closes: false,
+        }))
     }
 }
 
-impl Refusal {
+impl ApiError {
     pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
-        problems::BAD_REQUEST.refuse(detail)
+        problems::BAD_REQUEST.error(detail)
     }
 
     pub(crate) fn not_found() -> Self {
-        problems::NOT_FOUND.refuse("the API does not have this path; `GET /` lists all paths")
+        problems::NOT_FOUND.error("the API does not have this path; `GET /` lists all paths")
     }
 
     /// Creates the error for an exhausted limit. `what` is the limited resource, in the plural.
     pub(crate) fn full(kind: ProblemKind, what: &str, limit: u64) -> Self {
         let detail = format!("the limit of {limit} {what} is reached; try again later");
-        kind.refuse(detail).with(|problem| problem.limit = Some(limit))
+        kind.error(detail).with(|problem| problem.limit = Some(limit))
     }
 
     pub(crate) fn status(&self) -> u16 {
@@ -71,13 +75,13 @@ impl Refusal {
     }
 
     /// Returns the problem document.
-    pub(crate) fn problem(&self) -> &Body {
+    pub(crate) fn problem(&self) -> &ProblemBody {
         &self.0.problem
     }
 
     /// Converts the error to an obstacle in the response of a dry run.
     pub(crate) fn as_obstacle(&self) -> Obstacle {
-        let (kind, detail) = self.words();
+        let (kind, detail) = self.kind_and_detail();
         Obstacle::new(kind, detail.to_owned())
     }
 
@@ -88,7 +92,7 @@ impl Refusal {
     }
 
     /// Replaces the `why` explanation with a more detailed one, also where `detail` quotes it.
-    pub(crate) fn because(self, why: Why) -> Self {
+    pub(crate) fn with_explanation(self, why: Why) -> Self {
         self.with(|problem| {
             if let Some(before) = &problem.why {
                 problem.detail = problem.detail.replacen(&before.text, &why.text, 1);
@@ -98,19 +102,19 @@ impl Refusal {
     }
 
     /// Adds the freezes that cover the lock.
-    pub(crate) fn under(mut self, freezes: Vec<Freeze>) -> Self {
+    pub(crate) fn with_freezes(mut self, freezes: Vec<Freeze>) -> Self {
         self.0.problem.extensions.freezes = freezes;
         self
     }
 
     /// Adds the newer build that supersedes the request.
-    pub(crate) fn behind(mut self, build: u64) -> Self {
+    pub(crate) fn with_newer_build(mut self, build: u64) -> Self {
         self.0.problem.extensions.newer_build = Some(build);
         self
     }
 
     /// Appends a reason to `detail`.
-    pub(crate) fn and(self, reason: &str) -> Self {
+    pub(crate) fn with_reason(self, reason: &str) -> Self {
         self.with(|problem| problem.detail = format!("{}: {reason}", problem.detail))
     }
 
@@ -122,51 +126,53 @@ impl Refusal {
     }
 
     /// Returns the `type` and the `detail`.
-    pub(crate) fn words(&self) -> (&str, &str) {
+    pub(crate) fn kind_and_detail(&self) -> (&str, &str) {
         let Problem { kind, detail, .. } = &self.0.problem.problem;
         (kind, detail)
     }
 
     /// Closes the connection after this response, without reading the remaining input.
-    pub(crate) fn closing(mut self) -> Self {
+    pub(crate) fn and_close(mut self) -> Self {
         self.0.closes = true;
         self
     }
 
     /// Reports that the request may have taken effect, or may still do so.
-    pub(crate) fn unknown(self) -> Self {
+    pub(crate) fn outcome_unknown(self) -> Self {
         self.with(|problem| problem.outcome = Fate::Unknown)
     }
 }
 
-impl From<ServiceError> for Refusal {
+impl From<ServiceError> for ApiError {
     fn from(error: ServiceError) -> Self {
         let detail = error.to_string();
         match error {
             ServiceError::NoLeader | ServiceError::NotLeader(_) => {
-                problems::NO_LEADER.refuse(detail)
+                problems::NO_LEADER.error(detail)
             }
-            ServiceError::Overloaded(_) => problems::OVERLOADED.refuse(detail),
-            ServiceError::ShuttingDown => problems::SHUTTING_DOWN.refuse(detail).closing(),
-            ServiceError::Leaving => problems::SHUTTING_DOWN.refuse(detail).closing().unknown(),
-            ServiceError::Unauthenticated(_) => problems::UNAUTHENTICATED.refuse(detail),
-            ServiceError::Revoked => problems::UNAUTHENTICATED.refuse(detail).unknown(),
-            ServiceError::Forbidden(_) => problems::FORBIDDEN.refuse(detail),
+            ServiceError::Overloaded(_) => problems::OVERLOADED.error(detail),
+            ServiceError::ShuttingDown => problems::SHUTTING_DOWN.error(detail).and_close(),
+            ServiceError::Leaving => {
+                problems::SHUTTING_DOWN.error(detail).and_close().outcome_unknown()
+            }
+            ServiceError::Unauthenticated(_) => problems::UNAUTHENTICATED.error(detail),
+            ServiceError::Revoked => problems::UNAUTHENTICATED.error(detail).outcome_unknown(),
+            ServiceError::Forbidden(_) => problems::FORBIDDEN.error(detail),
             ServiceError::OverQuota { limit, .. } => problems::QUOTA_EXCEEDED
-                .refuse(detail)
+                .error(detail)
                 .with(|problem| problem.limit = Some(limit.into())),
-            ServiceError::NotUpgraded => problems::NOT_UPGRADED.refuse(detail),
+            ServiceError::NotUpgraded => problems::NOT_UPGRADED.error(detail),
             ServiceError::Unknown(_) => {
                 let advice = "repeat the request with the same request id, or inspect its lock";
-                problems::UNKNOWN_OUTCOME.refuse(format!("{detail}; {advice}")).unknown()
+                problems::UNKNOWN_OUTCOME.error(format!("{detail}; {advice}")).outcome_unknown()
             }
         }
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let Parts { problem, retry_after, closes } = *self.0;
+        let ErrorParts { problem, retry_after, closes } = *self.0;
         let status = StatusCode::from_u16(problem.problem.status)
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = typed_response(status, "application/problem+json", encode(&problem));
@@ -184,7 +190,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-impl From<Invalid> for Refusal {
+impl From<Invalid> for ApiError {
     fn from(invalid: Invalid) -> Self {
         Self::bad_request(invalid.0)
     }
@@ -192,6 +198,6 @@ impl From<Invalid> for Refusal {
 
 /// The error for a response whose variant does not match the request. The leader either runs
 /// another version or has a bug, so the outcome is unknown.
-pub(crate) fn unexpected() -> Refusal {
+pub(crate) fn unexpected() -> ApiError {
     ServiceError::unknown("the answer of the leader does not fit the request").into()
 }

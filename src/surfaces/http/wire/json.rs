@@ -15,16 +15,16 @@ use super::translate;
 use crate::net::http::{JSON, typed_response};
 
 /// Initial capacity of a response buffer. A typical response fits without reallocation.
-const BYTES: usize = 512;
+const INITIAL_CAPACITY: usize = 512;
 
 /// The successful response to a fast path request: a status and an encoded JSON body.
-pub(crate) struct JsonAnswer {
+pub(crate) struct JsonResponse {
     /// 200, or 202 for a request that was queued in the background.
     pub(crate) status: StatusCode,
     pub(crate) json: Vec<u8>,
 }
 
-impl JsonAnswer {
+impl JsonResponse {
     pub(crate) fn ok(json: Vec<u8>) -> Self {
         Self { status: StatusCode::OK, json }
     }
@@ -39,7 +39,7 @@ impl JsonAnswer {
     }
 }
 
-impl IntoResponse for JsonAnswer {
+impl IntoResponse for JsonResponse {
     fn into_response(self) -> Response {
         typed_response(self.status, JSON, self.json)
     }
@@ -47,7 +47,7 @@ impl IntoResponse for JsonAnswer {
 
 /// Encodes a [`wire::Lease`], with the holder name in `as` if there is one.
 pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
-    let mut json = Vec::with_capacity(BYTES);
+    let mut json = Vec::with_capacity(INITIAL_CAPACITY);
     let (mode, permits, limit) = translate::mode(grant.mode);
     begin(grant.lease_id, grant.name.shown(), b"{\"lease_id\":\"", &mut json);
     json.extend_from_slice(match mode {
@@ -93,7 +93,7 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
 
 /// Encodes a [`wire::Released`].
 pub(crate) fn released(ended: &Ended) -> Vec<u8> {
-    let mut json = Vec::with_capacity(BYTES);
+    let mut json = Vec::with_capacity(INITIAL_CAPACITY);
     begin(ended.lease_id, ended.name.shown(), b"{\"released\":true,\"lease_id\":\"", &mut json);
     json.extend_from_slice(b",\"token\":");
     value(&ended.token.map(|token| token.0), &mut json);
@@ -182,13 +182,13 @@ mod tests {
                 how: EndReason::Released,
                 ended_at: now,
             };
-            let answer = wire::Released {
+            let expected = wire::Released {
                 released: true,
                 lease_id: ended.lease_id.to_string(),
                 lock: text.to_owned(),
                 token: ended.token.map(|token| token.0),
             };
-            assert_eq!(released(&ended), encode(&answer));
+            assert_eq!(released(&ended), encode(&expected));
         }
     }
 }

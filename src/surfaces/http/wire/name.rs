@@ -3,40 +3,40 @@
 use oarlock_core::ids::{Invalid, LeaseId, LockName, RequestId, SessionId};
 use oarlock_text::text;
 
-use super::error::Refusal;
+use super::error::ApiError;
 use super::problems;
-use crate::net::{names, name_validation};
+use crate::net::{name_validation, names};
 
 /// Percent-decodes and validates the lock name at the end of a path.
-pub(crate) fn from_path(raw: &str) -> Result<LockName, Refusal> {
-    names::from_path(raw).map_err(|invalid| refused(&invalid))
+pub(crate) fn from_path(raw: &str) -> Result<LockName, ApiError> {
+    names::from_path(raw).map_err(|invalid| bad_name(&invalid))
 }
 
 /// Validates a lock name from a body or query string.
-pub(crate) fn checked(name: &str) -> Result<LockName, Refusal> {
-    names::checked(name).map_err(|invalid| refused(&invalid))
+pub(crate) fn checked(name: &str) -> Result<LockName, ApiError> {
+    names::checked(name).map_err(|invalid| bad_name(&invalid))
 }
 
 /// Rejects a name that users could confuse with another one, e.g. because of an invisible
 /// character. This applies to new acquires and freezes only, so existing locks stay usable.
-pub(crate) fn check_new(name: &str) -> Result<(), Refusal> {
-    name_validation::check(name).map_err(|invalid| refused(&invalid))
+pub(crate) fn check_new(name: &str) -> Result<(), ApiError> {
+    name_validation::check(name).map_err(|invalid| bad_name(&invalid))
 }
 
-fn refused(invalid: &Invalid) -> Refusal {
-    problems::BAD_NAME.refuse(invalid.0.as_str())
+fn bad_name(invalid: &Invalid) -> ApiError {
+    problems::BAD_NAME.error(invalid.0.as_str())
 }
 
-pub(crate) fn lease_id(text: &str) -> Result<LeaseId, Refusal> {
+pub(crate) fn lease_id(text: &str) -> Result<LeaseId, ApiError> {
     text.parse().map_err(|_| not_an_id("lease"))
 }
 
-pub(crate) fn session_id(text: &str) -> Result<SessionId, Refusal> {
+pub(crate) fn session_id(text: &str) -> Result<SessionId, ApiError> {
     text.parse().map_err(|_| not_an_id("session"))
 }
 
-fn not_an_id(of: &str) -> Refusal {
-    Refusal::bad_request(format!("a {of} id has to be 32 lower-case hexadecimal digits"))
+fn not_an_id(of: &str) -> ApiError {
+    ApiError::bad_request(format!("a {of} id has to be 32 lower-case hexadecimal digits"))
 }
 
 /// Parses a request id, which must be a UUID. All common spellings yield the same id, including the
@@ -44,10 +44,10 @@ fn not_an_id(of: &str) -> Refusal {
 ///
 /// Constants such as `1` or the nil UUID are rejected, because they would collide with the ids of
 /// other clients.
-pub(crate) fn request_id(text: &str) -> Result<RequestId, Refusal> {
+pub(crate) fn request_id(text: &str) -> Result<RequestId, ApiError> {
     match uuid::Uuid::parse_str(text::value(text)) {
         Ok(uuid) if !uuid.is_nil() && !uuid.is_max() => Ok(RequestId(uuid.as_u128())),
-        Ok(_) | Err(_) => Err(Refusal::bad_request(
+        Ok(_) | Err(_) => Err(ApiError::bad_request(
             "a request id has to be a UUID, such as one from `uuidgen`: a new one for each request, and \
              the same one to repeat a request",
         )),

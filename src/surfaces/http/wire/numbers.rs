@@ -9,7 +9,7 @@ const DIGITS_MAX: usize = 20;
 
 /// Rewrites a JSON number literal as a plain integer, e.g. `6e4` as `60000`. Returns `None` if the
 /// literal is invalid, has a fractional part or is too large.
-pub(crate) fn whole(literal: &str) -> Option<String> {
+pub(crate) fn to_integer(literal: &str) -> Option<String> {
     let unsigned = literal.strip_prefix('-').unwrap_or(literal);
     let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
@@ -36,13 +36,13 @@ fn is_digits(text: &str) -> bool {
 }
 
 /// Rewrites all integers in a JSON document in plain form. Returns `None` if nothing had to change.
-pub(crate) fn in_digits(json: &str) -> Option<String> {
+pub(crate) fn normalize_integers(json: &str) -> Option<String> {
     let mut rewritten = String::new();
     let mut copied = 0;
     for token in Tokens::of(json) {
         if let Token::Number(at, literal) = token
             && literal.contains(['.', 'e', 'E'])
-            && let Some(digits) = whole(literal)
+            && let Some(digits) = to_integer(literal)
         {
             rewritten.push_str(json.get(copied..at)?);
             rewritten.push_str(&digits);
@@ -138,7 +138,7 @@ mod tests {
             ("-5.0", "-5"),
             ("7", "7"),
         ] {
-            assert_eq!(whole(literal).as_deref(), Some(digits), "{literal}");
+            assert_eq!(to_integer(literal).as_deref(), Some(digits), "{literal}");
         }
         for literal in [
             "60000.5",
@@ -155,7 +155,7 @@ mod tests {
             "",
             "-",
         ] {
-            assert_eq!(whole(literal), None, "{literal}");
+            assert_eq!(to_integer(literal), None, "{literal}");
         }
     }
 
@@ -163,9 +163,9 @@ mod tests {
     fn numbers_are_rewritten_but_strings_are_not() {
         let json = r#"{"a": 1.0, "b\"2.0": ["3.0", 4e0, {"c": -5.50}], "d": "\\", "e": 6.0}"#;
         let digits = r#"{"a": 1, "b\"2.0": ["3.0", 4, {"c": -5.50}], "d": "\\", "e": 6}"#;
-        assert_eq!(in_digits(json).as_deref(), Some(digits));
-        assert_eq!(in_digits(digits), None);
-        assert_eq!(in_digits(r#"{"a": "1.0"#), None, "a text without an end");
+        assert_eq!(normalize_integers(json).as_deref(), Some(digits));
+        assert_eq!(normalize_integers(digits), None);
+        assert_eq!(normalize_integers(r#"{"a": "1.0"#), None, "a text without an end");
     }
 
     #[test]

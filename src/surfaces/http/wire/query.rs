@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use oarlock_core::limits;
 use percent_encoding::percent_decode_str;
 
-use super::error::Refusal;
+use super::error::ApiError;
 use super::numbers;
 
 /// The default page size.
@@ -17,7 +17,7 @@ pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
     /// Parses a query string that may contain only the `allowed` parameters.
-    pub(crate) fn read(query: Option<&str>, allowed: &[&str]) -> Result<Self, Refusal> {
+    pub(crate) fn read(query: Option<&str>, allowed: &[&str]) -> Result<Self, ApiError> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -25,13 +25,13 @@ impl Parameters {
             let value = decode(value)?;
             if !allowed.contains(&key.as_str()) {
                 let known = if allowed.is_empty() { "none".to_owned() } else { allowed.join(", ") };
-                return Err(Refusal::bad_request(format!(
+                return Err(ApiError::bad_request(format!(
                     "unknown query parameter `{}`; known here: {known}",
                     key.escape_debug()
                 )));
             }
             if pairs.iter().any(|(known, _)| *known == key) {
-                return Err(Refusal::bad_request(format!(
+                return Err(ApiError::bad_request(format!(
                     "the query has `{key}` twice; send it once"
                 )));
             }
@@ -45,54 +45,54 @@ impl Parameters {
     }
 
     /// Parses an integer parameter of at most `max`.
-    pub(crate) fn number(&self, key: &str, max: u64) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn number(&self, key: &str, max: u64) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(key) else { return Ok(None) };
-        let number = text.parse().ok().or_else(|| numbers::whole(text)?.parse::<u64>().ok());
+        let number = text.parse().ok().or_else(|| numbers::to_integer(text)?.parse::<u64>().ok());
         number.filter(|number| *number <= max).map(Some).ok_or_else(|| {
-            Refusal::bad_request(format!("`{key}` has to be a whole number of at most {max}"))
+            ApiError::bad_request(format!("`{key}` has to be a whole number of at most {max}"))
         })
     }
 
     /// Returns the page size from `limit`, or the default.
-    pub(crate) fn limit(&self) -> Result<u32, Refusal> {
+    pub(crate) fn limit(&self) -> Result<u32, ApiError> {
         match self.number("limit", LIMIT_MAX)? {
-            Some(0) => Err(Refusal::bad_request("`limit` has to be at least 1")),
+            Some(0) => Err(ApiError::bad_request("`limit` has to be at least 1")),
             limit => Ok(limit.and_then(|limit| u32::try_from(limit).ok()).unwrap_or(LIMIT)),
         }
     }
 
     /// Returns the `prefix` parameter. The default is empty and matches all locks.
-    pub(crate) fn prefix(&self) -> Result<&str, Refusal> {
+    pub(crate) fn prefix(&self) -> Result<&str, ApiError> {
         let prefix = self.text("prefix").unwrap_or_default();
         if prefix.len() > limits::NAME_BYTES_MAX {
-            return Err(Refusal::bad_request("`prefix` is longer than the longest lock name"));
+            return Err(ApiError::bad_request("`prefix` is longer than the longest lock name"));
         }
         Ok(prefix)
     }
 
     /// Parses a boolean parameter that defaults to false.
-    pub(crate) fn is_set(&self, key: &str) -> Result<bool, Refusal> {
+    pub(crate) fn is_set(&self, key: &str) -> Result<bool, ApiError> {
         match self.text(key) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Refusal::bad_request(format!("`{key}` has to be true or false"))),
+            Some(_) => Err(ApiError::bad_request(format!("`{key}` has to be true or false"))),
         }
     }
 
     /// Whether `consistency` requests a stale read from this node's state.
-    pub(crate) fn stale(&self) -> Result<bool, Refusal> {
+    pub(crate) fn stale(&self) -> Result<bool, ApiError> {
         match self.text("consistency") {
             None | Some("linearizable") => Ok(false),
             Some("stale") => Ok(true),
-            Some(_) => Err(Refusal::bad_request("`consistency` has to be linearizable or stale")),
+            Some(_) => Err(ApiError::bad_request("`consistency` has to be linearizable or stale")),
         }
     }
 }
 
 /// Decodes a form-encoded string, as client libraries produce it: `+` is a space, unlike in paths.
-fn decode(text: &str) -> Result<String, Refusal> {
+fn decode(text: &str) -> Result<String, ApiError> {
     let text: Cow<'_, str> =
         if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
     let decoded = percent_decode_str(&text).decode_utf8().map(Cow::into_owned);
-    decoded.map_err(|_| Refusal::bad_request("the query has to be UTF-8, percent-encoded"))
+    decoded.map_err(|_| ApiError::bad_request("the query has to be UTF-8, percent-encoded"))
 }

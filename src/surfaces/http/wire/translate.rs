@@ -30,7 +30,7 @@ pub(crate) struct WithHolder<T> {
 
 impl<T> WithHolder<T> {
     pub(crate) fn new(body: T, grant: &Grant) -> Self {
-        Self { body, holder: text_of(&grant.metadata, wire::HOLDER_KEY) }
+        Self { body, holder: metadata_value(&grant.metadata, wire::HOLDER_KEY) }
     }
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn holder(holder: &Holder, now: LeaseTime) -> wire::Holder {
 }
 
 /// Looks up a metadata value.
-pub(crate) fn text_of(metadata: &Metadata, key: &str) -> Option<String> {
+pub(crate) fn metadata_value(metadata: &Metadata, key: &str) -> Option<String> {
     metadata.entries().find(|(name, _)| *name == key).map(|(_, text)| text.to_owned())
 }
 

@@ -10,8 +10,8 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::http::handlers::locks::AfterForce;
-use crate::http::handlers::node::SeenCluster;
+use crate::http::handlers::locks::ForceReleaseResponse;
+use crate::http::handlers::node::ClusterResponse;
 use crate::http::wire::error;
 use crate::http::wire::problems::PROBLEMS;
 
@@ -43,10 +43,10 @@ pub(super) fn schemas() -> Map<String, Value> {
     requests.subschema_for::<wire::AccessTokenRequest>();
     requests.subschema_for::<wire::FirstTokenRequest>();
     requests.subschema_for::<wire::Nothing>();
-    let mut answers = settings().for_serialize().into_generator();
-    answered(&mut answers);
+    let mut responses = settings().for_serialize().into_generator();
+    add_responses(&mut responses);
     let mut all = requests.take_definitions(false);
-    all.append(&mut answers.take_definitions(false));
+    all.append(&mut responses.take_definitions(false));
     for (schema, property, keywords) in bounds() {
         bound(&mut all, schema, property, keywords);
     }
@@ -74,8 +74,8 @@ pub(super) fn schemas() -> Map<String, Value> {
 /// request requires with and without it.
 fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
     all["HandOverRequest"]["properties"]["as"] = holder.clone();
-    for answer in ["Lease", "Frozen"] {
-        all[answer]["properties"]["as"] =
+    for response in ["Lease", "Frozen"] {
+        all[response]["properties"]["as"] =
             json!({ "description": "The name of the holder.", "type": "string" });
     }
     for request in ["AcquireRequest", "AcquireManyRequest", "HandOverRequest"] {
@@ -89,44 +89,44 @@ fn add_holders(all: &mut Map<String, Value>, holder: &Value) {
     }
 }
 
-fn answered(answers: &mut SchemaGenerator) {
-    answers.subschema_for::<wire::Lease>();
-    answers.subschema_for::<wire::Leases>();
-    answers.subschema_for::<wire::InspectedLock>();
-    answers.subschema_for::<wire::Freezes>();
-    answers.subschema_for::<wire::Frozen>();
-    answers.subschema_for::<wire::Lifted>();
-    answers.subschema_for::<wire::PlanRemoved>();
-    answers.subschema_for::<wire::ListedLocks>();
-    answers.subschema_for::<wire::Overview>();
-    answers.subschema_for::<AfterForce>();
-    answers.subschema_for::<wire::Released>();
-    answers.subschema_for::<wire::LeaseState>();
-    answers.subschema_for::<wire::Queued>();
-    answers.subschema_for::<wire::NamedHolder>();
-    answers.subschema_for::<wire::HolderReleased>();
-    answers.subschema_for::<wire::WhoAmI>();
-    answers.subschema_for::<wire::Session>();
-    answers.subschema_for::<wire::SessionClosed>();
-    answers.subschema_for::<wire::Value>();
-    answers.subschema_for::<wire::ValueDeleted>();
-    answers.subschema_for::<wire::History>();
-    answers.subschema_for::<wire::PastGrant>();
-    answers.subschema_for::<wire::RecentGrants>();
-    answers.subschema_for::<wire::Fence>();
-    answers.subschema_for::<SeenCluster>();
-    answers.subschema_for::<wire::Leader>();
-    answers.subschema_for::<wire::BackupProgress>();
-    answers.subschema_for::<wire::Level>();
-    answers.subschema_for::<wire::Stoppages>();
-    answers.subschema_for::<wire::Members>();
-    answers.subschema_for::<wire::Invitation>();
-    answers.subschema_for::<wire::MembersChanged>();
-    answers.subschema_for::<wire::AccessToken>();
-    answers.subschema_for::<wire::AccessTokens>();
-    answers.subschema_for::<wire::AccessTokenRevoked>();
-    answers.subschema_for::<error::Body>();
-    answers.subschema_for::<wire::Staleness>();
+fn add_responses(responses: &mut SchemaGenerator) {
+    responses.subschema_for::<wire::Lease>();
+    responses.subschema_for::<wire::Leases>();
+    responses.subschema_for::<wire::InspectedLock>();
+    responses.subschema_for::<wire::Freezes>();
+    responses.subschema_for::<wire::Frozen>();
+    responses.subschema_for::<wire::Lifted>();
+    responses.subschema_for::<wire::PlanRemoved>();
+    responses.subschema_for::<wire::ListedLocks>();
+    responses.subschema_for::<wire::Overview>();
+    responses.subschema_for::<ForceReleaseResponse>();
+    responses.subschema_for::<wire::Released>();
+    responses.subschema_for::<wire::LeaseState>();
+    responses.subschema_for::<wire::Queued>();
+    responses.subschema_for::<wire::NamedHolder>();
+    responses.subschema_for::<wire::HolderReleased>();
+    responses.subschema_for::<wire::WhoAmI>();
+    responses.subschema_for::<wire::Session>();
+    responses.subschema_for::<wire::SessionClosed>();
+    responses.subschema_for::<wire::Value>();
+    responses.subschema_for::<wire::ValueDeleted>();
+    responses.subschema_for::<wire::History>();
+    responses.subschema_for::<wire::PastGrant>();
+    responses.subschema_for::<wire::RecentGrants>();
+    responses.subschema_for::<wire::Fence>();
+    responses.subschema_for::<ClusterResponse>();
+    responses.subschema_for::<wire::Leader>();
+    responses.subschema_for::<wire::BackupProgress>();
+    responses.subschema_for::<wire::Level>();
+    responses.subschema_for::<wire::Stoppages>();
+    responses.subschema_for::<wire::Members>();
+    responses.subschema_for::<wire::Invitation>();
+    responses.subschema_for::<wire::MembersChanged>();
+    responses.subschema_for::<wire::AccessToken>();
+    responses.subschema_for::<wire::AccessTokens>();
+    responses.subschema_for::<wire::AccessTokenRevoked>();
+    responses.subschema_for::<error::ProblemBody>();
+    responses.subschema_for::<wire::Staleness>();
 }
 
 /// Adds schema keywords to one property. Panics if the property does not exist.

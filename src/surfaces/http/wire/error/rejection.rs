@@ -10,7 +10,7 @@ use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rej
 use oarlock_core::time::LeaseTime;
 use oarlock_service::labels;
 
-use super::{Refusal, unexpected};
+use super::{ApiError, unexpected};
 use crate::http::wire::problems::{
     ANSWERS_FULL, DEADLOCK, FREEZES_FULL, FROZEN, GRANT_SHARED, HELD_IN_OTHER_MODE, HOLDER_UNKNOWN,
     HOLDERS_FULL, LEASE_GONE, LEASE_OF_ANOTHER_LOCK, LEASE_UNKNOWN, LEASE_WAITING, LEASES_FULL,
@@ -20,8 +20,8 @@ use crate::http::wire::problems::{
 };
 use crate::http::wire::{contention, translate};
 
-impl Refusal {
-    pub(in crate::http) fn of_rejection(rejection: &Rejection, now: LeaseTime) -> Self {
+impl ApiError {
+    pub(in crate::http) fn from_rejection(rejection: &Rejection, now: LeaseTime) -> Self {
         let full = |kind, what, limit: &u64| Self::full(kind, what, *limit);
         match rejection {
             Rejection::LockHeld(contention) => Self::lock_held(contention, now),
@@ -38,13 +38,13 @@ impl Refusal {
                 full(ANSWERS_FULL, "remembered answers to request ids", limit)
             }
             Rejection::ValuesFull { limit } => full(VALUES_FULL, "locks with a value", limit),
-            Rejection::RequestIdReused => REQUEST_ID_REUSED.refuse(
+            Rejection::RequestIdReused => REQUEST_ID_REUSED.error(
                 "another request has used this id; send a new id with each request, and the same \
                  id only to repeat a request",
             ),
             Rejection::LeaseGone(ended) => Self::lease_gone(ended),
             Rejection::LeaseUnknown => Self::lease_unknown(),
-            Rejection::LeaseWaiting => LEASE_WAITING.refuse(
+            Rejection::LeaseWaiting => LEASE_WAITING.error(
                 "a lease that waits cannot be renewed; it keeps its place in the queue while its \
                  connection is open, and for grace_ms after that",
             ),
@@ -58,7 +58,7 @@ impl Refusal {
             Rejection::TtlNeeded => Self::bad_request(
                 "this holder has no TTL, so the lock would never end; send `ttl_ms`, or `null` for no end",
             ),
-            Rejection::GrantShared => GRANT_SHARED.refuse(
+            Rejection::GrantShared => GRANT_SHARED.error(
                 "the session or holder has this lock by several leases; release the others before you \
                  hand this one over",
             ),
@@ -67,10 +67,10 @@ impl Refusal {
             Rejection::HeldInOtherMode { name, mode } => Self::held_in_other_mode(name, *mode),
             Rejection::MetadataFull { limit } => Self::metadata_full(*limit),
             Rejection::Deadlock(cycle) => Self::deadlock(cycle),
-            Rejection::LeaseOfOtherLock => LEASE_OF_ANOTHER_LOCK.refuse(
+            Rejection::LeaseOfOtherLock => LEASE_OF_ANOTHER_LOCK.error(
                 "this lease does not hold the lock in the path; send the lease of that lock",
             ),
-            Rejection::TokensExhausted => TOKENS_EXHAUSTED.refuse(
+            Rejection::TokensExhausted => TOKENS_EXHAUSTED.error(
                 "the cluster has used all tokens below 2^53 and cannot grant locks any more",
             ),
             Rejection::Frozen(frozen) => Self::frozen(frozen, now),
@@ -91,7 +91,7 @@ impl Refusal {
         let (how, why) = labels::lease_end_with_sentence(ended.how);
         let kind = if ended.how == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
         let detail = format!("the lease on `{}` ended: {why}", ended.name);
-        kind.refuse(detail).with(|problem| {
+        kind.error(detail).with(|problem| {
             problem.lock = Some(ended.name.to_string());
             problem.how = Some(how.to_owned());
             problem.token = ended.token.map(|token| token.0);
@@ -101,18 +101,18 @@ impl Refusal {
     pub(in crate::http) fn session_gone(how: EndReason) -> Self {
         let how = labels::lease_end(how);
         let detail = format!("the session and its leases ended ({how}); open a new session");
-        SESSION_GONE.refuse(detail).with(|problem| problem.how = Some(how.to_owned()))
+        SESSION_GONE.error(detail).with(|problem| problem.how = Some(how.to_owned()))
     }
 
     pub(in crate::http) fn lease_unknown() -> Self {
         let detail = "the cluster knows no lease with this id: it ended long ago, or the id is wrong; if you still need the lock, \
              acquire it again";
-        LEASE_UNKNOWN.refuse(detail)
+        LEASE_UNKNOWN.error(detail)
     }
 
     pub(in crate::http) fn session_unknown() -> Self {
         let detail = "the cluster has no session with this id and remembers none; open a new one";
-        SESSION_UNKNOWN.refuse(detail)
+        SESSION_UNKNOWN.error(detail)
     }
 
     fn permit_limit_differs(limit: u64) -> Self {
@@ -120,11 +120,11 @@ impl Refusal {
             "clients hold or wait for permits of this lock under a limit of {limit}; send the same limit, or try again \
              once they are gone"
         );
-        PERMIT_LIMIT_DIFFERS.refuse(detail).with(|problem| problem.limit = Some(limit))
+        PERMIT_LIMIT_DIFFERS.error(detail).with(|problem| problem.limit = Some(limit))
     }
 
     pub(in crate::http) fn holder_unknown() -> Self {
-        HOLDER_UNKNOWN.refuse(
+        HOLDER_UNKNOWN.error(
             "your identity has no holder of this name: it has released all that it had, its TTL ran out, or it never \
              acquired a lock",
         )
@@ -145,7 +145,7 @@ impl Refusal {
             } else {
                 labels::lease_end_with_sentence(end.how).1
             };
-            let given = end.reason.as_ref().filter(|reason| contention::is_given(reason));
+            let given = end.reason.as_ref().filter(|reason| contention::is_specified(reason));
             let reason = given.map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
             format!(" any more (token {token} ended: {how}{reason})")
         });
@@ -155,7 +155,7 @@ impl Refusal {
             before.unwrap_or_default(),
             contention::why(contention, now).text,
         );
-        NOT_HELD.refuse(detail).about(contention, now).with(|problem| {
+        NOT_HELD.error(detail).with_contention(contention, now).with(|problem| {
             problem.token = ended.map(|(grant, _)| grant.token.0);
             problem.how = ended.map(|(_, end)| labels::lease_end(end.how).to_owned());
         })
@@ -173,7 +173,7 @@ impl Refusal {
             "this holder has or awaits the lock `{name}` {held}, which is less than this request asks for, and it \
              would wait for itself; release the lock first, or ask for the same mode"
         );
-        HELD_IN_OTHER_MODE.refuse(detail).with(|problem| problem.lock = Some(name.to_string()))
+        HELD_IN_OTHER_MODE.error(detail).with(|problem| problem.lock = Some(name.to_string()))
     }
 
     fn metadata_full(limit: u64) -> Self {
@@ -183,10 +183,10 @@ impl Refusal {
     }
 
     /// The error for a request that is queued, but may not wait on its multiplexed connection.
-    pub(in crate::http) fn stands_in_queue() -> Self {
+    pub(in crate::http) fn already_queued() -> Self {
         let detail =
             "the request stands in the queue; repeat it on a connection of its own to wait";
-        LOCK_HELD.refuse(detail)
+        LOCK_HELD.error(detail)
     }
 
     /// The error for a wait that timed out. `contention` is absent if the leader did not report the
@@ -202,13 +202,13 @@ impl Refusal {
             ended.name,
             who.map(|who| format!(": {who}")).unwrap_or_default(),
         );
-        let refusal = WAIT_TIMEOUT.refuse(detail).with(|problem| {
+        let error = WAIT_TIMEOUT.error(detail).with(|problem| {
             problem.how = Some(labels::lease_end(EndReason::WaitTimeout).to_owned());
             problem.lock = Some(ended.name.to_string());
         });
         match contention {
-            Some(contention) => refusal.about(contention, now),
-            None => refusal,
+            Some(contention) => error.with_contention(contention, now),
+            None => error,
         }
     }
 
@@ -224,15 +224,15 @@ impl Refusal {
             frozen.lock.name,
             contention::frozen(&freezes),
         );
-        FROZEN.refuse(detail).about(&frozen.lock, now).under(freezes)
+        FROZEN.error(detail).with_contention(&frozen.lock, now).with_freezes(freezes)
     }
 
     fn superseded(build: u64) -> Self {
-        let refusal = SUPERSEDED.refuse(format!(
+        let error = SUPERSEDED.error(format!(
             "build {build} was granted this lock or waits for it, and no older build may follow; for a \
              rollback, leave `build` out",
         ));
-        refusal.behind(build)
+        error.with_newer_build(build)
     }
 
     fn lock_held(contention: &Contention, now: LeaseTime) -> Self {
@@ -241,11 +241,11 @@ impl Refusal {
             contention.name,
             contention::why(contention, now).text
         );
-        LOCK_HELD.refuse(detail).about(contention, now)
+        LOCK_HELD.error(detail).with_contention(contention, now)
     }
 
     /// Adds the lock's name, holders, queue length and explanation to the problem document.
-    fn about(self, contention: &Contention, now: LeaseTime) -> Self {
+    fn with_contention(self, contention: &Contention, now: LeaseTime) -> Self {
         let why = contention::why(contention, now);
         self.with(|problem| {
             problem.lock = Some(contention.name.to_string());
@@ -271,7 +271,7 @@ impl Refusal {
             waits_for: step.waits_for.to_string(),
             held_by: step.held_by.to_string(),
         };
-        let refusal = DEADLOCK.refuse(detail);
-        refusal.with(|problem| problem.cycle = Some(cycle.iter().map(step).collect()))
+        let error = DEADLOCK.error(detail);
+        error.with(|problem| problem.cycle = Some(cycle.iter().map(step).collect()))
     }
 }
