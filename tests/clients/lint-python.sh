@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks all Python of this repository with the usual linter, and the sources of the client and of the suite for all
-# clients with a type checker.
+# Lints all Python in this repository, and type-checks the client, the conformance suite and the
+# scripts in tests/released.
 # Missing tools are installed into the target directory.
 set -euo pipefail
 exec </dev/null
@@ -21,8 +21,8 @@ if [ "$(cat "$tools/versions" 2>/dev/null)" != "$ruff $mypy" ]; then
 fi
 
 export RUFF_NO_CACHE=true
-"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/clients tests/package tests/kubernetes tests/systemd jepsen
-"$tools/bin/ruff" format --quiet --check clients/python tests/clients/conformance tests/package tests/kubernetes tests/systemd jepsen
-for project in clients/python tests/clients/conformance; do
+"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/clients tests/package tests/kubernetes tests/systemd tests/released jepsen
+"$tools/bin/ruff" format --quiet --check clients/python tests/clients/conformance tests/package tests/kubernetes tests/systemd tests/released jepsen
+for project in clients/python tests/clients/conformance tests/released; do
     (cd "$project" && "$tools/bin/mypy" --cache-dir="$tools/mypy-cache")
 done

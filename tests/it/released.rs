@@ -1,9 +1,10 @@
-//! This build opens what released builds stored. Data directories, logs and backups are recorded in
-//! `tests/released`, with one folder for each released commit.
+//! The current build opens the data that released builds stored. `tests/released` has a recording
+//! of each release: three data directories, a backup, and the responses of its API.
 //!
 //! The recorded nodes know each other by their old addresses, which may be in use on this machine.
-//! So the test opens their stores without starting the nodes. A backup contains no addresses, so it
-//! is restored into a cluster of real processes.
+//! The tests therefore open their stores without starting the nodes, and compare the state machine
+//! with the recorded responses. A restore discards the addresses, so the restore tests start real
+//! clusters and query their API.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,72 +18,123 @@ use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId};
 use oarlock_core::listing::Listing;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{EndReason, Holder, Outcome};
-use oarlock_core::query::{LockView, SessionView};
+use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
 use oarlock_core::search::HistorySearch;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::auth::book::Book;
-use oarlock_service::auth::credential::{Proof, RECORDS};
+use oarlock_service::auth::credential::{Credential, Proof, RECORDS};
 use oarlock_storage::disk::Disk;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
 use oarlock_storage::snapshot::SnapshotFile;
+use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use openraft::{EntryPayload, RaftLogReader};
 use serde_json::{Map, Value, json};
 
 use crate::backups::{restored, restored_with};
 
-/// Segments are preallocated to this size. The recorded ones lack the zeros at their end.
+/// Each released commit, with the feature level of its recording.
+const RELEASES: [(&str, u16); 4] = [("7118416", 1), ("4e98346", 4), ("31b3107", 5), ("0a61229", 6)];
+
+/// Recordings from this feature level on contain Redis keys and `features.json`.
+const LEVEL_OF_PAYLOADS: u16 = 3;
+
+/// Recordings from this feature level on contain the file `starts`.
+const LEVEL_OF_INCARNATIONS: u16 = 6;
+
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+
+/// Log segments are preallocated to this size. The recorded segments omit their trailing zeros.
 const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The folders of all released commits.
-fn releases() -> Vec<PathBuf> {
-    let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let entries = fs::read_dir(all).expect("the folder of releases");
-    let paths = entries.map(|entry| entry.expect("an entry").path());
-    let releases: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
-    assert!(!releases.is_empty(), "no release is recorded");
-    releases
+/// Response fields whose values depend on the time of the request.
+const TIMERS: [&str; 5] = ["held_ms", "renewed_ms_ago", "remaining_ms", "waiting_ms", "ends_in_ms"];
+
+/// Response fields that a restore changes on purpose, and `why`, whose text is not stable.
+const NOT_RESTORED: [&str; 3] = ["token_ceiling", "revision", "why"];
+
+fn recordings_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-fn recorded(release: &Path, name: &str) -> Value {
-    let text = fs::read_to_string(release.join(name)).expect("a recorded answer");
-    serde_json::from_str(&text).expect("JSON")
+/// The directory of one release in `tests/released`.
+struct Recording {
+    commit: &'static str,
+    level: u16,
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a recorded folder") {
+impl Recording {
+    fn all() -> impl Iterator<Item = Self> {
+        RELEASES.into_iter().map(|(commit, level)| Self { commit, level })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        recordings_dir().join(self.commit).join(name)
+    }
+
+    fn response(&self, file: &str) -> Value {
+        let text = fs::read_to_string(self.path(file)).expect("a recorded response");
+        serde_json::from_str(&text).expect("JSON")
+    }
+
+    /// Returns the recorded list of locks, without the [`TIMERS`].
+    fn locks(&self) -> Value {
+        let mut locks = self.response("locks.json")["locks"].take();
+        for lock in locks.as_array_mut().expect("a list of locks") {
+            for list in ["holders", "waiters"] {
+                for client in lock[list].as_array_mut().expect("a list of clients") {
+                    let fields = client.as_object_mut().expect("an object");
+                    fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
+                }
+            }
+        }
+        locks
+    }
+
+    /// Returns a writable copy of a node's data directory.
+    fn copy_node(&self, node: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        copy_dir(&self.path(node), dir.path());
+        dir
+    }
+}
+
+/// Copies a directory tree, and extends each log segment to its original size.
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a recorded directory") {
         let path = entry.expect("an entry").path();
-        let copied = to.join(path.file_name().expect("a name"));
+        let copy = to.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            copy(&path, &copied);
+            copy_dir(&path, &copy);
             continue;
         }
-        fs::copy(&path, &copied).expect("a copy");
-        if copied.extension().is_some_and(|it| it == "seg") {
-            let segment = fs::File::options().write(true).open(&copied).expect("the segment");
-            segment.set_len(SEGMENT_BYTES).expect("its size");
+        fs::copy(&path, &copy).expect("a copy");
+        if copy.extension().is_some_and(|it| it == "seg") {
+            let segment = fs::File::options().write(true).open(&copy).expect("the segment");
+            segment.set_len(SEGMENT_BYTES).expect("the segment is extended");
         }
     }
 }
 
-/// The state and the log of a recorded node.
-struct Opened {
+/// The state and the log of a recorded node, as the current build reads them.
+struct NodeData {
+    /// The state machine that was loaded from the state store.
     stored: Machine,
-    /// The index of the last entry that the stored state contains.
+    /// The index of the last log entry that `stored` includes.
     applied: u64,
+    /// The entries that carry commands, with their indexes.
     log: Vec<(u64, Entry)>,
 }
 
-impl Opened {
-    async fn of(recorded: &Path) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        copy(recorded, dir.path());
+impl NodeData {
+    async fn open(recording: &Recording, node: &str) -> Self {
+        let dir = recording.copy_node(node);
         let identity = Identity::load(dir.path()).expect("readable").expect("an identity");
         let fatal: Fatal = Arc::new(|why| panic!("{why}"));
-        let files = Disk::open(&dir.path().join("log")).expect("the folder of the log");
+        let files = Disk::open(&dir.path().join("log")).expect("the log directory");
         let observe = Box::new(|_, _| {});
         let options = LogOptions::default();
         let log = LogStore::open(Arc::new(files), options, observe, Arc::clone(&fatal));
@@ -93,7 +145,7 @@ impl Opened {
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let (_, handle) =
             recovery::open(&options, snapshots, &facts, fatal).expect("a state opens");
-        assert!(!handle.was_rebuilt(), "the stored view is used as it is");
+        assert!(!handle.was_rebuilt(), "the state store opens without a rebuild");
         let (stored, applied) = handle.with_position(|machine, position| {
             (machine.clone(), position.last_log_id.expect("something was applied").index)
         });
@@ -107,24 +159,25 @@ impl Opened {
         Self { stored, applied, log }
     }
 
-    /// Applies the entries of the log that lie in the range.
+    /// Applies the log entries whose indexes are in `range`.
     fn apply(&self, machine: &mut Machine, range: impl std::ops::RangeBounds<u64>) {
         for (index, entry) in self.log.iter().filter(|(index, _)| range.contains(index)) {
             let applied = machine.apply(entry);
-            assert!(applied.is_ok(), "entry {index} is refused: {applied:?}");
+            assert!(applied.is_ok(), "entry {index} is rejected: {applied:?}");
         }
     }
 }
 
-fn time(wall_ms: u64) -> String {
+fn rfc3339(wall_ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms)).to_string()
 }
 
-fn metadata(of: &Metadata) -> Value {
-    of.entries().map(|(key, value)| (key.to_owned(), json!(value))).collect::<Map<_, _>>().into()
+fn metadata_json(metadata: &Metadata) -> Value {
+    let entries = metadata.entries().map(|(key, value)| (key.to_owned(), json!(value)));
+    entries.collect::<Map<_, _>>().into()
 }
 
-/// Adds the mode to an object, as the API shows it.
+/// Adds the API's fields for a lock mode to a JSON object.
 fn with_mode(mode: Mode, mut object: Value) -> Value {
     object["mode"] = match mode {
         Mode::Exclusive => json!("exclusive"),
@@ -138,25 +191,34 @@ fn with_mode(mode: Mode, mut object: Value) -> Value {
     object
 }
 
-/// A holder as the API shows it, without fields that change with time.
-fn holder(holder: &Holder) -> Value {
+fn holder_json(holder: &Holder) -> Value {
     let object = json!({
         "owner": holder.owner.as_str(),
         "token": holder.token.0,
-        "since": time(holder.since_wall_ms),
+        "since": rfc3339(holder.since_wall_ms),
         "in_session": holder.in_session,
-        "metadata": metadata(&holder.metadata),
+        "metadata": metadata_json(&holder.metadata),
     });
     with_mode(holder.mode, object)
 }
 
-fn lock(view: &LockView) -> Value {
+fn waiter_json(waiter: &WaiterView) -> Value {
+    let object = json!({
+        "owner": waiter.owner.as_str(),
+        "position": waiter.position,
+        "attached": waiter.attached,
+        "metadata": metadata_json(&waiter.metadata),
+    });
+    with_mode(waiter.mode, object)
+}
+
+fn lock_json(view: &LockView) -> Value {
     json!({
         "lock": view.name.as_str(),
         "held": view.holder_count > 0,
-        "holders": view.holders.iter().map(holder).collect::<Vec<_>>(),
+        "holders": view.holders.iter().map(holder_json).collect::<Vec<_>>(),
         "holder_count": view.holder_count,
-        "waiters": [],
+        "waiters": view.waiters.iter().map(waiter_json).collect::<Vec<_>>(),
         "queue_length": view.queue_length,
         "last_token": view.last_token.map(|token| token.0),
         "token_ceiling": view.token_ceiling.0,
@@ -164,16 +226,16 @@ fn lock(view: &LockView) -> Value {
     })
 }
 
-fn past(grant: &PastGrant) -> Value {
-    let end = grant.end.as_ref().expect("it ended");
+fn past_grant_json(grant: &PastGrant) -> Value {
+    let end = grant.end.as_ref().expect("the grant has ended");
     assert_eq!(end.how, EndReason::Released);
     let object = json!({
         "lock": grant.name.as_str(),
         "token": grant.token.0,
         "owner": grant.owner.as_str(),
-        "metadata": metadata(&grant.metadata),
-        "since": time(grant.granted_wall_ms),
-        "until": time(end.wall_ms),
+        "metadata": metadata_json(&grant.metadata),
+        "since": rfc3339(grant.granted_wall_ms),
+        "until": rfc3339(end.wall_ms),
         "waited_ms": grant.waited_ms,
         "held_ms": grant.held_ms,
         "how": "released",
@@ -181,75 +243,118 @@ fn past(grant: &PastGrant) -> Value {
     with_mode(grant.mode, object)
 }
 
-/// The recorded locks, without fields that change with time.
-fn recorded_locks(release: &Path) -> Value {
-    let mut locks = recorded(release, "locks.json")["locks"].take();
-    for lock in locks.as_array_mut().expect("locks") {
-        for holder in lock["holders"].as_array_mut().expect("holders") {
-            let holder = holder.as_object_mut().expect("a holder");
-            for passing in ["held_ms", "renewed_ms_ago", "remaining_ms"] {
-                assert!(holder.remove(passing).is_some(), "{passing} was answered");
-            }
-        }
-    }
-    locks
+fn access_token_json(credential: &Credential) -> Value {
+    let mut object = json!(credential.quotas);
+    object["token_id"] = json!(credential.id);
+    object["name"] = json!(credential.name);
+    object["certificate"] = json!(credential.proof == Proof::Certificate);
+    object["rights"] = credential.rights.iter().map(ToString::to_string).collect();
+    object["expires_in_ms"] = Value::Null;
+    object
 }
 
-/// Compares a state with the recorded responses of the released build.
-fn agrees(machine: &Machine, release: &Path) {
-    assert_eq!(machine.check(), Ok(()));
+/// Compares a state machine with the responses that the released build gave for the same state.
+fn assert_matches_recording(machine: &Machine, recording: &Recording) {
+    let commit = recording.commit;
+    assert_eq!(machine.check(), Ok(()), "{commit}");
+    assert_eq!(machine.level(), recording.level, "{commit}");
+
     let page = machine.list_locks(&mut Listing::new("", None, 1_000), usize::MAX);
-    let page = page.break_value().expect("a whole page");
-    let locks: Vec<Value> = page.locks.iter().map(lock).collect();
-    assert_eq!(json!(locks), recorded_locks(release));
+    let locks = page.break_value().expect("a complete page").locks;
+    assert_eq!(locks.iter().map(lock_json).collect::<Value>(), recording.locks(), "{commit}");
 
-    let value = recorded(release, "value.json");
+    let value = recording.response("value.json");
     let name = LockName::new(value["lock"].as_str().expect("a name")).expect("a lock");
-    let info = machine.value(&name).expect("its value");
-    let fenced = machine.fence(&name, info.token).is_ok();
-    let found = json!({
+    let info = machine.value(&name).expect("the value of the lock");
+    let is_current = machine.fence(&name, info.token).is_ok();
+    let actual = json!({
         "lock": name.as_str(), "value": info.value.as_str(), "token": info.token.0,
-        "owner": info.owner.as_str(), "written": time(info.written_wall_ms),
-        "revision": info.revision.0, "current": fenced,
+        "owner": info.owner.as_str(), "written": rfc3339(info.written_wall_ms),
+        "revision": info.revision.0, "current": is_current,
     });
-    assert_eq!(found, value);
+    assert_eq!(actual, value, "{commit}");
 
-    let history = recorded(release, "history.json");
+    let history = recording.response("history.json");
     let name = LockName::new(history["lock"].as_str().expect("a name")).expect("a lock");
     let page = machine.search_history(&mut HistorySearch::new(name, None, 1_000), usize::MAX);
-    let grants = page.break_value().expect("a whole page").grants;
-    assert_eq!(json!(grants.iter().map(past).collect::<Vec<_>>()), history["grants"]);
+    let grants = page.break_value().expect("a complete page").grants;
+    let grants: Value = grants.iter().map(past_grant_json).collect();
+    assert_eq!(grants, history["grants"], "{commit}");
 
-    let session = recorded(release, "session.json");
+    let session = recording.response("session.json");
     let id = session["session_id"].as_str().expect("an id");
     let id = SessionId(u128::from_str_radix(id, 16).expect("hexadecimal digits"));
-    let SessionView::Open(open) = machine.session(id) else { panic!("the session is not open") };
-    assert_eq!(json!(open.owner.as_str()), session["owner"]);
-    assert_eq!(
-        json!((open.ttl_ms, open.lease_count)),
-        json!([session["ttl_ms"], session["leases"]])
-    );
+    let SessionView::Open(open) = machine.session(id) else { panic!("{commit}: no open session") };
+    let actual = json!([open.owner.as_str(), open.ttl_ms, open.lease_count]);
+    assert_eq!(actual, json!([session["owner"], session["ttl_ms"], session["leases"]]), "{commit}");
 
     let records = machine.cluster_records(RECORDS);
-    let book = Book::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
-    let token = |it: &Arc<oarlock_service::auth::credential::Credential>| {
-        json!({
-            "token_id": it.id,
-            "name": it.name,
-            "certificate": it.proof == Proof::Certificate,
-            "rights": it.rights.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "expires_in_ms": null,
-        })
-    };
-    let tokens: Vec<Value> = book.all().map(token).collect();
-    assert_eq!(json!(tokens), recorded(release, "tokens.json")["tokens"]);
+    let credentials = Book::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
+    let tokens: Value = credentials.all().map(|it| access_token_json(it)).collect();
+    assert_eq!(tokens, recording.response("tokens.json")["tokens"], "{commit}");
+
+    if recording.level >= LEVEL_OF_PAYLOADS {
+        // The HTTP API does not show payloads, so these values repeat those of `record.py`. The
+        // leading `s` is the type tag of a Redis string.
+        assert_payload(machine, "redis/0/binary", b"s\x00\xff\r\n");
+        assert_payload(machine, "redis/0/expiring", b"sworker-7");
+    }
+}
+
+fn assert_payload(machine: &Machine, lock: &str, expected: &[u8]) {
+    let name = LockName::new(lock).expect("a lock");
+    let keys = machine.keys(std::iter::once(&name), machine.now());
+    let KeyView::Held { payload, .. } = &keys[0] else { panic!("{lock} has no payload: {keys:?}") };
+    assert_eq!(payload.as_bytes(), expected, "{lock}");
+}
+
+/// Asserts that the response of a restored cluster has every field of the recorded response, with
+/// the same value. The current build may add fields. `at` locates the value in failure messages.
+fn assert_restored(actual: &Value, recorded: &Value, at: &str) {
+    match (actual, recorded) {
+        (Value::Object(actual), Value::Object(recorded)) => {
+            for (name, recorded) in recorded {
+                let at = format!("{at}.{name}");
+                let actual = actual.get(name).unwrap_or_else(|| panic!("{at} is missing"));
+                if TIMERS.contains(&name.as_str()) {
+                    // Null means "no expiry", which a restore must preserve.
+                    assert_eq!(actual.is_null(), recorded.is_null(), "{at}");
+                } else if !NOT_RESTORED.contains(&name.as_str()) {
+                    assert_restored(actual, recorded, &at);
+                }
+            }
+        }
+        (Value::Array(actual), Value::Array(recorded)) if actual.len() == recorded.len() => {
+            for (index, (actual, recorded)) in actual.iter().zip(recorded).enumerate() {
+                assert_restored(actual, recorded, &format!("{at}[{index}]"));
+            }
+        }
+        _ => assert_eq!(actual, recorded, "{at}"),
+    }
+}
+
+/// Runs `oarlock restore` with `source` as its arguments, starts the new cluster, and compares its
+/// responses with the recorded ones.
+fn assert_restores(recording: &Recording, source: &[&str]) {
+    let (cluster, token_floor) = restored(&[source, &["--first-restore"]].concat());
+    let mut responses = Map::new();
+    if recording.level >= LEVEL_OF_PAYLOADS {
+        responses = serde_json::from_value(recording.response("features.json")).expect("an object");
+    }
+    responses.insert("/v1/locks".to_owned(), recording.response("locks.json"));
+    for (path, recorded) in &responses {
+        let actual = cluster.insist("GET", path, "").body;
+        assert_restored(&actual, recorded, &format!("{} {source:?}: {path} ", recording.commit));
+    }
+    let grant = cluster.acquire("new", r#"{"owner":"upgraded","ttl_ms":60000}"#);
+    assert!(grant.number("token") > token_floor, "{grant:?}");
 }
 
 fn acquire(lease_id: u128, name: &str) -> Command {
     Command::Acquire(Acquire {
         lease_id: LeaseId(lease_id),
         name: LockName::new(name).expect("a name"),
-        owner: Owner::new("present").expect("an owner"),
+        owner: Owner::new("upgraded").expect("an owner"),
         mode: Mode::Exclusive,
         term: LeaseTerm::Ttl(Ttl::new(60_000).expect("a TTL")),
         wait: Wait::NONE,
@@ -260,92 +365,99 @@ fn acquire(lease_id: u128, name: &str) -> Command {
     })
 }
 
-#[tokio::test]
-async fn the_data_directories_of_a_released_build_open_with_all_that_they_held() {
-    for release in releases() {
-        for node in ["node1", "node2", "node3"] {
-            let opened = Opened::of(&release.join(node)).await;
-            let mut machine = opened.stored.clone();
-            opened.apply(&mut machine, opened.applied + 1..);
-            agrees(&machine, &release);
+#[test]
+fn every_recording_is_listed_in_releases() {
+    let entries = fs::read_dir(recordings_dir()).expect("the directory of recordings");
+    let paths = entries.map(|entry| entry.expect("an entry").path());
+    for dir in paths.filter(|path| path.join("backup.oarlock").exists()) {
+        assert!(RELEASES.iter().any(|(commit, _)| dir.ends_with(commit)), "{}", dir.display());
+    }
+}
 
-            // After the upgrade, the cluster applies the newest rules.
+#[tokio::test]
+async fn released_data_directory_opens_with_recorded_state() {
+    for recording in Recording::all() {
+        for node in NODES {
+            let data = NodeData::open(&recording, node).await;
+            let mut machine = data.stored.clone();
+            data.apply(&mut machine, data.applied + 1..);
+            assert_matches_recording(&machine, &recording);
+
+            // After the upgrade, the cluster applies entries of the latest feature level.
             let now = machine.now();
             let commands = vec![(now, acquire(1, "new")), (now, acquire(2, "kept/forever"))];
             let ceiling = machine.token_ceiling();
             let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
             let outcomes = applied.expect("a known level").outcomes;
             assert!(matches!(&outcomes[0], Outcome::Granted(new) if new.token > ceiling));
-            assert!(matches!(&outcomes[1], Outcome::Rejected(_)), "it is still held: {outcomes:?}");
+            assert!(matches!(&outcomes[1], Outcome::Rejected(_)), "the lock is held: {outcomes:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn the_log_of_a_released_build_gives_the_state_that_this_build_made_of_it() {
-    for release in releases() {
-        let file = fs::File::open(release.join("backup.oarlock")).expect("the backup");
-        let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("it opens");
-        let upto = backup.meta().last_log_id.expect("a position").index;
-        let rows = backup.rows().expect("rows").map(|row| row.expect("a row"));
-        // The rows of a snapshot are sorted by their bytes, so they are sorted again for the
-        // comparison.
-        let rows: BTreeMap<_, _> = rows.collect();
-        for node in ["node1", "node2", "node3"] {
-            let opened = Opened::of(&release.join(node)).await;
+async fn released_log_replays_to_stored_state_and_backup() {
+    for recording in Recording::all() {
+        let commit = recording.commit;
+        for node in NODES {
+            let data = NodeData::open(&recording, node).await;
             let mut machine = Machine::new();
-            opened.apply(&mut machine, ..=opened.applied);
-            assert!(machine.rows().eq(opened.stored.rows()), "{node} stored another state");
+            data.apply(&mut machine, ..=data.applied);
+            assert!(machine.rows().eq(data.stored.rows()), "{commit}: the state of {node} differs");
         }
-        let opened = Opened::of(&release.join("node1")).await;
+
+        let file = fs::File::open(recording.path("backup.oarlock")).expect("the backup");
+        let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("the backup opens");
+        let last_index = backup.meta().last_log_id.expect("a log position").index;
+        let rows = backup.rows().expect("rows").map(|row| row.expect("a row"));
+        // A snapshot sorts its rows by their encoded bytes, and the state machine by their keys.
+        let rows: BTreeMap<_, _> = rows.collect();
         let mut machine = Machine::new();
-        opened.apply(&mut machine, ..=upto);
-        assert!(machine.rows().eq(rows), "the backup has another state");
+        NodeData::open(&recording, "node1").await.apply(&mut machine, ..=last_index);
+        assert!(machine.rows().eq(rows), "{commit}: the state of the backup differs");
     }
 }
 
 #[test]
-fn a_backup_and_each_node_of_a_released_build_begin_a_new_cluster() {
-    for release in releases() {
-        begins_again(&release, &["backup.oarlock"]);
-        for node in ["node1", "node2", "node3"] {
-            begins_again(&release, &["--from-node", node]);
+fn released_incarnation_counter_continues() {
+    for recording in Recording::all() {
+        // `record.py` restarts node 3 once. Older releases did not count incarnations.
+        let counts = if recording.level >= LEVEL_OF_INCARNATIONS { [1, 1, 2] } else { [0; 3] };
+        for (node, count) in NODES.into_iter().zip(counts) {
+            let dir = recording.copy_node(node);
+            let files = Disk::open(dir.path()).expect("the data directory");
+            let starts = Starts::begin(&files, 7).expect("the file `starts` opens");
+            assert_eq!(starts.newest().number, count + 1, "{node} of {}", recording.commit);
         }
     }
 }
 
 #[test]
-fn the_access_tokens_in_a_backup_of_a_released_build_are_kept() {
-    for release in releases() {
-        let backup = release.join("backup.oarlock").display().to_string();
-        let (cluster, shown) = restored_with(&[&backup, "--first-restore", "--keep-access"]);
-        let ids = |of: &Value| -> Vec<Value> {
-            of.as_array().expect("a list").iter().map(|it| it["token_id"].clone()).collect()
-        };
-        assert_eq!(ids(&shown["credentials"]), ids(&recorded(&release, "tokens.json")["tokens"]));
+fn released_backup_restores_recorded_state() {
+    for recording in Recording::all() {
+        assert_restores(&recording, &[&recording.path("backup.oarlock").display().to_string()]);
+    }
+}
+
+#[test]
+fn released_data_directory_restores_recorded_state() {
+    for recording in Recording::all() {
+        for node in NODES {
+            let dir = recording.copy_node(node);
+            assert_restores(&recording, &["--from-node", &dir.path().display().to_string()]);
+        }
+    }
+}
+
+#[test]
+fn released_backup_keeps_access_tokens_with_keep_access() {
+    let ids = |tokens: &Value| -> Vec<Value> {
+        tokens.as_array().expect("a list").iter().map(|it| it["token_id"].clone()).collect()
+    };
+    for recording in Recording::all() {
+        let backup = recording.path("backup.oarlock").display().to_string();
+        let (cluster, output) = restored_with(&[&backup, "--first-restore", "--keep-access"]);
+        assert_eq!(ids(&output["credentials"]), ids(&recording.response("tokens.json")["tokens"]));
         assert_eq!(cluster.insist("GET", "/v1/locks/kept/forever", "").status, 401);
     }
-}
-
-/// Starts a new cluster with the state that the last argument names, and compares its locks with the
-/// recorded ones.
-fn begins_again(release: &Path, source: &[&str]) {
-    let (name, options) = source.split_last().expect("a name");
-    let path = release.join(name).display().to_string();
-    let (cluster, above) = restored(&[options, &[&path, "--first-restore"]].concat());
-    let locks = recorded_locks(release);
-    for lock in locks.as_array().expect("locks") {
-        let path = format!("/v1/locks/{}", lock["lock"].as_str().expect("a name"));
-        let found = cluster.insist("GET", &path, "").body;
-        for field in ["held", "holder_count", "last_token"] {
-            assert_eq!(found[field], lock[field], "{field} of {path} from {name}");
-        }
-        let tokens = |of: &Value| -> Vec<Value> {
-            let holders = of["holders"].as_array().expect("holders").iter();
-            holders.map(|it| json!([it["owner"], it["token"], it["mode"]])).collect()
-        };
-        assert_eq!(tokens(&found), tokens(lock), "{path} from {name}");
-    }
-    let new = cluster.acquire("new", r#"{"owner":"present","ttl_ms":60000}"#);
-    assert!(new.number("token") > above, "{new:?}");
 }
