@@ -1,156 +1,169 @@
-# Shorthands. Nothing needs them: `.ci/run` and the commands of the README say the same in full.
+# Shortcuts for developers. They are optional: `.ci/run` and the README spell out their commands.
+# `just --list` shows the last comment line of each recipe, so that line is its summary.
 
-# Everything CI checks; changes no file.
+# Run all CI checks, without modifying any file.
 verify:
     .ci/run
 
-# Formats, and applies what clippy can repair by itself.
+# Format the code and apply clippy's automatic fixes.
 fix:
     cargo fmt --all
     cargo clippy --fix --allow-dirty --allow-staged --workspace --all-targets --locked
 
-# All tests; arguments go to cargo, as in `just test --test tidy`.
+# Run all tests. Arguments are passed to cargo, as in `just test --test tidy`.
 test *arguments:
     cargo test --workspace --locked {{arguments}}
 
-# Three nodes on this machine, until interrupted.
+# Check the public API of oarlock-client for breaking changes since its releases.
+semver:
+    tests/released/rust_api.py
+
+# Run a local three-node cluster until interrupted.
 dev *arguments:
     cargo run --locked -- dev {{arguments}}
 
-# Draws the page in a browser, in front of a real cluster, and renews the pictures in docs/images. Needs chromium and pngquant.
+# Needs chromium and pngquant.
+# Update the screenshots in docs/images from the web UI of a real cluster.
 pictures folder="target/pictures":
     cargo build --locked --bin oarlock
     PYTHONDONTWRITEBYTECODE=1 python3 tests/clients/page/pictures.py target/debug/oarlock {{folder}}
 
-# The whole-system benchmark, with the optimized build.
+# Run the end-to-end benchmark with the optimized build.
 bench *arguments:
     cargo run --profile dist --locked -- bench {{arguments}}
 
-# Instructions of the core for each operation, as ratios against the baseline, which needs valgrind and fails above 1.05;
-# and the longest single command beside so many leases, which fails above 5 ms. Ten million leases take 8 GiB.
+# The first command counts instructions per operation with valgrind, and fails above 1.05 times the
+# baseline. The second measures the slowest command in a state with `leases` leases, and fails above
+# 5 ms. Ten million leases need 8 GiB of memory.
+# Check the lock state machine for performance regressions.
 bench-core leases="10000000":
     cargo bench --locked -p oarlock-core --bench core -- --counts
     cargo bench --locked -p oarlock-core --bench core -- --steps {{leases}}
 
-# The same, and makes what it counted the baseline.
+# Save the current instruction counts as the baseline of `bench-core`.
 bench-core-save:
     cargo bench --locked -p oarlock-core --bench core -- --save
 
-# Times instead of instructions, for orientation.
+# Measure the lock state machine in wall-clock time, as a rough guide.
 bench-core-times:
     cargo bench --locked -p oarlock-core --bench core
 
-# What a million clients cost one group, and how names spread over several.
+# Measure the cost of a million clients in one Raft group, and how names spread over shards.
 scale:
     cargo bench --locked -p oarlock-core --bench core -- --scale
     cargo run --locked -p oarlock-client --example shards
 
-# Fuzzes the API of a cluster from its own description, with so many examples for each call.
+# Fuzz a cluster's API from its OpenAPI document, with `examples` requests per operation.
 fuzz-api examples="500" seed="1":
     tests/clients/fuzz.sh {{examples}} {{seed}}
 
-# Locks and releases so many names and checks that memory and disk stay flat (20 minutes for ten million).
+# Ten million names take 20 minutes.
+# Acquire and release `count` distinct locks, and check that memory and disk usage stay flat.
 names count="10000000":
     OARLOCK_NAMES={{count}} cargo test --release --locked --test it names_that_were_used_once -- --nocapture
 
-# Runs so many hostile inputs through each decoder.
+# Fuzz each decoder with `runs` inputs.
 fuzz runs="100000" seed="1":
     OARLOCK_FUZZ_RUNS={{runs}} OARLOCK_FUZZ_SEED={{seed}} cargo test --locked --test fuzz
 
-# The same for so many seconds each.
+# Fuzz each decoder for `seconds` seconds.
 fuzz-for seconds="600" seed="1":
     OARLOCK_FUZZ_SECONDS={{seconds}} OARLOCK_FUZZ_SEED={{seed}} cargo test --locked --test fuzz -- --nocapture
 
-# Cuts the power of the store at every call to the disk, and once more after each cut: the long form.
+# Simulate a power loss at every disk operation of the storage layer, and again after each loss.
 crash-points scripts="200" seed="1":
     OARLOCK_CRASH_STRIDE=1 OARLOCK_FLIPS=5000 OARLOCK_CRASH_SCRIPTS={{scripts}} OARLOCK_CRASH_SEED={{seed}} cargo test --release --locked -p oarlock-storage crash
 
-# Takes so many snapshots under load, and compares each with the machine at its entry; restarts fifty times.
+# Take `count` snapshots under load, with 50 restarts, and compare each with the state at its index.
 snapshots count="10000":
     OARLOCK_SNAPSHOTS={{count}} OARLOCK_SNAPSHOT_RESTARTS=50 cargo test --locked -p oarlock-storage each_snapshot_under_load
 
-# Rounds of overlapping faults against real processes, with faults of disks and clocks inside. Needs root.
+# Inject overlapping faults, including disk and clock faults, into real processes. Needs root.
 jepsen rounds="300" seed="1" *arguments:
     cargo build --profile dist --locked --features proof --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen run --rounds {{rounds}} --seed {{seed}} {{arguments}}
 
-# Kills so many leaders and measures until the next grant; three election timeouts are promised.
+# Kill the leader `kills` times, and check that grants resume within three election timeouts.
 recovery kills="100":
     cargo build --profile dist --locked --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen recovery --kills {{kills}}
 
-# Lets so many leases fall due at once and measures until all are over, and what others wait meanwhile.
+# Let `leases` leases expire together. Measure how long that takes, and other clients' latency.
 drain leases="100000":
     cargo build --profile dist --locked --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen drain --leases {{leases}}
 
-# Restarts the leader so many times and measures the longest time without a grant; the goal is 250 ms.
+# Restart the leader repeatedly and measure the longest gap between grants. The target is 250 ms.
 rolling restarts="10" clients="32":
     cargo build --profile dist --locked --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen rolling --restarts {{restarts}} --clients {{clients}}
 
-# Upgrades a running cluster of an earlier release to this build, node by node, under load. One node goes back in between.
+# Do a rolling upgrade from an earlier release under load, including the rollback of one node.
 upgrade from="4e98346" clients="32":
     test -d target/released/{{from}} || git worktree add --detach target/released/{{from}} {{from}}
     cd target/released/{{from}} && CARGO_TARGET_DIR=target cargo build --release --locked --bin oarlock
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
     target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from target/released/{{from}}/target/release/oarlock
 
-# The files of a release in target/download, tried in clean containers. Needs root, Docker, lintian and debootstrap.
+# Needs root, Docker, lintian and debootstrap.
+# Build the release artifacts in target/download, and test them in clean containers.
 package:
     rm -rf target/download
     cluster/package/release target/download
     tests/package/run target/download
 
-# Types the installation page on hosts with systemd, and restarts their nodes under jobs. Needs root and debootstrap.
+# Needs root and debootstrap.
+# Run the commands of docs/install.md on systemd hosts, then restart the nodes under load.
 systemd:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/systemd/run
 
-# Checks the manifests, and types their page against a control plane (15 minutes). tests/kubernetes/run says what it needs.
+# Takes 15 minutes. tests/kubernetes/run lists the prerequisites.
+# Validate the manifests, and run the commands of docs/kubernetes.md against a control plane.
 kubernetes *arguments:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/kubernetes/run {{arguments}}
 
-# Grows three nodes to five, replaces the first three and shrinks to three again, under load.
+# Under load, grow from three nodes to five, replace the original three, and shrink back to three.
 growth clients="32":
     cargo build --profile dist --locked --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen growth --clients {{clients}}
 
-# Programs that hold locks with `oarlock run` and with clients, while they, their links and the nodes fail. Those in
-# Python, Go and TypeScript take part if `python3`, `go` and `node` are installed.
+# The Python, Go and TypeScript clients take part if `python3`, `go` and `node` are installed.
+# Hold locks with `oarlock run` and the client libraries while clients, links and nodes fail.
 hold rounds="300" seed="1":
     cargo build --profile dist --locked --bin oarlock --bin oarlock-jepsen
     target/dist/oarlock-jepsen hold --rounds {{rounds}} --seed {{seed}}
 
-# Programs with the Rust and the Python client take one lock in turn for so many seconds, behind links that fail.
+# Let Rust and Python clients compete for one lock over faulty links.
 holders seconds="300":
     OARLOCK_HOLDERS_SECONDS={{seconds}} cargo test --locked --test it of_12_rust_and_12_python -- --nocapture
 
-# Every client under the same scenarios and faults, with ten seeds: all drivers, or those that are named.
+# Run the client conformance suite with ten seeds, for the given drivers or for all.
 conformance *drivers:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/clients/conformance/run full {{drivers}}
 
-# Twenty clients whose clocks differ by up to half a tick start a job of 10 ms in each tick; it has to run once in each.
+# Twenty clients, with a clock skew of up to half a tick, start a 10 ms job in every tick.
+# Check that a scheduled job runs exactly once per tick.
 ticks count="500" seconds="10":
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock OARLOCK_TICKS={{count}} OARLOCK_TICK_SECONDS={{seconds}} PYTHONPATH=clients/python/src python3 -m unittest discover clients/python/tests -p test_once.py -k twenty
 
-# Kills the leader every ten seconds, so many times, under clients of other lock systems.
+# Kill the leader every ten seconds while clients of other lock protocols are running.
 surface-kills kills="30":
     OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it surface_kills -- --nocapture
 
-# The same under clients that hang up after 0.4, 1 and 2 s: which locks are held for clients that are gone?
+# Like `surface-kills`, with clients that disconnect after 0.4, 1 and 2 s. Finds orphaned locks.
 hang-ups kills="30":
     OARLOCK_HANG_UPS={{kills}} cargo test --release --locked --test it hang_ups -- --nocapture
 
-# Leaders are killed under clients of redis-py.
+# Kill leaders while redis-py clients are running.
 redis-kills kills="30":
     cargo build --release --locked --bin oarlock
     OARLOCK_BIN=target/release/oarlock OARLOCK_REDIS_KILLS={{kills}} tests/clients/redis.sh kills-8.2.1
 
-# Simulates whole clusters, a seed each, in as many threads as there are cores: the long form.
+# Run the long form of the cluster simulation, with one cluster per seed and one thread per core.
 sim seeds="1..1001" seconds="20":
     OARLOCK_SEEDS={{seeds}} OARLOCK_SIM_SECONDS={{seconds}} cargo test --profile=dist --locked --test sim seeds -- --nocapture
 
@@ -158,19 +171,21 @@ sim seeds="1..1001" seconds="20":
 images seeds="100":
     OARLOCK_IMAGES={{seeds}} cargo test --profile=dist --locked --test sim images -- --nocapture
 
-# Puts known bugs into a copy of the tree and runs the test that has to notice each: all, a number or by name.
+# Check that the tests catch the injected bugs: all of them, the first N, or the named ones.
 bugs *names:
     tests/bugs/run {{names}}
 
-# Changes the lock rules in every way that cargo-mutants knows; their own tests have to notice each change.
+# Run mutation testing on the lock state machine, whose own tests must catch every mutant.
 mutants *arguments:
     cargo mutants -p oarlock-core {{arguments}}
 
-# Traces, from real nodes to a collector.
+# Test the export of traces from real nodes to a collector.
 otel:
     cargo test --locked --features otel --test it traces::
 
-# Operates a cluster for so many minutes: restarts, full disks, a dead machine, a lost majority. The logs have no error without
-# a fault and each event once, and each alert fires in its state. Needs root, and promtool of the package prometheus.
+# The scenario has restarts, full disks, a dead host and a loss of quorum. It checks that errors are
+# logged only during faults, that each event is logged once, and that each alert fires under its
+# condition. Needs root, and promtool from the prometheus package.
+# Run a cluster through a year of operational incidents in `minutes` minutes.
 year minutes="60":
     OARLOCK_YEAR_MINUTES={{minutes}} cargo test --locked --test it a_year_has_no_error -- --nocapture
