@@ -1,14 +1,18 @@
-# Three nodes on one machine: `docker compose up --build --detach`, then `docker compose exec node1
-# oarlock status`. With Prometheus on port 9090: `docker compose --profile metrics up --detach`.
+# A three-node cluster on one host:
 #
-# For trying out and for tests: one machine is one point of failure, and nothing is encrypted inside
-# the network below (cluster/compose.toml). The ports are shown to this machine only.
+#   docker compose up --build --detach
+#   docker compose exec node1 oarlock status
+#   docker compose --profile metrics up --detach    # adds Prometheus on port 9090
+#
+# For evaluation and tests only: the host is a single point of failure, and traffic on the Compose
+# network is not encrypted (see cluster/compose.toml). Ports are published on loopback only.
 
 x-node: &node
   image: ${OARLOCK_IMAGE:-oarlock:0.2.0}
   networks: [locks]
   restart: unless-stopped
-  # Leadership is handed over and calls are answered within five seconds; then files are closed.
+  # A node needs up to five seconds to transfer leadership and drain requests, then closes its
+  # files.
   stop_grace_period: 20s
   read_only: true
   cap_drop: [ALL]
@@ -17,7 +21,7 @@ x-node: &node
 services:
   node1:
     <<: *node
-    # For all three: parallel builds of one tag can fail.
+    # Only this service builds the shared image, because parallel builds of one tag can fail.
     build:
       context: .
       dockerfile: cluster/Dockerfile

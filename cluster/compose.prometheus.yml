@@ -1,4 +1,4 @@
-# What the profile `metrics` of docker-compose.yml scrapes: nodes without certificates and tokens.
+# Prometheus configuration for the `metrics` profile of docker-compose.yml: no TLS, no access token.
 
 global:
   scrape_interval: 5s

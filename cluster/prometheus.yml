@@ -1,5 +1,5 @@
-# Scrapes a cluster with certificates and tokens. ca.crt, the token in prometheus.txt and alerts.yml, which expects the job
-# names, are beside this file. docs/install.md has the commands.
+# Scrapes a cluster that uses TLS and access tokens. Put ca.crt, the access token (prometheus.txt)
+# and alerts.yml next to this file. The alerts depend on the job names. See docs/install.md.
 
 global:
   scrape_interval: 5s
@@ -14,8 +14,8 @@ scrape_configs:
     authorization: {credentials_file: prometheus.txt}
     static_configs: &nodes
       - targets: ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]
-  # Whether the nodes are ready, even if they refuse the token above or Prometheus their certificates: an alert then pages
-  # for no healthy cluster. This request carries no secret.
+  # Probes readiness without credentials or certificate verification. If the job above fails because
+  # of its token or a certificate, the alerts can still tell that the cluster is healthy.
   - job_name: oarlock-ready
     metrics_path: /readyz
     scheme: https

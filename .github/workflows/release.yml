@@ -1,4 +1,5 @@
-# A tag such as v0.2.0 makes a release. A run by hand only builds and tests its files. CONTRIBUTING.md has the steps.
+# Pushing a tag such as v0.2.0 publishes a release. A manual run only builds and tests the
+# artifacts. CONTRIBUTING.md describes the procedure.
 name: release
 on:
   push:
@@ -25,7 +26,7 @@ jobs:
           name: download
           path: target/download
           if-no-files-found: error
-  # A job of its own, so that no build script of a dependency runs with the right to write.
+  # A separate job, so that the build scripts of dependencies never run with write permission.
   publish:
     if: github.event_name == 'push'
     needs: build

@@ -1,8 +1,10 @@
-# The configuration of all three nodes; each gets its number from the pod's (statefulset.yaml). `members` has the
-# pods that form a cluster, and stays as it is when one of them joins again under another id.
+# The configuration of all three nodes. Each node takes its id from the pod's ordinal (see
+# statefulset.yaml). `members` lists the initial members. Leave it unchanged when a pod rejoins
+# under a new id.
 #
-# Kubernetes does not notice a change of this file: follow it with `kubectl rollout restart statefulset/oarlock` and
-# `update`. With kustomize, set variables in `oarlock-settings` instead.
+# Kubernetes does not detect changes to this file. After an edit, run
+# `kubectl rollout restart statefulset/oarlock` and then the `update` script. With kustomize, set
+# environment variables in `oarlock-settings` instead.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -15,8 +17,9 @@ data:
     api_address = "0.0.0.0:7400"
     redis_address = "0.0.0.0:7402"
     peer_address = "0.0.0.0:7401"
-    # Without the component `tls`, nodes encrypt nothing and ask for no token. The policy in network-policy.yaml keeps
-    # the peer port for the nodes; every client that reaches another port may take and force any lock.
+    # Without the `tls` component, there is no encryption and no authentication. network-policy.yaml
+    # restricts the peer port to the nodes, but any client that reaches another port can acquire or
+    # force-release any lock.
     insecure_bind = true
     log_format = "json"
     members = [

@@ -1,4 +1,4 @@
-# Drains of machines take one node at a time: two of three are a majority.
+# Draining hosts evicts at most one node at a time, so the other two keep a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,5 +1,5 @@
-# The peer port is for the nodes alone; the API and the port for clients of Redis for every pod that carries
-# the label of a client. Prometheus gets the API, because the metrics are on the same port.
+# Only the nodes may connect to the peer port. Pods with the client label may connect to the API and
+# Redis ports. Prometheus may connect to the API port, which also serves the metrics.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -23,7 +23,7 @@ spec:
         - podSelector:
             matchLabels:
               oarlock-client: "true"
-        # Another namespace needs the label too. Otherwise any team could admit its own pods.
+        # A client's namespace needs the label too. Otherwise any team could admit its own pods.
         - namespaceSelector:
             matchLabels:
               oarlock-client: "true"
@@ -34,7 +34,7 @@ spec:
         - port: api
         - port: redis
     - from:
-        # Where Prometheus runs. With any namespace, every pod of this name would reach the whole API.
+        # The namespace of Prometheus. Without it, any pod with this label could reach the API.
         - namespaceSelector:
             matchLabels:
               kubernetes.io/metadata.name: monitoring

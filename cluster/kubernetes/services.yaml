@@ -1,4 +1,5 @@
-# Names for the nodes among themselves. Also before they are ready: they have to find each other first.
+# DNS names for peer traffic. They include pods that are not ready, because the nodes must find each
+# other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,7 +19,7 @@ spec:
       port: 7400
       targetPort: api
 ---
-# For clients: any node that is ready answers, whoever leads.
+# The Service for clients. Any ready node can serve a request, whether or not it is the leader.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,6 +1,8 @@
-# Three nodes, each with a volume of its own. Kubernetes 1.30 or later: `ordinals` and the label
-# `pod-index` number the pods 1, 2, 3; `preStop` can sleep. A pod's number is its node's id, until the pod
-# loses its volume or is added later: then its node gets the next free id (docs/kubernetes.md).
+# Three nodes, each with a dedicated volume. Requires Kubernetes 1.30 for `ordinals`, the
+# `pod-index` label and the `preStop` sleep action.
+#
+# The pods are numbered 1, 2 and 3, and these ordinals are the initial node ids. A pod that loses
+# its volume, or is added later, gets the next free node id (see docs/kubernetes.md).
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,13 +14,13 @@ spec:
   replicas: 3
   ordinals:
     start: 1
-  # All at once: a cluster forms when all first members answer.
+  # Start the pods in parallel, because bootstrap needs a response from every initial member.
   podManagementPolicy: Parallel
-  # The script `update` restarts the pods. With RollingUpdate and this policy, Kubernetes would take a second node
-  # while one is away.
+  # The `update` script restarts the pods. RollingUpdate with the Parallel policy would stop a
+  # second node while one is down.
   updateStrategy:
     type: OnDelete
-  # A node that came back serves for a while before `update` takes the next one.
+  # A restarted node must be ready for this long before `update` restarts the next one.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -27,17 +29,18 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: oarlock
-      # For a Prometheus without the operator. The alerts need the jobs of cluster/prometheus.yml: relabel `job`.
+      # For a Prometheus without the operator. Relabel `job` to the job names in
+      # cluster/prometheus.yml, which the alerts expect.
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "7400"
         prometheus.io/path: /metrics
     spec:
       automountServiceAccountToken: false
-      # Else every Service of the namespace becomes variables, also ones that begin with OARLOCK_.
+      # Service links would add environment variables that start with OARLOCK_.
       enableServiceLinks: false
-      # The pause of preStop; then the node hands leadership over, answers what is under way and closes its
-      # files, within ten seconds.
+      # Covers the preStop sleep, and up to ten seconds in which the node transfers leadership,
+      # drains requests and closes its files.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -54,7 +57,7 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: oarlock
-        # A preference, because machines may have no zones. The component `zones` makes it a rule.
+        # Best effort, because hosts may have no zone. The `zones` component makes it mandatory.
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
@@ -65,7 +68,7 @@ spec:
         - name: oarlock
           image: oarlock:0.2.0
           args: ["serve", "--config", "/etc/oarlock/oarlock.toml"]
-          # kustomize generates these settings, which override the file.
+          # kustomize generates these variables, which override the configuration file.
           envFrom:
             - configMapRef:
                 name: oarlock-settings
@@ -79,7 +82,7 @@ spec:
               value: oarlock-$(OARLOCK_NODE_ID).oarlock-peers:7401
             - name: OARLOCK_ADVERTISE_API_ADDRESS
               value: oarlock-$(OARLOCK_NODE_ID).oarlock-peers:7400
-            # Lets a pod with an empty volume join the running cluster. Pods with data do not read it.
+            # Lets a pod with an empty volume join the running cluster. Pods with data ignore it.
             - name: OARLOCK_JOIN_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -93,15 +96,16 @@ spec:
               containerPort: 7401
             - name: redis
               containerPort: 7402
-          # Clients are sent here until every machine knows that the endpoint is gone.
+          # Keep serving until every host has removed this pod from the Service's endpoints.
           lifecycle:
             preStop:
               sleep:
                 seconds: 10
-          # Nodes keep connections for /livez and /readyz apart from those of clients. The component `tls` gives
-          # each probe `scheme: HTTPS`.
+          # A node reserves connections for /livez and /readyz, so clients cannot starve the probes.
+          # The `tls` component sets `scheme: HTTPS` on each probe.
           #
-          # The API answers once the node is part of a cluster; the first time it waits for the others.
+          # The API responds once the node belongs to a cluster. On the first start, that includes
+          # waiting for the other initial members.
           startupProbe:
             httpGet:
               path: /livez
@@ -109,7 +113,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 120
-          # A restart costs a busy node its place as leader and helps only one that hangs: two minutes.
+          # Tolerate two minutes of failures. A restart helps only a hung node, and would cost a
+          # merely busy node its leadership.
           livenessProbe:
             httpGet:
               path: /livez

@@ -7,17 +7,18 @@ metadata:
 spec:
   schedule: "17 2 * * *"
   concurrencyPolicy: Forbid
-  # The log of each job names its file.
+  # Keep one job per retained backup: its log contains the file name.
   successfulJobsHistoryLimit: 7
   jobTemplate:
     spec:
       backoffLimit: 3
-      # A job that never ends would keep all later ones from starting.
+      # A stuck job would block all later ones.
       activeDeadlineSeconds: 3600
       template:
         metadata:
           labels:
-            # Not the name of the nodes: the Services and the disruption budget would count this pod.
+            # Must differ from the nodes' label, or the Services and the disruption budget would
+            # select this pod.
             app.kubernetes.io/name: oarlock-backup
             oarlock-client: "true"
         spec:
@@ -39,14 +40,15 @@ spec:
               env:
                 - name: OARLOCK_ENDPOINTS
                   value: oarlock:7400
-                # A cluster without the component `tls` has neither Secret.
+                # Both Secrets exist only with the `tls` component.
                 - name: OARLOCK_CA
                   valueFrom:
                     secretKeyRef: {name: oarlock-tls, key: ca.crt, optional: true}
                 - name: OARLOCK_ACCESS_TOKEN
                   valueFrom:
                     secretKeyRef: {name: oarlock-backup, key: token, optional: true}
-              # The check of the file reads the whole state, so the limit is that of a node.
+              # Verifying a backup loads the entire state, so the memory limit equals that of a
+              # node.
               resources:
                 requests:
                   cpu: 100m

@@ -14,11 +14,11 @@ spec:
     - port: api
       interval: 5s
       relabelings:
-        # The address of a pod changes with each update, and its name stays.
+        # Identify instances by pod name, because a pod's IP address changes with every update.
         - action: replace
           sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
-    # Needs no token, so the alerts can tell a Prometheus that is locked out from a cluster without a leader.
+    # Needs no access token, so the alerts can distinguish failed scrapes from a leaderless cluster.
     - port: api
       path: /readyz
       interval: 5s

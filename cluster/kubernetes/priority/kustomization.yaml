@@ -1,5 +1,5 @@
-# Keeps ordinary pods from displacing a node. A priority class belongs to no namespace, so applying it needs rights for
-# the whole Kubernetes cluster.
+# Prevents ordinary pods from preempting a node. A PriorityClass is cluster-scoped, so applying it
+# requires cluster-wide permissions.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

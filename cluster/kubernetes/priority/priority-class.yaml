@@ -4,6 +4,6 @@ metadata:
   name: oarlock
   labels:
     app.kubernetes.io/name: oarlock
-# Above ordinary pods, which have 0, and far below those of the system.
+# Higher than ordinary pods (0), and far lower than system pods.
 value: 1000000
 description: Nodes of oarlock. Jobs that need a lock stop without them.

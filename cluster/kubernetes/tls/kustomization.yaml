@@ -1,14 +1,16 @@
-# TLS for clients and peers, and a token for every call. List it after `monitoring`, whose PodMonitor it changes.
+# Enables TLS for clients and peers, and requires authentication for every request. List this
+# component after `monitoring`, because it patches the PodMonitor.
 #
-# The Secret `oarlock-tls` has ca.crt, ca.crl, and node-N.crt and node-N.key for pod N. Nodes use its new contents without
-# a restart. Each pod can read the keys of all: a mount of single files would never be renewed.
+# The Secret `oarlock-tls` contains ca.crt, ca.crl, and node-N.crt and node-N.key for each pod N.
+# Nodes reload them without a restart. Every pod can read all keys, because Kubernetes does not
+# update files that are mounted individually.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 configMapGenerator:
   - name: oarlock-settings
     behavior: merge
     literals:
-      # As in `oarlock pki init --cluster-name locks`.
+      # Must match `oarlock pki init --cluster-name locks`.
       - OARLOCK_CLUSTER_NAME=locks
       - OARLOCK_AUTH_REQUIRED=true
       - OARLOCK_INSECURE_BIND=false

@@ -1,4 +1,4 @@
-# Appends the variables, because $(OARLOCK_NODE_ID) works only after its definition.
+# The variables are appended, because $(OARLOCK_NODE_ID) expands only after its definition.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: OARLOCK_TLS_CERT, value: /tls/node-$(OARLOCK_NODE_ID).crt}
@@ -11,7 +11,7 @@
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: OARLOCK_PEER_TLS_KEY, value: $(OARLOCK_TLS_KEY)}
-# For the commands of `kubectl exec`.
+# For oarlock commands that run through `kubectl exec`.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: OARLOCK_CA, value: /tls/ca.crt}
@@ -25,5 +25,5 @@
 - {op: add, path: /spec/template/spec/containers/0/startupProbe/httpGet/scheme, value: HTTPS}
 - {op: add, path: /spec/template/spec/containers/0/livenessProbe/httpGet/scheme, value: HTTPS}
 - {op: add, path: /spec/template/spec/containers/0/readinessProbe/httpGet/scheme, value: HTTPS}
-# A Prometheus that follows annotations has neither the authority nor a token.
+# A Prometheus that discovers pods by annotation has neither the CA nor an access token.
 - {op: replace, path: /spec/template/metadata/annotations/prometheus.io~1scrape, value: "false"}

@@ -1,5 +1,6 @@
-# Requires three zones, so that the loss of one leaves a majority. Choose it before the first start: a volume stays in
-# its zone. The storage class needs `volumeBindingMode: WaitForFirstConsumer`.
+# Requires three zones, so that the cluster keeps a quorum when one zone fails. Enable this before
+# the first start, because a volume cannot move to another zone. The storage class needs
+# `volumeBindingMode: WaitForFirstConsumer`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
