@@ -1,7 +1,8 @@
-"""An imitation of the kubelets, the volume provisioner, the DNS and the Service `oarlock`.
+"""Fakes the kubelets, the volume provisioner, DNS and the Service `oarlock`.
 
-Each pod runs the real program as its manifest says: as its user, in a read-only root without a shell,
-with a network namespace and a new address. Network policies and resource limits are not enforced.
+Each pod runs the real binary as its manifest specifies: as the given user, in a read-only root
+without a shell, and in a network namespace with a new address. Network policies and resource limits
+are not enforced.
 """
 
 import base64
@@ -18,12 +19,12 @@ import threading
 import time
 from pathlib import Path
 
-from plane import LAB, answers, api, run
+from plane import LAB, api, responds, run
 
 SERVICE = "10.77.0.1"
 HOSTS = LAB / "hosts"
-# A busy machine must not cause elections.
-PATIENT = {
+# Long election timeouts, so that a busy test host causes no elections.
+SLOW_ELECTIONS = {
     "OARLOCK_ELECTION_TIMEOUT_MIN_MS": "2000",
     "OARLOCK_ELECTION_TIMEOUT_MAX_MS": "4000",
 }
@@ -42,8 +43,8 @@ class Pod:
         self.labels, self.spec = pod["metadata"].get("labels", {}), pod["spec"]
         (self.container,) = self.spec["containers"]
         self.is_node = self.labels.get("app.kubernetes.io/name") == "oarlock"
-        self.folder = LAB / "pods" / self.uid
-        self.root = self.folder / "root"
+        self.directory = LAB / "pods" / self.uid
+        self.root = self.directory / "root"
         self.number = next(NUMBERS)
         self.address = f"10.77.0.{self.number}"
         self.process: subprocess.Popen | None = None
@@ -71,7 +72,7 @@ class Pod:
             mount --bind /dev/null dev/null; mount -t proc proc proc""")
         volumes = {it["name"]: it for it in self.spec["volumes"]}
         for mount in self.container["volumeMounts"]:
-            source = self.folder / mount["name"]
+            source = self.directory / mount["name"]
             if claim := volumes[mount["name"]].get("persistentVolumeClaim"):
                 claim = api(
                     "GET",
@@ -87,7 +88,7 @@ class Pod:
 
     def data(self, kind: str, name: str, optional: bool = False) -> dict[str, str]:
         found = api("GET", f"{self.namespace}/{kind}/{name}")
-        assert found or optional, f"{self.name} lacks {kind}/{name}"
+        assert found or optional, f"{self.name} is missing {kind}/{name}"
         data = found.get("data", {})
         if kind == "secrets":
             return {
@@ -105,15 +106,15 @@ class Pod:
             else:
                 continue
             for name, text in files.items():
-                new = self.folder / volume["name"] / "..new"
+                new = self.directory / volume["name"] / "..new"
                 new.write_text(text)
                 new.chmod(source["defaultMode"])
                 new.rename(new.with_name(name))
 
     def variables(self) -> dict[str, str]:
         dockerfile = Path("cluster/Dockerfile").read_text()
-        of_image = re.findall(r"^ENV (.*)", dockerfile, re.MULTILINE)[-1]
-        found = dict(it.split("=") for it in of_image.split()) | PATIENT
+        image_env = re.findall(r"^ENV (.*)", dockerfile, re.MULTILINE)[-1]
+        found = dict(it.split("=") for it in image_env.split()) | SLOW_ELECTIONS
         for source in (it["configMapRef"] for it in self.container.get("envFrom", [])):
             found |= self.data("configmaps", source["name"], source.get("optional"))
         for it in self.container["env"]:
@@ -137,23 +138,23 @@ class Pod:
         enter = [shutil.which("nsenter"), f"--net=/run/netns/p{self.number}"]
         enter += [shutil.which("chroot"), f"--userspec={user}:{user}", str(self.root)]
         command = [*enter, "/usr/bin/oarlock", *self.container["args"]]
-        with (self.folder / "log").open("a") as log:
+        with (self.directory / "log").open("a") as log:
             self.process = subprocess.Popen(
                 command, env=self.environment, stdout=log, stderr=log
             )
-        (self.folder / "container").write_text(
+        (self.directory / "container").write_text(
             json.dumps([enter, self.environment, user])
         )
         self.started_at = time.monotonic()
 
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
     def kill(self) -> None:
         if self.process:
             self.process.kill()
             self.process.wait()
-        (self.folder / "container").unlink(missing_ok=True)
+        (self.directory / "container").unlink(missing_ok=True)
 
     def report(self, phase: str, is_ready: bool) -> None:
         if self.status != (phase, is_ready):
@@ -172,11 +173,11 @@ class Pod:
             return
         self.probed_at = time.monotonic()
         self.project()
-        asks = probe["httpGet"]
+        request = probe["httpGet"]
         ports = {it["name"]: it["containerPort"] for it in self.container["ports"]}
-        url = f"{asks['scheme'].lower()}://{self.address}:{ports[asks['port']]}{asks['path']}"
+        url = f"{request['scheme'].lower()}://{self.address}:{ports[request['port']]}{request['path']}"
         self.failures = (
-            0 if answers(url, probe["timeoutSeconds"]) else self.failures + 1
+            0 if responds(url, probe["timeoutSeconds"]) else self.failures + 1
         )
         if not 0 < self.failures < probe["failureThreshold"]:
             self.report("Running", self.failures == 0)
@@ -184,7 +185,7 @@ class Pod:
     def stop(self) -> None:
         self.deleted_at = self.deleted_at or time.monotonic()
         since = time.monotonic() - self.deleted_at
-        if not self.runs():
+        if not self.is_running():
             self.kill()
             api(
                 "DELETE",
@@ -198,7 +199,7 @@ class Pod:
             and self.process
         ):
             self.process.terminate()
-            # One signal: a second one would ask the node to stop at once.
+            # Send only one signal. A second one would make the node skip its graceful shutdown.
             self.process.wait(self.spec["terminationGracePeriodSeconds"] - since)
 
     def step(self, is_deleted: bool, is_broken: bool) -> None:
@@ -207,7 +208,7 @@ class Pod:
         elif is_broken:
             self.kill()
             self.report("Running", False)
-        elif self.runs():
+        elif self.is_running():
             self.probe()
         elif self.process and self.spec["restartPolicy"] == "Never":
             self.report("Failed" if self.process.returncode else "Succeeded", False)
@@ -220,25 +221,26 @@ class Pod:
 class Kubelet:
     def __init__(self) -> None:
         self.pods: dict[str, Pod] = {}
-        # Names of pods whose containers do not start, and of those whose machine died unnoticed.
+        # Injected faults, by pod name. A `broken` pod's container does not start. An `unresponsive`
+        # pod's host has died, but Kubernetes has not detected that yet.
         self.broken: set[str] = set()
-        self.silent: set[str] = set()
-        # Names of pods that run and fail their probe.
+        self.unresponsive: set[str] = set()
+        # An `unready` pod runs, but fails its readiness probe.
         self.unready: set[str] = set()
-        # The fewest nodes that ran at the same time.
-        self.fewest = 0
+        # The minimum number of nodes that were running at the same time.
+        self.running_min = 0
         self.error: BaseException | None = None
         HOSTS.touch()
         HOSTS.chmod(0o644)
         run(f"""set -e; mount -t tmpfs run /run; ip link add pods address 02:00:00:00:00:01 type bridge
             ip address add {SERVICE}/24 dev pods; ip link set pods up""")
-        threading.Thread(target=self.keep_pods, daemon=True).start()
+        threading.Thread(target=self.reconcile_forever, daemon=True).start()
         threading.Thread(target=self.balance, daemon=True).start()
 
     def nodes(self) -> dict[str, Pod]:
         return {pod.name: pod for pod in list(self.pods.values()) if pod.is_node}
 
-    def keep_pods(self) -> None:
+    def reconcile_forever(self) -> None:
         try:
             while True:
                 self.provision()
@@ -280,7 +282,7 @@ class Kubelet:
             f"{pod.address} {name}.oarlock-peers\n"
             for name, pod in self.nodes().items()
         ]
-        # In place and always of one length, because the pods have this very file mounted.
+        # Overwrite the file in place, at a fixed length, because the pods have it bind-mounted.
         with HOSTS.open("r+") as hosts:
             hosts.write(
                 "".join([f"127.0.0.1 localhost\n{SERVICE} oarlock\n", *names]).ljust(
@@ -288,7 +290,7 @@ class Kubelet:
                 )
             )
         for uid, pod in self.pods.items():
-            if pod.name in self.silent:
+            if pod.name in self.unresponsive:
                 pod.kill()
             elif pod.name in self.unready:
                 pod.report("Running", False)
@@ -297,10 +299,12 @@ class Kubelet:
                     "deletionTimestamp" in wanted[uid]["metadata"],
                     pod.name in self.broken,
                 )
-        self.fewest = min(self.fewest, sum(pod.runs() for pod in self.nodes().values()))
+        self.running_min = min(
+            self.running_min, sum(pod.is_running() for pod in self.nodes().values())
+        )
 
     def balance(self) -> None:
-        """Passes each connection to a pod that Kubernetes takes for ready."""
+        """Proxies each connection to a pod that Kubernetes considers ready."""
         listener = socket.create_server(("", 7400))
         while True:
             client, _ = listener.accept()

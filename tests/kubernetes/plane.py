@@ -1,4 +1,4 @@
-"""The real control plane of Kubernetes, on loopback, with three machines in three zones."""
+"""Runs a real Kubernetes control plane on loopback, with three hosts in three zones."""
 
 import json
 import os
@@ -32,12 +32,12 @@ def run(command: str) -> None:
 def eventually(what: str, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 600
     while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.5)
 
 
 def api(method: str, path: str, body: dict | None = None) -> dict[str, Any]:
-    """Returns the answer, which is empty if the object does not exist."""
+    """Calls the Kubernetes API. Returns an empty response if the object does not exist."""
     kind = (
         "application/strategic-merge-patch+json"
         if method == "PATCH"
@@ -56,7 +56,7 @@ def api(method: str, path: str, body: dict | None = None) -> dict[str, Any]:
         raise OSError(f"{method} {path}: {error.read().decode()}") from error
 
 
-def answers(url: str, timeout: float = 5) -> bool:
+def responds(url: str, timeout: float = 5) -> bool:
     try:
         with DIRECT.open(url, timeout=timeout):
             return True
@@ -92,7 +92,7 @@ def configure_kubectl() -> None:
 
 
 def start() -> list[subprocess.Popen]:
-    """Returns the processes, which end with the namespace."""
+    """Starts the control plane. Its processes are killed when the PID namespace ends."""
     configure_kubectl()
     (LAB / "tokens").write_text(f"{TOKEN},lab,lab,system:masters\n")
     run(f"ip link set lo up && openssl genrsa -out {LAB}/accounts.key 2048")
@@ -107,7 +107,7 @@ def start() -> list[subprocess.Popen]:
             "--authorization-mode RBAC",
         ),
     ]
-    eventually("the API server is ready", lambda: answers(f"{SERVER}/readyz"))
+    eventually("the API server is ready", lambda: responds(f"{SERVER}/readyz"))
     common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
     processes.append(
         spawn("kube-controller-manager", f"{common} --controllers {CONTROLLERS}")

@@ -1,4 +1,4 @@
-"""The commands of docs/kubernetes.md, typed as they stand there, while jobs take a lock."""
+"""Runs the commands of docs/kubernetes.md verbatim, while jobs acquire a lock."""
 
 import contextlib
 import json
@@ -13,25 +13,25 @@ import plane
 from kubelet import Kubelet
 from plane import LAB, api, eventually
 
-PAGE = Path("docs/kubernetes.md").read_text()
+MANUAL = Path("docs/kubernetes.md").read_text()
 # The last release with RollingUpdate.
 RELEASE = "31b3107"
 UPDATE = "kubectl apply --kustomize . && $k/update"
 
 
 def block(heading: str) -> str:
-    return PAGE.split(f"\n## {heading}\n")[1].split("```sh\n")[1].split("```")[0]
+    return MANUAL.split(f"\n## {heading}\n")[1].split("```sh\n")[1].split("```")[0]
 
 
 class Shell:
-    """One terminal, which keeps its variables and functions."""
+    """A bash session, which keeps variables and functions between commands."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        subprocess.run(["cp", "-r", "cluster", folder], check=True)
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        subprocess.run(["cp", "-r", "cluster", directory], check=True)
         self.process = subprocess.Popen(
             ["bash", "-euo", "pipefail"],
-            cwd=folder,
+            cwd=directory,
             text=True,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -45,16 +45,16 @@ class Shell:
             file=self.process.stdin,
             flush=True,
         )
-        said = ""
+        output = ""
         with (LAB / "terminal.log").open("a", buffering=1) as log:
             log.write(f"$ {commands}\n")
             for line in self.process.stdout:
                 log.write(line)
-                said += line
+                output += line
                 if "\f" in line:
                     break
-        assert said.endswith(f"\f{status}\n"), f"{commands}\n{said}"
-        return said.rpartition("\f")[0]
+        assert output.endswith(f"\f{status}\n"), f"{commands}\n{output}"
+        return output.rpartition("\f")[0]
 
     def fails(self, commands: str) -> str:
         return self(f"{commands} && true", status=1)
@@ -73,7 +73,11 @@ class Pods(unittest.TestCase):
         self.addCleanup(
             plane.run, f"kubectl -n {namespace} delete sts oarlock --cascade=foreground"
         )
-        for faults in [self.kubelet.broken, self.kubelet.silent, self.kubelet.unready]:
+        for faults in [
+            self.kubelet.broken,
+            self.kubelet.unresponsive,
+            self.kubelet.unready,
+        ]:
             self.addCleanup(faults.clear)
         return shell
 
@@ -85,7 +89,7 @@ class Pods(unittest.TestCase):
 
     @contextlib.contextmanager
     def jobs(self, *options: str) -> Iterator[None]:
-        """Runs one job after the other through the Service. None may fail, and two nodes always run."""
+        """Runs jobs through the Service. Checks that none fails and that two nodes stay up."""
         command = ["oarlock", "--endpoint", "127.0.0.1:7400", *options]
         command += ["run", "deploy/job", "--wait", "1m", "--", "sleep", "1"]
         done, results = threading.Event(), []
@@ -96,7 +100,7 @@ class Pods(unittest.TestCase):
                     subprocess.run(command, capture_output=True, text=True, check=False)
                 )
 
-        self.kubelet.fewest = 3
+        self.kubelet.running_min = 3
         worker = threading.Thread(target=work)
         worker.start()
         try:
@@ -104,12 +108,12 @@ class Pods(unittest.TestCase):
         finally:
             done.set()
             worker.join()
-        self.assertEqual(self.kubelet.fewest, 2)
+        self.assertEqual(self.kubelet.running_min, 2)
         self.assertEqual([it for it in results if it.returncode], [])
         self.assertGreater(len(results), 3)
         print(f"{len(results)} jobs", end=" ", flush=True)
 
-    def test_a_released_cluster_is_updated_and_never_loses_a_second_node(self) -> None:
+    def test_update_from_release_keeps_quorum(self) -> None:
         shell = self.terminal("default")
         plane.run(
             f"git archive {RELEASE}:cluster/kubernetes --prefix released/ | tar -xC {LAB}"
@@ -120,15 +124,15 @@ class Pods(unittest.TestCase):
         shell(f"kubectl apply --filename {LAB}/released && $k/update")
         first = self.uids()
         with self.jobs():
-            # Kubernetes has not noticed that the machine of pod 1 is dead.
-            self.kubelet.silent.add("oarlock-1")
+            # The host of pod 1 is dead, but Kubernetes has not detected that yet.
+            self.kubelet.unresponsive.add("oarlock-1")
             shell("kubectl apply --filename cluster/kubernetes")
             self.assertIn(
                 "oarlock-1 is not ready", shell.fails("PATIENCE=15 $k/update")
             )
             self.assertEqual(self.uids(), first)
 
-            # Pod 3 fails its probe for a while, but the majority needs its vote.
+            # Pod 3 temporarily fails its probe, but the quorum needs its vote.
             self.kubelet.unready.add("oarlock-3")
             eventually("pod 3 is not ready", lambda: not self.is_ready("oarlock-3"))
             self.assertIn(
@@ -138,9 +142,9 @@ class Pods(unittest.TestCase):
             eventually("pod 3 is ready", lambda: self.is_ready("oarlock-3"))
             self.assertEqual(self.uids(), first)
 
-            # Kubernetes has noticed, and pod 1 does not start in its new form either.
+            # Kubernetes has detected the failure, and the updated pod 1 does not start either.
             self.kubelet.broken.add("oarlock-1")
-            self.kubelet.silent.clear()
+            self.kubelet.unresponsive.clear()
             eventually("pod 1 is not ready", lambda: not self.is_ready("oarlock-1"))
             self.assertIn("no progress", shell.fails("PATIENCE=20 $k/update"))
             self.assertEqual(
@@ -156,10 +160,10 @@ class Pods(unittest.TestCase):
             "kubectl apply --filename $k/backup/cronjob.yaml,$k/backup/volume.yaml",
         )
 
-    def test_the_page_installs_replaces_updates_and_restores(self) -> None:
+    def test_manual_installs_replaces_updates_and_restores(self) -> None:
         shell = self.terminal("locks")
-        said = shell(block("Install"))
-        self.assertNotIn("Warning", said)
+        output = shell(block("Install"))
+        self.assertNotIn("Warning", output)
         label = "kubectl label namespace locks pod-security.kubernetes.io/enforce=restricted"
         self.assertNotIn("Warning", shell(label))
         self.assertEqual(
@@ -169,14 +173,14 @@ class Pods(unittest.TestCase):
         lease = "admin acquire deploy/kept --owner test --ttl 1h --output json"
         token = json.loads(shell(lease))["token"]
         self.back_up(shell, "true")
-        folder = LAB / "terminal-locks/locks"
+        directory = LAB / "terminal-locks/locks"
         with self.jobs(
-            "--ca", f"{folder}/pki/ca.crt", "--token-file", f"{folder}/ci.txt"
+            "--ca", f"{directory}/pki/ca.crt", "--token-file", f"{directory}/ci.txt"
         ):
             shell(block("Replace or add a pod"))
             self.assertEqual(self.voters(shell), [1, 3, 4])
-            self.survive_a_wrong_setting(shell)
-            self.break_glass(shell, folder)
+            self.recover_from_invalid_setting(shell)
+            self.break_glass(shell, directory)
         self.assertIn(
             "have to be gone",
             shell.fails("$k/backup/restore oarlock-backups /backups/x"),
@@ -191,7 +195,7 @@ class Pods(unittest.TestCase):
         token = json.loads(shell(lease.replace("kept", "later")))["token"]
         self.assertGreater(token, 1 << 40)
 
-        # Only the volume of pod 3 is left, and it has a lock that no backup has.
+        # Only the volume of pod 3 survives, and it contains a lock that is in no backup.
         eventually("pod 3 has the lock", lambda: self.has_stored(shell, "deploy/later"))
         shell(
             "kubectl scale sts oarlock --replicas 0; kubectl delete pvc data-oarlock-{1,2}"
@@ -215,10 +219,12 @@ class Pods(unittest.TestCase):
         ]
 
     def has_stored(self, shell: Shell, lock: str) -> bool:
-        ask = (
+        command = (
             "kubectl exec --stdin oarlock-3 -- /usr/bin/oarlock --token-file /dev/stdin"
         )
-        found = shell(f"{ask} inspect {lock} --stale --output json < admin.txt || true")
+        found = shell(
+            f"{command} inspect {lock} --stale --output json < admin.txt || true"
+        )
         return '"token"' in found
 
     def back_up(self, shell: Shell, prepare: str) -> None:
@@ -226,7 +232,7 @@ class Pods(unittest.TestCase):
         shell("kubectl wait job/night --for condition=Complete --timeout 3m")
 
     def scrape(self) -> None:
-        """Asks each pod as the PodMonitor tells Prometheus to."""
+        """Scrapes each pod as Prometheus would with the PodMonitor."""
         monitor = api(
             "GET", "/apis/monitoring.coreos.com/v1/namespaces/locks/podmonitors/oarlock"
         )
@@ -258,20 +264,20 @@ class Pods(unittest.TestCase):
             )
             self.assertIn(b"oarlock_ready 1", text)
             self.assertTrue(
-                plane.answers(f"{ready['scheme']}://{pod.address}:7400{ready['path']}")
+                plane.responds(f"{ready['scheme']}://{pod.address}:7400{ready['path']}")
             )
 
-    def survive_a_wrong_setting(self, shell: Shell) -> None:
+    def recover_from_invalid_setting(self, shell: Shell) -> None:
         before = self.uids()
         shell(
             "sed -i 's/LEVEL=info/&, OARLOCK_WORKER_THREADS=many/' kustomization.yaml"
         )
         self.assertIn("no progress", shell.fails(f"export PATIENCE=40; {UPDATE}"))
         logs = (LAB / "pods").glob
-        said = "OARLOCK_WORKER_THREADS is a whole number"
+        output = "OARLOCK_WORKER_THREADS is a whole number"
         eventually(
-            "a pod refuses it",
-            lambda: any(said in it.read_text() for it in logs("*/log")),
+            "a pod rejects the setting",
+            lambda: any(output in it.read_text() for it in logs("*/log")),
         )
         shell(
             "unset PATIENCE; sed -i 's/, OARLOCK_WORKER_THREADS=many//' kustomization.yaml"
@@ -281,9 +287,9 @@ class Pods(unittest.TestCase):
             [it for it in before if self.uids()[it] != before[it]], ["oarlock-3"]
         )
 
-    def break_glass(self, shell: Shell, folder: Path) -> None:
-        self.assertIn(f"`{UPDATE}`", PAGE)
-        text = (folder / "break-glass.txt").read_text()
+    def break_glass(self, shell: Shell, directory: Path) -> None:
+        self.assertIn(f"`{UPDATE}`", MANUAL)
+        text = (directory / "break-glass.txt").read_text()
         setting = ", OARLOCK_BREAK_GLASS_HASH=" + re.findall(r'hash = "(\w+)"', text)[0]
         shell(f"sed -i 's/LEVEL=info/&{setting}/' kustomization.yaml; {UPDATE}")
         shell("mv admin.txt lost.txt; head -1 break-glass.txt > admin.txt")

@@ -1,4 +1,4 @@
-"""Every combination of the components builds, and is valid by the strict schemas."""
+"""Builds every combination of the kustomize components, and validates it with strict schemas."""
 
 import contextlib
 import io
@@ -15,7 +15,7 @@ import yaml
 from cloudcoil.models.prometheus_operator import v1 as operator
 
 BASE = Path("cluster/kubernetes")
-# The oldest version that the manual names, and the newest one with schemas.
+# The oldest supported Kubernetes version, and the latest one for which schemas exist.
 VERSIONS = ["1.30", "1.37"]
 
 
@@ -34,9 +34,9 @@ class Schemas(unittest.TestCase):
     def test_every_combination_of_components_is_valid(self) -> None:
         components = [it.parent.name for it in BASE.glob("*/kustomization.yaml")]
         components.sort(key=lambda name: name == "tls")
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        shutil.copytree(BASE, folder / "base")
-        (folder / "rules.yaml").write_bytes(
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        shutil.copytree(BASE, directory / "base")
+        (directory / "rules.yaml").write_bytes(
             subprocess.check_output(BASE / "monitoring/rules")
         )
         documents = {}
@@ -46,17 +46,17 @@ class Schemas(unittest.TestCase):
                     "resources": ["base", "rules.yaml"],
                     "components": [f"base/{name}" for name in chosen],
                 }
-                (folder / "kustomization.yaml").write_text(json.dumps(overlay))
-                built = subprocess.check_output(["kubectl", "kustomize", folder])
+                (directory / "kustomization.yaml").write_text(json.dumps(overlay))
+                built = subprocess.check_output(["kubectl", "kustomize", directory])
                 documents |= {json.dumps(it): it for it in yaml.safe_load_all(built)}
-        of_kind = {it["kind"]: it for it in documents.values()}
-        self.assertEqual(len(of_kind), 10, of_kind.keys())
+        by_kind = {it["kind"]: it for it in documents.values()}
+        self.assertEqual(len(by_kind), 10, by_kind.keys())
         for document in documents.values():
             validate(document)
-        for document in of_kind.values():
+        for document in by_kind.values():
             with self.assertRaises((ValueError, kubernetes_validate.ValidationError)):
                 validate(
                     document | {"spec": document.get("spec", {}) | {"misspelt": 1}}
                 )
         alerts = yaml.safe_load(Path("cluster/alerts.yml").read_text())
-        self.assertEqual(of_kind["PrometheusRule"]["spec"], alerts)
+        self.assertEqual(by_kind["PrometheusRule"]["spec"], alerts)

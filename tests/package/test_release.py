@@ -1,4 +1,4 @@
-"""The action, the component, `cargo binstall` and publishing, with a release on loopback and a protected node."""
+"""Tests the GitHub action, the GitLab component, the `cargo binstall` metadata and publishing."""
 
 import functools
 import hashlib
@@ -24,44 +24,44 @@ from typing import Any
 
 from ruamel.yaml import YAML
 
-TOP = Path(__file__).resolve().parents[2]
-PROGRAM = os.path.realpath(os.environ["OARLOCK_BIN"])
-VERSION = subprocess.check_output([PROGRAM, "--version"], text=True).split()[1]
+ROOT = Path(__file__).resolve().parents[2]
+BINARY = os.path.realpath(os.environ["OARLOCK_BIN"])
+VERSION = subprocess.check_output([BINARY, "--version"], text=True).split()[1]
 ADDRESS = "https://code.invalid/acme/oarlock"
-# Has the tools of a runner, and no oarlock.
+# Like the PATH of a CI runner, this has the usual tools but no oarlock.
 PATH = ":".join(it for it in os.environ["PATH"].split(":") if not Path(it, "oarlock").exists())
 
 
-def eventually(what: str, holds: Callable[[], bool]) -> None:
+def eventually(what: str, condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 120
-    while not holds():
+    while not condition():
         assert time.monotonic() < deadline, what
         time.sleep(0.05)
 
 
-class Files(http.server.SimpleHTTPRequestHandler):
+class QuietFileHandler(http.server.SimpleHTTPRequestHandler):
     def log_message(self, *_: object) -> None:
         pass
 
 
-class World:
-    """A release on a web server, and a node."""
+class Fixture:
+    """A release on a loopback web server, and a node that requires TLS and an access token."""
 
     def __init__(self) -> None:
-        self.folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
+        self.directory = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory()))
         self.serve_release()
         self.start_node()
 
     def serve_release(self) -> None:
-        # Stands for the program, which is too large to be packed in a test.
-        program = self.folder / "program"
-        program.write_text(f"#!/bin/sh\nexec '{PROGRAM}' \"$@\"\n")
+        # A wrapper script replaces the binary, which is too large to package in a test.
+        program = self.directory / "program"
+        program.write_text(f"#!/bin/sh\nexec '{BINARY}' \"$@\"\n")
         program.chmod(0o755)
-        self.files = self.folder / f"web/releases/download/v{VERSION}"
-        subprocess.run([TOP / "cluster/package/build", program, self.files], check=True, capture_output=True)
+        self.files = self.directory / f"web/releases/download/v{VERSION}"
+        subprocess.run([ROOT / "cluster/package/build", program, self.files], check=True, capture_output=True)
         subprocess.run("sha256sum oarlock* >SHA256SUMS", shell=True, cwd=self.files, check=True)
         (self.archive,) = self.files.glob("*.tar.gz")
-        handler = functools.partial(Files, directory=str(self.folder / "web"))
+        handler = functools.partial(QuietFileHandler, directory=str(self.directory / "web"))
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         unittest.addModuleCleanup(server.server_close)
@@ -73,48 +73,50 @@ class World:
             self.endpoint, peer = (f"127.0.0.1:{it.getsockname()[1]}" for it in (one, other))
         self.oarlock("pki", "init", "--cluster-name", "test").check_returncode()
         self.oarlock("pki", "node", "1", "--host", "127.0.0.1").check_returncode()
-        self.ca = self.folder / "pki/ca.crt"
-        (self.folder / "node.toml").write_text(
+        self.ca = self.directory / "pki/ca.crt"
+        (self.directory / "node.toml").write_text(
             f'node_id = 1\napi_address = "{self.endpoint}"\npeer_address = "{peer}"\n'
             'tls_cert = "pki/node-1.crt"\ntls_key = "pki/node-1.key"\n'
             f'members = [{{ id = 1, peer_address = "{peer}", api_address = "{self.endpoint}" }}]\n'
         )
-        serve = [PROGRAM, "serve", "--new-cluster", "--exit-with-stdin", "--config", "node.toml"]
-        log = unittest.enterModuleContext((self.folder / "log").open("w"))
-        node = unittest.enterModuleContext(subprocess.Popen(serve, cwd=self.folder, stdin=subprocess.PIPE, stderr=log))
+        serve = [BINARY, "serve", "--new-cluster", "--exit-with-stdin", "--config", "node.toml"]
+        log = unittest.enterModuleContext((self.directory / "log").open("w"))
+        node = unittest.enterModuleContext(
+            subprocess.Popen(serve, cwd=self.directory, stdin=subprocess.PIPE, stderr=log)
+        )
 
         def is_ready() -> bool:
-            assert node.poll() is None, (self.folder / "log").read_text()
+            assert node.poll() is None, (self.directory / "log").read_text()
             return self.oarlock("ready", "--config", "node.toml").returncode == 0
 
         eventually("the node is ready", is_ready)
         self.token = self.oarlock("tokens", "init", "--config", "node.toml").stdout.strip()
         assert self.token
-        self.token_file = self.folder / "token"
+        self.token_file = self.directory / "token"
         self.token_file.write_text(self.token)
 
     def oarlock(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([PROGRAM, *arguments], cwd=self.folder, capture_output=True, text=True, check=False)
+        return subprocess.run([BINARY, *arguments], cwd=self.directory, capture_output=True, text=True, check=False)
 
-    def ask(self, *arguments: str) -> str:
-        answer = self.oarlock("--endpoint", self.endpoint, "--ca", str(self.ca), "--token-file", "token", *arguments)
-        assert answer.returncode == 0, answer
-        return answer.stdout
+    def run_client(self, *arguments: str) -> str:
+        result = self.oarlock("--endpoint", self.endpoint, "--ca", str(self.ca), "--token-file", "token", *arguments)
+        assert result.returncode == 0, result
+        return result.stdout
 
 
 @functools.cache
-def world() -> World:
-    return World()
+def fixture() -> Fixture:
+    return Fixture()
 
 
-def filled(pattern: str, text: str, declared: dict[str, Any], given: dict[str, str]) -> str:
+def expand_inputs(pattern: str, text: str, declared: dict[str, Any], given: dict[str, str]) -> str:
     assert given.keys() <= declared.keys(), given
     values = {name: it.get("default", "") for name, it in declared.items()} | given
     return re.sub(pattern, lambda it: {True: "true", False: "false"}.get(values[it[1]], values[it[1]]), text)
 
 
 class Steps:
-    """What holds on both systems. Each of them implements `command`."""
+    """The tests that GitHub and GitLab share. Each subclass implements `command`."""
 
     def command(self, inputs: dict[str, str]) -> tuple[list[str], dict[str, str]]:
         raise NotImplementedError
@@ -127,7 +129,7 @@ class Steps:
         self.variables = {"PATH": PATH, "HOME": str(self.home)}
 
     def start(self, **inputs: str) -> subprocess.Popen[str]:
-        command, variables = self.command({"lock": self.lock, "release": world().release} | inputs)
+        command, variables = self.command({"lock": self.lock, "release": fixture().release} | inputs)
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         return subprocess.Popen(command, cwd=self.project, env=self.variables | variables, text=True, **pipes)
 
@@ -135,35 +137,35 @@ class Steps:
         with self.start(**inputs) as process:
             log = process.communicate(timeout=120)[0]
         self.assertEqual(process.returncode, code, log)
-        self.assertNotIn(world().token, log)
+        self.assertNotIn(fixture().token, log)
         return log
 
-    def test_the_script_runs_under_its_locks_and_its_exit_code_is_that_of_the_step(self) -> None:
+    def test_script_runs_under_locks_and_sets_exit_code(self) -> None:
         script = 'echo $OARLOCK_LOCKS\noarlock inspect "$OARLOCK_LOCK"\n(exit 42) | cat\necho not reached'
         log = self.step(42, lock=f"{self.lock}/a\n {self.lock}/b \n", run=script, options="--owner the test\n")
         self.assertIn(f"{self.lock}/a {self.lock}/b\n", log)
         self.assertIn("the test", log)
         self.assertNotIn("not reached", log)
 
-    def test_an_older_build_is_skipped_unless_ci_is_off(self) -> None:
+    def test_older_build_is_skipped_unless_ci_is_off(self) -> None:
         self.assertIn("newer ran", self.step(0, run="echo newer ran"))
         self.variables |= dict.fromkeys(self.variables.keys() & {"GITHUB_RUN_NUMBER", "CI_PIPELINE_IID"}, "6")
         self.assertNotIn("older ran", self.step(0, run="echo older ran"))
         self.assertIn("older ran", self.step(0, run="echo older ran", ci="false"))
 
-    def test_a_held_lock_fails_the_step_after_the_wait(self) -> None:
-        world().ask("acquire", self.lock, "--ttl", "1h")
+    def test_held_lock_fails_step_after_wait(self) -> None:
+        fixture().run_client("acquire", self.lock, "--ttl", "1h")
         self.step(75, run="touch ran", wait="50ms")
         self.assertEqual(list(self.project.iterdir()), [])
 
-    def test_inputs_stay_text(self) -> None:
+    def test_inputs_are_not_evaluated_by_shell(self) -> None:
         text = """a "b" 'c' `touch one` ; touch two * \\ --shared"""
         self.step(0, run='oarlock inspect "$OARLOCK_LOCK" --output json >shown', reason=text, options=f"--owner {text}")
         self.assertEqual([it.name for it in self.project.iterdir()], ["shown"])
         in_json = text.replace("\\", "\\\\").replace('"', '\\"')
         self.assertGreaterEqual((self.project / "shown").read_text().count(in_json), 2)
 
-    def test_no_command_line_has_the_token_or_the_script(self) -> None:
+    def test_token_and_script_are_not_in_process_arguments(self) -> None:
         script = (
             "p=$$; while [ $p != PARENT ]; do cat /proc/$p/cmdline; p=$(sed -n 's/^PPid:.//p' /proc/$p/status); done"
         )
@@ -171,14 +173,14 @@ class Steps:
         self.assertIn(self.lock, log)
         self.assertNotIn("PPid", log)
 
-    def test_wrong_inputs_are_named_and_nothing_runs(self) -> None:
-        damaged = Path(self.enterContext(tempfile.TemporaryDirectory(dir=world().folder / "web")))
-        shutil.copy(world().files / "SHA256SUMS", damaged)
-        (damaged / world().archive.name).write_bytes(world().archive.read_bytes() + b"\0")
+    def test_invalid_input_is_reported_before_script_runs(self) -> None:
+        corrupt = Path(self.enterContext(tempfile.TemporaryDirectory(dir=fixture().directory / "web")))
+        shutil.copy(fixture().files / "SHA256SUMS", corrupt)
+        (corrupt / fixture().archive.name).write_bytes(fixture().archive.read_bytes() + b"\0")
         for inputs, expected in [
-            ({"release": f"{world().repository}/{damaged.name}"}, "has the SHA-256"),
+            ({"release": f"{fixture().repository}/{corrupt.name}"}, "has the SHA-256"),
             ({"sha256": "0" * 64}, "has the SHA-256"),
-            ({"release": f"{world().repository}/none"}, "cannot download"),
+            ({"release": f"{fixture().repository}/none"}, "cannot download"),
             ({"release": "http://127.0.0.2:1"}, "needs the input sha256"),
             ({"release": "http://me:secret@127.0.0.1:1"}, "~/.netrc"),
             ({"release": ""}, "set the input release"),
@@ -191,13 +193,13 @@ class Steps:
                 self.assertIn(expected, self.step(2, **{"run": "touch ran"} | inputs))
                 self.assertEqual(list(self.project.iterdir()), [])
 
-    def test_a_pinned_checksum_and_the_runners_own_program_work(self) -> None:
-        self.step(0, run="true", sha256=hashlib.sha256(world().archive.read_bytes()).hexdigest().upper())
-        (self.home / "oarlock").symlink_to(PROGRAM)
+    def test_pinned_checksum_and_preinstalled_binary_work(self) -> None:
+        self.step(0, run="true", sha256=hashlib.sha256(fixture().archive.read_bytes()).hexdigest().upper())
+        (self.home / "oarlock").symlink_to(BINARY)
         self.variables["PATH"] += f":{self.home}"
         self.assertIn(str(self.home / "oarlock"), self.step(0, run="command -v oarlock", release=""))
 
-    def test_a_cancelled_script_cleans_up_under_the_lock(self) -> None:
+    def test_cancelled_script_cleans_up_under_lock(self) -> None:
         script = (
             """trap 'oarlock inspect "$OARLOCK_LOCK"; exit 7' TERM\ntouch began\nwhile :; do sleep 0.1 & wait; done"""
         )
@@ -207,15 +209,15 @@ class Steps:
             log = process.communicate(timeout=120)[0]
         self.assertEqual(process.returncode, 7, log)
         self.assertIn("the cancelled job", log)
-        world().ask("acquire", self.lock)
+        fixture().run_client("acquire", self.lock)
 
 
 class GitHub(Steps, unittest.TestCase):
     def setUp(self) -> None:
         super().setUp()
-        action = shutil.copytree(TOP / "cluster/action", self.home / "cluster/action")
+        action = shutil.copytree(ROOT / "cluster/action", self.home / "cluster/action")
         self.manifest = self.home / "Cargo.toml"
-        self.manifest.write_text(re.sub("(?m)^repository = .*", "", (TOP / "Cargo.toml").read_text()))
+        self.manifest.write_text(re.sub("(?m)^repository = .*", "", (ROOT / "Cargo.toml").read_text()))
         self.variables |= {
             "GITHUB_ACTIONS": "true",
             "GITHUB_ACTION_PATH": str(action),
@@ -230,30 +232,30 @@ class GitHub(Steps, unittest.TestCase):
         }
 
     def command(self, inputs: dict[str, str]) -> tuple[list[str], dict[str, str]]:
-        action = YAML().load(TOP / "cluster/action/action.yml")
+        action = YAML().load(ROOT / "cluster/action/action.yml")
         (step,) = action["runs"]["steps"]
         self.assertNotIn("${{", step["run"])
-        given = {"endpoints": world().endpoint, "token": world().token, "ca": world().ca.read_text()} | inputs
+        given = {"endpoints": fixture().endpoint, "token": fixture().token, "ca": fixture().ca.read_text()} | inputs
         pattern = r"\$\{\{ inputs\.([\w-]+) \}\}"
-        variables = {name: filled(pattern, it, action["inputs"], given) for name, it in step["env"].items()}
+        variables = {name: expand_inputs(pattern, it, action["inputs"], given) for name, it in step["env"].items()}
         return [step["shell"], "-ec", step["run"]], variables
 
-    def test_without_inputs_later_steps_get_the_release_that_the_manifest_names(self) -> None:
-        self.manifest.write_text(f'{self.manifest.read_text()}repository = "{world().repository}"\n')
+    def test_action_without_inputs_installs_release_from_manifest(self) -> None:
+        self.manifest.write_text(f'{self.manifest.read_text()}repository = "{fixture().repository}"\n')
         self.assertEqual(self.step(0, lock="", release=""), f"oarlock {VERSION}\n")
         self.assertTrue(Path((self.home / "path").read_text().strip(), "oarlock").is_file())
 
     def test_variables_of_the_job_count_where_no_input_is_given(self) -> None:
-        self.variables |= {"OARLOCK_ENDPOINTS": world().endpoint, "OARLOCK_CA": str(world().ca)}
-        self.variables["OARLOCK_TOKEN_FILE"] = str(world().token_file)
+        self.variables |= {"OARLOCK_ENDPOINTS": fixture().endpoint, "OARLOCK_CA": str(fixture().ca)}
+        self.variables["OARLOCK_TOKEN_FILE"] = str(fixture().token_file)
         self.step(0, run="true", endpoints="", token="", ca="")
-        self.step(77, run="true", token=world().token[:-4] + "0000")
+        self.step(77, run="true", token=fixture().token[:-4] + "0000")
 
 
 class GitLab(Steps, unittest.TestCase):
     def setUp(self) -> None:
         super().setUp()
-        header, jobs = YAML().load_all(TOP / "templates/run.yml")
+        header, jobs = YAML().load_all(ROOT / "templates/run.yml")
         self.declared = header["spec"]["inputs"]
         (self.job,) = jobs.values()
         self.variables |= {
@@ -263,43 +265,46 @@ class GitLab(Steps, unittest.TestCase):
             "CI_PIPELINE_IID": "7",
             "CI_PROJECT_DIR": str(self.project),
             "CI_PROJECT_PATH": "acme/shop",
-            "OARLOCK_CA": str(world().ca),
-            "OARLOCK_ENDPOINTS": world().endpoint,
-            "OARLOCK_TOKEN_FILE": str(world().token_file),
+            "OARLOCK_CA": str(fixture().ca),
+            "OARLOCK_ENDPOINTS": fixture().endpoint,
+            "OARLOCK_TOKEN_FILE": str(fixture().token_file),
         }
 
     def command(self, inputs: dict[str, str]) -> tuple[list[str], dict[str, str]]:
         variables = {}
         for name, it in self.job["variables"].items():
             variable = {"value": it} if isinstance(it, str) else it
-            variables[name] = filled(r"\$\[\[ inputs\.(\w+) \]\]", variable["value"], self.declared, inputs)
+            variables[name] = expand_inputs(r"\$\[\[ inputs\.(\w+) \]\]", variable["value"], self.declared, inputs)
             if variable.get("expand", True):
                 variables[name] = re.sub(r"\$(\w+)", lambda it: self.variables.get(it[1], ""), variables[name])
         return ["bash", "-eo", "pipefail", "-c", "\n".join(self.job["script"])], variables
 
-    def test_the_script_is_a_copy_of_the_one_for_github(self) -> None:
-        original = re.sub(r"\A(#.*\n)+", "", (TOP / "cluster/action/step").read_text())
+    def test_component_script_equals_action_script(self) -> None:
+        original = re.sub(r"\A(#.*\n)+", "", (ROOT / "cluster/action/step").read_text())
         self.assertEqual(self.job["script"], [original], "copy cluster/action/step without its first comment")
         self.assertNotIn("$[[", original)
 
 
 class Binstall(unittest.TestCase):
-    def test_the_metadata_leads_to_the_program_in_the_archive(self) -> None:
-        package = tomllib.loads((TOP / "Cargo.toml").read_text())["package"]
+    def test_binstall_metadata_locates_binary_in_archive(self) -> None:
+        package = tomllib.loads((ROOT / "Cargo.toml").read_text())["package"]
         metadata = package["metadata"]["binstall"]
-        values = {"repo": world().repository, "name": package["name"], "version": VERSION, "bin": "oarlock"}
+        values = {"repo": fixture().repository, "name": package["name"], "version": VERSION, "bin": "oarlock"}
         values |= {"target-arch": platform.machine(), "target-family": "linux"}
         url, path = (re.sub(r"\{ (\S+) \}", lambda it: values[it[1]], metadata[key]) for key in ("pkg-url", "bin-dir"))
         self.assertEqual(metadata["pkg-fmt"], "tgz")
-        with urllib.request.urlopen(url) as answer, tarfile.open(None, "r:gz", io.BytesIO(answer.read())) as archive:
+        with (
+            urllib.request.urlopen(url) as response,
+            tarfile.open(None, "r:gz", io.BytesIO(response.read())) as archive,
+        ):
             self.assertEqual(archive.getmember(path).mode, 0o755)
 
 
 class Publish(unittest.TestCase):
     def setUp(self) -> None:
         self.top = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        shutil.copytree(TOP / "cluster/package", self.top / "cluster/package")
-        shutil.copytree(world().files, self.top / "files")
+        shutil.copytree(ROOT / "cluster/package", self.top / "cluster/package")
+        shutil.copytree(fixture().files, self.top / "files")
         self.write(f'repository = "{ADDRESS}"\nauthors = ["Acme <oarlock@code.invalid>"]', VERSION)
         (self.top / "gh").write_text('#!/bin/sh\necho "gh $*"\ncat\n')
         (self.top / "gh").chmod(0o755)
@@ -316,24 +321,24 @@ class Publish(unittest.TestCase):
         self.assertEqual(done.returncode, code, done)
         return done.stderr if code else done.stdout
 
-    def test_all_files_are_published_with_the_notes_of_their_version(self) -> None:
+    def test_publish_uploads_all_files_with_release_notes(self) -> None:
         self.assertEqual(self.publish(0, f"v{VERSION}"), "")
         command, *notes = self.publish(0, f"v{VERSION}", "files").splitlines()
         self.assertTrue(command.startswith(f"gh release create v{VERSION} --repo {ADDRESS} "), command)
-        self.assertLessEqual({it.name for it in world().files.iterdir()}, set(command.split()))
+        self.assertLessEqual({it.name for it in fixture().files.iterdir()}, set(command.split()))
         self.assertEqual(notes, [f"[New]({ADDRESS}/blob/v{VERSION}/page.md#b)"])
 
-    def test_all_that_is_missing_is_named_at_once(self) -> None:
+    def test_publish_reports_all_problems_together(self) -> None:
         self.write("", "0.0.2")
-        said = self.publish(1, "v0.0.9", "files")
+        errors = self.publish(1, "v0.0.9", "files")
         for part in [f"tag v{VERSION}", f'set repository = "{ADDRESS}"', "set authors", f'"## {VERSION}"']:
-            self.assertIn(part, said)
+            self.assertIn(part, errors)
 
-    def test_changes_since_an_earlier_release_of_this_version_need_a_new_version(self) -> None:
+    def test_publish_rejects_unreleased_changes(self) -> None:
         self.write("", f"Unreleased\nNewer\n## {VERSION}")
         self.assertIn("still has unreleased changes", self.publish(1, f"v{VERSION}"))
 
-    def test_a_fork_and_a_damaged_file_are_not_published(self) -> None:
+    def test_publish_rejects_fork_and_corrupt_file(self) -> None:
         self.assertIn("correct repository", self.publish(1, f"v{VERSION}", "files", repository="other/oarlock"))
-        (self.top / "files" / world().archive.name).write_text("damaged")
+        (self.top / "files" / fixture().archive.name).write_text("corrupt")
         self.assertIn("did NOT match", self.publish(1, f"v{VERSION}", "files"))

@@ -1,4 +1,4 @@
-"""Hosts with systemd, each with its own root file system, on a network that leads nowhere else."""
+"""Test hosts that run systemd, each with its own root file system, on an isolated network."""
 
 import os
 import shutil
@@ -18,7 +18,7 @@ def run(commands: str) -> None:
 def eventually(what: str, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 300
     while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.5)
 
 
@@ -45,13 +45,13 @@ class Host:
             ip -n {name} address add {address}/24 dev eth0; ip -n {name} link set eth0 up""")
 
     def download(self, packages: str) -> None:
-        """Fills the cache of apt before the host boots, because then it reaches no mirror."""
+        """Fills apt's cache before the host boots, because a booted host cannot reach a mirror."""
         apt = f"chroot {self.root} apt-get -qq"
         run(
             f"{apt} update; {apt} install --download-only --no-install-recommends {packages}"
         )
 
-    def let_operate(self) -> None:
+    def set_up_operator(self) -> None:
         shutil.copy(os.environ["OARLOCK_BIN"], self.root / "usr/bin/oarlock")
         shutil.copytree("cluster", self.root / "root/cluster")
         shutil.copy(LAB / "key", self.root / "root/.ssh/id_ed25519")
@@ -66,11 +66,11 @@ class Host:
         start = f"""echo $$ > {group}/cgroup.procs
             exec nsenter --net=/run/netns/{self.name} unshare --mount --pid --uts --ipc --cgroup \
                 --fork --kill-child tests/systemd/boot {self.root}"""
-        self.holder = subprocess.Popen(["sh", "-ec", start])
-        children = Path(f"/proc/{self.holder.pid}/task/{self.holder.pid}/children")
+        self.process = subprocess.Popen(["sh", "-ec", start])
+        children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
 
         def has_systemd() -> bool:
-            assert self.holder.poll() is None, f"{self.name} does not boot"
+            assert self.process.poll() is None, f"{self.name} does not boot"
             self.pid = children.read_text().strip()
             return (
                 bool(self.pid)
@@ -82,9 +82,9 @@ class Host:
             f"{self.name} has booted", lambda: self.succeeds("systemctl is-active ssh")
         )
 
-    def switch_off(self) -> None:
-        self.holder.kill()
-        self.holder.wait()
+    def power_off(self) -> None:
+        self.process.kill()
+        self.process.wait()
         events = Path(os.environ["GROUP"], f"{self.name}-{self.boots}", "cgroup.events")
         eventually(f"{self.name} is off", lambda: "populated 0" in events.read_text())
 

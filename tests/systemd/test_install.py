@@ -1,4 +1,4 @@
-"""The commands of docs/install.md and the restarts of docs/upgrade.md, typed as they stand there."""
+"""Runs the commands of docs/install.md and the rolling restart of docs/upgrade.md verbatim."""
 
 import json
 import re
@@ -9,64 +9,64 @@ from pathlib import Path
 
 from hosts import Host, eventually, make_network
 
-OWN = "10.0.0.254"
+OPERATOR = "10.0.0.254"
 NODES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-KEEPER = "10.0.0.9"
+MONITOR = "10.0.0.9"
 READY = "oarlock ready --config /etc/oarlock/oarlock.toml"
 
 
 class Install(unittest.TestCase):
     def setUp(self) -> None:
         make_network()
-        self.hosts = {address: Host(address) for address in [OWN, *NODES, KEEPER]}
-        self.hosts[OWN].let_operate()
-        self.hosts[KEEPER].download("prometheus cron")
+        self.hosts = {address: Host(address) for address in [OPERATOR, *NODES, MONITOR]}
+        self.hosts[OPERATOR].set_up_operator()
+        self.hosts[MONITOR].download("prometheus cron")
         for host in self.hosts.values():
             host.boot()
-            self.addCleanup(host.switch_off)
-        # The lines that later commands in the operator's terminal depend on.
+            self.addCleanup(host.power_off)
+        # The `export` and `umask` lines that later commands in the operator's shell depend on.
         self.settings = ""
 
-    def own(self, commands: str) -> str:
-        return self.hosts[OWN](self.settings + commands)
+    def as_operator(self, commands: str) -> str:
+        return self.hosts[OPERATOR](self.settings + commands)
 
-    def test_the_pages_make_a_cluster_that_is_watched_and_survives_restarts(
+    def test_installed_cluster_is_monitored_and_survives_restarts(
         self,
     ) -> None:
         self.install()
-        self.hosts[KEEPER]("run-parts --test /etc/cron.daily | grep oarlock-backup")
-        self.hosts[KEEPER]("oarlock restore --inspect /var/backups/oarlock-*.backup")
-        self.watch()
+        self.hosts[MONITOR]("run-parts --test /etc/cron.daily | grep oarlock-backup")
+        self.hosts[MONITOR]("oarlock restore --inspect /var/backups/oarlock-*.backup")
+        self.check_monitoring()
         self.reload()
         self.restart_under_jobs()
         self.lose_power()
 
     def install(self) -> None:
-        said = ""
+        output = ""
         blocks = subprocess.check_output("tests/it/first_day/blocks", text=True)
         for block in blocks.split("\f")[:-1]:
             addresses, commands = block.split("\n", 1)
-            if addresses == OWN:
-                said += self.own(commands)
+            if addresses == OPERATOR:
+                output += self.as_operator(commands)
                 self.settings += "".join(
                     re.findall(r"^(?:export|umask) .*\n", commands, re.MULTILINE)
                 )
             else:
-                said += "".join(self.hosts[it](commands) for it in addresses.split())
-        print(said)
-        self.assertIn("This runs under a lock.", said)
+                output += "".join(self.hosts[it](commands) for it in addresses.split())
+        print(output)
+        self.assertIn("This runs under a lock.", output)
         unit = self.hosts[NODES[0]](
             "systemctl show --value --property FragmentPath oarlock"
         )
         self.assertTrue(unit.endswith("/lib/systemd/system/oarlock.service\n"), unit)
 
     def prometheus(self, path: str) -> dict:
-        found = self.hosts[KEEPER].attempt(
+        found = self.hosts[MONITOR].attempt(
             f"curl --silent --fail localhost:9090/api/v1/{path}"
         )
         return json.loads(found.stdout)["data"] if found.returncode == 0 else {}
 
-    def watch(self) -> None:
+    def check_monitoring(self) -> None:
         def health() -> set[str]:
             return {
                 it["health"]
@@ -84,19 +84,23 @@ class Install(unittest.TestCase):
         self.assertEqual(firing, [])
 
     def reload(self) -> None:
-        """Breaks the glass and mends it, with the same process."""
+        """Adds and removes a break-glass token without restarting the node."""
         node, config = self.hosts[NODES[0]], "/etc/oarlock/oarlock.toml"
         process = "systemctl show --value --property MainPID oarlock"
         before = node(process)
-        self.own("head -1 break-glass.txt > glass.txt")
-        ask = f"{self.settings}oarlock tokens list --token-file glass.txt --endpoint {NODES[0]}:7400"
-        line = self.own("grep ^break_glass_hash break-glass.txt").strip()
+        self.as_operator("head -1 break-glass.txt > glass.txt")
+        list_tokens = f"{self.settings}oarlock tokens list --token-file glass.txt --endpoint {NODES[0]}:7400"
+        line = self.as_operator("grep ^break_glass_hash break-glass.txt").strip()
         node(f"echo '{line}' >> {config}; systemctl reload oarlock")
-        eventually("the token opens", lambda: self.hosts[OWN].succeeds(ask))
+        eventually(
+            "the token is accepted", lambda: self.hosts[OPERATOR].succeeds(list_tokens)
+        )
         node(f"sed -i /^break_glass_hash/d {config}; systemctl reload oarlock")
         eventually(
-            "the token opens nothing",
-            lambda: "token is unknown" in self.hosts[OWN].attempt(ask).stdout,
+            "the token is rejected",
+            lambda: (
+                "token is unknown" in self.hosts[OPERATOR].attempt(list_tokens).stdout
+            ),
         )
         self.assertEqual(node(process), before)
 
@@ -106,9 +110,11 @@ class Install(unittest.TestCase):
         process = "systemctl show --value --property MainPID oarlock"
         before = self.hosts[NODES[0]](process)
         self.hosts[NODES[2]]("systemctl stop oarlock")
-        self.own(loop)
+        self.as_operator(loop)
         self.assertEqual(
-            self.hosts[NODES[0]](process), before, "it takes no second node"
+            self.hosts[NODES[0]](process),
+            before,
+            "the loop must not stop a second node",
         )
         self.hosts[NODES[2]]("systemctl start oarlock")
         job = f"{self.settings}oarlock --token-file ci.txt run deploy/job --wait 1m -- sleep 0.2"
@@ -116,7 +122,7 @@ class Install(unittest.TestCase):
 
         def work() -> None:
             while not done.is_set():
-                results.append(self.hosts[OWN].attempt(job))
+                results.append(self.hosts[OPERATOR].attempt(job))
 
         workers = [threading.Thread(target=work) for _ in range(2)]
         for worker in workers:
@@ -124,9 +130,9 @@ class Install(unittest.TestCase):
         try:
             for _ in range(3):
                 before = self.hosts[NODES[2]](process)
-                said = self.own(loop)
-                self.assertNotEqual(self.hosts[NODES[2]](process), before, said)
-            # A start ends only when the node is ready, so the loop needs no pause.
+                output = self.as_operator(loop)
+                self.assertNotEqual(self.hosts[NODES[2]](process), before, output)
+            # Startup completes only when the node is ready, so the loop needs no delay.
             for address in NODES:
                 self.hosts[address](f"systemctl restart oarlock; {READY}")
         finally:
@@ -141,12 +147,12 @@ class Install(unittest.TestCase):
             self.assertEqual(re.findall(r".*(?:ERROR|Failed with result).*", log), [])
 
     def lose_power(self) -> None:
-        """All nodes fail at once. The first one to boot must not wait for the others."""
-        take = "oarlock acquire deploy/kept --owner test --ttl 1h --output json"
-        token = json.loads(self.own(take))["token"]
+        """Powers off all nodes. The first host to boot must not wait for the others."""
+        acquire = "oarlock acquire deploy/kept --owner test --ttl 1h --output json"
+        token = json.loads(self.as_operator(acquire))["token"]
         nodes = [self.hosts[address] for address in NODES]
         for node in nodes:
-            node.switch_off()
+            node.power_off()
         for node in nodes:
             node.boot()
             node("systemctl is-enabled oarlock; systemctl start multi-user.target")
@@ -154,5 +160,5 @@ class Install(unittest.TestCase):
         eventually(
             "all nodes are ready", lambda: all(node.succeeds(READY) for node in nodes)
         )
-        held = json.loads(self.own("oarlock inspect deploy/kept --output json"))
+        held = json.loads(self.as_operator("oarlock inspect deploy/kept --output json"))
         self.assertEqual(held["holders"][0]["token"], token)
