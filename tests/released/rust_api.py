@@ -250,7 +250,8 @@ def act_as_rustdoc(arguments: list[str], output: Path) -> None:
     without_features = ["unused" if it.startswith("feature=") else it for it in arguments]
     for name, command in {"all": arguments, "default": without_features}.items():
         environment = os.environ | {"RUSTC_BOOTSTRAP": "1"}
-        subprocess.run(["rustdoc", *command, "-o", output / name], env=environment, check=True)
+        # rustdoc inherits the file descriptors of cargo's jobserver.
+        subprocess.run(["rustdoc", *command, "-o", output / name], env=environment, check=True, close_fds=False)
 
 
 def read_statements(output: Path, released: set[str]) -> set[str]:
