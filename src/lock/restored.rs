@@ -9,22 +9,48 @@ use crate::lease::{Lease, LeaseState};
 use crate::limits::{TOKEN_JUMP, TOKENS_AFTER_RESTORE_MIN};
 use crate::machine::{ApplyStep, Machine};
 
+/// Tokens that the wall clock reserves per millisecond: about a million per second, far more than a
+/// cluster can grant. Tokens stay below 2^53 until the year 2200.
+const TOKENS_PER_MS: u64 = 1 << 10;
+
+/// A wall clock before 2020 has never been set.
+const WALL_MS_MIN: u64 = 1_577_836_800_000;
+
+/// Returns the token above which a restored cluster continues. `known` is the highest token of which
+/// the restore knows.
+///
+/// A backup does not show that it was restored before, so a fixed jump would give two restores the
+/// same tokens. The wall clock orders them instead: it advances faster than any cluster grants
+/// tokens, so each restore starts above everything that was granted before it. Nothing is added to
+/// the clock, or a chain of restores would run ahead of it and overlap with the next restore of an
+/// old backup. The fixed jump remains for a clock that is unset or behind the known tokens.
+fn token_floor(known: Token, wall_ms: u64) -> Option<u64> {
+    let by_clock = wall_ms.checked_mul(TOKENS_PER_MS)?;
+    if wall_ms >= WALL_MS_MIN && by_clock > known.0 {
+        return Some(by_clock);
+    }
+    known.0.checked_add(TOKEN_JUMP)
+}
+
 impl Machine {
+    /// Calls [`Self::restored_at`] without a wall clock.
+    pub fn restored(&mut self, above: Token) -> Option<Token> {
+        self.restored_at(above, 0)
+    }
+
     /// Prepares the state of a backup for use, whatever happened since the backup:
     ///
-    /// - No token is given again that was given before the backup or, up to `above`, after it
-    ///   (P2).
-    /// - Revisions jump as far as the tokens, so that a watcher of the old cluster
-    ///   learns of a gap. A second restore has to name a higher `above`, so its revisions are
-    ///   higher as well.
+    /// - Tokens continue above those of the backup, above `above`, and above those of any earlier
+    ///   restore (P2). `wall_ms` is the time of the restore in milliseconds since 1970.
+    /// - Revisions jump as far as the tokens, so that a watcher of the old cluster sees a gap.
     /// - Every claimed grant, every session and every named holder gets its whole TTL again, because the client may
     ///   have renewed it after the backup (P3).
     /// - The records of the old cluster are deleted, because they describe other nodes. Credentials and plans stay.
     ///
     /// Returns the new token ceiling. Returns `None` and changes nothing if the cluster would have too
     /// few tokens left.
-    pub fn restored(&mut self, above: Token) -> Option<Token> {
-        let ceiling = self.token_last.max(above).0.checked_add(TOKEN_JUMP)?;
+    pub fn restored_at(&mut self, above: Token, wall_ms: u64) -> Option<Token> {
+        let ceiling = token_floor(self.token_last.max(above), wall_ms)?;
         if self.limits.token_max.saturating_sub(ceiling) < TOKENS_AFTER_RESTORE_MIN {
             return None;
         }
@@ -56,9 +82,11 @@ impl Machine {
         Some(self.token_last)
     }
 
-    /// Changes or deletes a record of a restored state, before its cluster begins. Adds none.
+    /// Writes or deletes a record of a restored state, before its cluster starts.
     pub fn amend_record(&mut self, key: &RecordKey, value: Option<&RecordValue>) {
-        // The limit of zero refuses a new record, and nothing else can be refused.
-        let _ = self.records.put(key, value, Expected::Anything, 0, &mut self.changes);
+        // Fails only for a new record in a full table. The restore has just deleted the records of
+        // the old members, which leaves room.
+        let limit = self.limits.records_max;
+        let _ = self.records.put(key, value, Expected::Anything, limit, &mut self.changes);
     }
 }

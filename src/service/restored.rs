@@ -1,5 +1,7 @@
 //! What the records of a cluster become in a restore. Credentials and plans stay; the records of its members go.
 
+use std::collections::BTreeSet;
+
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
@@ -52,6 +54,33 @@ pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> C
     Carried { credentials, plans: machine.cluster_records(&key_of("")).count() }
 }
 
+/// Prefix of the records that name the clusters which a restore has replaced. They are under
+/// `KEPT_RECORDS`, so a chain of restores remembers all of its predecessors.
+const REPLACED: &str = "keep/replaced/";
+
+/// Records that the restored cluster replaces `cluster_id`, whose nodes then exit when they meet it.
+pub fn record_replaced_cluster(machine: &mut Machine, cluster_id: u128) {
+    let key = RecordKey::new(&format!("{REPLACED}{cluster_id:032x}"));
+    if let (Ok(key), Ok(value)) = (key, RecordValue::new(b"restored")) {
+        machine.amend_record(&key, Some(&value));
+    }
+}
+
+/// Makes a restored cluster a drill, which stops no other cluster.
+pub fn forget_replaced_clusters(machine: &mut Machine) {
+    let keys: Vec<RecordKey> =
+        machine.cluster_records(REPLACED).map(|(key, _)| key.clone()).collect();
+    for key in keys {
+        machine.amend_record(&key, None);
+    }
+}
+
+/// Returns the ids of the clusters that this one has replaced.
+pub fn replaced_clusters(machine: &Machine) -> BTreeSet<u128> {
+    let id = |key: &RecordKey| u128::from_str_radix(key.as_str().strip_prefix(REPLACED)?, 16).ok();
+    machine.cluster_records(REPLACED).filter_map(|(key, _)| id(key)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use oarlock_core::command::{Command, Entry, Expected, LEVEL};
@@ -99,6 +128,18 @@ mod tests {
         assert_eq!(left, [None, Some(0), Some(0), Some(70_000)]);
         assert_eq!(valid(&machine), ["3", "4"]);
         machine.check().expect("every invariant holds");
+    }
+
+    #[test]
+    fn replaced_clusters_survive_another_restore_but_not_a_drill() {
+        let mut machine = restored();
+        record_replaced_cluster(&mut machine, 7);
+        machine.restored(Token(0)).expect("there are tokens");
+        record_replaced_cluster(&mut machine, u128::MAX);
+        assert_eq!(replaced_clusters(&machine), [7, u128::MAX].into());
+        machine.check().expect("every invariant holds");
+        forget_replaced_clusters(&mut machine);
+        assert_eq!(replaced_clusters(&machine), [].into());
     }
 
     #[test]

@@ -1,14 +1,15 @@
-//! Starts a new cluster with the state of another one, from a backup or from what a stopped node has.
+//! Bootstraps a new cluster from a backup, or from the data directory of a stopped node.
 //!
 //! ```text
-//!  prepare         (oarlock restore)  source -> verified -> tokens jump -> restored snapshot in an empty data directory
-//!  begin_restored  (first start)      birth as usual -> restored snapshot -> snapshot of the new cluster -> vote and log
+//!  prepare        (oarlock restore)  source -> verify -> raise tokens -> seed in an empty directory
+//!  Seed::install  (first start)      bootstrap -> seed -> snapshot of the new cluster -> vote, log
 //! ```
-//! A backup is a snapshot file. Restored, it becomes the snapshot of the first member with the
-//! lowest id, at a log position of its own. The other members are empty and receive it through
-//! Raft. The new cluster has a new id, so it exchanges no messages with nodes of the old one. Only
-//! the operator knows which tokens were granted after the backup, by the old cluster or by one that
-//! was restored from it before, so the operator has to say (P2).
+//! A backup is a snapshot file. After a restore it becomes the snapshot of the initial member with
+//! the lowest id, at a log position of its own. The other members start empty and receive it through
+//! Raft. The new cluster has a new id, so it never replicates with nodes of the old one.
+//!
+//! The source does not show which fencing tokens were granted after it, by the old cluster or by an
+//! earlier restore. `Machine::restored_at` raises the tokens above all of them (P2).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,8 +42,7 @@ const TERM: u64 = 1;
 pub enum Given {
     /// None above this one, as the operator knows from the protected resources.
     UpTo(u64),
-    /// Unknown, but covered by the jump of a restore: this source was never restored before, and its
-    /// cluster is gone for good.
+    /// Unknown. The restore relies on the wall clock to start above them.
     FirstRestore,
 }
 
@@ -60,13 +60,14 @@ pub struct Prepared {
 /// cluster. A failure leaves no part of a state behind, but the folder for it: a node does not start
 /// there, because it would form a cluster without locks.
 ///
-/// `amend` may change the records of the restored state. It learns when the source was written, by the wall clock in
-/// milliseconds since 1970, if that is known.
+/// `wall_ms` is the current time in milliseconds since 1970. `amend` may change the records of the
+/// restored state.
 pub fn prepare(
     dir: &Path,
     source: &Source<'_>,
     given: Given,
-    amend: impl FnOnce(&mut Machine, Option<u64>),
+    wall_ms: u64,
+    amend: impl FnOnce(&mut Machine, &Summary),
     on_progress: OnProgress<'_>,
 ) -> io::Result<Prepared> {
     refuse_unless_empty(dir)?;
@@ -78,13 +79,14 @@ pub fn prepare(
         Given::UpTo(token) => Token(token),
         Given::FirstRestore => machine.token_ceiling(),
     };
-    let ceiling = machine.restored(above).ok_or_else(|| {
+    let ceiling = machine.restored_at(above, wall_ms).ok_or_else(|| {
         refused(format!(
-            "no tokens are left above {}: a token stays below 2^53",
+            "no tokens are left above {}: a token stays below 2^53. Check --token-above and the \
+             date of this machine",
             above.max(machine.token_ceiling()).0
         ))
     })?;
-    amend(&mut machine, source.written_wall_ms(&summary));
+    amend(&mut machine, &summary);
     let header = Header::new(summary.cluster_id, position, machine.rows().count() as u64);
     write(&folder, header, &machine, on_progress).map_err(|error| match error.kind() {
         io::ErrorKind::StorageFull => {
@@ -191,41 +193,67 @@ pub fn check(
     Ok(waits)
 }
 
-/// Makes the restored state that of the new cluster, before Raft starts. Returns false if none was
-/// prepared. The caller must save that the node joined before Raft uses the log: until then a
-/// start after a crash repeats this.
-pub async fn begin_restored(dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<bool> {
+/// The cluster from which a state was restored.
+pub struct SourceCluster {
+    pub cluster_id: u128,
+    /// Its voters, each with its peer address.
+    pub voters: Vec<(NodeId, String)>,
+}
+
+/// A restored state that is waiting for the first start of its node.
+pub struct Seed {
+    pub source: SourceCluster,
+    pub machine: Machine,
+    applied_index: u64,
+}
+
+/// Reads the restored state, unless none was prepared or the node's cluster is already running.
+pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
     if identity.joined || !is_prepared(dir)? {
-        return Ok(false);
+        return Ok(None);
     }
-    let restored = open_backup(&dir.join(FOLDER).join(RESTORED))?;
-    let leader = Vote::new(TERM, identity.node_id).leader_id().to_committed();
-    let index = restored.meta().last_log_id.map_or(1, |id| id.index.max(1));
-    let at = LogId::new(leader, index);
-    if !log.is_empty() && log.bounds() != (Some(at), Some(at)) {
-        return Err(io::Error::other(
-            "a restored state waits for the first start, but the log is in use already: restore again, \
-             with empty data directories on all nodes",
-        ));
+    let file = open_backup(&dir.join(FOLDER).join(RESTORED))?;
+    let membership = file.meta().last_membership.membership();
+    let address = |id| Some((id, membership.get_node(&id)?.peer_address.clone()));
+    let voters = membership.voter_ids().filter_map(address).collect();
+    Ok(Some(Seed {
+        source: SourceCluster { cluster_id: file.cluster_id(), voters },
+        machine: file.machine()?,
+        applied_index: file.meta().last_log_id.map_or(0, |id| id.index),
+    }))
+}
+
+impl Seed {
+    /// Makes this the state of the new cluster, before Raft starts. A start after a crash does it
+    /// again, until the caller has saved that the node joined.
+    pub async fn install(self, dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<()> {
+        let leader = Vote::new(TERM, identity.node_id).leader_id().to_committed();
+        let at = LogId::new(leader, self.applied_index.max(1));
+        if !log.is_empty() && log.bounds() != (Some(at), Some(at)) {
+            return Err(io::Error::other(
+                "a restored state waits for the first start, but the log is in use already: restore \
+                 again, with empty data directories on all nodes",
+            ));
+        }
+        let nodes: BTreeMap<NodeId, Member> = identity.members.iter().cloned().collect();
+        let voters = nodes.keys().copied().collect();
+        let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
+        let meta = SnapshotMeta {
+            last_log_id: Some(at),
+            last_membership: StoredMembership::new(Some(at), membership),
+        };
+        let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, None)?;
+        let rows = self.machine.rows().count() as u64;
+        let file = snapshots.begin(meta, rows)?.write_all(self.machine.rows())?;
+        snapshots.put(&file)?;
+        // The log refers to the snapshot, so it is written second. Both records are in one stream,
+        // so the sync of the vote covers the purge.
+        let mut log = log.clone();
+        log.purge(at).await?;
+        log.save_vote(&Vote::new(TERM, identity.node_id)).await?;
+        tracing::info!(rows, position = %at, "the cluster begins with a restored state");
+        Ok(())
     }
-    let machine = restored.machine()?;
-    let nodes: BTreeMap<NodeId, Member> = identity.members.iter().cloned().collect();
-    let voters = nodes.keys().copied().collect();
-    let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
-    let meta = SnapshotMeta {
-        last_log_id: Some(at),
-        last_membership: StoredMembership::new(Some(at), membership),
-    };
-    let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, None)?;
-    let file = snapshots.begin(meta, restored.row_count())?.write_all(machine.rows())?;
-    snapshots.put(&file)?;
-    // The log refers to the snapshot, so it is written after it. Both records are in one stream, so
-    // the sync of the vote covers the purge.
-    let mut log = log.clone();
-    log.purge(at).await?;
-    log.save_vote(&Vote::new(TERM, identity.node_id)).await?;
-    tracing::info!(rows = file.row_count(), position = %at, "the cluster begins with a restored state");
-    Ok(true)
 }
 
 /// Removes the restored snapshot, once the identity says that the log is in use.
@@ -274,7 +302,12 @@ mod tests {
 
     fn prepared(dir: &Path, file: &Path, given: Given) -> Prepared {
         let source = Source::Backup { file, others: &[] };
-        prepare(dir, &source, given, |_, _| {}, &|_| {}).expect("it is prepared")
+        prepare(dir, &source, given, 0, |_, _| {}, &|_| {}).expect("it is prepared")
+    }
+
+    async fn begin_restored(dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<bool> {
+        let Some(seed) = load_seed(dir, identity)? else { return Ok(false) };
+        seed.install(dir, identity, log).await.map(|()| true)
     }
 
     fn current(dir: &Path) -> SnapshotFile {
@@ -365,7 +398,7 @@ mod tests {
         let missing = dir.path().join("missing.backup");
         let target = dir.path().join("node1");
         let source = Source::Backup { file: &missing, others: &[] };
-        prepare(&target, &source, Given::FirstRestore, |_, _| {}, &|_| {})
+        prepare(&target, &source, Given::FirstRestore, 0, |_, _| {}, &|_| {})
             .expect_err("there is no backup");
         let members = BTreeMap::from([(1, Member::default())]);
         assert!(check(&target, false, 1, &members).is_err());

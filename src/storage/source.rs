@@ -152,7 +152,7 @@ impl Source<'_> {
 
     /// Returns the wall-clock time at which the state was written, or a later time. A backup
     /// contains no timestamp, so the modification time of its file is used.
-    pub(crate) fn written_wall_ms(&self, summary: &Summary) -> Option<u64> {
+    pub fn written_wall_ms(&self, summary: &Summary) -> Option<u64> {
         match (self, summary.origin) {
             (Self::Backup { file, .. }, _) => {
                 let modified = std::fs::metadata(file).and_then(|it| it.modified()).ok()?;

@@ -11,9 +11,6 @@ use serde_json::Value;
 use crate::cluster::{Cluster, eventually, free_ports};
 use crate::requires::{ROOT, lacks};
 
-/// How far the tokens of a restored cluster jump (P2).
-const TOKEN_JUMP: u64 = 1 << 40;
-
 fn oarlock(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(arguments).output().expect("it runs")
@@ -83,7 +80,7 @@ fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_re
     (1..=3).for_each(|id| old.kill(id));
 
     let (mut once, above) = restored(&[path(&backup), "--token-above", &seen.to_string()]);
-    assert_eq!(above, seen + TOKEN_JUMP);
+    assert!((seen + (1 << 40)..1 << 52).contains(&above), "{above}");
     for id in 1..=3 {
         let lock = once.get(id, "/v1/locks/deploy/prod").expect("an answer");
         assert_eq!(lock.body["holders"][0]["token"].as_u64(), Some(first), "{lock:?}");
@@ -111,7 +108,8 @@ fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_re
     assert!(more > again);
     (1..=3).for_each(|id| once.kill(id));
 
-    let (twice, above) = restored(&[path(&backup), "--token-above", &more.to_string()]);
+    // The operator need not know of the first restore.
+    let (twice, above) = restored(&[path(&backup), "--first-restore"]);
     assert_ne!(cluster_id(&twice), its_id);
     let (last, _) = take(&twice, "deploy/staging");
     assert!(last > above && above > more, "{last} {above} {more}");

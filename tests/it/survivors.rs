@@ -173,6 +173,76 @@ fn the_steps_for_a_lost_majority_keep_every_acknowledged_lock_and_repeat_no_toke
     assert_eq!(cluster.insist("DELETE", &path, "").status, 200, "still its right");
 }
 
+/// Stops node 3, and starts a single-node cluster with its state at its address.
+fn restore_on_node_3(cluster: &mut Cluster, flag: &str) {
+    cluster.kill(3);
+    forget_the_others(cluster, 3);
+    let commands = format!(
+        "mv -T /var/lib/oarlock /var/lib/oarlock.old
+         oarlock restore --from-node /var/lib/oarlock.old --config /etc/oarlock/oarlock.toml {flag}"
+    );
+    run(cluster, 3, &commands);
+    cluster.restart(3);
+    cluster.wait_ready(3);
+}
+
+/// Waits until both old nodes have met the restored cluster, and checks that they still grant locks.
+fn assert_old_cluster_serves(cluster: &Cluster) {
+    for id in [1, 2] {
+        let has_met = || cluster.log(id).contains("belongs to another cluster").then_some(());
+        eventually("the old node meets the restored one", has_met);
+    }
+    eventually("the old cluster grants a lock", || {
+        let body = r#"{"owner":"me","ttl_ms":1000,"wait_ms":2000}"#;
+        let grant = ask(cluster.api(1), "POST", "/v1/locks/old", body, Duration::from_secs(20));
+        grant.ok().filter(|grant| grant.status == 200)
+    });
+}
+
+#[test]
+fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    restore_on_node_3(&mut cluster, "--first-restore");
+    for _ in 0..2 {
+        [1, 2].into_iter().for_each(|id| cluster.restart(id));
+        for id in [1, 2] {
+            assert_eq!(cluster.wait_exit(id), 2);
+            assert!(cluster.log(id).contains("a restore has replaced"), "{}", cluster.log(id));
+        }
+        // The second round has no restored cluster to meet.
+        cluster.kill(3);
+    }
+}
+
+#[test]
+fn drill_does_not_stop_old_nodes_that_return() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    restore_on_node_3(&mut cluster, "--drill");
+    [1, 2].into_iter().for_each(|id| cluster.restart(id));
+    assert_old_cluster_serves(&cluster);
+}
+
+#[test]
+fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    restore_on_node_3(&mut cluster, "--first-restore");
+    assert!(cluster.log(3).contains("treated as a drill"), "{}", cluster.log(3));
+    cluster.kill(1);
+    cluster.restart(1);
+    assert_old_cluster_serves(&cluster);
+}
+
 fn restore(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("restore").args(arguments).output().expect("it runs")

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use oarlock_node::config::Config;
-use oarlock_node::{Given, Origin, RestoreStep, Source, Summary};
+use oarlock_node::{Given, Origin, RestoreOptions, RestoreStep, Source, Summary};
 use oarlock_service::restored::AccessChoice;
 use serde::Serialize;
 
@@ -54,13 +54,18 @@ pub(crate) struct Restore {
     /// Restore into this directory, whatever `data_dir` of the configuration says
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Highest fencing token that any resource has seen, from the old cluster or an earlier restore. It or
-    /// --first-restore is needed
+    /// Highest fencing token that any resource has seen, from the old cluster or an earlier restore. It,
+    /// --first-restore or --drill is required
     #[arg(long, value_name = "TOKEN")]
     token_above: Option<u64>,
-    /// Confirm that this backup or directory was never restored before, and that its cluster is gone for good
+    /// Confirm that the old cluster is permanently gone, and rely on this machine's clock to start above all of its
+    /// tokens and those of earlier restores
     #[arg(long = "first-restore", conflicts_with = "token_above")]
     first: bool,
+    /// Restore for a test: the old cluster keeps running. Without this, nodes of the old cluster exit when they find
+    /// the restored one at the address of a member
+    #[arg(long, conflicts_with = "inspect")]
+    drill: bool,
     /// Keep access tokens and the rights of certificates; one that was revoked after the backup works again [default
     /// with `auth_required = true` in the configuration]
     #[arg(long, conflicts_with_all = ["inspect", "drop_access"])]
@@ -90,14 +95,10 @@ impl Restore {
     fn given(&self) -> Result<Given, Failure> {
         match self.token_above {
             Some(token) => Ok(Given::UpTo(token)),
-            None if self.first => Ok(Given::FirstRestore),
-            None if self.from_node.is_some() => Err(Failure::usage(
-                "did a cluster begin with this directory before? If not, add --first-restore; else name the highest \
-                 fencing token that any resource has seen: --token-above TOKEN",
-            )),
+            None if self.first || self.drill => Ok(Given::FirstRestore),
             None => Err(Failure::usage(
-                "name the highest fencing token that any resource has seen: --token-above TOKEN; or \
-                 --first-restore, if this backup was never restored and its cluster stopped before it was taken",
+                "confirm that the old cluster is permanently gone: add --first-restore, or --token-above TOKEN with \
+                 the highest fencing token that any resource has seen. For a test, add --drill",
             )),
         }
     }
@@ -194,7 +195,8 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
                 "state of cluster {cluster_id:032x} as node {id} has it: {locks} locks, tokens up to {token_ceiling}\n\
                  newest entry: term {term}, entry {applied_index}{age}\n\
                  if other nodes of this cluster are left, compare them: the one with the highest term, and of these the \
-                 highest entry, has the newest locks\n"
+                 highest entry, has the newest locks. Leave out clones that have run: their terms say nothing about \
+                 this cluster\n"
             )
         }
     }
@@ -237,8 +239,8 @@ pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
     // Scripts for earlier releases expect an open cluster without `auth_required`.
     let keeps = of.keep_access || (config.auth_required && !of.drop_access);
     let choice = if keeps { AccessChoice::Keep } else { AccessChoice::Drop };
-    let (prepared, carried) =
-        oarlock_node::restore(&config, &of.source(), given, choice, &progress())?;
+    let options = RestoreOptions { given, access: choice, is_drill: of.drill };
+    let (prepared, carried) = oarlock_node::restore(&config, &of.source(), options, &progress())?;
     let access = RestoredAccess::new(choice, carried);
     let notes = access.notes(config.auth_required);
     let ceiling = prepared.token_ceiling;

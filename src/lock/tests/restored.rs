@@ -250,3 +250,25 @@ fn a_payload_has_the_last_ttl_again_that_was_asked_for() {
     let found = ["first", "written", "never"].map(|name| remaining_ms(&machine, name));
     assert_eq!(found, [Some(10_000), Some(5_000), None]);
 }
+
+#[test]
+fn tokens_grow_across_any_sequence_of_restores() {
+    const NOW_MS: u64 = 1_800_000_000_000;
+    let restore = |source: &Machine, after_ms: u64| {
+        let mut machine = source.clone();
+        let floor = machine.restored_at(Token(0), NOW_MS + after_ms).expect("there are tokens");
+        (machine, floor.0)
+    };
+    let backup = Machine::new();
+    let (first, first_floor) = restore(&backup, 0);
+    let (second, second_floor) = restore(&first, 1_000);
+    let (_, third_floor) = restore(&backup, 2_000);
+    assert!(first_floor + 1_000_000 < second_floor && second_floor + 1_000_000 < third_floor);
+    assert!(first_floor > 1_000 * TOKEN_JUMP, "above the restores of older releases");
+
+    let (_, floor) = restore(&second, 0);
+    assert_eq!(floor, second_floor + TOKEN_JUMP, "the clock is behind the tokens");
+    let unset_clock = Machine::new().restored_at(Token(5), 60_000);
+    assert_eq!(unset_clock, Some(Token(5 + TOKEN_JUMP)));
+    assert_eq!(Machine::new().restored_at(Token(0), 10 * NOW_MS), None, "above 2^53");
+}
