@@ -18,6 +18,8 @@ pub enum Stoppage {
     AnswersFull,
     PayloadsFull,
     TokensExhausted,
+    /// Since feature level 7.
+    CommitStalled,
 }
 
 impl Stoppage {
@@ -45,6 +47,7 @@ impl Stoppage {
             Self::AnswersFull => "answers-full",
             Self::PayloadsFull => "payloads-full",
             Self::TokensExhausted => "tokens-exhausted",
+            Self::CommitStalled => "commit-stalled",
         }
     }
 
@@ -65,6 +68,9 @@ impl Stoppage {
             Self::AnswersFull => "the cluster remembers as many request ids as it can",
             Self::PayloadsFull => "keys of Redis and states of Terraform fill their space",
             Self::TokensExhausted => "all fencing tokens are given",
+            Self::CommitStalled => {
+                "the leader cannot commit, although a quorum acknowledges its heartbeats"
+            }
         }
     }
 
@@ -89,6 +95,9 @@ impl Stoppage {
             }
             Self::TokensExhausted => {
                 "begin a new cluster, and reset the tokens that resources remember"
+            }
+            Self::CommitStalled => {
+                "check the MTU of the leader's network, and the disks with `oarlock doctor --config FILE`"
             }
         }
     }

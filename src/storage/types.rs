@@ -17,7 +17,7 @@ pub struct TypeConfig;
 
 /// The tokio runtime, with election jitter drawn from a seed.
 pub type SeededRuntime =
-    openraft::rt::deterministic_rng::DeterministicRng<openraft::impls::TokioRuntime>;
+    openraft::rt::deterministic_rng::DeterministicRng<crate::runtime::RaftRuntime>;
 
 // Implemented by hand because openraft's macro does not accept a custom responder.
 impl openraft::RaftTypeConfig for TypeConfig {

@@ -1,5 +1,10 @@
 //! Tests how soon a cluster replaces a lost leader, and that it keeps one that only pauses.
 
+use std::time::Duration;
+
+use oarlock_service::call::Call;
+use tokio::task::JoinHandle;
+
 use crate::disk::Survival;
 use crate::evidence::HEALING;
 use crate::faults::Step;
@@ -53,4 +58,23 @@ fn neither_a_short_pause_of_the_leader_nor_a_long_one_of_a_follower_costs_an_ele
         );
     }
     assert_eq!(world.complaint(), None);
+}
+
+#[test]
+fn request_that_spans_a_failover_completes_as_soon_as_the_new_leader_serves() {
+    for seed in 1..=4 {
+        let (mut world, leader) = serving(seed);
+        let survival = Survival::Everything;
+        world.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: PATIENCE_MS });
+        let requests = [leader % 3 + 1, (leader + 1) % 3 + 1].map(|follower| {
+            let (handle, service) = world.cluster.doors.service(follower).expect("it runs");
+            let deadline = Duration::from_millis(PATIENCE_MS);
+            handle.spawn(
+                async move { service.call(Call::Position, deadline).await.expect("a reply") },
+            )
+        });
+        assert!(world.runs_until(PATIENCE_MS, |world| world.cluster.serving().is_some()));
+        let are_done = |_: &World| requests.iter().all(JoinHandle::is_finished);
+        assert!(world.runs_until(80, are_done), "seed {seed}: a request is still backing off");
+    }
 }

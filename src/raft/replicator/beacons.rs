@@ -89,6 +89,11 @@ impl Beacons {
         Some(Duration::from_millis(beacon.quorum_age_ms?) + now.saturating_duration_since(*sent_at))
     }
 
+    /// Returns the term of the latest beacon; zero before the first.
+    pub(super) fn term(&self) -> u64 {
+        self.term
+    }
+
     /// Lease time of the newest beacon; zero before the first.
     pub(super) fn lease_time(&self) -> LeaseTime {
         self.compared.back().map_or(LeaseTime(0), |(lease_time, _)| *lease_time)

@@ -8,6 +8,7 @@
 //! same without the wait. A turn is only a pre-vote, which voters refuse while their own lease lasts or if their log is
 //! longer. So a follower that cannot win costs one step, and disturbs no leader. If all turns fail, openraft's timer goes on.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oarlock_service::call::NodeId;
@@ -71,6 +72,7 @@ impl RaftReplicator {
             // A node that wakes late was paused itself, and messages of the leader may wait in its sockets.
             if self.following().await == Some(following)
                 && silence() < turn + self.heartbeat_interval
+                && !self.peers.local.are_elections_paused.load(Ordering::Relaxed)
             {
                 // This fails only if the node is stopping.
                 let _ = self.raft.trigger().elect(true).await;

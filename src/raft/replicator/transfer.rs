@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use oarlock_service::call::{NodeId, Transfer};
 use oarlock_service::replicator::{Leadership, ProposeError, Replicator};
+use oarlock_storage::mutex::lock;
 use oarlock_storage::state_machine::RaftHandle;
 use openraft::async_runtime::WatchReceiver;
 
@@ -50,7 +51,9 @@ impl RaftReplicator {
         let mut leadership = self.leadership();
         let elsewhere = |now: &Leadership| now.leader_id.filter(|id| *id != self.node_id);
         let gone = leadership.wait_for(|now| elsewhere(now).is_some());
-        let patience = TRANSFER_WAIT_MAX.min(self.leader_lease * TRANSFER_TIMEOUTS);
+        // The election syncs a vote four times in sequence.
+        let step = self.leader_lease + *lock(&self.vote_sync_time);
+        let patience = TRANSFER_WAIT_MAX.min(step * TRANSFER_TIMEOUTS);
         let known = tokio::time::timeout(patience, gone).await;
         let leader = known.ok().and_then(Result::ok).and_then(|now| elsewhere(&now));
         Ok(leader.map_or(Transfer::NotInTime, Transfer::To))

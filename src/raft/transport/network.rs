@@ -16,6 +16,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use oarlock_service::call::NodeId;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::log::SubmittedState;
+use oarlock_storage::runtime::without_raft_timeout;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::types::{LogId, Member, TypeConfig, Vote};
 use openraft::OptionalSend;
@@ -33,9 +34,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
-use crate::transport::link::{CONNECT_DEADLINE, Link, PendingResponse};
+use crate::transport::admission::AppendAck;
+use crate::transport::link::{Link, PendingResponse};
 use crate::transport::local::Local;
-use crate::transport::marks::Acknowledged;
 use crate::transport::pace::Pace;
 use crate::transport::peers::{PeerLinks, Peers};
 use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
@@ -43,10 +44,9 @@ use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 /// Maximum number of appends in flight to one follower. The rest waits in openraft, which may merge it.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// An append stream without an answer for this long is given up with its connection. openraft's own
-/// limit is one heartbeat, which a slow disk or a large entry may well exceed. Heartbeats keep that
-/// limit, because they decide who leads.
-const APPEND_PROGRESS_DEADLINE: Duration = Duration::from_secs(1);
+/// Longest wait for a vote, which the voter has to sync first. Waiting delays no other election:
+/// Raft's timer runs on, and it ignores a vote for an election that has ended.
+const VOTE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Maximum number of pieces of a snapshot in flight. Several hide the round trip; the limit bounds the
 /// receiver's memory.
@@ -164,7 +164,8 @@ struct Pipeline<'a, S> {
     /// `None` once the input has ended.
     input: Option<S>,
     waiting: VecDeque<Sent>,
-    deadline: Duration,
+    /// openraft's timeout for one request.
+    rpc_timeout: Duration,
     /// When the last answer came, or the first of the waiting requests was sent.
     progress_at: Instant,
     /// A stream of heartbeats tells it nothing, and so never waits.
@@ -177,7 +178,7 @@ struct Sent {
     prev: Option<LogId>,
     last: Option<LogId>,
     /// What the follower has durably if it accepts.
-    acknowledged: Acknowledged,
+    acknowledged: AppendAck,
 }
 
 enum AppendEvent<T> {
@@ -189,6 +190,15 @@ impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
+    /// Heartbeats keep openraft's timeout of one heartbeat interval. Entries have to be synced, which
+    /// can take much longer.
+    fn deadline(&self) -> Duration {
+        if self.network.heartbeat {
+            return self.rpc_timeout;
+        }
+        self.rpc_timeout.max(self.network.links.append_timeout.get())
+    }
+
     /// Returns the next answer, or `None` once all were returned or one was an error.
     async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         loop {
@@ -219,7 +229,7 @@ where
     async fn step(&mut self) -> AppendEvent<io::Result<Response>> {
         let full = self.waiting.len() >= APPENDS_IN_FLIGHT_MAX;
         let is_answered = self.waiting.is_empty();
-        let give_up_at = self.progress_at + self.deadline;
+        let give_up_at = self.progress_at + self.deadline();
         let answered = async {
             match self.waiting.front_mut() {
                 Some(sent) => timeout_at(give_up_at, sent.answer.wait()).await,
@@ -256,10 +266,9 @@ where
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let acknowledged =
-            Acknowledged { vote: request.vote, last, committed: request.leader_commit };
+        let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
         let request = Request::Append(request);
-        let starting = timeout(self.deadline, self.network.append_link().start(&request, false));
+        let starting = timeout(self.deadline(), self.network.append_link().start(&request, false));
         let started = starting.await.map_err(io::Error::from).flatten();
         let answer = started.map_err(|error| unreachable(&error))?;
         if self.waiting.is_empty() {
@@ -295,7 +304,8 @@ where
         sent: &Sent,
         answer: io::Result<Response>,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        self.progress_at = clock::timer_now();
+        let now = clock::timer_now();
+        let waited = now - std::mem::replace(&mut self.progress_at, now);
         match answer {
             Ok(Response::Append(AppendEntriesResponse::Conflict)) if sent.prev.is_none() => {
                 Err(broken(&io::Error::other("the peer disagrees about the start of the log")))
@@ -303,7 +313,8 @@ where
             Ok(Response::Append(response)) => {
                 if matches!(response, AppendEntriesResponse::Success) && !self.network.heartbeat {
                     let network = &self.network;
-                    network.local.marks.acknowledged(network.target, sent.acknowledged);
+                    network.local.admission.memory.acknowledged(network.target, sent.acknowledged);
+                    network.links.append_timeout.responded_after(waited);
                     self.pace.stored(sent.prev, sent.last);
                 }
                 Ok(response.into_stream_result(sent.prev, sent.last))
@@ -314,11 +325,12 @@ where
                 // peer there.
                 if !self.network.heartbeat {
                     sent.answer.connection.close();
+                    self.network.links.append_timeout.expired();
                 }
                 let id = self.network.local.node_id;
                 let target = self.network.target;
                 let action = RPCTypes::AppendEntries;
-                Err(RPCError::Timeout(Timeout { action, id, target, timeout: self.deadline }))
+                Err(RPCError::Timeout(Timeout { action, id, target, timeout: waited }))
             }
             Err(error) => Err(broken(&error)),
         }
@@ -351,17 +363,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let deadline = if self.heartbeat {
-            option.hard_ttl()
-        } else {
-            option.hard_ttl().max(APPEND_PROGRESS_DEADLINE).max(CONNECT_DEADLINE)
-        };
         let pace = Pace::new(self.log.clone());
         let pipeline = Pipeline {
             network: self,
             input: Some(input),
             waiting: VecDeque::new(),
-            deadline,
+            rpc_timeout: option.hard_ttl(),
             progress_at: clock::timer_now(),
             pace,
             ended: false,
@@ -375,13 +382,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let vote = rpc.vote;
-        match self.ask(&Request::Vote(rpc), option.soft_ttl()).await? {
+        match without_raft_timeout(self.ask(&Request::Vote(rpc), VOTE_TIMEOUT)).await? {
             Response::Vote(response) => {
                 if response.vote_granted {
-                    self.local.marks.voted(self.target, vote);
+                    self.local.admission.memory.voted(self.target, vote);
                 }
                 Ok(response)
             }

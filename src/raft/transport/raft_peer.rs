@@ -23,6 +23,8 @@ pub trait RaftPeer: Send + Sync + 'static {
     /// Answers an append, a vote or a transfer of leadership. Requests count as received in the
     /// order in which the returned futures are first polled.
     fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>>;
+    /// Returns whether `vote` is the node's current vote in memory, without waiting for the disk.
+    fn follows(&self, vote: Vote) -> BoxFuture<bool>;
     /// Creates the file for a snapshot from a peer. Blocks for the disk.
     fn receive(&self) -> io::Result<SnapshotReceiver>;
     /// Installs a snapshot whose file was received and verified, if its rows are a state.
@@ -54,6 +56,12 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, SyncWaitFn) {
             answer.map_err(io::Error::other)
         }
         .boxed()
+    }
+
+    fn follows(&self, vote: Vote) -> BoxFuture<bool> {
+        let raft = self.0.clone();
+        async move { raft.with_raft_state(move |it| *it.vote_ref() == vote).await.unwrap_or(false) }
+            .boxed()
     }
 
     fn receive(&self) -> io::Result<SnapshotReceiver> {

@@ -33,9 +33,11 @@ use crate::request::Request;
 use crate::trace_facts;
 use crate::traces::{self, Fact, TraceStep};
 
-/// First pause between two tries. Doubles up to [`RETRY_PAUSE_MAX`]; a new leader ends it early.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Bounds of the backoff between two attempts. The backoff is a quarter of the time since the
+/// request arrived or the leader changed. A new leader is elected a moment before it serves, so a
+/// backoff that carried over from the lost leader would outlast the failover.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 const LATE: &str = "no answer within the deadline";
 
@@ -346,7 +348,8 @@ impl<R: Replicator> Service<R> {
     /// Step 3, retry: asks the leader, this node or another one, until one answers.
     async fn ask_leader(&self, pending: &mut PendingCall<'_>) -> Result<Reply, ServiceError> {
         let mut leadership = self.replicator.leadership();
-        let mut pause = RETRY_PAUSE;
+        // The leader and term of the last failed attempt, and when attempts began to fail there.
+        let mut failing: Option<((NodeId, u64), Instant)> = None;
         let mut give_up_at = None;
         loop {
             let known = self.leader_in(&leadership.borrow_and_update());
@@ -367,7 +370,7 @@ impl<R: Replicator> Service<R> {
             let Some(leader) = leader else {
                 return Err(pending.failed(ServiceError::ShuttingDown));
             };
-            if known.is_none() || pause > RETRY_PAUSE {
+            if known.is_none() || failing.is_some() {
                 // After a wait, the surface may have a reason to cancel and no turn yet.
                 yield_now().await;
             }
@@ -403,9 +406,12 @@ impl<R: Replicator> Service<R> {
             if self.is_draining() {
                 return Err(pending.failed(ServiceError::ShuttingDown));
             }
-            // A new leader ends the pause early.
-            let _ = timeout(pause, leadership.changed()).await;
-            pause = RETRY_PAUSE_MAX.min(pause * 2);
+            let now = Instant::now();
+            failing.take_if(|(at, _)| *at != (leader, term));
+            let (_, since) = *failing.get_or_insert(((leader, term), now));
+            let backoff = ((now - since) / 4).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            // A new leader ends the backoff early.
+            let _ = timeout(backoff, leadership.changed()).await;
         }
     }
 

@@ -100,11 +100,15 @@ impl<R: Replicator> Service<R> {
         if self.leadership().leader_id.is_none() {
             return Err("no leader is known");
         }
+        if self.replicator.is_commit_stalled() {
+            return Err(Stoppage::CommitStalled.detail());
+        }
         match self.replicator.staleness() {
             None => Err("this node has not heard from a leader with a majority"),
-            Some(age) if age > READY_STALENESS_MAX => {
-                Err("this node lost touch with the leader, or the leader with its majority")
-            }
+            Some(age) if age > READY_STALENESS_MAX => Err(
+                "this node lost touch with the leader, or the leader with its majority, or the \
+                     leader cannot commit",
+            ),
             Some(_) => Ok(()),
         }
     }

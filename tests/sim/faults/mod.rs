@@ -9,6 +9,7 @@ mod full_disks;
 mod leaders;
 mod links;
 mod members;
+mod mtu;
 mod partitions;
 mod pauses;
 mod replays;
@@ -30,6 +31,11 @@ pub(crate) enum Step {
     Cut(Vec<(u64, u64)>),
     Mend(Vec<(u64, u64)>),
     Weather(Weather),
+    /// Drops what this node sends in writes above this size. `None` ends the fault.
+    Mtu {
+        node: u64,
+        bytes: Option<usize>,
+    },
     /// Ends the process and keeps what survives on its disk. If a write is under way, the crash may
     /// hit it.
     Crash {
@@ -116,6 +122,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("vote", votes::plan),
     ("replay", replays::plan),
     ("members", members::plan),
+    ("mtu", mtu::plan),
 ];
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {

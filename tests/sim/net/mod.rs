@@ -3,6 +3,7 @@
 //! It behaves as TCP does: what is written arrives in order or not at all.
 //! - A lost piece is sent again and delays what is behind it.
 //! - A cut link holds everything until it is mended or an end gives up.
+//! - With a wrong MTU, a large piece is lost on every attempt and blocks what is behind it.
 //! - A dead process closes its streams. A machine without power sends nothing, and resets them when
 //!   it is back.
 //! - Streams are independent, so messages on different streams can overtake each other: a late
@@ -80,6 +81,8 @@ struct State {
     weather_of: FaultId,
     /// Links that are cut in one direction, each with its fault.
     blocked: BTreeMap<(u64, u64), FaultId>,
+    /// The largest piece that a node can send, and the fault that limits it.
+    mtus: BTreeMap<u64, (usize, FaultId)>,
     doors: BTreeMap<u64, Door>,
     greetings: Vec<Greeting>,
     pipes: BTreeMap<u64, Pipe>,
@@ -108,6 +111,7 @@ impl Net {
             weather: CALM,
             weather_of: HEALING,
             blocked: BTreeMap::new(),
+            mtus: BTreeMap::new(),
             doors: BTreeMap::new(),
             greetings: Vec::new(),
             pipes: BTreeMap::new(),
@@ -160,6 +164,13 @@ impl Net {
         (state.weather, state.weather_of) = (weather, fault);
     }
 
+    /// Limits the size of the pieces that a node can send, or lifts the limit.
+    pub(crate) fn set_mtu(&self, node: u64, bytes: Option<usize>, fault: FaultId) {
+        let mut state = lock(&self.state);
+        state.mtus.remove(&node);
+        state.mtus.extend(bytes.map(|bytes| (node, (bytes, fault))));
+    }
+
     /// Cuts links, each in the given direction.
     pub(crate) fn block(&self, links: &[(u64, u64)], fault: FaultId) {
         lock(&self.state).blocked.extend(links.iter().map(|link| (*link, fault)));
@@ -186,7 +197,9 @@ impl Net {
     /// for one of a living leader.
     pub(crate) fn is_fine(&self) -> bool {
         let state = lock(&self.state);
-        state.weather_of == HEALING && !state.pipes.values().any(Pipe::says_again)
+        state.weather_of == HEALING
+            && state.mtus.is_empty()
+            && !state.pipes.values().any(Pipe::says_again)
     }
 
     /// Whether no link is cut and [`Net::is_fine`] holds.

@@ -187,7 +187,9 @@ impl State {
             && pipe.flying.front().is_some_and(|(at, _)| *at <= now)
         {
             let (from, to, other) = (pipe.from, pipe.to, pipe.other);
-            let cut = self.blocked.get(&(from, to)).copied();
+            let size = pipe.flying.front().map_or(0, |(_, bytes)| bytes.len());
+            let too_large = self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, it)| it);
+            let cut = self.blocked.get(&(from, to)).or(too_large).copied();
             let held = cut.is_some() || pipe.silent;
             if held || self.random.per_mille(weather.lost_per_mille) {
                 self.held_up += 1;

@@ -151,6 +151,10 @@ impl RaftPeer for Arc<FakeRaft> {
         async move { fake.agree(request).await }.boxed()
     }
 
+    fn follows(&self, vote: Vote) -> BoxFuture<bool> {
+        std::future::ready(vote == self::vote()).boxed()
+    }
+
     fn receive(&self) -> io::Result<SnapshotReceiver> {
         self.snapshots.receive()
     }

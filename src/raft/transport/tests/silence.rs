@@ -154,12 +154,12 @@ async fn a_call_that_is_stuck_in_a_full_queue_was_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_vote_ends_by_the_deadline_that_openraft_gives_it() {
+async fn pre_vote_ends_by_the_deadline_of_openraft() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let begun = Instant::now();
     let option = RPCOption::new(Duration::from_millis(400));
-    let answer = network.vote(VoteRequest::new(vote(), None), option).await;
+    let answer = network.pre_vote(VoteRequest::new(vote(), None), option).await;
     assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
     assert_eq!(after(begun).as_millis(), 300, "the soft limit, connecting included");
     drop(far.recv().await);
@@ -171,8 +171,8 @@ async fn a_slow_connection_is_made_although_no_caller_waits_for_it() {
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let option = || RPCOption::new(Duration::from_millis(100));
     let vote = || VoteRequest::new(vote(), None);
-    assert!(network.vote(vote(), option()).await.is_err());
-    assert!(network.vote(vote(), option()).await.is_err());
+    assert!(network.pre_vote(vote(), option()).await.is_err());
+    assert!(network.pre_vote(vote(), option()).await.is_err());
     let (_, mut reader) = welcome(&mut far).await;
     let answering = async {
         loop {
@@ -229,7 +229,7 @@ async fn a_stream_of_appends_without_progress_is_given_up_with_its_connection() 
         matches!(answers.as_slice(), [Ok(Ok(_)), Ok(Ok(_)), Err(RPCError::Timeout(_))]),
         "{answers:?}"
     );
-    assert_eq!(after(begun).as_millis(), 2800);
+    assert_eq!(after(begun).as_millis(), 900 + 900 + 3 * 900, "the timeout follows the responses");
     assert_eq!(peer.await.expect("joined"), io::ErrorKind::UnexpectedEof);
 }
 

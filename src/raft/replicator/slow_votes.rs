@@ -1,0 +1,72 @@
+//! Stretches an election when syncing a vote is slow.
+//!
+//! An election needs four syncs in sequence: the candidate and then its voters persist the vote,
+//! and the winner and then its followers persist that it has won. Raft does nothing else during
+//! such a sync. Once they take longer than the election timeout, some timer always fires before the
+//! first heartbeat arrives, and no election ever completes.
+//!
+//! A node therefore measures each sync of its own vote. During that sync and for three times as
+//! long afterwards, it neither starts another election nor supports one with a pre-vote. On a
+//! healthy disk the pause lasts a few milliseconds. It ends early when a leader serves.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use oarlock_storage::mutex::lock;
+use tokio::time::sleep;
+
+use super::RaftReplicator;
+use crate::clock;
+
+/// Length of the pause after a vote is synced, as a multiple of the time that the sync took.
+const PAUSE_SYNCS: u32 = 3;
+
+impl RaftReplicator {
+    /// Pauses elections around each sync of this node's vote. Never returns.
+    pub(super) async fn pause_elections_during_vote_syncs(&self) {
+        let mut is_saving = self.is_saving_vote.clone();
+        while is_saving.wait_for(|is_saving| *is_saving).await.is_ok() {
+            let started_at = clock::timer_now();
+            self.set_elections_paused(true);
+            // An error means that the log is closed, which ends the loop as well.
+            let _ = is_saving.wait_for(|is_saving| !is_saving).await;
+            let sync_time = clock::timer_now() - started_at;
+            self.note_vote_sync(sync_time);
+            tokio::select! {
+                biased;
+                Ok(_) = is_saving.wait_for(|is_saving| *is_saving) => continue,
+                () = sleep(PAUSE_SYNCS * sync_time) => {}
+                () = self.leader_established() => {}
+            }
+            self.set_elections_paused(false);
+        }
+        std::future::pending().await
+    }
+
+    fn set_elections_paused(&self, is_paused: bool) {
+        self.peers.local.are_elections_paused.store(is_paused, Ordering::Relaxed);
+        self.raft.runtime_config().elect(!is_paused);
+    }
+
+    fn note_vote_sync(&self, sync_time: Duration) {
+        let previous = std::mem::replace(&mut *lock(&self.vote_sync_time), sync_time);
+        if sync_time > self.leader_lease / 4 && previous <= self.leader_lease / 4 {
+            tracing::warn!(
+                "syncing a vote took {} ms, so elections are slow on this disk; `oarlock doctor \
+                 --config FILE` measures it",
+                sync_time.as_millis()
+            );
+        }
+    }
+
+    /// Waits for a status message from a leader of the current term.
+    async fn leader_established(&self) {
+        loop {
+            sleep(self.heartbeat_interval).await;
+            let term = self.leadership.borrow().term;
+            if lock(&self.beacons).term() >= term {
+                return;
+            }
+        }
+    }
+}
