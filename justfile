@@ -169,7 +169,11 @@ sim seeds="1..1001" seconds="20":
 
 # Simulates copies of a node's data and disks that go back to an earlier state, with so many seeds.
 images seeds="100":
-    OARLOCK_IMAGES={{seeds}} cargo test --profile=dist --locked --test sim images -- --nocapture
+    OARLOCK_IMAGES={{seeds}} cargo test --profile=dist --locked --test sim copied_disks -- --nocapture
+
+# Enumerates all states of three nodes with two clones and one revert, up to so many commits and restarts.
+model commits="2" restarts="1":
+    OARLOCK_MODEL={{commits}},{{restarts}} cargo test --release --locked -p oarlock-raft admission::model -- --nocapture
 
 # Check that the tests catch the injected bugs: all of them, the first N, or the named ones.
 bugs *names:

@@ -16,7 +16,7 @@
 ///
 /// Each rule or command that a level changes or adds has a constant below, in the order of the levels. Several constants have
 /// one number, so that a comparison says which rule it is about.
-pub const LEVEL: u16 = 6;
+pub const LEVEL: u16 = 7;
 
 /// From this level on, a force release of all holders that names a lock-delay replaces the time for
 /// which the lock is closed, also where nothing is held. Below it, a force release only lengthens

@@ -282,7 +282,7 @@ mod tests {
             chunks_forgotten_per_advance_max: 16,
             token_max: 9_007_199_254_740_991,
         };
-        assert_eq!((LEVEL, Limits::default()), (6, limits));
+        assert_eq!((LEVEL, Limits::default()), (7, limits));
         let texts = [NAME_BYTES_MAX, OWNER_BYTES_MAX, REASON_BYTES_MAX, METADATA_BYTES_MAX];
         assert_eq!(texts, [512, 256, 1_024, 4_096]);
         let contents = [VALUE_BYTES_MAX, PAYLOAD_BYTES_MAX, RECORD_KEY_BYTES_MAX, RECORD_BYTES_MAX];

@@ -4,13 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::AssertUnwindSafe;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use oarlock_core::machine::Machine;
 use oarlock_observe::audit::Audit;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::applied::for_observers;
@@ -26,18 +24,13 @@ use oarlock_raft::transport::wire::PROTOCOL;
 use oarlock_raft::transport::{NetworkFactory, Peers};
 use oarlock_service::call::NodeId;
 use oarlock_service::replicator::{BoxFuture, Upcalls};
-use oarlock_service::restored::{AccessChoice, Carried, carry_over};
 use oarlock_service::traces::Traces;
 use oarlock_service::{Options, Service};
 use oarlock_storage::disk::DirectoryLock;
 use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{LogStore, SyncWaitFn};
-use oarlock_storage::progress::OnProgress;
-use oarlock_storage::restore;
-use oarlock_storage::restore::{Given, Prepared};
 use oarlock_storage::snapshot::Snapshots;
-use oarlock_storage::source::{Source, Summary};
 use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::Member;
@@ -50,38 +43,12 @@ use crate::config::Config;
 use crate::disk;
 use crate::error::{NodeError, because};
 use crate::listeners::{Backend, Listeners, Secure, serve_clients};
+use crate::restore::begin_restored;
 use crate::store::{Store, first_members, state_options};
 use crate::systemd;
 
 /// Longest time for writing the state to disk at a stop. The next start does the rest.
 const VIEW_DEADLINE: Duration = Duration::from_secs(3);
-
-/// Reads and verifies a whole backup, or all that a stopped node has, and returns what it holds.
-pub fn inspect(source: &Source<'_>, on_progress: OnProgress<'_>) -> Result<Summary, NodeError> {
-    source.inspect(on_progress).map_err(because("read the state"))
-}
-
-/// Prepares the state of a source, so that this node forms a new cluster with it at its first start.
-pub fn restore(
-    config: &Config,
-    source: &Source<'_>,
-    given: Given,
-    access: AccessChoice,
-    on_progress: OnProgress<'_>,
-) -> Result<(Prepared, Carried), NodeError> {
-    let dir = &config.data_dir;
-    restore::refuse_unless_lowest(config.node_id, &first_members(config))
-        .and_then(|()| source.create_target(dir))
-        .map_err(because("restore"))?;
-    let _directory_lock = DirectoryLock::take(dir).map_err(because("open the data directory"))?;
-    let mut carried = Carried::default();
-    let amend = |machine: &mut Machine, written_wall_ms: Option<u64>| {
-        let age_ms = written_wall_ms.map_or(0, |written| clock::wall_ms().saturating_sub(written));
-        carried = carry_over(machine, access, age_ms);
-    };
-    let prepared = restore::prepare(dir, source, given, amend, on_progress);
-    Ok((prepared.map_err(because("restore"))?, carried))
-}
 
 /// Runs a node until `stop`. The future is boxed, so that a node is compiled for this package alone.
 pub fn run(
@@ -114,6 +81,7 @@ async fn run_all(
     let (node_id, token) = first_start.who(&config, store.identity.as_ref())?;
     secure.check_name(node_id, store.identity.is_some())?;
     let local = Local::new(node_id, addresses.collect(), store.identity.clone());
+    local.rejection.set_store(store.rejection_writer());
     local.levels.hold_at(config.behaviour_level_max);
     let peers = Peers::new(Arc::clone(&local), secure.connector());
     let handlers = Arc::new(Handlers::default());
@@ -127,12 +95,11 @@ async fn run_all(
 
     let log = store.log.clone();
     let reserve = Arc::clone(&store.reserve);
-    let identity = begin_restored(identity, &log, &dir, &local).await?;
+    let identity = begin_restored(identity, &log, &dir, &local, secure.connector()).await?;
     let (raft, machine, audit) = start_raft(&config, store, &identity, &peers, &metrics).await?;
     presence::greet(&identity, &peers, &machine).await?;
     reserve.begin().map_err(because("take the disk reserve"))?;
-    let replicator =
-        replicator(&config, raft.clone(), machine.clone(), Arc::clone(&reserve), &peers, &metrics);
+    let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
     let options = Options { auth_required: config.auth_required, ..Options::default() };
     let service =
         Service::new(Arc::clone(&replicator), metrics.clone(), Box::new(random_u128), options);
@@ -225,24 +192,6 @@ fn look_after_place(
     tasks.spawn(presence::give_way(Arc::clone(&peers.local), move || replicator.cluster_age()));
 }
 
-/// Starts from a prepared backup, if there is one.
-async fn begin_restored(
-    identity: Identity,
-    log: &LogStore,
-    dir: &Path,
-    local: &Local,
-) -> Result<Identity, NodeError> {
-    let has_begun = restore::begin_restored(dir, &identity, log).await;
-    if !has_begun.map_err(because("begin with a restored state"))? {
-        return Ok(identity);
-    }
-    // This comes before Raft writes to the log, so that the backup never overwrites what Raft
-    // wrote.
-    let identity = save_joined(&identity, dir, local).map_err(because("write the identity"))?;
-    restore::clear(dir).map_err(because("forget the backup that was restored"))?;
-    Ok(identity)
-}
-
 /// Runs everything that depends on Raft, which must not end or panic before the stop: Raft would keep
 /// leadership while no task proposes entries, or the node could only reject requests. Then the node
 /// stops with an error, because the operator has to know.
@@ -261,17 +210,20 @@ async fn until_stopped(
 
 fn replicator(
     config: &Config,
-    raft: RaftHandle,
-    machine: MachineHandle,
-    reserve: Arc<DiskReserve>,
+    raft: &RaftHandle,
+    log: &LogStore,
+    machine: &MachineHandle,
+    reserve: &Arc<DiskReserve>,
     peers: &Arc<Peers>,
     metrics: &Arc<Metrics>,
 ) -> Arc<RaftReplicator> {
     let metrics = Arc::clone(metrics);
+    let reserve = Arc::clone(reserve);
     RaftReplicator::new(Parts {
-        raft,
-        machine,
+        raft: raft.clone(),
+        machine: machine.clone(),
         peers: Arc::clone(peers),
+        is_saving_vote: log.is_saving_vote(),
         heartbeat_interval: Duration::from_millis(config.heartbeat_interval_ms),
         election_timeout_min: Duration::from_millis(config.election_timeout_min_ms),
         election_timeout_max: Duration::from_millis(config.election_timeout_max_ms),
@@ -429,13 +381,13 @@ mod tests {
         let store = Store::open(&config, &metrics).expect("a store");
         let (reserve, synced) = (Arc::clone(&store.reserve), store.log.synced());
         let log_bytes = store.log.bytes();
+        let log = store.log.clone();
         let identity = Identity { node_id: config.node_id, cluster_id: 7, ..Identity::default() };
         let local = Local::new(config.node_id, Vec::new(), Some(identity.clone()));
         let peers = Peers::new(local, Secure::read(&config).expect("no certificates").connector());
         let raft = start_raft(&config, store, &identity, &peers, &metrics).await;
         let (raft, machine, _) = raft.expect("Raft starts");
-        let replicator =
-            replicator(&config, raft.clone(), machine.clone(), reserve, &peers, &metrics);
+        let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
         settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
         Alone { _dir: dir, raft, machine, replicator, synced }
     }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::birth::random_u64;
+use oarlock_raft::presence::explain_rejection;
 use oarlock_service::call::NodeId;
+use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::disk::reserve::DiskReserve;
 use oarlock_storage::identity::{Identity, load_number};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
+use oarlock_storage::rejection;
 use oarlock_storage::restore;
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::starts::Starts;
@@ -32,6 +35,8 @@ pub(super) struct Store {
     pub(super) is_restored: bool,
     pub(super) fatal: Fatal,
     pub(super) starts: Starts,
+    /// The data directory itself.
+    root: Arc<dyn Files>,
 }
 
 impl Store {
@@ -50,6 +55,14 @@ impl Store {
         let is_restored = restore::check(dir, joined, config.node_id, &first_members(config))
             .map_err(because("begin with a restored state"))?;
         let reserve = Arc::new(DiskReserve::find(dir, config.reserve_bytes));
+        let root =
+            on_disk(dir, Some(Arc::clone(&reserve))).map_err(because("open the data directory"))?;
+        let rejected = rejection::load(&*root).map_err(because("read the file `rejected`"))?;
+        if let Some(why) = rejected {
+            let file = dir.join(rejection::FILE_NAME);
+            let explanation = explain_rejection(&why, true);
+            return Err(NodeError::Refused(format!("{} exists: {explanation}", file.display())));
+        }
         let files = on_disk(&dir.join("log"), Some(Arc::clone(&reserve)))
             .map_err(because("open the log directory"))?;
         let options =
@@ -76,11 +89,19 @@ impl Store {
                     recovery::open_snapshots(&state_options(config, identity), log.bounds().1)
                 });
                 let snapshots = opened.transpose().map_err(because("open the snapshots"))?;
-                let files = on_disk(dir, Some(Arc::clone(&reserve)));
-                let starts = files
-                    .and_then(|files| Starts::begin(&*files, random_u64()))
-                    .map_err(because("note this start"))?;
-                Ok(Self { identity, log, reserve, snapshots, is_restored, fatal, starts })
+                let starts =
+                    Starts::begin(&*root, random_u64()).map_err(because("note this start"))?;
+                Ok(Self { identity, log, reserve, snapshots, is_restored, fatal, starts, root })
+            }
+        }
+    }
+
+    /// Returns a function that stores a permanent rejection of this node.
+    pub(super) fn rejection_writer(&self) -> impl Fn(&str) + Send + Sync + 'static {
+        let root = Arc::clone(&self.root);
+        move |why| {
+            if let Err(error) = rejection::save(&*root, why) {
+                tracing::error!(%error, "the rejection could not be stored: do not restart this node");
             }
         }
     }

@@ -7,6 +7,7 @@ pub mod clock;
 pub mod join;
 pub mod presence;
 mod purge;
+pub mod replaced_cluster;
 pub mod replicator;
 pub mod settings;
 mod size;

@@ -12,10 +12,12 @@ mod accounts;
 mod agreement;
 mod beacons;
 mod begin;
+mod commit_stall;
 mod elections;
 mod leaders;
 mod lookout;
 mod members;
+mod slow_votes;
 mod transfer;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,10 +49,12 @@ use tokio::sync::{oneshot, watch};
 
 use self::agreement::Verdict;
 use self::beacons::Beacons;
+use self::commit_stall::StallDetector;
 pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
 use crate::size::takes_room;
+use crate::transport::levels::LEVEL_OF_INCUMBENTS;
 use crate::transport::{Beacon, Peers};
 
 /// Pause before a snapshot for a backup is requested again: openraft may be building another one.
@@ -63,6 +67,8 @@ pub struct Parts {
     pub raft: RaftHandle,
     pub machine: MachineHandle,
     pub peers: Arc<Peers>,
+    /// See `LogStore::is_saving_vote`.
+    pub is_saving_vote: watch::Receiver<bool>,
     pub heartbeat_interval: Duration,
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
@@ -90,6 +96,10 @@ pub struct RaftReplicator {
     beacons: Mutex<Beacons>,
     /// How the states of the members compare.
     verdict: Mutex<Verdict>,
+    stall_detector: Mutex<StallDetector>,
+    is_saving_vote: watch::Receiver<bool>,
+    /// Duration of the latest sync of this node's vote.
+    vote_sync_time: Mutex<Duration>,
     disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
     wall_ms: fn() -> u64,
 }
@@ -148,6 +158,9 @@ impl RaftReplicator {
             offered: watch::Sender::new(None),
             beacons: Mutex::new(Beacons::new(parts.heartbeat_interval, clock::now())),
             verdict: Mutex::default(),
+            stall_detector: Mutex::default(),
+            is_saving_vote: parts.is_saving_vote,
+            vote_sync_time: Mutex::default(),
             disk_is_low: parts.disk_is_low,
         };
         // No peer may connect before this node knows who was removed, and the newest start of each member.
@@ -180,6 +193,9 @@ impl RaftReplicator {
             Arc::clone(&self.batcher).run(self.raft.clone()).boxed(),
             self.follow_leadership().boxed(),
             self.stand_in_turn().boxed(),
+            self.pause_elections_during_vote_syncs().boxed(),
+            self.watch_commits().boxed(),
+            self.keep_connected().boxed(),
             self.beat().boxed(),
             self.finish_changes().boxed(),
             self.look_around().boxed(),
@@ -286,7 +302,8 @@ impl RaftReplicator {
         stoppage.map_or(Ok(()), |it| Err(ProposeError::NotDone(it.detail())))
     }
 
-    /// Time since a majority acknowledged this leader; `None` on a follower.
+    /// Time since a quorum acknowledged this leader; `None` on a follower. During a commit stall,
+    /// heartbeats do not count. Followers get the age in beacons, so no node stays ready.
     fn quorum_age(&self) -> Option<Duration> {
         if !self.leadership.borrow().serving_here {
             return None;
@@ -295,7 +312,8 @@ impl RaftReplicator {
             return Some(Duration::ZERO);
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked?;
-        Some(clock::age_of(acked.into_inner()))
+        let stalled_for = lock(&self.stall_detector).stalled_for();
+        Some(clock::age_of(acked.into_inner()).max(stalled_for.unwrap_or_default()))
     }
 
     fn applied_index(&self) -> u64 {
@@ -451,8 +469,13 @@ impl Replicator for RaftReplicator {
         // Call this before the metrics are borrowed below. It borrows them too, and a second borrow
         // deadlocks while openraft waits to write them.
         let quorum_age = self.staleness();
-        let answering =
-            leadership.serving_here.then(|| acknowledged_within(&self.raft, self.leader_lease));
+        let answering = Some(if leadership.serving_here {
+            acknowledged_within(&self.raft, self.leader_lease)
+        } else {
+            self.peers.connected()
+        });
+        let stalled_recently = lock(&self.stall_detector).stalled_recently();
+        let conflicting = self.peers.local.admission.conflicting_peers();
         // This one may wait for the log.
         let cluster_id = self.peers.local.identity().map(|identity| identity.cluster_id);
         let level = self.peers.local.levels.status(self.node_id, members.iter().map(|it| it.id));
@@ -474,13 +497,27 @@ impl Replicator for RaftReplicator {
             } else {
                 Vec::new()
             },
+            conflicting,
+            stalled_recently,
             view_hangs: self.machine.view_hangs(),
             level,
         }
     }
 
     fn stoppages(&self) -> Vec<Stoppage> {
-        self.without_room().chain(self.batcher.is_full().then_some(Stoppage::LogBehind)).collect()
+        let mut stoppages: Vec<Stoppage> = self.without_room().collect();
+        let is_stalled = self.is_commit_stalled();
+        // Older members cannot decode `CommitStalled`.
+        if is_stalled && self.peers.local.levels.in_use() >= LEVEL_OF_INCUMBENTS {
+            stoppages.push(Stoppage::CommitStalled);
+        } else if is_stalled || self.batcher.is_full() {
+            stoppages.push(Stoppage::LogBehind);
+        }
+        stoppages
+    }
+
+    fn is_commit_stalled(&self) -> bool {
+        lock(&self.stall_detector).stalled_for().is_some()
     }
 
     fn state_sums(&self) -> Vec<(u64, u64)> {

@@ -69,10 +69,15 @@ pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,
     /// Time since a majority last acknowledged the leader, as far as this node knows.
     pub quorum_age: Option<Duration>,
-    /// The other members that have answered this leader lately; `None` if this node does not lead.
+    /// The other members that are responsive: on the leader those that acknowledged a recent
+    /// heartbeat, and on other nodes those to which a connection is up.
     pub answering: Option<Vec<NodeId>>,
     /// Members whose state differs from that of this leader, though it should not.
     pub different: Vec<NodeId>,
+    /// Members for which this node recently rejected a process that runs on copied data.
+    pub conflicting: Vec<NodeId>,
+    /// Whether this node was a leader that could not commit within the last five minutes.
+    pub stalled_recently: bool,
     /// Whether this node keeps the view of its state in memory, because the library that writes it hangs.
     pub view_hangs: bool,
     pub level: LevelStatus,
@@ -248,6 +253,11 @@ pub trait Replicator: Send + Sync + 'static {
     /// Why replication rejects new grants while this node leads.
     fn stoppages(&self) -> Vec<Stoppage> {
         Vec::new()
+    }
+
+    /// Returns whether this node leads a quorum and still cannot commit its entries.
+    fn is_commit_stalled(&self) -> bool {
+        false
     }
 
     /// Sums of the rows of this node by log index, the oldest first. Members that applied the same

@@ -35,6 +35,12 @@ pub struct Start {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Starts(Vec<Start>);
 
+impl FromIterator<Start> for Starts {
+    fn from_iter<I: IntoIterator<Item = Start>>(starts: I) -> Self {
+        Self(starts.into_iter().collect())
+    }
+}
+
 impl Starts {
     /// Adds a start to the list on the disk. Call it before the node says anything to its peers.
     pub fn begin(files: &dyn Files, process: u64) -> io::Result<Self> {

@@ -164,6 +164,18 @@ fn a_disk_that_went_back_to_an_old_image_is_refused_by_the_peers() {
     let log = cluster.log(follower);
     assert!(log.contains("went back") && log.contains("new id"), "{log}");
     assert_eq!(cluster.acquire("after", r#"{"owner":"a","ttl_ms":1000}"#).status, 200);
+
+    // The rejection holds even when no peer is left to repeat it.
+    let peers: Vec<u64> = (1..=3).filter(|id| *id != follower).collect();
+    for id in &peers {
+        cluster.kill(*id);
+    }
+    cluster.restart(follower);
+    assert_eq!(cluster.wait_exit(follower), 2);
+    assert!(cluster.log(follower).contains("rejected exists"), "{}", cluster.log(follower));
+    for id in &peers {
+        cluster.restart(*id);
+    }
     fs::remove_dir_all(&data).expect("the old image goes");
     fs::rename(&newest, &data).expect("the newest comes back");
     cluster.restart(follower);

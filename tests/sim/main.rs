@@ -10,7 +10,7 @@
 //! ```
 //! A failure prints the command that repeats it. A range of seeds must also reach every event that
 //! it is meant to test. `births` has seeds of its own, for clusters that form, grow, move and lose
-//! disks, and `images` has some for copied data and for disks that go back to an earlier state. Not simulated are sled (a node starts from snapshot and log) and the HTTP API; other tests
+//! disks, and `copied_disks` has some for copied data and for disks that go back to an earlier state. Not simulated are sled (a node starts from snapshot and log) and the HTTP API; other tests
 //! cover those.
 
 #![expect(
@@ -29,11 +29,11 @@ compile_error!(
 mod births;
 mod clients;
 mod cluster;
+mod copied_disks;
 mod disk;
 mod elections;
 mod evidence;
 mod faults;
-mod images;
 mod invariants;
 mod levels;
 mod net;
@@ -42,6 +42,7 @@ mod panics;
 mod random;
 mod run;
 mod seeds;
+mod slow_commits;
 mod trace;
 mod transfers;
 mod witness;

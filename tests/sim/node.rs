@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_core::command::Command;
-use oarlock_core::ids::LeaseId;
+use oarlock_core::command::{Command, Expected};
+use oarlock_core::ids::{LeaseId, RecordKey, RecordValue};
 use oarlock_raft::presence;
 use oarlock_raft::replicator::{Parts, RaftReplicator};
 use oarlock_raft::settings::{self, Timing};
@@ -25,6 +25,7 @@ use oarlock_storage::identity::Identity;
 use oarlock_storage::log::manual_writer;
 use oarlock_storage::log::manual_writer::ManualLogWriter;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore, SyncWaitFn};
+use oarlock_storage::rejection;
 use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
@@ -185,6 +186,9 @@ impl Process {
         hardware: &Machine,
         mut random: Random,
     ) -> io::Result<Self> {
+        if let Some(why) = rejection::load(&hardware.log)? {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        }
         let runtime = runtime(&mut random);
         let fatal: Arc<Mutex<Option<String>>> = Arc::default();
         let noted = Arc::clone(&fatal);
@@ -207,6 +211,9 @@ impl Process {
         let parts = (log, state, machine.clone());
         let assembled = runtime.block_on(plan.assemble(parts, &mut random))?;
         let Assembled { service, replicator, peers } = assembled;
+        let disk = hardware.log.clone();
+        // The simulated disk may be full or without power.
+        peers.local.rejection.set_store(move |why| drop(rejection::save(&disk, why)));
         Ok(Self {
             runtime,
             service,
@@ -252,6 +259,15 @@ impl Process {
         self.runtime.spawn(async move { replicator.propose(Command::Advance).await.is_ok() });
     }
 
+    /// Proposes a command that does not fit into one packet.
+    pub(crate) fn propose_large(&self) {
+        let key = RecordKey::new("large").expect("a key");
+        let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
+        let command = Command::PutRecord { key, value, expected: Expected::Anything };
+        let replicator = Arc::clone(&self.replicator);
+        self.runtime.spawn(async move { replicator.propose(command).await.is_ok() });
+    }
+
     /// Lease time now. Only a serving leader's lease clock runs.
     pub(crate) fn lease_now_us(&self) -> u64 {
         let _inside = self.runtime.enter();
@@ -260,7 +276,13 @@ impl Process {
 
     /// Why a peer refused the node for good, if one did.
     pub(crate) fn refusal(&self) -> Option<String> {
-        self.local.marks.refusal()
+        self.local.rejection.reason()
+    }
+
+    /// Returns the members for which the node reports a copy.
+    pub(crate) fn conflicting_peers(&self) -> Vec<u64> {
+        let _inside = self.runtime.enter();
+        self.local.admission.conflicting_peers()
     }
 
     /// Whether a peer reported that the node is no longer a member.
@@ -330,6 +352,7 @@ impl Plan<'_> {
         let seed = random.next();
         presence::show(&log, Some(machine.snapshots()), &local, self.starts);
         let (synced, log_bytes) = (log.synced(), log.bytes());
+        let is_saving_vote = log.is_saving_vote();
         let handlers = Arc::new(Handlers::default());
         let inbound = (Arc::clone(&local), Arc::clone(&handlers));
         tokio::spawn(inbound::listen(common.net.listen(place), inbound.0, inbound.1));
@@ -347,6 +370,7 @@ impl Plan<'_> {
             raft: raft.clone(),
             machine: machine.clone(),
             peers: Arc::clone(&peers),
+            is_saving_vote,
             heartbeat_interval: Duration::from_millis(TIMING.heartbeat_interval_ms),
             election_timeout_min: Duration::from_millis(TIMING.election_timeout_min_ms),
             election_timeout_max: Duration::from_millis(ELECTION_MAX_MS),

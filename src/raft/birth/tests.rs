@@ -346,8 +346,8 @@ fn survivor(network: &Arc<Network>, id: NodeId, knows: NodeId) -> Arc<Peers> {
     let local = Local::new(id, vec![(knows, address(knows))], Some(identity));
     let leader = openraft::impls::leader_id_adv::LeaderId::new_committed(1, 1);
     let last = Some(LogId::new(leader, 7));
-    let disk = move || DurableState { vote: None, last, committed: last };
-    local.marks.set_own(Starts::default(), Box::new(disk));
+    let disk = DurableState { vote: None, last, committed: last };
+    local.admission.set_own(Starts::default(), disk);
     Peers::new(local, Arc::new(Wire(Arc::clone(network))))
 }
 

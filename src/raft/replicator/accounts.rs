@@ -32,7 +32,7 @@ impl RaftReplicator {
             if !self.leadership.borrow().serving_here {
                 continue;
             }
-            for (member, start) in self.peers.local.starts_to_record() {
+            for (member, start) in self.peers.local.admission.starts_to_record(self.node_id) {
                 if !self.is_member(member) {
                     continue;
                 }
@@ -74,7 +74,7 @@ impl RaftReplicator {
                 reported = None;
                 continue;
             }
-            let kept = self.peers.local.marks.kept();
+            let kept = self.peers.local.admission.durable_mark();
             if reported.replace(kept) != Some(kept) {
                 self.peers.report();
                 tokio::time::sleep(REPORT_PAUSE).await;

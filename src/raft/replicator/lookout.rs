@@ -37,6 +37,19 @@ impl RaftReplicator {
         }
     }
 
+    /// Keeps a control connection to every other member, also on followers. The connections show
+    /// which process answers at each address, and which members are down. Never returns.
+    pub(super) async fn keep_connected(&self) {
+        let mut ticks = tokio::time::interval(self.heartbeat_interval);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            for member in self.members().iter().filter(|member| member.id != self.node_id) {
+                self.peers.keep_connected(member.id);
+            }
+        }
+    }
+
     /// Passes the removed nodes and the newest start of each member to the transport, if a record was written since the
     /// revision `known`.
     pub(super) fn publish_members(&self, known: &mut Revision) {

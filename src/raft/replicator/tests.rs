@@ -101,11 +101,13 @@ impl Node {
         };
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
         let log_bytes = log.bytes();
+        let is_saving_vote = log.is_saving_vote();
         let raft = settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft");
         let replicator = RaftReplicator::new(Parts {
             raft: raft.clone(),
             machine: machine.clone(),
             peers,
+            is_saving_vote,
             heartbeat_interval: Duration::from_millis(timing.heartbeat_interval_ms),
             election_timeout_min: Duration::from_millis(timing.election_timeout_min_ms),
             election_timeout_max: Duration::from_millis(timing.election_timeout_max_ms),
@@ -315,7 +317,7 @@ async fn raft_of_a_node_that_is_refused_ends_before_the_rest_of_it() {
     let raft = node.raft.clone();
     let refused = presence::stop_if_refused(Arc::clone(&local), raft, stop.clone());
     let refused = tokio::spawn(refused);
-    local.marks.was_refused("its disk went back to an earlier state: …");
+    local.reject("its disk went back to an earlier state: …");
     tokio::time::timeout(PATIENCE, refused).await.expect("in time").expect("no panic");
     assert!(stop.is_cancelled(), "the rest of the node stops, too");
     let ended = tokio::time::timeout(PATIENCE, &mut node.running).await;

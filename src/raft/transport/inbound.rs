@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -24,14 +25,15 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use crate::transport::acquaint;
+use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader};
+use crate::transport::handshake::{self, DIVERGED, InboundPeer};
+use crate::transport::heartbeat;
 use crate::transport::local::{Local, passes};
-use crate::transport::marks::is_removal;
-use crate::transport::processes::{Joined, ended};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::receiving::Receiver;
 use crate::transport::refusals::Refusals;
+use crate::transport::rejection::is_removal;
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::tls::CERTIFICATE_ENDED;
 use crate::transport::wire::{
@@ -176,20 +178,22 @@ async fn serve(
         Err(error) => return Err(error.into()),
     };
     let welcome = local.welcome();
-    let reports = admitted.as_ref().is_ok_and(|hello| acquaint::report(hello, &welcome));
+    let reports = admitted.as_ref().is_ok_and(|hello| handshake::has_reports(hello, &welcome));
     let greeted = match admitted {
         Ok(hello) if reports => Ok((hello, None)),
-        Ok(hello) => local.join(hello.from, hello.mark).await.map(|joined| (hello, joined)),
+        Ok(hello) => {
+            let guard = handshake::admit_legacy(&local, hello.from, hello.mark).await;
+            guard.map(|guard| (hello, guard.map(InboundPeer::legacy)))
+        }
         Err(why) => Err(why),
     };
     let reply: HelloReply = greeted.as_ref().map(|_| welcome).map_err(Clone::clone);
     frame::write_all(&mut writer, &wire::frame(KIND_WELCOME, 0, &reply)).await?;
-    let (Hello { purpose, from, .. }, mut joined) = greeted.map_err(ConnectionEnd::Refused)?;
+    let (Hello { purpose, from, .. }, mut peer) = greeted.map_err(ConnectionEnd::Refused)?;
     if reports {
         let is_starting = purpose != Purpose::Birth && handlers.raft.get().is_none();
-        let met =
-            acquaint::answer_report(&local, from, is_starting, &mut reader, &mut writer).await?;
-        joined = met.map_err(ConnectionEnd::Refused)?;
+        let accepted = handshake::accept(&local, from, is_starting, &mut reader, &mut writer);
+        peer = Some(accepted.await?.map_err(ConnectionEnd::Refused)?);
     }
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
@@ -197,12 +201,11 @@ async fn serve(
     let (ordered, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let removed = Arc::clone(&local);
 
-    let joined = joined.map(Arc::new);
-    let process = joined.clone();
+    let peer = peer.map(Arc::new);
     let session = PeerSession {
         purpose,
         from,
-        joined,
+        peer: peer.clone(),
         local,
         handlers,
         answers,
@@ -214,7 +217,7 @@ async fn serve(
         written = frame::write_frames(queue, writer) => Ok(written?),
         read = session.read(&mut reader, ordered) => Ok(read?),
         () = session.handle_in_order(ordered_queue) => Ok(()),
-        () = ended(process.as_deref()) => Err(ConnectionEnd::Refused(format!("a later process of node {from} is there"))),
+        () = displaced(peer.as_ref().map(|peer| &peer.guard)) => Err(ConnectionEnd::Refused(format!("a later process of node {from} is there"))),
         why = removed.removed(from) => Err(ConnectionEnd::Refused(why)),
     }
 }
@@ -226,7 +229,7 @@ struct PeerSession {
     purpose: Purpose,
     from: NodeId,
     /// `None` if the other end does not say which process it is.
-    joined: Option<Arc<Joined>>,
+    peer: Option<Arc<InboundPeer>>,
     local: Arc<Local>,
     handlers: Arc<Handlers>,
     answers: mpsc::Sender<Vec<u8>>,
@@ -267,7 +270,9 @@ impl PeerSession {
                     // Before birth a node may claim any id.
                     if self.purpose != Purpose::Birth {
                         self.local.contacts.note_activity(self.from);
-                        self.joined.as_deref().map(Joined::note_activity);
+                        if let Some(peer) = &self.peer {
+                            peer.confirm(&self.local, self.from);
+                        }
                     }
                     self.answer(id, &Response::Pong).await;
                 }
@@ -282,8 +287,12 @@ impl PeerSession {
                     }
                 }
                 (Purpose::Control, Request::Report(report)) => {
-                    // An error stops this node.
-                    let _ = self.local.marks.receive_report(self.local.node_id, self.from, &report);
+                    self.local.admission.memory.raise(self.from, report.durable);
+                }
+                (_, Request::Diverged) => {
+                    let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
+                    self.local.admission.conflicts.diverged(self.from, process);
+                    return Err(io::Error::other(DIVERGED));
                 }
                 (Purpose::Control, Request::Beacon(beacon)) => {
                     if let Some(receive) = self.handlers.beacon.get() {
@@ -399,6 +408,19 @@ impl PeerSession {
                 Response::Birth(self.birth(identity).await)
             }
             (Purpose::Birth, Request::Join(join)) => Response::Join(self.join(*join).await),
+            (Purpose::Control, Request::Append(rpc)) => {
+                let Local { sync_progress, admission, .. } = &*self.local;
+                let response = async {
+                    heartbeat::respond(sync_progress, admission, &**self.handlers.raft()?, rpc)
+                        .await
+                };
+                failed(response.await)
+            }
+            (Purpose::Control, Request::PreVote(_))
+                if self.local.are_elections_paused.load(Ordering::Relaxed) =>
+            {
+                Response::Failed("an election is in progress".to_owned())
+            }
             (Purpose::Control, request) => {
                 if let Request::Transfer(offer) = &request {
                     self.local.offers(self.from, offer.from_leader().leader_id().term);

@@ -26,6 +26,10 @@ pub(crate) const FIRST: u16 = 1;
 /// Members that know this level exchange reports when they connect. Nothing in the log depends on it.
 pub(super) const LEVEL_OF_REPORTS: u16 = 6;
 
+/// Members that know this level understand `Request::ReportWithStarts`, `Request::Diverged` and
+/// `Stoppage::CommitStalled`.
+pub(crate) const LEVEL_OF_INCUMBENTS: u16 = 7;
+
 /// Why a command of a level that the log cannot have yet is refused.
 pub(crate) const NOT_RISEN: &str = "a member is away, runs an older build, or holds the level with the setting `behaviour_level_max`";
 
@@ -102,6 +106,11 @@ impl Levels {
     /// Makes this node act as a build of that level, for tests of upgrades.
     pub fn pretend(&self, level: u16) {
         self.own.store(level, Ordering::Release);
+    }
+
+    /// Returns the highest level of any entry that this node has applied.
+    pub(crate) fn in_use(&self) -> u16 {
+        self.in_use.load(Ordering::Acquire)
     }
 
     /// Notes the level of an applied entry.

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,18 +25,20 @@ use oarlock_service::call::{NodeId, Reply};
 use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::ForwardError;
 use oarlock_storage::mutex::lock;
-use tokio::io::AsyncRead;
+use oarlock_storage::starts::Start;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::transport::acquaint;
+use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader};
-use crate::transport::local::{Local, passes};
-use crate::transport::processes::{Joined, ended};
+use crate::transport::handshake::{self, HandshakeResult};
+use crate::transport::local::{Local, REJECTED_BY_PEER, passes};
+use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
 use crate::transport::wire::{
-    self, HelloReply, KIND_HELLO, KIND_RESPONSE, KIND_WELCOME, Purpose, Request, Response,
+    self, Hello, HelloReply, KIND_HELLO, KIND_RESPONSE, KIND_WELCOME, Purpose, Request, Response,
 };
 
 /// Longest time to make a connection, hello included.
@@ -49,6 +51,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// After this many failures in a row, which take about a second, a link logs that it cannot reach a
 /// peer to which the control link has a connection.
 const FAILURES_LOGGED: u32 = 10;
+
+/// A member's address counts as silent after this many attempts in a row without a welcome. A single
+/// attempt can time out merely because this process was paused.
+const SILENT_ATTEMPTS: u32 = 2;
 
 /// Maximum number of frames that wait to be written to one connection. Beyond it callers wait.
 const QUEUED_FRAMES_MAX: usize = 4096;
@@ -127,6 +133,8 @@ struct RemoteEnd {
     place: Mutex<PeerLocation>,
     /// The last refusal, which is logged once.
     refused: Mutex<String>,
+    /// Attempts that were started since the peer last sent a welcome.
+    attempts_since_welcome: AtomicU32,
 }
 
 /// Where a peer is.
@@ -186,7 +194,15 @@ impl Link {
         purpose: Purpose,
     ) -> Self {
         let place = Mutex::new(PeerLocation { address, ..PeerLocation::default() });
-        let end = RemoteEnd { local, connector, to, purpose, place, refused: Mutex::default() };
+        let end = RemoteEnd {
+            local,
+            connector,
+            to,
+            purpose,
+            place,
+            refused: Mutex::default(),
+            attempts_since_welcome: AtomicU32::new(0),
+        };
         Self { end: Arc::new(end), attempt: Mutex::default(), next_id: AtomicU64::new(1) }
     }
 
@@ -276,6 +292,20 @@ impl Link {
         }
     }
 
+    /// Starts an attempt to connect unless the link is connected or connecting.
+    pub(super) fn keep_connected(&self) {
+        // The first poll collects the result of a finished attempt, and the second one retries.
+        for _ in 0..2 {
+            let _ = self.connection().now_or_never();
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        let attempt = lock(&self.attempt);
+        let made = attempt.as_ref().and_then(|attempt| attempt.made.peek());
+        matches!(made, Some(Ok(connection)) if lock(&connection.pending).is_some())
+    }
+
     /// Returns the connection, and makes it if there is none. Concurrent callers wait for the same
     /// attempt, which continues when they give up.
     pub(super) async fn connection(&self) -> io::Result<PeerConnection> {
@@ -308,12 +338,18 @@ impl Link {
             if failures > 0 {
                 sleep(RETRY_PAUSE * (1 << failures.min(4)) / 2).await;
             }
+            end.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
             let opened = timeout(CONNECT_DEADLINE, end.open()).await.unwrap_or_else(|_| {
                 let text = format!("node {} did not answer a hello in time", end.to);
                 Err(io::Error::new(io::ErrorKind::TimedOut, text))
             });
             opened.map_err(|error| {
                 end.missed(&error.to_string(), failures);
+                if end.sets_incumbent()
+                    && end.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
+                {
+                    end.local.admission.processes.clear_incumbent(end.to);
+                }
                 Arc::new(error)
             })
         });
@@ -371,23 +407,7 @@ impl RemoteEnd {
         let silence = silence_max(self.purpose);
         let mut reader = FrameReader::new(stream.reader, bytes_max, silence);
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
-        let met = match reply {
-            Ok(welcome) => {
-                let instance_id = lock(&self.place).instance_id;
-                match self.local.check(&welcome, self.to, instance_id, self.purpose) {
-                    Ok(()) if acquaint::report(&hello, &welcome) => {
-                        acquaint::send_report(&self.local, self.to, &mut reader, &mut stream.writer)
-                            .await?
-                    }
-                    Ok(()) => self.local.join(self.to, welcome.mark).await,
-                    Err(why) => Err(why),
-                }
-            }
-            Err(why) => {
-                self.local.marks.was_refused(&why);
-                Err(format!("it refused this node: {why}"))
-            }
-        };
+        let met = self.handshake(&hello, reply, &mut reader, &mut stream.writer).await?;
         self.note(address, met.as_ref().err());
         let process = met.map_err(|why| io::Error::other(format!("{address}: {why}")))?;
 
@@ -399,9 +419,9 @@ impl RemoteEnd {
         let task = tokio::spawn(async move {
             let ended = tokio::select! {
                 written = frame::write_frames(queue, stream.writer) => written,
-                read = read_answers(reader, &waiting, &end, process.as_ref()) => read,
+                read = read_answers(reader, &waiting, &end) => read,
                 () = ping(pings) => Ok(()),
-                () = ended(process.as_ref()) => Err(io::Error::other("a later process of that node is there")),
+                () = displaced(process.as_ref()) => Err(io::Error::other("a later process of that node is there")),
             };
             *lock(&waiting) = None;
             if let Err(error) = ended {
@@ -411,9 +431,52 @@ impl RemoteEnd {
         Ok(PeerConnection { frames, pending, task: Arc::new(Task(task.abort_handle())) })
     }
 
+    /// Completes the handshake after the peer has responded to the hello.
+    async fn handshake(
+        &self,
+        hello: &Hello,
+        reply: HelloReply,
+        reader: &mut FrameReader<impl AsyncRead + Unpin>,
+        writer: &mut (impl AsyncWrite + Unpin),
+    ) -> io::Result<HandshakeResult> {
+        let local = &self.local;
+        let welcome = match reply {
+            Ok(welcome) => welcome,
+            Err(why) => {
+                // Anything may run at the address of a removed member, including a clone.
+                if is_permanent(&why) && !local.is_removed(self.to) {
+                    local.reject(&why);
+                }
+                return Ok(Err(format!("{REJECTED_BY_PEER}: {why}")));
+            }
+        };
+        let instance_id = lock(&self.place).instance_id;
+        if let Err(why) = local.check(&welcome, self.to, instance_id, self.purpose) {
+            return Ok(Err(why));
+        }
+        self.attempts_since_welcome.store(0, Ordering::Relaxed);
+        // Set before the reports: the peer may be waiting to admit this node in the same way.
+        if let Some(state) = welcome.mark
+            && self.sets_incumbent()
+        {
+            let start = Start { number: 0, process: state.process };
+            local.admission.processes.set_incumbent(self.to, start);
+        }
+        if handshake::has_reports(hello, &welcome) {
+            handshake::dial(local, hello, &welcome, self.sets_incumbent(), reader, writer).await
+        } else {
+            Ok(handshake::admit_legacy(local, self.to, welcome.mark).await)
+        }
+    }
+
+    /// Returns whether this link determines which process answers at the member's address.
+    fn sets_incumbent(&self) -> bool {
+        self.purpose == Purpose::Control && !self.local.is_removed(self.to)
+    }
+
     /// Notes that a connection ended or could not be made, after this many failures in a row. Only
-    /// control connections show whether the peer is there, because a leader makes them again at
-    /// every heartbeat.
+    /// control connections show whether the peer is there, because every node redials them at every
+    /// heartbeat.
     fn missed(&self, why: &str, failures: u32) {
         tracing::debug!(peer = self.to, purpose = ?self.purpose, why, "no connection to a peer");
         if self.purpose == Purpose::Control {
@@ -429,7 +492,7 @@ impl RemoteEnd {
     /// joins needs no line, and neither does a refusal for good, after which this node stops.
     fn note(&self, address: &str, why: Option<&String>) {
         let why = why.cloned().unwrap_or_default();
-        let is_logged = passes(&why) || self.local.marks.refusal().is_some();
+        let is_logged = passes(&why) || self.local.rejection.reason().is_some();
         let mut known = lock(&self.refused);
         if !why.is_empty() && *known != why && !is_logged {
             tracing::warn!(peer = self.to, address, why, "no connection to a peer");
@@ -442,13 +505,11 @@ async fn read_answers(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
     pending: &Pending,
     end: &RemoteEnd,
-    process: Option<&Joined>,
 ) -> io::Result<()> {
     loop {
         let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
         if matches!(response, Response::Pong) {
             end.local.contacts.note_activity(end.to);
-            process.map(Joined::note_activity);
         }
         let reply = lock(pending).as_mut().and_then(|pending| pending.remove(&id));
         if let Some(reply) = reply {

@@ -1,22 +1,23 @@
 //! What a node says about itself to its peers, and which of them it accepts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use oarlock_service::call::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::starts::Start;
 use oarlock_storage::types::Member;
 use tokio::sync::watch;
 
+use crate::transport::admission::Admission;
 use crate::transport::claims::{Claim, Claims};
 use crate::transport::contact::Contacts;
+use crate::transport::heartbeat::SyncProgress;
 use crate::transport::levels::Levels;
-use crate::transport::marks::{Mark, Marks, REMOVED};
-use crate::transport::processes::{Joined, Processes};
+use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
 
 /// Ends the reason of a refusal that passes: one of the two nodes is about to join.
@@ -24,6 +25,9 @@ pub(super) const NOT_YET: &str = "is not part of a cluster yet";
 
 /// Ends the reason of a refusal that passes: the node does not know the state of the cluster yet.
 pub(super) const STARTING: &str = "this node is starting";
+
+/// Introduces the reason that a peer gave for rejecting a connection.
+pub(crate) const REJECTED_BY_PEER: &str = "it refused this node";
 
 /// Whether a peer was refused for a moment only, as happens at each start.
 pub(super) fn passes(why: &str) -> bool {
@@ -37,12 +41,17 @@ pub struct Local {
     /// The configured first members, each with its peer address.
     pub first_members: Vec<(NodeId, String)>,
     identity: Mutex<Option<Identity>>,
-    pub marks: Marks,
+    pub admission: Admission,
+    pub rejection: Rejection,
     pub levels: Levels,
     /// Other clusters that call this node.
     pub claims: Claims,
     pub(super) contacts: Contacts,
-    pub(super) processes: Arc<Processes>,
+    pub(super) sync_progress: SyncProgress,
+    /// Set while an election is waiting for slow disks. The node then grants no pre-vote.
+    pub(crate) are_elections_paused: AtomicBool,
+    /// Ids of the clusters that a restore has replaced with this one.
+    replaced_clusters: Mutex<BTreeSet<u128>>,
     /// The last two leaders that offered their role to another node, and their terms.
     offers: Mutex<[Option<(NodeId, u64)>; 2]>,
     /// Members that were removed for good.
@@ -98,7 +107,7 @@ impl Local {
             cluster_id: identity.as_ref().map(|identity| identity.cluster_id),
             node_id: self.node_id,
             instance_id: identity.as_ref().map_or(0, Identity::instance_id),
-            mark: self.marks.own(),
+            mark: self.admission.hello_state(),
             level: self.levels.own(),
         }
     }
@@ -123,6 +132,9 @@ impl Local {
         if hello.protocol != PROTOCOL {
             return Err(format!("it speaks protocol {}, this node {PROTOCOL}", hello.protocol));
         }
+        if let Some(id) = hello.cluster_id.filter(|id| lock(&self.replaced_clusters).contains(id)) {
+            return Err(format!("{REPLACED} {id:032x}"));
+        }
         if hello.to != self.node_id {
             return Err(format!("it looks for node {}, this is node {}", hello.to, self.node_id));
         }
@@ -141,19 +153,6 @@ impl Local {
         // its own.
         self.still_member(node_id)?;
         self.knows_log(&peer, hello.purpose)
-    }
-
-    /// Notes a connection of the process that a released build shows in its hello or welcome. Fails if another process of
-    /// that node stays connected.
-    pub(super) async fn join(
-        &self,
-        peer: NodeId,
-        mark: Option<Mark>,
-    ) -> Result<Option<Joined>, String> {
-        match mark {
-            Some(mark) => self.processes.join(peer, mark.into()).await.map(Some),
-            None => Ok(None),
-        }
     }
 
     /// Checks the answer to a hello. The error says why this is not the expected node.
@@ -180,29 +179,22 @@ impl Local {
         Ok(())
     }
 
-    /// Sets the newest start of each member, as the state has it, and ends the connections of earlier ones.
-    pub fn set_starts(&self, starts: BTreeMap<NodeId, Start>) {
-        self.processes.keep_only(&starts);
-        self.marks.set_recorded(starts);
+    /// Rejects this node permanently. Blocks until the reason is on the disk.
+    pub(crate) fn reject(&self, reason: &str) {
+        let has_data = self.identity().is_some_and(|identity| !identity.is_pending());
+        self.rejection.set(reason, has_data);
     }
 
-    /// Returns the starts that the leader has to record: those of connected members, and its own, if the state has
-    /// others. Also one that it has, once for each process of that member that was refused: if that was a copy, it
-    /// lacks the new entry, and stops.
-    pub(crate) fn starts_to_record(&self) -> Vec<(NodeId, Start)> {
-        let doubled = self.processes.take_doubled();
-        let mut starts = self.processes.starts();
-        starts.push((self.node_id, self.marks.start()));
-        starts.retain(|(member, start)| {
-            start.number > 0
-                && (self.marks.recorded(*member) != Some(*start) || doubled.contains(member))
-        });
-        starts
+    pub(crate) fn set_replaced_clusters(&self, ids: BTreeSet<u128>) {
+        *lock(&self.replaced_clusters) = ids;
     }
 
     pub(super) fn set_removed(&self, removed: BTreeSet<NodeId>) {
         self.levels.forget(&removed);
         self.contacts.forget(&removed);
+        for id in &removed {
+            self.admission.processes.clear_incumbent(*id);
+        }
         self.removed.send_replace(removed);
     }
 
@@ -210,7 +202,7 @@ impl Local {
     pub(super) fn missed(&self, peer: NodeId, address: &str, why: &str) {
         // Attempts that were under way at the removal of a member fail after it. A node that is refused itself
         // stops, and says why.
-        if self.still_member(peer).is_ok() && self.marks.refusal().is_none() {
+        if !self.is_removed(peer) && self.rejection.reason().is_none() {
             self.contacts.missed(peer, address, why);
         }
     }
@@ -228,9 +220,13 @@ impl Local {
         *lock(&self.offers)
     }
 
+    pub(super) fn is_removed(&self, node_id: NodeId) -> bool {
+        self.removed.borrow().contains(&node_id)
+    }
+
     /// Fails if that node was removed from the cluster.
     fn still_member(&self, node_id: NodeId) -> Result<(), String> {
-        if !self.removed.borrow().contains(&node_id) {
+        if !self.is_removed(node_id) {
             return Ok(());
         }
         Err(format!("{REMOVED}: node {node_id} is no member any more, and an id is used once"))

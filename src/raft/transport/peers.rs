@@ -13,6 +13,7 @@ use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
 
+use crate::transport::append_timeout::AppendTimeout;
 use crate::transport::bundle::{self, Bundle};
 use crate::transport::levels::{self, LEVEL_OF_REPORTS};
 use crate::transport::link::Link;
@@ -35,6 +36,7 @@ pub(super) struct PeerLinks {
     pub(super) append: Link,
     pub(super) control: Arc<Link>,
     pub(super) snapshot: Link,
+    pub(super) append_timeout: AppendTimeout,
     bundle: Bundle,
 }
 
@@ -123,6 +125,7 @@ impl Peers {
                 append: link(Purpose::Append),
                 control: Arc::new(link(Purpose::Control)),
                 snapshot: link(Purpose::Snapshot),
+                append_timeout: AppendTimeout::default(),
                 bundle: Bundle::default(),
             })
         });
@@ -195,7 +198,7 @@ impl Peers {
             lock(&self.links).iter().map(|(id, it)| (*id, Arc::clone(it))).collect();
         for (id, links) in links.into_iter().filter(|(id, _)| *id != self.local.node_id) {
             if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                links.control.notify(&Request::Report(self.local.marks.report(id)));
+                links.control.notify(&Request::Report(self.local.admission.report(id)));
             }
         }
     }
@@ -207,6 +210,20 @@ impl Peers {
         let greetings = links.iter().map(|links| links.control.connection());
         // A peer that is down gets a hello with the next request to it.
         let _ = join_all(greetings).await;
+    }
+
+    /// Redials a member's control connection if it is down. Does not wait.
+    pub(crate) fn keep_connected(&self, id: NodeId) {
+        let links = lock(&self.links).get(&id).cloned();
+        if let Some(links) = links {
+            links.control.keep_connected();
+        }
+    }
+
+    /// Returns the peers to which this node has a control connection.
+    pub(crate) fn connected(&self) -> Vec<NodeId> {
+        let links = lock(&self.links);
+        links.iter().filter(|(_, links)| links.control.is_connected()).map(|(id, _)| *id).collect()
     }
 
     /// Asks a peer for its identity.

@@ -11,6 +11,7 @@ use oarlock_service::call::{Call, Join, MembersReply, NodeId, Reply};
 use oarlock_service::error::ServiceError;
 use oarlock_storage::codec;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::starts::Start;
 use oarlock_storage::types::{SnapshotMeta, TypeConfig, Vote};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -20,7 +21,7 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::size::ENTRY_BYTES_MAX;
-use crate::transport::marks::{Mark, PeerReport};
+use crate::transport::admission::{HelloState, PeerReport};
 
 /// Version of the protocol; both sides must speak the same.
 pub const PROTOCOL: u16 = 6;
@@ -77,7 +78,7 @@ pub struct Hello {
     pub instance_id: u128,
     pub to: NodeId,
     /// What the sender has durably; `None` if it does not say.
-    pub mark: Option<Mark>,
+    pub mark: Option<HelloState>,
     /// The highest behaviour level that the sender's build knows, and in the high byte the one at which it holds the log.
     pub level: u16,
 }
@@ -91,7 +92,7 @@ pub struct Welcome {
     /// Zero if the node has none or does not know it.
     pub instance_id: u128,
     /// What the node has durably; `None` if it does not say.
-    pub mark: Option<Mark>,
+    pub mark: Option<HelloState>,
     /// The highest behaviour level that the node's build knows, and in the high byte the one at which it holds the log.
     pub level: u16,
 }
@@ -154,6 +155,12 @@ pub enum Request {
     /// What both nodes have on their disks: the first request of a connection. A leader repeats it without
     /// an answer while its log grows.
     Report(PeerReport),
+    /// Replaces `Report` as the first request between nodes of feature level 7. It adds the
+    /// incarnations that the sender has recorded or is connected to.
+    ReportWithStarts(PeerReport, Vec<(NodeId, Start)>),
+    /// The dialer has found that the two nodes committed different entries, and closes the
+    /// connection. No response. Since feature level 7.
+    Diverged,
 }
 
 impl Request {

@@ -132,6 +132,28 @@ pub struct DurableState {
     pub committed: Option<LogId>,
 }
 
+/// Looks up the ids of committed entries, to compare this node's history with a peer's.
+pub struct CommittedIds(Arc<SharedLog>);
+
+impl CommittedIds {
+    /// Returns the known committed ids that are closest to `index`: the id at `index` if the log
+    /// has it, and otherwise the nearest ones before and after it.
+    pub fn near(&self, index: u64) -> Vec<LogId> {
+        let found = {
+            let state = self.0.state();
+            if let Some(purged) = state.metadata.purged.filter(|purged| purged.index >= index) {
+                let before = state.first_commits.iter().rfind(|id| id.index <= index);
+                return before.copied().into_iter().chain([purged]).collect();
+            }
+            if state.metadata.committed.is_none_or(|committed| committed.index < index) {
+                return Vec::new();
+            }
+            state.table.find(index, index.saturating_add(1), usize::MAX)
+        };
+        found.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
+    }
+}
+
 /// Disk and memory usage of the log, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogSizes {
@@ -179,6 +201,16 @@ impl LogStore {
     /// thread alive.
     pub fn newest(&self) -> watch::Receiver<SubmittedState> {
         self.shared.newest.subscribe()
+    }
+
+    /// Watches whether Raft is waiting for the sync of a vote.
+    pub fn is_saving_vote(&self) -> watch::Receiver<bool> {
+        self.shared.is_saving_vote.subscribe()
+    }
+
+    /// Returns a handle that looks up committed entries. It does not keep the log open.
+    pub fn committed_ids(&self) -> CommittedIds {
+        CommittedIds(Arc::clone(&self.shared))
     }
 
     /// Returns a function that reads the fsynced state. The function does not keep the writer
@@ -318,7 +350,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.write(LogRecord::vote(*vote)).await
+        self.shared.is_saving_vote.send_replace(true);
+        let saved = self.write(LogRecord::vote(*vote)).await;
+        self.shared.is_saving_vote.send_replace(false);
+        saved
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

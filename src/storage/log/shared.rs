@@ -1,5 +1,6 @@
 //! The state that [`LogStore`](super::LogStore) handles share with the writer thread.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
@@ -10,6 +11,9 @@ use crate::log::index::EntryIndex;
 use crate::log::metadata::LogMetadata;
 use crate::log::record::LogRecord;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+
+/// Number of leaderships whose first commit position is remembered.
+const FIRST_COMMITS_MAX: usize = 1024;
 use crate::util::mutex::lock;
 
 /// The latest vote and entry that were submitted to the log. They may not be fsynced yet.
@@ -70,6 +74,9 @@ pub(super) struct LogContents {
     pub(super) table: EntryIndex,
     /// A committed log id that will be written with the next group.
     pub(super) committed_unwritten: Option<LogId>,
+    /// The first commit position of each leadership that this process has seen, oldest first.
+    /// Purging the log does not remove them.
+    pub(super) first_commits: VecDeque<LogId>,
     /// Number and total size of the segments in use.
     pub(super) segments: (usize, u64),
 }
@@ -80,12 +87,31 @@ pub(super) struct SharedLog {
     pub(super) work: Condvar,
     /// Updated before a submit returns, so subscribers never lag behind the submitter.
     pub(super) newest: watch::Sender<SubmittedState>,
+    /// True while Raft waits for the sync of a vote.
+    pub(super) is_saving_vote: watch::Sender<bool>,
+}
+
+impl LogContents {
+    fn note_leadership(&mut self, committed: LogId) {
+        let latest = self.first_commits.back().map(LogId::committed_leader_id);
+        if latest < Some(committed.committed_leader_id()) {
+            if self.first_commits.len() == FIRST_COMMITS_MAX {
+                self.first_commits.pop_front();
+            }
+            self.first_commits.push_back(committed);
+        }
+    }
 }
 
 impl SharedLog {
     pub(super) fn new(state: LogContents) -> Self {
         let newest = watch::Sender::new(SubmittedState::of(&state.metadata));
-        Self { state: Mutex::new(state), work: Condvar::new(), newest }
+        Self {
+            state: Mutex::new(state),
+            work: Condvar::new(),
+            newest,
+            is_saving_vote: watch::Sender::new(false),
+        }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, LogContents> {
@@ -134,6 +160,9 @@ impl SharedLog {
     /// closed.
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let mut state = self.state();
+        if let Some(committed) = committed {
+            state.note_leadership(committed);
+        }
         state.metadata.committed = committed;
         state.committed_unwritten = committed;
         self.newest.send_if_modified(|known| {

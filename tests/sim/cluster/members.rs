@@ -85,6 +85,7 @@ impl Roster {
             Step::Cut(cut) | Step::Mend(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
             | Step::Start { node }
+            | Step::Mtu { node, .. }
             | Step::Pause { node }
             | Step::Resume { node }
             | Step::DiskPace { node, .. }
@@ -231,6 +232,9 @@ impl Cluster {
         for process in processes.filter(|process| !process.was_removed()) {
             if let Some(why) = process.refusal() {
                 lock(&self.common.witness).complain(format!("marks: a node was refused: {why}"));
+            }
+            if let [peer, ..] = process.conflicting_peers()[..] {
+                lock(&self.common.witness).complain(format!("marks: node {peer} counts as a copy"));
             }
         }
     }

@@ -2,7 +2,7 @@
 //! delivers, then each node runs in turn with its disk.
 
 mod calm;
-mod images;
+mod copied_disks;
 mod members;
 mod progress;
 mod steps;
@@ -44,6 +44,8 @@ struct Node {
     snapshot_at: u64,
     /// The member whose data it has, if these are a copy or an old image.
     image_of: Option<u64>,
+    /// Set for the nodes of a cluster of clones, which has its own history and configuration.
+    drill: Option<copied_disks::Drill>,
 }
 
 impl Node {
@@ -63,6 +65,7 @@ impl Node {
             kept_at: None,
             snapshot_at: 0,
             image_of: None,
+            drill: None,
         }
     }
 }
@@ -141,16 +144,20 @@ impl Cluster {
             return;
         }
         node.starts_at = None;
-        let home = match node.image_of {
+        let mut home = match node.image_of {
             Some(member) => Home { place: id, begins: false, ..Home::of(member, &self.common) },
             None => Home::of(id, &self.common),
         };
-        match Process::start_at(home, &self.common, &node.hardware, self.random.fork()) {
+        let mut common = &self.common;
+        if let Some(drill) = &node.drill {
+            (home.listed, common) = (drill.listed.clone(), &drill.common);
+        }
+        match Process::start_at(home, common, &node.hardware, self.random.fork()) {
             Ok(process) => {
                 self.doors.open(id, process.handle(), process.service.clone());
                 self.common.trace.note("start", &[id], 0);
                 let index = process.applied_index();
-                let mut witness = lock(&self.common.witness);
+                let mut witness = lock(&common.witness);
                 if node.image_of.is_none() {
                     witness.restarted(id, process.vote_at_start);
                 }
@@ -164,6 +171,10 @@ impl Cluster {
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
                 node.starts_at = Some(now + self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1));
             }
+            // A rejected copy stays down.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::PermissionDenied
+                    && node.image_of.is_some() => {}
             Err(error) => {
                 let why = format!("start: node {id} refuses its own disk: {error}");
                 lock(&self.common.witness).complain(why);
@@ -211,7 +222,8 @@ impl Cluster {
             node.written_at = Some(now + took);
         }
         // The writer makes snapshots below. Any other one came from the leader.
-        let installed = process.compare_snapshot(id, node.snapshot_at, &self.common);
+        let common = node.drill.as_ref().map_or(&self.common, |drill| &drill.common);
+        let installed = process.compare_snapshot(id, node.snapshot_at, common);
         if installed > node.snapshot_at {
             self.common.evidence.reach("a snapshot installed");
             node.snapshot_at = installed;
@@ -219,7 +231,7 @@ impl Cluster {
         if node.kept_at.is_some_and(|at| at <= now) {
             process.keeper.work();
             node.kept_at = None;
-            node.snapshot_at = process.compare_snapshot(id, node.snapshot_at, &self.common);
+            node.snapshot_at = process.compare_snapshot(id, node.snapshot_at, common);
         } else if node.kept_at.is_none() && process.keeper.has_work() {
             node.kept_at = Some(now + self.random.within(1, 30));
         }
@@ -291,6 +303,23 @@ impl Cluster {
         if let Some(process) = serving {
             process.propose();
         }
+    }
+
+    /// Has the serving leader write an entry that is larger than a packet.
+    pub(crate) fn propose_large(&self) {
+        self.process(self.serving().expect("a leader")).propose_large();
+    }
+
+    /// Returns what `/readyz` of a running node would say.
+    pub(crate) fn readiness(&self, id: u64) -> Result<(), &'static str> {
+        let process = self.process(id);
+        let handle = process.handle();
+        let _inside = handle.enter();
+        process.service.readiness()
+    }
+
+    pub(crate) fn process(&self, id: u64) -> &Process {
+        self.nodes[&id].process.as_ref().expect("the node runs")
     }
 
     /// The state machine of each running node.

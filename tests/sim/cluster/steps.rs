@@ -27,6 +27,7 @@ impl Cluster {
             Step::Cut(links) => self.common.net.block(links, fault),
             Step::Mend(links) => self.common.net.unblock(links),
             Step::Weather(weather) => self.common.net.set_weather(*weather, fault),
+            Step::Mtu { node, bytes } => self.common.net.set_mtu(*node, *bytes, fault),
             Step::Crash { node, survival, away_ms } => {
                 self.crash(*node, *survival, fault);
                 self.start_at(*node, now + away_ms);
@@ -95,6 +96,7 @@ impl Cluster {
         for node in members {
             steps.push(Step::DiskPace { node, sync_ms: CALM_SYNC_MS });
             steps.push(Step::DiskRoom { node, low: false, full: false });
+            steps.push(Step::Mtu { node, bytes: None });
             steps.push(Step::Resume { node });
             steps.push(Step::Start { node });
         }

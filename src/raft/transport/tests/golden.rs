@@ -32,7 +32,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fake::{append, identity, log_id, vote};
-use crate::transport::marks::{Kept, Mark, PeerReport};
+use crate::transport::admission::{DurableMark, HelloState, PeerReport};
 use crate::transport::wire::{
     self, Beacon, Bytes, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, ProbeReply,
     Purpose, Request, Response, Welcome,
@@ -94,8 +94,8 @@ fn meta() -> SnapshotMeta {
 
 fn report() -> PeerReport {
     let start = Start { number: 3, process: 7 };
-    let kept = Kept { vote: Some(vote()), entry: Some(log_id(9)) };
-    PeerReport { start, kept, yours: Kept::default(), your_start: Some(start) }
+    let durable = DurableMark { vote: Some(vote()), entry: Some(log_id(9)) };
+    PeerReport { start, durable, yours: DurableMark::default(), your_start: Some(start) }
 }
 
 #[test]
@@ -125,9 +125,9 @@ fn the_bytes_of_a_hello_and_its_answers_are_fixed() {
         (Purpose::Snapshot, "02"),
         (Purpose::Birth, "03"),
     ]);
-    let mark = Mark { process: 7, vote: Some(vote()), last: Some(log_id(9)) };
+    let mark = HelloState { process: 7, vote: Some(vote()), last: Some(log_id(9)) };
     assert_eq!(hex(&codec::encode(&mark)), "070103010101030109");
-    assert_eq!(hex(&codec::encode(&Mark::default())), "000000");
+    assert_eq!(hex(&codec::encode(&HelloState::default())), "000000");
     let unborn = Hello { cluster_id: None, ..hello(Purpose::Birth) };
     assert_eq!(hex(&codec::encode(&unborn)), "0603000165020001");
 }
@@ -186,6 +186,11 @@ fn the_bytes_of_a_request_are_fixed() {
         (Request::Join(Box::new(join())), "0c07040865037a3a3103613a32"),
         (Request::CallAs("ab".to_owned(), Call::Position), "0d02616202"),
         (Request::Report(report()), "0e030701030101010301090000010307"),
+        (
+            Request::ReportWithStarts(report(), vec![(2, report().start)]),
+            "0f03070103010101030109000001030701020307",
+        ),
+        (Request::Diverged, "10"),
     ]);
 }
 

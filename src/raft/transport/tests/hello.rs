@@ -16,8 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use super::fake::{CLUSTER, Node, identity, member, peers, peers_as};
 use crate::transport::frame::FrameReader;
 use crate::transport::local::Local;
-use crate::transport::marks::is_removal;
 use crate::transport::peers::Peers;
+use crate::transport::rejection::is_removal;
 use crate::transport::stream::Tcp;
 use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, Purpose, Welcome,
@@ -87,7 +87,7 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
     node.local.set_removed([3].into());
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "another one was: {sent:?}");
-    assert_eq!(local.marks.refusal(), None);
+    assert_eq!(local.rejection.reason(), None);
 
     node.local.set_removed([1, 3].into());
     let why = loop {
@@ -98,7 +98,7 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
         }
     };
     assert!(why.contains("it was removed from this cluster"), "{why}");
-    assert!(is_removal(&local.marks.refusal().expect("it stops")));
+    assert!(is_removal(&local.rejection.reason().expect("it stops")));
     let probed = peers.probe(2).await.expect_err("not for that either").to_string();
     assert!(probed.contains("it was removed"), "{probed}");
 }
@@ -107,7 +107,7 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
 fn process(number: u64, to: &Node) -> Arc<Peers> {
     let peers = peers(to);
     let starts = Starts::begin(&MemoryFiles::new(), number).expect("written");
-    peers.local.marks.set_own(starts, Box::new(DurableState::default));
+    peers.local.admission.set_own(starts, DurableState::default());
     peers
 }
 
@@ -136,18 +136,18 @@ async fn a_copy_that_is_refused_does_not_move_its_node_either() {
 async fn a_copy_that_has_less_than_its_node_learns_it_from_a_peer_that_refuses_it() {
     let node = Node::start(2).await;
     let own = Starts::begin(&MemoryFiles::new(), 5).expect("written");
-    node.local.marks.set_own(own, Box::new(DurableState::default));
+    node.local.admission.set_own(own, DurableState::default());
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     let copy = process(12, &node);
     assert!(refusal(&copy).await.contains("does a copy of its data run"));
-    assert_eq!(copy.local.marks.refusal(), None, "as far as anybody knows it has all");
+    assert_eq!(copy.local.rejection.reason(), None, "as far as anybody knows it has all");
 
     let granted = Vote::new(3, 2);
-    node.local.marks.voted(1, granted);
+    node.local.admission.memory.voted(1, granted);
     refusal(&copy).await;
-    assert!(copy.local.marks.refusal().expect("it stops").contains("it is a copy"));
+    assert!(copy.local.rejection.reason().expect("it stops").contains("it is a copy"));
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }

@@ -118,6 +118,123 @@ fn an_image_from_before_the_last_start_of_its_node_ends_also_when_all_peers_have
     }
 }
 
+#[test]
+fn rejected_node_stays_down_after_restarts_when_the_peer_that_knew_is_gone() {
+    for seed in seeds(2) {
+        let mut world = started(seed);
+        let leader = world.cluster.serving().expect("it serves");
+        let (reverted, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let image = world.cluster.image(reverted);
+        stop(&mut world, lagging);
+        writes(&mut world, PATIENCE_MS);
+        world.cluster.go_back(reverted, &image);
+        assert_eq!(run(&mut world, SETTLED_MS), [reverted], "seed {seed}");
+        stop(&mut world, leader);
+        start(&mut world, lagging);
+        for _ in 0..150 {
+            stop(&mut world, reverted);
+            start(&mut world, reverted);
+            run(&mut world, 20);
+        }
+        run(&mut world, SETTLED_MS);
+        assert_eq!(world.cluster.serving(), None, "seed {seed}: committed entries are lost");
+    }
+}
+
+#[test]
+fn leader_rejects_reverted_peer_of_an_older_release() {
+    let mut world = World::seeded(1, &[(3, 5)]);
+    assert!(world.runs_until(PATIENCE_MS, |world| world.cluster.agrees()), "no node serves");
+    world.cluster.step(HEALING, &Step::Transfer { to: 1 });
+    assert!(world.runs_until(PATIENCE_MS, |world| world.cluster.serving() == Some(1)));
+    let image = world.cluster.image(3);
+    writes(&mut world, PATIENCE_MS);
+    run(&mut world, 200);
+    world.cluster.go_back(3, &image);
+    assert_eq!(run(&mut world, SETTLED_MS), [3]);
+}
+
+/// What production does while a majority of clones runs behind a firewall, and when it opens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Production {
+    Busy,
+    /// It commits nothing, so its history is a prefix of the clones' history.
+    Idle,
+    /// It is idle, and one of the cloned nodes is down.
+    IdleWithoutOneOriginal,
+    /// It is idle and paused, so that no node has heard from another one for a long time.
+    Paused,
+    /// It has committed entries, and both cloned nodes are down.
+    WithoutOriginals,
+}
+
+#[test]
+fn majority_of_clones_neither_stops_production_nor_changes_its_history() {
+    use Production::{Busy, Idle, IdleWithoutOneOriginal, Paused, WithoutOriginals};
+    for seed in seeds(1) {
+        for production in [Busy, Idle, IdleWithoutOneOriginal, Paused, WithoutOriginals] {
+            meet_majority_of_clones(seed, production);
+        }
+    }
+}
+
+fn meet_majority_of_clones(seed: u64, production: Production) {
+    let case = format!("seed {seed}, {production:?}");
+    let mut world = started(seed);
+    let leader = world.cluster.serving().expect("it serves");
+    let (follower, uncloned) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    idle(&mut world, 1_000, &[]);
+    let clones = [(leader, COPY), (follower, COPY + 1)]
+        .map(|(member, place)| (member, place, world.cluster.image(member)));
+    let places = [COPY, COPY + 1];
+    let firewall: Vec<(u64, u64)> = (1..=3)
+        .flat_map(|node| places.map(|clone| [(node, clone), (clone, node)]))
+        .flatten()
+        .collect();
+    world.cluster.step(HEALING, &Step::Cut(firewall.clone()));
+    let mut stopped = Vec::new();
+    match production {
+        Production::Busy => writes(&mut world, PATIENCE_MS),
+        Production::Idle => {}
+        Production::IdleWithoutOneOriginal => stopped.push(follower),
+        Production::Paused => {
+            (1..=3).for_each(|node| world.cluster.step(HEALING, &Step::Pause { node }));
+        }
+        Production::WithoutOriginals => {
+            writes(&mut world, PATIENCE_MS);
+            stopped.extend([leader, follower]);
+        }
+    }
+    for node in &stopped {
+        stop(&mut world, *node);
+    }
+    world.cluster.start_drill(&clones);
+    idle(&mut world, 5_000, &places);
+    assert!(places.iter().any(|it| world.cluster.process(*it).serves()), "{case}: no drill");
+
+    world.cluster.step(HEALING, &Step::Mend(firewall));
+    (1..=3).for_each(|node| world.cluster.step(HEALING, &Step::Resume { node }));
+    idle(&mut world, 17_000, &[]);
+    assert_ne!(world.cluster.process(uncloned).conflicting_peers(), [0; 0], "{case}: no alert");
+    for node in stopped {
+        start(&mut world, node);
+    }
+    let ended = run(&mut world, SETTLED_MS);
+    assert!(ended.iter().all(|node| *node >= COPY), "{case}: {ended:?} exited");
+    assert!(world.cluster.serving().is_some_and(|node| node < COPY), "{case}: no leader");
+}
+
+/// Lets time pass while only the leader among `writers` proposes entries.
+fn idle(world: &mut World, ms: u64, writers: &[u64]) {
+    for step in 0..ms {
+        world.cluster.tick();
+        for writer in writers.iter().filter(|_| step % 10 == 9) {
+            world.cluster.process(*writer).propose();
+        }
+    }
+    assert_eq!(world.complaint(), None);
+}
+
 /// Restarts, copies and old images in any order, with time for the nodes to hear each other in between.
 #[test]
 fn one_identity_acts_once() {

@@ -3,7 +3,15 @@
 use super::{Cluster, Node};
 use crate::disk::Survival;
 use crate::evidence::HEALING;
-use crate::node::{Machine, Process};
+use crate::node::{Common, Machine, Process};
+use crate::witness::Witness;
+
+/// The configuration and the oracle of a cluster of clones.
+#[derive(Clone)]
+pub(super) struct Drill {
+    pub(super) listed: Vec<(u64, String)>,
+    pub(super) common: Common,
+}
 
 impl Cluster {
     /// Copies the data of a node.
@@ -16,6 +24,22 @@ impl Cluster {
         let mut node = Node::new(image.copied(place), Some(self.now.ms() + 1));
         node.image_of = Some(of);
         self.nodes.insert(place, node);
+    }
+
+    /// Starts clones that list each other as members. Each item has the member, the clone's address
+    /// and its disks. Members without a clone keep their production addresses.
+    pub(crate) fn start_drill(&mut self, clones: &[(u64, u64, Machine)]) {
+        let place = |id: u64| clones.iter().find(|it| it.0 == id).map_or(id, |it| it.1);
+        let members = self.common.members.iter();
+        let listed = members.map(|id| (*id, format!("node-{}:1", place(*id)))).collect();
+        // Clones commit their own entries, which the oracle of production must not see.
+        let witness =
+            Witness::new(self.now.clone(), self.common.trace.clone(), &self.common.evidence);
+        let drill = Drill { listed, common: Common { witness, ..self.common.clone() } };
+        for (member, place, image) in clones {
+            self.start_copy(*member, *place, image);
+            self.nodes.entry(*place).and_modify(|node| node.drill = Some(drill.clone()));
+        }
     }
 
     /// Puts an earlier state of its disks into a node, which starts with it.

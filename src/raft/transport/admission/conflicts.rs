@@ -1,0 +1,110 @@
+//! Tracks rejected processes that an operator has to stop, for the log, `doctor` and an alert.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use oarlock_service::call::NodeId;
+use oarlock_storage::mutex::lock;
+use tokio::time::Instant;
+
+use crate::clock;
+
+/// A conflict ends when its process has not been seen for this long.
+const RETENTION: Duration = Duration::from_mins(1);
+
+/// A duplicate is reported only after it has been rejected for this long. A node that restarts
+/// after a power loss looks like a duplicate until its old connections time out, which takes up to
+/// 10 s.
+const DUPLICATE_GRACE: Duration = Duration::from_secs(15);
+
+/// Maximum number of tracked processes. One is enough to raise the alert.
+const PROCESSES_MAX: usize = 256;
+
+struct Conflict {
+    first_seen: Instant,
+    last_seen: Instant,
+    is_reported: bool,
+}
+
+/// Recently rejected processes, by member id and process id.
+#[derive(Default)]
+pub(in crate::transport) struct Conflicts(Mutex<BTreeMap<(NodeId, u64), Conflict>>);
+
+impl Conflicts {
+    /// Records a process whose committed history differs from this node's.
+    pub(in crate::transport) fn diverged(&self, peer: NodeId, process: u64) {
+        if self.note(peer, process, Duration::ZERO) {
+            tracing::error!(
+                peer,
+                "a process that claims to be node {peer} has committed other entries than this \
+                 node, and is rejected. One side runs on copied data directories: stop the copies \
+                 (\"Copied and reverted disks\" in docs/members.md)"
+            );
+        }
+    }
+
+    /// Records a process that contradicts the processes at the members' addresses.
+    pub(in crate::transport) fn duplicate(&self, peer: NodeId, process: u64) {
+        if self.note(peer, process, DUPLICATE_GRACE) {
+            tracing::error!(
+                peer,
+                "a process that claims to be node {peer} keeps connecting, and is rejected. It \
+                 appears to run on a copied data directory: stop it (\"Copied and reverted disks\" \
+                 in docs/members.md)"
+            );
+        }
+    }
+
+    /// Returns true when the conflict has lasted for `grace` and was not reported before.
+    fn note(&self, peer: NodeId, process: u64, grace: Duration) -> bool {
+        let now = clock::timer_now();
+        let mut conflicts = lock(&self.0);
+        conflicts.retain(|_, conflict| now - conflict.last_seen < RETENTION);
+        if conflicts.len() >= PROCESSES_MAX {
+            conflicts.retain(|_, conflict| conflict.is_reported);
+        }
+        if conflicts.len() >= PROCESSES_MAX {
+            return false;
+        }
+        let new = Conflict { first_seen: now, last_seen: now, is_reported: false };
+        let conflict = conflicts.entry((peer, process)).or_insert(new);
+        conflict.last_seen = now;
+        let is_due = !conflict.is_reported && now - conflict.first_seen >= grace;
+        conflict.is_reported |= is_due;
+        is_due
+    }
+
+    /// Returns the members that have a reported conflict.
+    pub(super) fn recent(&self) -> Vec<NodeId> {
+        let now = clock::timer_now();
+        let conflicts = lock(&self.0);
+        let recent = conflicts
+            .iter()
+            .filter(|(_, conflict)| conflict.is_reported && now - conflict.last_seen < RETENTION);
+        let members: BTreeSet<NodeId> = recent.map(|((peer, _), _)| *peer).collect();
+        members.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn divergence_is_reported_at_once_and_duplicate_only_if_it_persists() {
+        let conflicts = Conflicts::default();
+        conflicts.diverged(1, 10);
+        conflicts.duplicate(2, 20);
+        conflicts.duplicate(3, 30);
+        assert_eq!(conflicts.recent(), [1]);
+        advance(DUPLICATE_GRACE).await;
+        conflicts.duplicate(2, 20);
+        conflicts.duplicate(3, 31);
+        assert_eq!(conflicts.recent(), [1, 2], "node 3 has only restarted again");
+        advance(RETENTION).await;
+        assert_eq!(conflicts.recent(), [0; 0]);
+    }
+}

@@ -1,0 +1,99 @@
+//! Remembers the votes and committed entries that each peer has acknowledged to this process.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use oarlock_service::call::NodeId;
+use oarlock_storage::mutex::lock;
+use oarlock_storage::types::{LogId, Vote};
+
+use super::{DurableMark, HelloState, rule};
+
+/// The state that a follower confirms by accepting one append.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::transport) struct AppendAck {
+    pub(in crate::transport) vote: Vote,
+    /// The last entry of the append, or the previous entry if the append is empty.
+    pub(in crate::transport) last: Option<LogId>,
+    /// The leader's commit position when it sent the append.
+    pub(in crate::transport) committed: Option<LogId>,
+}
+
+#[derive(Default)]
+struct Peer {
+    durable: DurableMark,
+    /// The latest entry that the peer acknowledged, committed or not.
+    last: Option<LogId>,
+    /// The process that last passed [`PeerMemory::check_new_process`].
+    checked_process: Option<u64>,
+}
+
+/// A lower bound on the durable state of each peer. It is kept in memory only.
+#[derive(Default)]
+pub(in crate::transport) struct PeerMemory(Mutex<BTreeMap<NodeId, Peer>>);
+
+impl PeerMemory {
+    /// Raises the bound for a peer.
+    pub(in crate::transport) fn raise(&self, peer: NodeId, mark: DurableMark) {
+        lock(&self.0).entry(peer).or_default().raise(mark);
+    }
+
+    /// Records that a peer granted a vote.
+    pub(in crate::transport) fn voted(&self, peer: NodeId, vote: Vote) {
+        self.raise(peer, DurableMark { vote: Some(vote), entry: None });
+    }
+
+    /// Records that a follower accepted an append.
+    pub(in crate::transport) fn acknowledged(&self, peer: NodeId, ack: AppendAck) {
+        let mut peers = lock(&self.0);
+        let peer = peers.entry(peer).or_default();
+        peer.raise(DurableMark { vote: Some(ack.vote), entry: ack.last.min(ack.committed) });
+        // An append that probes for the common prefix of both logs names an older entry.
+        peer.last = peer.last.max(ack.last);
+    }
+
+    /// Returns the bound for a peer. `committed` is this node's commit position.
+    pub(super) fn of(&self, peer: NodeId, committed: Option<LogId>) -> DurableMark {
+        lock(&self.0).get(&peer).map(|peer| peer.bound(committed)).unwrap_or_default()
+    }
+
+    /// Fails if the hello of a new process shows less than earlier processes acknowledged.
+    ///
+    /// Further hellos of the same process are not checked. They can be overtaken by
+    /// acknowledgements on its other connections, and would then look stale.
+    pub(super) fn check_new_process(
+        &self,
+        id: NodeId,
+        state: HelloState,
+        committed: Option<LogId>,
+    ) -> Result<(), String> {
+        let mut peers = lock(&self.0);
+        let peer = peers.entry(id).or_default();
+        if peer.checked_process != Some(state.process) {
+            rule::check_not_behind(id, peer.bound(committed), state.vote, state.last)?;
+            peer.checked_process = Some(state.process);
+        }
+        Ok(())
+    }
+}
+
+impl Peer {
+    fn raise(&mut self, mark: DurableMark) {
+        if mark.vote > self.durable.vote {
+            self.durable.vote = mark.vote;
+        }
+        self.durable.entry = self.durable.entry.max(mark.entry);
+    }
+
+    /// The last acknowledged entry counts only if its own leader committed it. Otherwise a later
+    /// leader may have truncated it, and the peer would be right not to have it.
+    fn bound(&self, committed: Option<LogId>) -> DurableMark {
+        let is_committed = |entry: &LogId| {
+            committed.is_some_and(|it| {
+                it.committed_leader_id() == entry.committed_leader_id() && it.index >= entry.index
+            })
+        };
+        let entry = self.durable.entry.max(self.last.filter(is_committed));
+        DurableMark { entry, ..self.durable }
+    }
+}

@@ -1,0 +1,213 @@
+//! Decides which process may act as a member, in the presence of copied data directories.
+//!
+//! Raft assumes that each member is one process whose disk never loses a synced write. Operators
+//! break that assumption in two ways. They *revert* a disk to a snapshot, and they start a *clone*
+//! of a machine next to the original. Either way a member could vote twice in one term, or help to
+//! elect a leader that lacks committed entries, and a held lock would be granted again.
+//!
+//! A copy cannot tell locally that it is a copy, so every connection starts with a handshake that
+//! enforces one rule:
+//!
+//! > A member is the process that answers at the member's address, as long as that process shares
+//! > our committed history and still has everything that we saw the member acknowledge.
+//!
+//! ```text
+//!  peer's report ─> same committed history? ── no ─> reject the peer, report a conflict
+//!                   do we have all that the
+//!                   peer remembers of us?    ── no ─> reject the peer, and exit if it is
+//!                          │                          the process at its member's address
+//!                   does another process
+//!                   answer at its address?   ── yes > reject the peer as a duplicate
+//!                          └─> admit it, and remember what it has
+//! ```
+//!
+//! The address is what separates production from its clones. Clones know the addresses of
+//! production and dial them, but production never dials a clone. A node exits only on the report of
+//! a process that it reached by dialing, so a clone can make a production node close a connection,
+//! and nothing more. The same handshake tells a stale clone, which did dial, that it has to exit.
+//!
+//! Two sources record what a member acknowledged. Each peer keeps the latest vote and committed
+//! entry in [`memory`], which is lost when that peer restarts. The replicated state keeps the
+//! latest incarnation of each member ([`oarlock_storage::starts`]), which survives restarts but
+//! only detects copies that are older than the member's last restart.
+//!
+//! [`rule`] has the decisions as pure functions, and `model_tests` checks them exhaustively. The fault
+//! model, including what cannot be detected, is in `docs/design.md` under "Copied and reverted
+//! disks".
+
+mod conflicts;
+mod memory;
+#[cfg(test)]
+mod model_tests;
+mod processes;
+mod rule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use oarlock_service::call::NodeId;
+use oarlock_storage::log::DurableState;
+use oarlock_storage::mutex::lock;
+use oarlock_storage::starts::{Start, Starts};
+use oarlock_storage::types::{LogId, Vote};
+use serde::{Deserialize, Serialize};
+
+use self::conflicts::Conflicts;
+pub(super) use self::memory::AppendAck;
+use self::memory::PeerMemory;
+use self::processes::Processes;
+pub(super) use self::processes::{ConnectionGuard, displaced};
+pub(super) use self::rule::Contradiction;
+
+/// The process and the disk of a node, as its hello describes them. Part of the peer protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HelloState {
+    /// Random id of the process, different for each incarnation.
+    pub process: u64,
+    pub vote: Option<Vote>,
+    /// The last entry of the log, committed or not.
+    pub last: Option<LogId>,
+}
+
+/// The part of a node's disk that can only grow. Part of the peer protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DurableMark {
+    pub vote: Option<Vote>,
+    /// The latest entry that is known to be committed. Later entries may still be truncated.
+    pub entry: Option<LogId>,
+}
+
+/// A node's description of itself and of the peer that receives it. Part of the peer protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerReport {
+    /// The sender's incarnation.
+    pub start: Start,
+    /// The sender's durable state.
+    pub durable: DurableMark,
+    /// The receiver's durable state, as the sender remembers it.
+    pub yours: DurableMark,
+    /// The receiver's latest incarnation according to the sender's replicated state.
+    pub your_start: Option<Start>,
+}
+
+/// Read access to the durable state of this node.
+pub trait OwnDisk: Send + Sync {
+    /// Returns the synced vote and entries, whether they are in the log or in a snapshot.
+    fn durable(&self) -> DurableState;
+
+    /// Returns the id of the committed entry at `index`. If that entry is purged, returns the
+    /// nearest committed ids that are still known.
+    fn committed_near(&self, index: u64) -> Vec<LogId>;
+}
+
+/// A disk that never changes and has no log.
+#[cfg(test)]
+impl OwnDisk for DurableState {
+    fn durable(&self) -> DurableState {
+        *self
+    }
+
+    fn committed_near(&self, _index: u64) -> Vec<LogId> {
+        Vec::new()
+    }
+}
+
+/// All that a node knows about the processes and disks of the members, itself included.
+#[derive(Default)]
+pub struct Admission {
+    own: OnceLock<(Starts, Box<dyn OwnDisk>)>,
+    /// The latest incarnation of each member according to the replicated state.
+    recorded: Mutex<BTreeMap<NodeId, Start>>,
+    pub(super) memory: PeerMemory,
+    pub(super) processes: Arc<Processes>,
+    pub(super) conflicts: Conflicts,
+}
+
+impl Admission {
+    /// Sets this node's incarnations and disk. Call it before the peer listener starts.
+    pub fn set_own(&self, starts: Starts, disk: impl OwnDisk + 'static) {
+        let _ = self.own.set((starts, Box::new(disk)));
+    }
+
+    /// Describes this node for a hello. `None` until [`Self::set_own`] is called.
+    pub(super) fn hello_state(&self) -> Option<HelloState> {
+        let (starts, disk) = self.own.get()?;
+        let DurableState { vote, last, .. } = disk.durable();
+        Some(HelloState { process: starts.newest().process, vote, last })
+    }
+
+    /// Returns the incarnation of this process.
+    pub(super) fn start(&self) -> Start {
+        self.own.get().map(|(starts, _)| starts.newest()).unwrap_or_default()
+    }
+
+    /// Returns this node's synced vote and committed entry.
+    pub(crate) fn durable_mark(&self) -> DurableMark {
+        let disk = self.own.get().map(|(_, disk)| disk.durable()).unwrap_or_default();
+        DurableMark { vote: disk.vote, entry: disk.committed }
+    }
+
+    /// Stores the incarnations in the replicated state, and disconnects the processes that they
+    /// supersede. Such a process reconnects, and the handshake then tells it to exit.
+    pub(crate) fn set_recorded(&self, starts: BTreeMap<NodeId, Start>) {
+        self.processes.disconnect_superseded(&starts);
+        *lock(&self.recorded) = starts;
+    }
+
+    fn recorded(&self, member: NodeId) -> Option<Start> {
+        lock(&self.recorded).get(&member).copied()
+    }
+
+    /// Returns the incarnations that the leader `own` has to record in the replicated state.
+    ///
+    /// An incarnation is also recorded again after a duplicate of it was rejected. A clone that was
+    /// made in an idle cluster lacks nothing, so it has no reason to exit. The original
+    /// acknowledges the new entry, which makes the clone stale.
+    pub(crate) fn starts_to_record(&self, own: NodeId) -> Vec<(NodeId, Start)> {
+        let duplicated = self.processes.take_duplicated();
+        let mut starts = self.processes.confirmed();
+        starts.push((own, self.start()));
+        starts.retain(|(member, start)| {
+            start.number > 0
+                && (self.recorded(*member) != Some(*start) || duplicated.contains(member))
+        });
+        starts
+    }
+
+    /// Returns the incarnations that this node has recorded or is connected to.
+    pub(super) fn known_starts(&self) -> Vec<(NodeId, Start)> {
+        let mut starts = self.processes.confirmed();
+        starts.extend(lock(&self.recorded).iter().map(|(member, start)| (*member, *start)));
+        starts
+    }
+
+    /// Builds the report for a peer.
+    pub(super) fn report(&self, to: NodeId) -> PeerReport {
+        let durable = self.durable_mark();
+        let yours = self.memory.of(to, durable.entry);
+        PeerReport { start: self.start(), durable, yours, your_start: self.recorded(to) }
+    }
+
+    /// Compares a peer's report with the disk of this node, whose id is `own`.
+    pub(super) fn check_report(
+        &self,
+        own: NodeId,
+        report: &PeerReport,
+    ) -> Result<(), Contradiction> {
+        let Some((starts, disk)) = self.own.get() else { return Ok(()) };
+        rule::check_report(own, starts, disk.as_ref(), report)
+    }
+
+    /// Checks a peer below feature level 6 for a reverted disk. Such a peer exchanges no reports
+    /// and does not check itself, but it exits if it is rejected with the returned reason.
+    pub(super) fn check_legacy_peer(&self, peer: NodeId, state: HelloState) -> Result<(), String> {
+        self.memory.check_new_process(peer, state, self.durable_mark().entry)
+    }
+
+    /// Returns the members for which a conflicting process was rejected within the last minute.
+    pub fn conflicting_peers(&self) -> Vec<NodeId> {
+        self.conflicts.recent()
+    }
+}

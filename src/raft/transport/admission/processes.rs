@@ -1,0 +1,272 @@
+//! Admits at most one process per member at a time.
+//!
+//! Each node keeps a control connection to every member, so it knows which process answers at each
+//! address. That process is the *incumbent*. It remains so until dialing its address fails or
+//! reaches another process. No timer and nothing that a newcomer says can displace it, so a pause
+//! of this node or of the whole cluster does not open a window for clones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use oarlock_service::call::NodeId;
+use oarlock_storage::mutex::lock;
+use oarlock_storage::starts::Start;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::rule;
+use crate::clock;
+
+/// How long a restarted peer waits for this node to redial its address and find it there.
+const REDIAL_WAIT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The process whose connections are currently accepted for a member.
+struct AdmittedProcess {
+    start: Start,
+    connections: usize,
+    /// Whether the process has accepted this node, too. Until then it may still find out that it is
+    /// a copy, so its incarnation must not be recorded.
+    is_confirmed: bool,
+    displaced: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    /// The process that answers at each member's address. Absent if the address is silent.
+    incumbents: BTreeMap<NodeId, Start>,
+    admitted: BTreeMap<NodeId, AdmittedProcess>,
+    /// Members for which a process was rejected since [`Processes::take_duplicated`].
+    duplicated: BTreeSet<NodeId>,
+}
+
+/// The incumbent and the admitted process of each member.
+#[derive(Default)]
+pub(in crate::transport) struct Processes(Mutex<State>);
+
+/// Counts one connection of an admitted process until it is dropped.
+pub(in crate::transport) struct ConnectionGuard {
+    processes: Arc<Processes>,
+    peer: NodeId,
+    pub(in crate::transport) process: u64,
+    displaced: CancellationToken,
+}
+
+impl ConnectionGuard {
+    /// Records that the peer has accepted this node.
+    pub(in crate::transport) fn confirm(&self) {
+        let mut state = lock(&self.processes.0);
+        if let Some(admitted) = self.admitted(&mut state) {
+            admitted.is_confirmed = true;
+        }
+    }
+
+    fn admitted<'a>(&self, state: &'a mut State) -> Option<&'a mut AdmittedProcess> {
+        if self.displaced.is_cancelled() { None } else { state.admitted.get_mut(&self.peer) }
+    }
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        let mut state = lock(&self.processes.0);
+        if let Some(admitted) = self.admitted(&mut state) {
+            admitted.connections -= 1;
+            if admitted.connections == 0 {
+                state.admitted.remove(&self.peer);
+            }
+        }
+    }
+}
+
+/// Waits until another process takes the place of a connection's process.
+pub(in crate::transport) async fn displaced(guard: Option<&ConnectionGuard>) {
+    match guard {
+        Some(guard) => guard.displaced.cancelled().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Processes {
+    /// Records the process that answered at a member's address. A welcome carries no incarnation
+    /// number (zero), so it does not overwrite the number from an earlier report.
+    pub(in crate::transport) fn set_incumbent(&self, peer: NodeId, start: Start) {
+        let mut state = lock(&self.0);
+        let incumbent = state.incumbents.entry(peer).or_insert(start);
+        if incumbent.process != start.process || start.number > 0 {
+            *incumbent = start;
+        }
+    }
+
+    /// Records that no process of the member answers at its address.
+    pub(in crate::transport) fn clear_incumbent(&self, peer: NodeId) {
+        lock(&self.0).incumbents.remove(&peer);
+    }
+
+    pub(in crate::transport) fn is_incumbent(&self, peer: NodeId, process: u64) -> bool {
+        lock(&self.0).incumbents.get(&peer).is_some_and(|start| start.process == process)
+    }
+
+    /// Admits a connection of a process, or returns `None` if the process is a duplicate.
+    ///
+    /// `known` has the incarnations that the process knows, and `own` is this node's.
+    pub(in crate::transport) async fn admit(
+        self: &Arc<Self>,
+        peer: NodeId,
+        start: Start,
+        known: &[(NodeId, Start)],
+        own: (NodeId, Start),
+    ) -> Option<ConnectionGuard> {
+        let deadline = clock::timer_now() + REDIAL_WAIT;
+        loop {
+            if let Some(displaced) = self.try_admit(peer, start, known, own) {
+                let processes = Arc::clone(self);
+                return Some(ConnectionGuard {
+                    processes,
+                    peer,
+                    process: start.process,
+                    displaced,
+                });
+            }
+            if clock::timer_now() >= deadline {
+                lock(&self.0).duplicated.insert(peer);
+                return None;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn try_admit(
+        &self,
+        peer: NodeId,
+        start: Start,
+        known: &[(NodeId, Start)],
+        own: (NodeId, Start),
+    ) -> Option<CancellationToken> {
+        let mut state = lock(&self.0);
+        let mut answering = state.incumbents.clone();
+        answering.extend([own]);
+        if !rule::may_act(peer, start, known, &answering) {
+            return None;
+        }
+        if let Some(other) = state.admitted.get(&peer)
+            && other.start.process != start.process
+        {
+            // Of two processes that are both not at the member's address, the first one stays.
+            if !answering.contains_key(&peer) {
+                return None;
+            }
+            other.displaced.cancel();
+            state.admitted.remove(&peer);
+        }
+        let admitted = state.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
+            start,
+            connections: 0,
+            is_confirmed: false,
+            displaced: CancellationToken::new(),
+        });
+        admitted.connections += 1;
+        Some(admitted.displaced.clone())
+    }
+
+    /// Closes the connections of each process that a recorded incarnation supersedes.
+    pub(super) fn disconnect_superseded(&self, recorded: &BTreeMap<NodeId, Start>) {
+        lock(&self.0).admitted.retain(|peer, admitted| {
+            if recorded.get(peer).is_some_and(|start| rule::supersedes(*start, admitted.start)) {
+                admitted.displaced.cancel();
+            }
+            !admitted.displaced.is_cancelled()
+        });
+    }
+
+    /// Returns the incarnation of each process with which both sides completed the handshake.
+    pub(super) fn confirmed(&self) -> Vec<(NodeId, Start)> {
+        let state = lock(&self.0);
+        let confirmed = state.admitted.iter().filter(|(_, admitted)| admitted.is_confirmed);
+        confirmed.map(|(peer, admitted)| (*peer, admitted.start)).collect()
+    }
+
+    /// Returns the members for which a process was rejected since the last call.
+    pub(super) fn take_duplicated(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut lock(&self.0).duplicated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: (NodeId, Start) = (3, start(1, 30));
+
+    const fn start(number: u64, process: u64) -> Start {
+        Start { number, process }
+    }
+
+    async fn admit(processes: &Arc<Processes>, start: Start) -> Option<ConnectionGuard> {
+        processes.admit(2, start, &[], OWN).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn incumbent_is_not_displaced_however_long_it_was_silent() {
+        let processes = Arc::<Processes>::default();
+        processes.set_incumbent(2, start(1, 20));
+        let original = admit(&processes, start(1, 20)).await.expect("the incumbent");
+        sleep(Duration::from_hours(1)).await;
+        assert!(admit(&processes, start(2, 21)).await.is_none());
+        assert!(!original.displaced.is_cancelled());
+        assert_eq!(processes.take_duplicated(), [2].into(), "the leader has to write an entry");
+        drop(original);
+        assert!(admit(&processes, start(2, 21)).await.is_none(), "the original may reconnect");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restarted_process_displaces_its_predecessor_once_it_answers_at_the_address() {
+        let processes = Arc::<Processes>::default();
+        processes.set_incumbent(2, start(1, 20));
+        let old = admit(&processes, start(1, 20)).await.expect("the incumbent");
+        let redial = async {
+            sleep(REDIAL_WAIT / 2).await;
+            processes.set_incumbent(2, start(0, 21));
+        };
+        let (new, ()) = tokio::join!(admit(&processes, start(2, 21)), redial);
+        let new = new.expect("it is the incumbent now");
+        displaced(Some(&old)).await;
+        drop(old);
+        assert_eq!(processes.confirmed(), [], "it may still find out that it is a copy");
+        new.confirm();
+        assert_eq!(processes.confirmed(), [(2, start(2, 21))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_process_from_another_address_stays_while_the_address_is_silent() {
+        let processes = Arc::<Processes>::default();
+        let moved = admit(&processes, start(2, 21)).await.expect("the member may have moved");
+        assert!(admit(&processes, start(2, 22)).await.is_none());
+        drop(moved);
+        assert!(admit(&processes, start(2, 22)).await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn process_from_another_address_must_not_supersede_an_incumbent() {
+        let processes = Arc::<Processes>::default();
+        processes.set_incumbent(1, start(4, 10));
+        processes.set_incumbent(1, start(0, 10));
+        let newcomer = start(2, 21);
+        for clone in [(1, start(5, 11)), (1, start(4, 11)), (3, start(2, 31))] {
+            assert!(processes.admit(2, newcomer, &[clone], OWN).await.is_none(), "{clone:?}");
+        }
+        let outdated = [(1, start(3, 9)), (1, start(4, 10)), OWN];
+        assert!(processes.admit(2, newcomer, &outdated, OWN).await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recorded_incarnation_disconnects_earlier_and_sibling_processes() {
+        let processes = Arc::<Processes>::default();
+        let cases = [(0, 9, false), (4, 11, true), (5, 12, true), (5, 13, false), (6, 14, false)];
+        for (number, process, is_displaced) in cases {
+            let guard = admit(&processes, start(number, process)).await.expect("admitted");
+            processes.disconnect_superseded(&[(2, start(5, 13))].into());
+            assert_eq!(guard.displaced.is_cancelled(), is_displaced, "start {number}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Tests of the comparison between a peer's report and a node's disk.
+
+use oarlock_storage::disk::directory::on_disk;
+use oarlock_storage::log::{LogOptions, LogStore};
+use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::types::{LogEntry, SnapshotMeta};
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::vote::RaftLeaderId;
+
+use super::*;
+use crate::presence;
+use crate::transport::local::Local;
+use crate::transport::rejection::WENT_BACK;
+
+const START: Start = Start { number: 1, process: 7 };
+
+#[expect(clippy::unnecessary_wraps, reason = "every use takes an option")]
+fn entry(term: u64, index: u64) -> Option<LogId> {
+    let leader = openraft::impls::leader_id_adv::LeaderId::new(term, 1);
+    Some(LogId::new(leader.to_committed(), index))
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "every use takes an option")]
+fn vote(term: u64) -> Option<Vote> {
+    Some(Vote::new(term, 1))
+}
+
+/// Returns a node whose last entry is committed.
+fn node(vote: Option<Vote>, last: Option<LogId>) -> Admission {
+    let admission = Admission::default();
+    admission.set_own([START].into_iter().collect(), DurableState { vote, last, committed: last });
+    admission
+}
+
+/// Returns whether `own`, as node 2, finds from the report of `peer` that it was rolled back.
+fn is_rolled_back(own: &Admission, peer: &Admission) -> bool {
+    matches!(own.check_report(2, &peer.report(2)), Err(Contradiction::RolledBack(_)))
+}
+
+fn open_log(dir: &tempfile::TempDir) -> LogStore {
+    let files = on_disk(&dir.path().join("log"), None).expect("a directory");
+    let fatal = Arc::new(|why: &str| panic!("{why}"));
+    LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal).expect("a log")
+}
+
+#[test]
+fn node_with_less_than_it_acknowledged_is_rolled_back() {
+    let peer = node(vote(5), entry(4, 12));
+    assert!(!is_rolled_back(&node(None, None), &peer), "the peer remembers nothing");
+    for (term, last, committed) in [(3, entry(3, 10), entry(3, 9)), (4, entry(4, 11), entry(3, 10))]
+    {
+        peer.memory.acknowledged(2, AppendAck { vote: Vote::new(term, 1), last, committed });
+    }
+    peer.memory.voted(2, Vote::new(5, 1));
+    for (vote, last) in
+        [(None, None), (vote(4), entry(4, 11)), (vote(5), entry(3, 10)), (vote(6), None)]
+    {
+        assert!(is_rolled_back(&node(vote, last), &peer), "{vote:?} {last:?}");
+    }
+    assert!(!is_rolled_back(&node(vote(5), entry(4, 11)), &peer));
+}
+
+#[test]
+fn acknowledged_entry_counts_only_once_it_is_committed() {
+    let peer = |committed| {
+        let peer = node(vote(3), committed);
+        for last in [entry(3, 10), entry(3, 9)] {
+            let ack = AppendAck { vote: Vote::new(3, 1), last, committed: entry(2, 8) };
+            peer.memory.acknowledged(2, ack);
+        }
+        peer
+    };
+    assert!(!is_rolled_back(&node(vote(3), entry(2, 8)), &peer(entry(3, 9))));
+    assert!(is_rolled_back(&node(vote(3), entry(2, 8)), &peer(entry(3, 10))));
+    assert!(is_rolled_back(&node(vote(3), entry(3, 9)), &peer(entry(3, 10))));
+    // A later leader may have replaced the entry.
+    assert!(!is_rolled_back(&node(vote(3), entry(2, 8)), &peer(entry(4, 10))));
+}
+
+#[test]
+fn node_is_rolled_back_if_the_cluster_recorded_an_incarnation_that_it_lacks() {
+    let (peer, own) = (node(None, None), node(None, None));
+    peer.set_recorded([(2, START)].into());
+    assert!(!is_rolled_back(&own, &peer));
+    peer.set_recorded([(2, Start { number: 2, process: 99 }), (3, START)].into());
+    assert!(is_rolled_back(&own, &peer));
+}
+
+#[test]
+fn short_history_with_a_later_term_is_diverged_and_not_newer() {
+    let (production, clone) = (node(vote(3), entry(3, 213)), node(vote(4), entry(4, 13)));
+    clone.memory.raise(2, clone.durable_mark());
+    assert_eq!(production.check_report(2, &clone.report(2)), Err(Contradiction::Diverged));
+    assert_eq!(clone.check_report(1, &production.report(1)), Err(Contradiction::Diverged));
+}
+
+#[tokio::test]
+async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut log = open_log(&dir);
+    let ids = [entry(1, 0), entry(1, 1), entry(3, 2), entry(3, 3), entry(3, 4), entry(5, 5)];
+    let entries = ids.into_iter().flatten().map(LogEntry::new_blank);
+    log.append(entries, IOFlushed::noop()).await.expect("appended");
+    for committed in [entry(3, 2), entry(3, 4)] {
+        log.save_committed(committed).await.expect("noted");
+    }
+    log.synced()().await.expect("synced");
+    let local = Local::new(2, Vec::new(), None);
+    presence::show(&log, None, &local, Starts::default());
+    let is_diverged = |last| local.admission.check_report(2, &node(None, last).report(2)).is_err();
+    assert!(is_diverged(entry(1, 2)) && is_diverged(entry(2, 3)));
+    assert!(!is_diverged(entry(1, 1)) && !is_diverged(entry(3, 3)));
+    assert!(!is_diverged(entry(6, 5)), "entry 5 is not committed here");
+    log.purge(entry(1, 1).unwrap()).await.expect("purged");
+    assert!(is_diverged(entry(2, 0)) && !is_diverged(entry(1, 0)));
+    log.purge(entry(3, 4).unwrap()).await.expect("purged");
+    assert!(is_diverged(entry(1, 3)), "term 3 had committed entry 2 already");
+}
+
+#[test]
+fn legacy_peer_is_checked_by_the_first_hello_of_each_process() {
+    let leader = node(vote(3), entry(3, 10));
+    let hello = |process, last| HelloState { process, vote: vote(3), last };
+    leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("nothing is remembered");
+    leader.memory.raise(2, leader.durable_mark());
+    leader.check_legacy_peer(2, hello(1, entry(3, 5))).expect("a delayed hello");
+    let reason = leader.check_legacy_peer(2, hello(2, entry(3, 5))).expect_err("reverted");
+    assert!(reason.starts_with(WENT_BACK), "old releases exit on this: {reason}");
+    leader.check_legacy_peer(2, hello(3, entry(3, 10))).expect("an ordinary restart");
+}
+
+/// The node installed a snapshot, and lost power before its log was purged up to the snapshot.
+#[test]
+fn snapshot_ahead_of_the_log_is_not_a_rollback() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let log = open_log(&dir);
+    let snapshots = Snapshots::open(&dir.path().join("snapshots"), 7, None);
+    let snapshots = Arc::new(snapshots.expect("a directory"));
+    let installed = entry(3, 40);
+    let meta = SnapshotMeta { last_log_id: installed, ..SnapshotMeta::default() };
+    let file = snapshots.begin(meta, 0).and_then(|file| file.finish(0)).expect("a snapshot");
+    snapshots.put(&file).expect("a name");
+
+    let leader = node(None, installed);
+    leader.memory.raise(2, leader.durable_mark());
+    let local = Local::new(2, Vec::new(), None);
+    presence::show(&log, Some(snapshots), &local, Starts::default());
+    assert_eq!(local.admission.check_report(2, &leader.report(2)), Ok(()));
+}

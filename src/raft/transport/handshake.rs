@@ -1,0 +1,194 @@
+//! The second half of the handshake, in which two nodes apply the [admission
+//! rule](super::admission) to each other.
+//!
+//! ```text
+//!  dialer                          listener
+//!         -- hello --------------->          cluster id, node id, feature level
+//!         <- welcome --------------
+//!         -- report -------------->          checks the report, then the process
+//!         <- report, or rejection -
+//!  checks the report, then the process
+//!         -- ping, or `Diverged` ->          remembers the dialer's report after the ping
+//! ```
+//! Only the node with the longer log can look up the other's commit position, so each side needs
+//! the other's verdict before it trusts a report. The listener's verdict is in its response. The
+//! dialer accepts by using the connection, whose first ping it sends immediately.
+//!
+//! Peers below feature level 6 exchange no reports. They are checked by their hello or welcome.
+
+use std::io;
+
+use oarlock_service::call::NodeId;
+use oarlock_storage::starts::Start;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::transport::admission::{
+    ConnectionGuard, Contradiction, DurableMark, HelloState, PeerReport,
+};
+use crate::transport::frame::{self, FrameReader};
+use crate::transport::levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, known};
+use crate::transport::local::{Local, REJECTED_BY_PEER, STARTING};
+use crate::transport::wire::{
+    self, Hello, KIND_REQUEST, KIND_RESPONSE, Request, Response, Welcome,
+};
+
+/// The reason for rejecting a peer with another committed history. Part of the peer protocol.
+pub(super) const DIVERGED: &str = "the two nodes have committed different entries";
+
+/// The admitted connection, or the reason for rejecting it. There is no guard for a node that is
+/// not a member yet.
+pub(super) type HandshakeResult<T = Option<ConnectionGuard>> = Result<T, String>;
+
+/// A peer that the listener has admitted, and that has not accepted the listener yet.
+pub(super) struct InboundPeer {
+    pub(super) guard: ConnectionGuard,
+    durable: DurableMark,
+}
+
+impl InboundPeer {
+    /// Wraps a peer that sent no report.
+    pub(super) fn legacy(guard: ConnectionGuard) -> Self {
+        Self { guard, durable: DurableMark::default() }
+    }
+
+    /// Trusts the report of the peer `from`, which has shown that it accepted this node.
+    pub(super) fn confirm(&self, local: &Local, from: NodeId) {
+        self.guard.confirm();
+        local.admission.memory.raise(from, self.durable);
+    }
+}
+
+/// Returns whether both nodes exchange reports on this connection.
+pub(super) fn has_reports(hello: &Hello, welcome: &Welcome) -> bool {
+    let are_members = hello.mark.is_some() && welcome.mark.is_some();
+    are_members && known(hello.level).min(known(welcome.level)) >= LEVEL_OF_REPORTS
+}
+
+/// Runs the dialer's side. `sets_incumbent` is true for the connection that determines which
+/// process answers at the peer's address.
+pub(super) async fn dial(
+    local: &Local,
+    hello: &Hello,
+    welcome: &Welcome,
+    sets_incumbent: bool,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<HandshakeResult> {
+    let peer = hello.to;
+    let admission = &local.admission;
+    let is_current = known(hello.level).min(known(welcome.level)) >= LEVEL_OF_INCUMBENTS;
+    let own = admission.report(peer);
+    let request = if is_current {
+        Request::ReportWithStarts(own, admission.known_starts())
+    } else {
+        Request::Report(own)
+    };
+    frame::write_all(writer, &wire::request(0, &request)).await?;
+    let (report, rejection) = match reader.next::<Response>(KIND_RESPONSE).await?.1 {
+        Response::Report(report, rejection) => (report, rejection),
+        other => return Err(other.unexpected()),
+    };
+    if sets_incumbent {
+        admission.processes.set_incumbent(peer, report.start);
+    }
+    if rejection.as_deref() == Some(DIVERGED) {
+        admission.conflicts.diverged(peer, report.start.process);
+        return Ok(Err(DIVERGED.to_owned()));
+    }
+    if let Err(reason) = check_report(local, peer, &report) {
+        if reason == DIVERGED && is_current {
+            frame::write_all(writer, &wire::request(0, &Request::Diverged)).await?;
+        }
+        return Ok(Err(reason));
+    }
+    if let Some(reason) = rejection {
+        return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
+    }
+    Ok(admit(local, peer, report.start, &[]).await.map(|guard| {
+        guard.confirm();
+        admission.memory.raise(peer, report.durable);
+        Some(guard)
+    }))
+}
+
+/// Runs the listener's side. A node that `is_starting` has not loaded the recorded incarnations
+/// yet, so it admits no peer.
+pub(super) async fn accept(
+    local: &Local,
+    peer: NodeId,
+    is_starting: bool,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<HandshakeResult<InboundPeer>> {
+    let (id, report, known_starts) = match reader.next::<Request>(KIND_REQUEST).await? {
+        (id, Request::Report(report)) => (id, report, Vec::new()),
+        (id, Request::ReportWithStarts(report, starts)) => (id, report, starts),
+        _ => return Err(io::Error::other("the peer sent no report")),
+    };
+    let admitted = match check_report(local, peer, &report) {
+        Err(reason) => Err(reason),
+        Ok(()) if is_starting => Err(STARTING.to_owned()),
+        Ok(()) => admit(local, peer, report.start, &known_starts).await,
+    };
+    let response = Response::Report(local.admission.report(peer), admitted.as_ref().err().cloned());
+    frame::write_all(writer, &wire::response(id, &response)).await?;
+    // A rejected dialer closes the connection, after reporting a divergence that only it can see.
+    if admitted.is_err()
+        && let Ok((_, Request::Diverged)) = reader.next::<Request>(KIND_REQUEST).await
+    {
+        local.admission.conflicts.diverged(peer, report.start.process);
+    }
+    Ok(admitted.map(|guard| InboundPeer { guard, durable: report.durable }))
+}
+
+/// Admits a peer that exchanges no reports, by the state in its hello or welcome.
+pub(super) async fn admit_legacy(
+    local: &Local,
+    peer: NodeId,
+    state: Option<HelloState>,
+) -> HandshakeResult {
+    let Some(state) = state else { return Ok(None) };
+    local.admission.check_legacy_peer(peer, state)?;
+    admit(local, peer, Start { number: 0, process: state.process }, &[]).await.map(Some)
+}
+
+/// Checks a peer's report, and rejects this node permanently if a genuine peer proves it stale.
+fn check_report(local: &Local, peer: NodeId, report: &PeerReport) -> Result<(), String> {
+    let admission = &local.admission;
+    let process = report.start.process;
+    match admission.check_report(local.node_id, report) {
+        Ok(()) => Ok(()),
+        Err(Contradiction::Diverged) => {
+            admission.conflicts.diverged(peer, process);
+            Err(DIVERGED.to_owned())
+        }
+        Err(Contradiction::RolledBack(reason)) => {
+            if admission.processes.is_incumbent(peer, process) {
+                local.reject(&reason);
+            } else {
+                admission.conflicts.duplicate(peer, process);
+            }
+            Err(format!("node {} lacks state that node {peer} remembers of it", local.node_id))
+        }
+    }
+}
+
+async fn admit(
+    local: &Local,
+    peer: NodeId,
+    start: Start,
+    known_starts: &[(NodeId, Start)],
+) -> Result<ConnectionGuard, String> {
+    if local.rejection.reason().is_some() {
+        return Err(format!("node {} is stopping", local.node_id));
+    }
+    let admission = &local.admission;
+    let own = (local.node_id, admission.start());
+    admission.processes.admit(peer, start, known_starts, own).await.ok_or_else(|| {
+        admission.conflicts.duplicate(peer, start.process);
+        format!(
+            "another process of node {peer} is connected: does a copy of its data run? Stop the \
+             copy, empty its directory, and let it join with a token of `oarlock members add`"
+        )
+    })
+}
