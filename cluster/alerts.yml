@@ -43,6 +43,21 @@ groups:
         annotations:
           summary: "{{ $value }} members have another state than the leader, and may have forgotten locks"
           description: The log of the leader names them. Replace them; if the leader grants nothing, follow "Members whose states differ" in docs/backup.md.
+      - alert: OarlockCopiedNode
+        expr: oarlock_peer_conflicts{job="oarlock"} > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} rejects a process that runs on a copy of a data directory"
+          description: >-
+            A majority of clones is a second cluster that grants the same locks. The log of the node names the member id and the
+            address. Stop the copies, and follow "Copied and reverted disks" in docs/members.md.
+      - alert: OarlockCommitStalled
+        # The leader steps down within seconds, so the metric stays 1 for five minutes.
+        expr: oarlock_commit_stalled{job="oarlock"} == 1
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} could not commit as leader, although its heartbeats arrived"
+          description: Check the MTU of its network, and the disks of the members with `oarlock doctor --config`.
       - alert: OarlockLeaderDiskFull
         # A leader with a full disk offers its place to one voter after the other. It goes on leading if none takes it.
         expr: (oarlock_disk_low{job="oarlock"} == 1) and (oarlock_is_leader{job="oarlock"} == 1)

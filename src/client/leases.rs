@@ -242,6 +242,17 @@ impl Client {
         self.get("/v1/cluster/level").await
     }
 
+    /// Returns the ids of the members that the responding node cannot reach. Followers of older
+    /// releases do not track this, and report none.
+    pub async fn silent_members(&self) -> Result<Vec<u64>, ClientError> {
+        #[derive(serde::Deserialize)]
+        struct Reachability {
+            #[serde(default)]
+            silent: Vec<u64>,
+        }
+        self.get("/v1/cluster").await.map(|it: Reachability| it.silent)
+    }
+
     /// Asks the leader why it grants no locks, if it does not.
     pub async fn stoppages(&self) -> Result<Stoppages, ClientError> {
         self.get("/v1/cluster/stoppages").await

@@ -78,7 +78,7 @@ pub struct Metrics {
 type GaugeSpec = (&'static str, &'static str, fn(&NodeState) -> u64);
 
 #[rustfmt::skip]
-const GAUGES: [GaugeSpec; 18] = [
+const GAUGES: [GaugeSpec; 20] = [
     ("locks", "Locks held or waited for", |node| node.totals.locks),
     ("leases_held", "Leases held", |node| node.totals.leases_held),
     ("leases_waiting", "Requests that wait in a queue", |node| node.totals.leases_waiting),
@@ -95,6 +95,8 @@ const GAUGES: [GaugeSpec; 18] = [
     ("view_hangs", "1 once the view of the state is in memory until a restart, because sled hangs", |node| node.status.view_hangs.into()),
     ("lease_clock_ms", "The lease clock, in milliseconds", |node| node.lease_now.0 / 1000),
     ("members_different", "Members whose state differs from that of this leader", |node| node.status.different.len() as u64),
+    ("peer_conflicts", "Members for which this node rejected a process with copied data in the last minute", |node| node.status.conflicting.len() as u64),
+    ("commit_stalled", "1 if this node could not commit as leader in the last five minutes", |node| node.status.stalled_recently.into()),
     ("freezes_missing", "Planned freezes that should be in force and are not", |node| node.freezes_missing as u64),
     ("staleness_ms", "How old this node's state may be, in milliseconds; 2^64-1 if unknown", |node| node.staleness.map_or(u64::MAX, ms)),
 ];

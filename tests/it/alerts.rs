@@ -228,9 +228,11 @@ fn written_by_hand(now: &Scrape) -> Vec<State> {
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]
-    let all: [(_, &'static [&'static str], _, _); 13] = [
+    let all: [(_, &'static [&'static str], _, _); 15] = [
         ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
         ("a member has another state", &["OarlockStatesDiffer"], 20, different),
+        ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),
+        ("a leader cannot commit", &["OarlockCommitStalled"], 20, with(now, "oarlock_commit_stalled", "", 1.0)),
         ("an authority runs out", &of_node[..1], 90, certificate("api-authority", 9.0, 3650.0)),
         ("a certificate runs out soon", of_node, 90, certificate("peers", 2.0, 365.0)),
         ("a program renews certificates daily", &[], 90, certificate("peers", 0.5, 1.0)),

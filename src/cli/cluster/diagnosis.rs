@@ -25,9 +25,11 @@ use crate::cli::output::refusal::{TLS_ADVICE, TLS_REQUIRED, sentence};
 /// A command that is answered within this time needs no examination.
 const ANSWERED_SOON: Duration = Duration::from_secs(1);
 /// A node in touch answers at once; `status` has 3 s for all nodes.
-pub(super) const NODE_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
 /// A node that has not answered after this long may speak another protocol.
 const EXAMINED_AFTER: Duration = Duration::from_millis(300);
+
+const NO_LEADER: &str = "no node is in touch with a leader";
 
 /// Why a node gave no usable answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,10 +117,15 @@ pub(crate) async fn stoppages<'a>(
     target: &Target,
     views: impl Iterator<Item = (&'a str, &'a Cluster)>,
 ) -> Result<Vec<Stoppage>, String> {
-    let ready = views.filter(|(_, view)| view.ready);
-    let nearest = ready.max_by_key(|(_, view)| view.leader_id == Some(view.node_id));
-    let (address, _) = nearest.ok_or("no node is in touch with a leader")?;
+    // A leader that cannot commit is not ready, and says why.
+    let leads = |view: &Cluster| view.leader_id == Some(view.node_id);
+    let useful = views.filter(|(_, view)| view.ready || leads(view));
+    let nearest = useful.max_by_key(|(_, view)| (view.ready, leads(view)));
+    let (address, view) = nearest.ok_or(NO_LEADER)?;
     let asked = target.client_at(address, NODE_DEADLINE).stoppages().await;
+    if !view.ready && !asked.as_ref().is_ok_and(|it| !it.stoppages.is_empty()) {
+        return Err(NO_LEADER.to_owned());
+    }
     asked.map(|answer| answer.stoppages).map_err(|error| match error {
         ClientError::Refused(problem) if problem.status == 404 => {
             format!("{address} runs an earlier release")

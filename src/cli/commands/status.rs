@@ -7,7 +7,7 @@ use clap::Args;
 use oarlock_client::wire::{Cluster, Level, Stoppage};
 use serde::Serialize;
 
-use crate::cli::cluster::diagnosis::{NoAnswer, ask_all, stoppages};
+use crate::cli::cluster::diagnosis::{NODE_DEADLINE, NoAnswer, ask_all, stoppages};
 use crate::cli::cluster::level::{held, level_of};
 use crate::cli::cluster::target::Target;
 use crate::cli::commands::tables;
@@ -58,7 +58,8 @@ impl Unreachable {
 
 /// Asks every endpoint; fails without a leader that has a majority and grants locks.
 pub(crate) async fn status(target: &Target) -> Result<(), Failure> {
-    let (views, missed) = views(target).await;
+    let (views, mut missed) = views(target).await;
+    missed.extend(silent_members(target, &views, &missed).await);
     let answering = views.iter().map(|(address, cluster)| (address.as_str(), cluster));
     let best = best(views.iter().map(|(_, cluster)| cluster.clone()).collect(), &missed);
     let Some(cluster) = best else { return Err(unanswered(&missed)) };
@@ -83,6 +84,31 @@ pub(crate) async fn status(target: &Target) -> Result<(), Failure> {
                 seconds, then start the nodes that are down; if a majority is lost for good, see `oarlock restore \
                 --help`";
     Err(Failure::unreachable(text).with_result())
+}
+
+/// Returns the members that are not among the endpoints, and that a responding node cannot reach.
+async fn silent_members(
+    target: &Target,
+    views: &[(String, Cluster)],
+    missed: &[(String, NoAnswer)],
+) -> Vec<(String, NoAnswer)> {
+    let Some((address, view)) = views.iter().max_by_key(|(_, view)| rank(view)) else {
+        return Vec::new();
+    };
+    let silent =
+        target.client_at(address, NODE_DEADLINE).silent_members().await.unwrap_or_default();
+    let unlisted = view.members.iter().filter(|member| {
+        silent.contains(&member.id)
+            && views.iter().all(|(_, view)| view.node_id != member.id)
+            && missed.iter().all(|(address, _)| *address != member.api_address)
+    });
+    let reason = NoAnswer::Silent(format!("node {} cannot reach it", view.node_id));
+    unlisted.map(|member| (member.api_address.clone(), reason.clone())).collect()
+}
+
+/// Orders views by how current they are: the leader's, then those of other ready nodes.
+fn rank(view: &Cluster) -> (bool, bool) {
+    (view.ready, view.ready && view.leader_id == Some(view.node_id))
 }
 
 /// Whether a leader with a majority is in touch with a node that answers.
@@ -110,7 +136,6 @@ async fn views(target: &Target) -> (Vec<(String, Cluster)>, Vec<(String, NoAnswe
 /// A node names the last leader it knew for some seconds after it was lost, so a leader counts only if nodes that
 /// are down, itself included, leave it a majority.
 fn best(views: Vec<Cluster>, missed: &[(String, NoAnswer)]) -> Option<Cluster> {
-    let rank = |it: &Cluster| (it.ready, it.ready && it.leader_id == Some(it.node_id));
     let mut best = views.into_iter().max_by_key(rank)?;
     let is_down = |address: &str| {
         missed.iter().any(|(at, reason)| at == address && matches!(reason, NoAnswer::Gone(_)))

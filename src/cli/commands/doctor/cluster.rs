@@ -33,6 +33,10 @@ const UNSAVED_WARN_ENTRIES: u64 = 500_000;
 const BUILD: &str = "oarlock_build{";
 /// The metric of a leader that counts members with another state.
 const DIFFERENT: &str = "oarlock_members_different";
+/// The metric that counts members for which a node rejected a process with copied data.
+const CONFLICTS: &str = "oarlock_peer_conflicts";
+/// The metric that is 1 if a node recently could not commit as leader.
+const STALLED: &str = "oarlock_commit_stalled";
 /// The metric that is 1 if the view of the state hangs.
 const HANGS: &str = "oarlock_view_hangs";
 
@@ -74,7 +78,9 @@ pub(super) async fn examine(target: &Target) -> Vec<Check> {
         leader(&asked).named("leader"),
         quorum(&asked).named("quorum"),
         grants(&stoppages).named("grants"),
+        commits(&asked).named("commits"),
         members(&asked).named("members"),
+        copies(&asked).named("copies"),
         states(&asked).named("states"),
         disks(&asked).named("disks"),
         snapshots(&asked).named("snapshots"),
@@ -153,6 +159,37 @@ fn states(asked: &[NodeAnswer]) -> Finding {
             format!("{count} members have another state than the leader"),
             "the log of the leader names them: replace them one by one; if it grants nothing, see `Members \
              whose states differ` in docs/backup.md",
+        ),
+    }
+}
+
+/// Returns the addresses of the nodes at which a metric is above zero.
+fn reporting(asked: &[NodeAnswer], metric: &str) -> Option<String> {
+    let nodes = asked.iter().filter(|it| number(&it.page, metric).is_some_and(|value| value > 0));
+    let addresses: Vec<&str> = nodes.map(|it| it.address.as_str()).collect();
+    (!addresses.is_empty()).then(|| addresses.join(", "))
+}
+
+fn copies(asked: &[NodeAnswer]) -> Finding {
+    match reporting(asked, CONFLICTS) {
+        None => pass("no process with copied data connects"),
+        Some(nodes) => fail(
+            format!("{nodes} rejected a process that runs on a copy of a data directory"),
+            "their logs name its member id and address: stop the copies, and see `Copied and reverted disks` in \
+             docs/members.md",
+        ),
+    }
+}
+
+/// A stalled leader steps down within seconds, but its machine still has the fault.
+fn commits(asked: &[NodeAnswer]) -> Finding {
+    match reporting(asked, STALLED) {
+        None => pass("no leader has stalled"),
+        Some(nodes) => warn(
+            format!(
+                "{nodes} could not commit as leader in the last five minutes, although its heartbeats arrived"
+            ),
+            "check the MTU of its network, and the disks with `oarlock doctor --config FILE`",
         ),
     }
 }
@@ -380,7 +417,8 @@ mod tests {
     #[test]
     fn a_healthy_cluster_passes_everything() {
         let asked: Vec<NodeAnswer> = (1..=3).map(|id| node(id, |_| ())).collect();
-        let all = [reachable, identity, leader, quorum, members, snapshots, builds];
+        let all =
+            [reachable, identity, leader, quorum, commits, members, copies, snapshots, builds];
         for finding in all.map(|check| check(&asked)) {
             assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
         }
@@ -419,6 +457,9 @@ mod tests {
         let other = NodeAnswer { page: page.to_owned(), ..node(1, |_| ()) };
         assert_eq!(judged(states, &[node(2, |_| ()), other]), Verdict::Fail);
         assert_eq!(judged(states, &[node(1, |_| ()), node(2, |_| ())]), Verdict::Pass);
+        let reports = |metric| NodeAnswer { page: format!("{metric} 1"), ..node(1, |_| ()) };
+        assert_eq!(judged(copies, &[node(2, |_| ()), reports(CONFLICTS)]), Verdict::Fail);
+        assert_eq!(judged(commits, &[node(2, |_| ()), reports(STALLED)]), Verdict::Warn);
         let grown = node(1, |it| it.last_log_index = 600_000);
         assert_eq!(judged(snapshots, &[grown]), Verdict::Warn);
         let hung = NodeAnswer { page: format!("{HANGS} 1"), ..node(1, |_| ()) };

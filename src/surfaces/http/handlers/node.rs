@@ -66,8 +66,7 @@ const OPENAPI_DOCUMENT: &str = include_str!("../openapi.json");
 pub(crate) struct ClusterResponse {
     #[serde(flatten)]
     cluster: Cluster,
-    /// The members that have not responded to the leader recently. Only the leader reports this
-    /// field.
+    /// The members that this node currently cannot reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<Vec<u64>>,
 }

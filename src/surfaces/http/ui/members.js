@@ -5,7 +5,7 @@ import { counted, number, span } from './words.js';
 
 const addressOf = (member, text) => link(`${location.protocol}//${member.api_address}/`, '', text);
 
-/** Shows the members, or hides them for `null`. Only the leader reports which are responsive. */
+/** Shows the members, or hides them for `null`. */
 export function showMembers(cluster) {
   const { members = [], silent, leader_id: leader, ready } = cluster ?? {};
   byId('cluster').hidden = !cluster;
@@ -21,7 +21,7 @@ export function showMembers(cluster) {
       make('td', '', addressOf(member, member.api_address)),
       make('td', 'number', lag === null ? 'unknown here' : number(lag)));
   }));
-  fillOrHide(byId('lag'), leader && !silent && `Only the leader, node ${leader}, knows which members answer and how far each is behind.`);
+  fillOrHide(byId('lag'), leader && leader !== cluster.node_id && `Only the leader, node ${leader}, knows how far each member is behind.`);
 }
 
 /** Shows a banner while this node is unreachable or has no quorum. */
