@@ -9,7 +9,7 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
-from mock_node import PATIENCE, Node, Reply, eventually
+from mock_node import TEST_TIMEOUT, Node, Reply, eventually
 from oarlock import Client, LockHeld
 
 from cluster import WithCluster
@@ -72,7 +72,7 @@ class Programs(WithCluster):
 
     def setUp(self) -> None:
         super().setUp()
-        self.client = Client(self.endpoints, timeout=PATIENCE)
+        self.client = Client(self.endpoints, timeout=TEST_TIMEOUT)
         self.node = self.endpoints.split(",")[0]
 
     def start(self, endpoint: str) -> dict[str, subprocess.Popen[str]]:
@@ -115,7 +115,7 @@ class Programs(WithCluster):
                 token = self.token(program)
                 self.assertEqual(self.client.inspect(name)["holders"][0]["token"], token)
                 self.assertRaises(LockHeld, self.client.lock(name).acquire)
-                self.assertEqual(program.communicate(timeout=PATIENCE), ("", None))
+                self.assertEqual(program.communicate(timeout=TEST_TIMEOUT), ("", None))
                 self.assertEqual(program.returncode, 0)
                 self.assertFalse(self.client.inspect(name)["held"])
 
@@ -129,14 +129,14 @@ class Programs(WithCluster):
         for programs, last in (forced, "lost forced a test"), (unheard, ""):
             for name, program in programs.items():
                 with self.subTest(name, last=last):
-                    self.assertEqual(program.wait(PATIENCE), 1)
+                    self.assertEqual(program.wait(TEST_TIMEOUT), 1)
                     self.assertIn(f"the lock is lost: {last}", program.stdout.read())
 
     def test_a_program_that_is_refused_does_no_work(self) -> None:
         programs = self.start(self.saying("queued 1\nrefused wait-timeout too late\n", "go on"))
         for name, program in programs.items():
             with self.subTest(name):
-                output, _ = program.communicate(timeout=PATIENCE)
+                output, _ = program.communicate(timeout=TEST_TIMEOUT)
                 self.assertIn("no lock: refused wait-timeout too late", output)
                 self.assertNotIn("deploying", output)
                 self.assertNotEqual(program.returncode, 0)

@@ -1,7 +1,7 @@
-"""A real cluster on free loopback ports, for the tests that need one: `oarlock dev`.
+"""Starts a real cluster (`oarlock dev`) on free loopback ports for the tests that need one.
 
-`OARLOCK_BIN` names the program. The cluster starts with the first test that asks for it, and stops
-with this process.
+`OARLOCK_BIN` is the path of the binary. The cluster starts on first use and stops with this
+process.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ BINARY = os.environ.get("OARLOCK_BIN", "")
 
 
 class WithCluster(unittest.TestCase):
-    """A test that needs a cluster, which other tests use as well: each takes names of its own."""
+    """A test against the shared cluster. Each test uses a unique lock name."""
 
     def setUp(self) -> None:
         if not BINARY:
@@ -29,11 +29,12 @@ class WithCluster(unittest.TestCase):
 @functools.cache
 def endpoints() -> str:
     """Starts the cluster, and returns the endpoints of its nodes."""
-    # A build with faults inside serves only where this is set.
+    # A binary built with fault injection refuses to start without this variable.
     environment = {**os.environ, "OARLOCK_PROOF": "1"}
-    # `oarlock dev` ends if a port is busy. A check here could not keep the ports free until then.
+    # `oarlock dev` exits if a port is busy, so retry with other ports. Checking the ports first
+    # would be a race.
     for number in range(10):
-        # Below the ports that the kernel gives to connections.
+        # Stay below the kernel's range of ephemeral ports.
         base = 10_000 + (os.getpid() + number * 37) % 160 * 30
         command = [BINARY, "dev", "--port-base", str(base)]
         dev = subprocess.Popen(
@@ -46,7 +47,7 @@ def endpoints() -> str:
 
 
 def _stop(dev: subprocess.Popen) -> None:
-    # Also where a test was forked: a child must not stop the cluster of its parent.
+    # In a forked child, `poll` reports an exit, so the child does not stop its parent's cluster.
     if dev.poll() is None:
         dev.terminate()
     dev.wait(30)

@@ -1,4 +1,4 @@
-"""A server on a free loopback port that stands in for a node, with faults that a test asks for."""
+"""A mock node on a free loopback port, with responses and faults that each test scripts."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ import unittest
 from dataclasses import dataclass, field
 from typing import Any, Callable
 
-# Losses are what many tests are about.
+# Many tests lose locks on purpose. Suppress the warnings.
 logging.getLogger("oarlock").setLevel(logging.CRITICAL)
 
-#: Conditions come true within so many seconds, on slow machines too.
-PATIENCE = 60.0
+#: Timeout in seconds for conditions in tests. It is generous, for slow hosts.
+TEST_TIMEOUT = 60.0
 
 
-def patiently(*spans: float) -> Callable[..., Any]:
-    """Passes a test a short span in seconds, such as a TTL, and the next one if it fails.
+def with_escalation(*durations: float) -> Callable[..., Any]:
+    """Runs a test with a short duration in seconds, such as a TTL, and retries with longer ones.
 
-    A busy machine can miss any short deadline. A bug fails with the longest span as well.
+    A busy host can miss any short deadline. A real bug also fails with the longest duration.
     """
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(test)
         def run(self: unittest.TestCase) -> None:
-            for span in spans[:-1]:
+            for duration in durations[:-1]:
                 try:
-                    return test(self, span)
+                    return test(self, duration)
                 except Exception as error:
-                    print(f"{self.id()} failed with {span} s: {error!r}", file=sys.stderr)
+                    print(f"{self.id()} failed with {duration} s: {error!r}", file=sys.stderr)
                 self.tearDown()
                 self.doCleanups()
                 self.setUp()
-            return test(self, spans[-1])
+            return test(self, durations[-1])
 
         return run
 
@@ -47,18 +47,20 @@ def patiently(*spans: float) -> Callable[..., Any]:
 
 def eventually(what: str, condition: Callable[[], Any], holding: Any = None) -> Any:
     """Waits until the condition holds, and returns its value. Raises if `holding` is lost first."""
-    ends = time.monotonic() + PATIENCE
+    ends = time.monotonic() + TEST_TIMEOUT
     while time.monotonic() < ends:
         if holding is not None:
             holding.raise_if_lost()
         if found := condition():
             return found
         time.sleep(0.01)
-    raise AssertionError(f"waited in vain: {what}")
+    raise AssertionError(f"timed out waiting until: {what}")
 
 
 def refusing(test: unittest.TestCase) -> str:
-    """An endpoint that refuses connections. Its port stays taken, so no other program gets them."""
+    """Returns an endpoint that refuses connections. Its port stays bound, so nothing else uses
+    it.
+    """
     taken = socket.socket()
     test.addCleanup(taken.close)
     taken.bind(("127.0.0.1", 0))
@@ -66,21 +68,21 @@ def refusing(test: unittest.TestCase) -> str:
 
 
 @dataclass
-class Heard:
-    """A request."""
+class ReceivedRequest:
+    """A request that the mock node received."""
 
     method: str
     path: str
     headers: dict[str, str]
     body: dict[str, Any]
-    #: The TTL that the last request for a lock asked for, at any node.
+    #: The TTL of the most recent acquire at any mock node.
     ttl_ms: int
     at: float = field(default_factory=time.monotonic)
 
 
 @dataclass
 class Reply:
-    """An answer. `then` is what follows it: `go on`, `cut` the connection, or `hang`."""
+    """A scripted response. `then` is the next action: `go on`, `cut` the connection, or `hang`."""
 
     status: int = 200
     body: dict[str, Any] | str = ""
@@ -88,43 +90,43 @@ class Reply:
     then: str = "go on"
 
 
-#: Reads the request and says nothing, as a node that was suspended.
+#: Reads the request and never responds, like a paused node.
 HANG = Reply(0, then="hang")
-#: Closes the connection without an answer.
+#: Closes the connection without a response.
 CUT = Reply(0, then="cut")
 
-#: Lets many calls follow on the same connection.
+#: Accepts the upgrade to a pipelined connection.
 UPGRADE = Reply(101)
 
 
 def events(*sequence: tuple[str, dict[str, Any]], then: str = "cut") -> Reply:
-    """A stream of events."""
+    """Returns a response with server-sent events."""
     text = "".join(f"event: {kind}\ndata: {json.dumps(data)}\n\n" for kind, data in sequence)
     return Reply(200, text or ": ping\n\n", "text/event-stream", then)
 
 
 def problem(kind: str, status: int, outcome: str = "not_done", **more: Any) -> Reply:
-    """A refusal."""
+    """Returns an error response."""
     body = {"type": kind, "title": kind, "status": status, "detail": kind, "outcome": outcome}
     return Reply(status, {**body, **more}, "application/problem+json")
 
 
 def lease(ttl_ms: int = 30_000, token: int = 7) -> dict[str, Any]:
-    """The answer to an acquire that is granted."""
+    """Returns the body of a granted acquire."""
     return {"lease_id": "1e" * 16, "lock": "a", "token": token, "remaining_ms": ttl_ms}
 
 
-Answer = Callable[[Heard], Reply]
+Handler = Callable[[ReceivedRequest], Reply]
 
 
 class Node:
-    """Answers requests as `answer` says, which may be replaced at any time."""
+    """Records requests, and responds through `handler`, which a test may replace at any time."""
 
     ttl_ms = 30_000
 
-    def __init__(self, answer: Answer, host: str = "127.0.0.1", port: int = 0) -> None:
-        self.answer = answer
-        self.heard: list[Heard] = []
+    def __init__(self, handler: Handler, host: str = "127.0.0.1", port: int = 0) -> None:
+        self.handler = handler
+        self.received: list[ReceivedRequest] = []
         self.connections = 0
         self._sockets: list[socket.socket] = []
         self._listener = socket.create_server((host, port))
@@ -133,15 +135,15 @@ class Node:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def stop(self) -> None:
-        """Ends all connections and listens no more."""
+        """Closes the listener and all connections."""
         for one in [self._listener, *self._sockets]:
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
             one.close()
 
-    def asked(self, method: str, part: str) -> list[Heard]:
-        """The requests with this method and this part in their paths."""
-        return [it for it in self.heard if it.method == method and part in it.path]
+    def requests(self, method: str, part: str) -> list[ReceivedRequest]:
+        """Returns the received requests with this method whose path contains `part`."""
+        return [it for it in self.received if it.method == method and part in it.path]
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -157,9 +159,9 @@ class Node:
             connection,
             connection.makefile("rb") as file,
         ):
-            while heard := self._read(file):
-                self.heard.append(heard)
-                reply = self.answer(heard)
+            while request := self._read(file):
+                self.received.append(request)
+                reply = self.handler(request)
                 if reply.status:
                     connection.sendall(self._written(reply))
                 if reply.then == "cut":
@@ -167,7 +169,7 @@ class Node:
                     return
 
     @staticmethod
-    def _read(file: Any) -> Heard | None:
+    def _read(file: Any) -> ReceivedRequest | None:
         method, path, _ = file.readline().decode().split(" ")
         headers = {}
         while line := file.readline().decode().strip():
@@ -176,7 +178,7 @@ class Node:
         body = json.loads(file.read(int(headers.get("content-length", 0))) or "{}")
         if "ttl_ms" in body:
             Node.ttl_ms = body["ttl_ms"]
-        return Heard(method, path, headers, body, body.get("ttl_ms", Node.ttl_ms))
+        return ReceivedRequest(method, path, headers, body, body.get("ttl_ms", Node.ttl_ms))
 
     @staticmethod
     def _written(reply: Reply) -> bytes:
@@ -189,6 +191,6 @@ class Node:
             chunk = b"%x\r\n%s\r\n" % (len(body), body)
             return (head + "Transfer-Encoding: chunked\r\n\r\n").encode() + chunk
         if reply.content_type == "text/plain" and reply.then == "hang":
-            # A body without a length lasts as long as its connection.
+            # A body without a length continues until the connection closes.
             return (head + "Connection: close\r\n\r\n").encode() + body
         return (head + f"Content-Length: {len(body)}\r\n\r\n").encode() + body

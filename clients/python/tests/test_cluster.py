@@ -1,4 +1,4 @@
-"""The client with a real cluster: exclusion, renewals, queues, interrupts, processes."""
+"""Tests against a real cluster: mutual exclusion, renewals, queues, interrupts and forks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import unittest
 import warnings
 
 from cluster import WithCluster
-from mock_node import eventually, patiently, refusing
+from mock_node import eventually, refusing, with_escalation
 
 from oarlock import (
     AsyncClient,
@@ -30,7 +30,7 @@ from oarlock import (
 
 
 class Locks(WithCluster):
-    """The blocking form."""
+    """The blocking API."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -39,8 +39,8 @@ class Locks(WithCluster):
     def queue_length(self) -> int:
         return self.client.inspect(self.name)["queue_length"]
 
-    @patiently(1, 5, 25)
-    def test_a_lock_is_held_for_longer_than_its_ttl_and_then_released(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_lock_is_renewed_beyond_its_ttl_until_released(self, ttl: float) -> None:
         with self.client.lock(self.name, ttl=ttl, metadata={"run": "7"}) as lock:
             ends = time.monotonic() + ttl * 1.5
             while time.monotonic() < ends:
@@ -55,7 +55,7 @@ class Locks(WithCluster):
         with self.client.lock(self.name) as again:
             self.assertGreater(again.token, lock.token)
 
-    def test_any_two_of_a_pool_are_taken_together_or_not_at_all(self) -> None:
+    def test_any_two_of_a_pool_are_acquired_atomically(self) -> None:
         pool = [f"{self.name}/{number}" for number in range(3)]
         with self.client.locks(pool, terms=Terms(any=2)) as two:
             self.assertEqual(len(two.tokens), 2)
@@ -64,15 +64,15 @@ class Locks(WithCluster):
                 self.assertEqual(sorted({**two.tokens, **one.tokens}), pool)
         self.assertRaises(ValueError, Terms, any=0)
 
-    @patiently(1, 5, 25)
-    def test_a_waiter_learns_its_place_and_then_holds_on(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_waiter_receives_its_position_and_then_the_lock(self, ttl: float) -> None:
         first, places = self.client.lock(self.name).acquire(), []
 
-        def hear(place) -> None:
+        def on_wait(place) -> None:
             places.append(place)
             first.release()
 
-        with self.client.lock(self.name, ttl=ttl, wait=60, on_wait=hear) as second:
+        with self.client.lock(self.name, ttl=ttl, wait=60, on_wait=on_wait) as second:
             self.assertGreater(second.token, first.token)
             self.assertEqual((places[0].lock, places[0].position), (self.name, 1))
             time.sleep(ttl * 1.2)
@@ -80,8 +80,8 @@ class Locks(WithCluster):
             self.assertEqual(self.client.inspect(self.name)["holders"][0]["token"], second.token)
         self.assertFalse(self.client.inspect(self.name)["held"])
 
-    @patiently(1, 5, 25)
-    def test_a_holder_learns_who_waits(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_holder_sees_its_waiters(self, ttl: float) -> None:
         with self.client.lock(self.name, ttl=ttl) as held:
             self.assertIsNone(held.wanted)
             waiter = self.client.lock(self.name, wait=60, owner="ben", metadata={"reason": "demo"})
@@ -93,8 +93,8 @@ class Locks(WithCluster):
         thread.join(60)
         waiter.release()
 
-    def test_a_longest_hold_ends_a_lock_in_time_to_stop(self) -> None:
-        # Whether renewals could prolong the lease, or not.
+    def test_max_hold_reports_the_loss_before_the_next_grant(self) -> None:
+        # One TTL above `max_hold`, and one below it, where renewals extend the lease at first.
         for ttl in (30, 3):
             lock = self.client.lock(self.name, ttl=ttl, terms=Terms(max_hold=4)).acquire()
             with self.client.lock(self.name, wait=60, terms=Terms(reason="next")) as following:
@@ -105,14 +105,14 @@ class Locks(WithCluster):
             with self.assertRaisesRegex(LockLost, "max_hold is over|no renewal"):
                 lock.release()
 
-    def test_a_wait_that_runs_out_leaves_the_queue(self) -> None:
+    def test_wait_timeout_leaves_the_queue(self) -> None:
         with self.client.lock(self.name):
             with self.assertRaisesRegex(WaitTimeout, "not free in time: .*held by"):
                 self.client.lock(self.name, wait=0.2).acquire()
             self.assertEqual(self.queue_length(), 0)
 
     @unittest.skipIf(sys.platform == "win32", "a test cannot press Ctrl-C on Windows")
-    def test_ctrl_c_leaves_the_queue_at_once(self) -> None:
+    def test_ctrl_c_leaves_the_queue_immediately(self) -> None:
         program = (
             "import signal, sys; from oarlock import Client\n"
             "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
@@ -124,12 +124,12 @@ class Locks(WithCluster):
             eventually("it waits", lambda: self.queue_length() == 1)
             waiter.send_signal(signal.SIGINT)
             _, errors = waiter.communicate(timeout=30)
-            # A wait whose connection is merely gone would stay for its grace.
+            # After a mere disconnect, the waiter would stay queued for its grace period.
             self.assertEqual(self.queue_length(), 0)
             self.assertIn("KeyboardInterrupt", errors)
 
-    @patiently(3, 15)
-    def test_a_lock_that_is_taken_away_is_lost_before_another_has_it(self, ttl: float) -> None:
+    @with_escalation(3, 15)
+    def test_force_release_reports_the_loss_before_the_next_grant(self, ttl: float) -> None:
         called = threading.Event()
         with self.assertRaises(LockLost):
             with self.client.lock(self.name, ttl=ttl, on_lost=called.set) as lock:
@@ -139,8 +139,8 @@ class Locks(WithCluster):
                     self.assertTrue(lock.lost)
                     self.assertTrue(called.wait(30))
 
-    @patiently(3, 15)
-    def test_a_waiter_that_has_the_lock_notices_a_force_release_too(self, ttl: float) -> None:
+    @with_escalation(3, 15)
+    def test_force_release_is_detected_after_a_wait(self, ttl: float) -> None:
         first = self.client.lock(self.name).acquire()
         lock = self.client.lock(self.name, ttl=ttl, wait=60, on_wait=lambda _: first.release())
         lock.acquire()
@@ -149,8 +149,8 @@ class Locks(WithCluster):
         with self.assertRaises(LockLost):
             lock.release()
 
-    @patiently(1, 5, 25)
-    def test_several_locks_are_taken_together_or_not_at_all(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_multi_lock_acquire_is_atomic(self, ttl: float) -> None:
         names = [f"{self.name}/{part}" for part in "ab"]
         with self.client.lock(names[1]) as second:
             with self.assertRaises(LockHeld):
@@ -170,7 +170,7 @@ class Locks(WithCluster):
                 self.assertEqual(held, dict.fromkeys(names, True))
         self.assertFalse(self.client.inspect(names[0])["held"])
 
-    def test_shared_holders_and_permits_stay_within_their_bounds(self) -> None:
+    def test_shared_mode_and_permits_enforce_their_limits(self) -> None:
         with self.client.lock(self.name, shared=True), self.client.lock(self.name, shared=True):
             with self.assertRaises(LockHeld):
                 self.client.lock(self.name).acquire()
@@ -180,7 +180,7 @@ class Locks(WithCluster):
             with self.client.lock(self.name, limit=3):
                 pass
 
-    def test_names_mean_the_same_in_every_call(self) -> None:
+    def test_special_characters_in_names_round_trip(self) -> None:
         for part in ("fix#1482", "my app", "what?", "50%", "[prod]", "größe", "a+b", "a&b=c"):
             name = f"{self.name}/{part}"
             lock = self.client.lock(name).acquire()
@@ -193,7 +193,7 @@ class Locks(WithCluster):
         with self.assertRaises(Refused):
             self.client.lock("a//b").acquire()
 
-    def test_an_object_holds_one_lock_at_a_time(self) -> None:
+    def test_lock_object_is_not_reentrant(self) -> None:
         lock = self.client.lock(self.name)
         self.assertFalse(lock.lost)
         with self.assertRaisesRegex(RuntimeError, "not acquired"):
@@ -223,16 +223,16 @@ class Locks(WithCluster):
         self.assertEqual({count for count, _ in seen}, {1})
         self.assertEqual(sorted(seen), seen)
 
-    def test_the_status_names_the_leader_also_while_a_node_is_down(self) -> None:
+    def test_status_reports_the_leader_while_a_node_is_down(self) -> None:
         status = Client([refusing(self), *self.endpoints.split(",")]).status()
         self.assertIn(status["leader_id"], {member["id"] for member in status["members"]})
 
     @unittest.skipUnless(hasattr(os, "fork"), "this system has no fork")
-    @patiently(1, 5, 25)
-    def test_a_forked_child_neither_releases_nor_renews(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_forked_child_neither_releases_nor_renews(self, ttl: float) -> None:
         lock = self.client.lock(self.name, ttl=ttl).acquire()
         with warnings.catch_warnings():
-            # Python warns of threads that the child lacks.
+            # Python warns about forking a process that has threads.
             warnings.simplefilter("ignore", DeprecationWarning)
             child = os.fork()
         if child == 0:
@@ -242,7 +242,7 @@ class Locks(WithCluster):
                 lock.release()
                 with self.client.lock(f"{self.name}/child") as own:
                     held = self.client.inspect(self.name)["held"]
-                    # Without renewals of its own the child soon trusts the lock no more.
+                    # The child does not renew the lock, and reports it as lost.
                     lost = lock.lost.wait(30)
                     code = 0 if held and lost and not own.lost else 2
             finally:
@@ -255,10 +255,10 @@ class Locks(WithCluster):
 
 
 class AsyncLocks(WithCluster):
-    """The asyncio form."""
+    """The asyncio API."""
 
-    @patiently(1, 5, 25)
-    def test_it_holds_tells_and_releases(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_async_lock_is_renewed_and_released(self, ttl: float) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints)
             async with client.lock(self.name, ttl=ttl) as lock:
@@ -272,8 +272,8 @@ class AsyncLocks(WithCluster):
 
         asyncio.run(run())
 
-    @patiently(1, 5, 25)
-    def test_a_loss_is_awaited_and_reported(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_async_loss_signal_and_callback_fire(self, ttl: float) -> None:
         async def run() -> None:
             client, called = AsyncClient(self.endpoints), asyncio.Event()
 
@@ -288,8 +288,8 @@ class AsyncLocks(WithCluster):
 
         asyncio.run(run())
 
-    @patiently(1, 5, 25)
-    def test_a_blocked_event_loop_loses_no_lock(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_lock_survives_a_blocked_event_loop(self, ttl: float) -> None:
         async def run() -> None:
             async with AsyncClient(self.endpoints).lock(self.name, ttl=ttl) as lock:
                 time.sleep(ttl * 1.2)  # noqa: ASYNC251
@@ -297,13 +297,13 @@ class AsyncLocks(WithCluster):
 
         asyncio.run(run())
 
-    @patiently(12, 60)
-    def test_200_locks_at_once_are_held_and_renewed(self, ttl: float) -> None:
+    @with_escalation(12, 60)
+    def test_200_concurrent_locks_are_renewed(self, ttl: float) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints, timeout=60)
             locks = [client.lock(f"{self.name}/{number}", ttl=ttl) for number in range(200)]
             await asyncio.gather(*(lock.acquire() for lock in locks))
-            # More than a third of the TTL passes without a renewal, so each lock is renewed once.
+            # Wait until each lock has been renewed once, after about a third of the TTL.
             renewals = asyncio.gather(*map(self.renewed, locks))
             await asyncio.wait_for(renewals, 60)
             await asyncio.gather(*(lock.release() for lock in locks))
@@ -311,7 +311,7 @@ class AsyncLocks(WithCluster):
         asyncio.run(run())
 
     async def renewed(self, lock: AsyncLock) -> None:
-        """Waits until the lock may be trusted for longer than a moment ago."""
+        """Waits until the remaining time of the lock increases, which shows a renewal."""
         before = lock.remaining()
         while (left := lock.remaining()) <= before:
             lock.raise_if_lost()
@@ -336,7 +336,7 @@ class AsyncLocks(WithCluster):
                     wait.cancel()
                 await asyncio.gather(*waits, return_exceptions=True)
                 self.assertTrue(all(wait.cancelled() for wait in waits))
-                # On a slow machine some of them leave a little later.
+                # On a slow host, some waiters leave the queue a little later.
                 while (await client.inspect(self.name))["queue_length"]:
                     await asyncio.sleep(0.05)
 

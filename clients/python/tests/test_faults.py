@@ -1,4 +1,4 @@
-"""What a client does when nodes hang, die or are not there."""
+"""The behaviour of the client when nodes hang, crash or are unreachable."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from unittest import mock
 from mock_node import (
     CUT,
     HANG,
-    Heard,
     Node,
+    ReceivedRequest,
     Reply,
     events,
     eventually,
     lease,
-    patiently,
     problem,
     refusing,
+    with_escalation,
 )
 from test_settings import CERTIFICATE, PRIVATE_KEY
 
@@ -55,27 +55,27 @@ HELD = problem("lock-held", 409, lock="a", holders=[{"owner": "b"}], why={"text"
 BY_PROXY = Reply(503, "no streams", "text/plain")
 
 
-def healthy(heard: Heard) -> Reply:
-    """Grants every lock at once."""
-    if heard.method == "DELETE":
+def healthy(request: ReceivedRequest) -> Reply:
+    """Grants every lock immediately."""
+    if request.method == "DELETE":
         return Reply(200, {"released": True})
-    return Reply(200, lease(heard.ttl_ms))
+    return Reply(200, lease(request.ttl_ms))
 
 
 class WithNodes(unittest.TestCase):
-    """Each test has nodes of its own."""
+    """Provides mock nodes that are private to each test."""
 
     def tearDown(self) -> None:
-        # Renewals of what a test left behind would come in the way of the next one.
+        # Stop renewing the locks that the test left behind, or they would disturb the next test.
         def forget() -> None:
             for nodes in engine()._nodes.values():
-                for held in tuple(nodes.keeper._kept):
+                for held in tuple(nodes.scheduler._grants):
                     held.release()
 
         engine().loop.call_soon_threadsafe(forget)
 
-    def node(self, answer=healthy) -> Node:
-        node = Node(answer)
+    def node(self, handler=healthy) -> Node:
+        node = Node(handler)
         self.addCleanup(node.stop)
         return node
 
@@ -88,71 +88,67 @@ class WithNodes(unittest.TestCase):
 
 
 class Calls(WithNodes):
-    """Single requests."""
+    """Retries, hedging and error reporting for single requests."""
 
-    @patiently(0.2, 1, 5)
-    def test_a_node_that_hangs_delays_a_call_only_for_a_moment(self, patience: float) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.2, 1, 5)
+    def test_request_is_hedged_when_a_node_hangs(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         hung, good = self.node(lambda _: HANG), self.node()
         client = Client([hung.endpoint, good.endpoint], timeout=20)
         with client.lock("a") as lock:
             self.assertEqual(lock.token, 7)
-        first, second = hung.heard[0].body["request_id"], good.heard[0].body["request_id"]
-        self.assertEqual(first, second, "the request is repeated, not made anew")
-        self.assertEqual(len(hung.asked("DELETE", "")), 0, "later calls avoid the node")
+        first, second = hung.received[0].body["request_id"], good.received[0].body["request_id"]
+        self.assertEqual(first, second, "the retry has the same request id")
+        self.assertEqual(len(hung.requests("DELETE", "")), 0, "later calls avoid the node")
 
-    def test_a_slow_answer_still_counts_after_the_next_node_was_asked(self) -> None:
-        self.set(PATIENCE=0.05)
-        asked, is_first = threading.Event(), iter([True])
+    def test_slow_response_wins_after_hedging(self) -> None:
+        self.set(HEDGE_DELAY=0.05)
+        received, is_first = threading.Event(), iter([True])
 
-        def slow(heard: Heard) -> Reply:
+        def slow(request: ReceivedRequest) -> Reply:
             if not next(is_first, False):
                 return HANG
-            self.assertTrue(asked.wait(20))
-            return healthy(heard)
+            self.assertTrue(received.wait(20))
+            return healthy(request)
 
-        def silent(_: Heard) -> Reply:
-            asked.set()
+        def silent(_: ReceivedRequest) -> Reply:
+            received.set()
             return HANG
 
         client = Client([self.node(slow).endpoint, self.node(silent).endpoint], timeout=20)
         self.assertEqual(client.lock("a").acquire().token, 7)
 
-    @patiently(0.2, 1, 5)
-    def test_a_refusal_is_made_final_while_another_node_has_the_request(
-        self, patience: float
-    ) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.2, 1, 5)
+    def test_hedged_rejection_is_made_final(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         for failure in (HANG, CUT):
             replies = iter([HELD, problem("wait-timeout", 409, lock="a")])
             bad = self.node(lambda _, failure=failure: failure)
             good = self.node(lambda _, replies=replies: next(replies))
-            with self.assertRaises(LockHeld) as refused:
+            with self.assertRaises(LockHeld) as rejected:
                 Client([bad.endpoint, good.endpoint]).lock("a").acquire()
-            self.assertEqual(refused.exception.owners, ["b"], "the first refusal says more")
-            first, last = good.heard
+            self.assertEqual(rejected.exception.owners, ["b"], "the first refusal says more")
+            first, last = good.received
             self.assertEqual(last.body, {**first.body, "wait_ms": 1})
 
-    def test_a_grant_to_another_copy_of_a_refused_request_counts(self) -> None:
+    def test_grant_to_a_hedged_copy_overrides_the_rejection(self) -> None:
         replies = iter([HELD])
-        torn = self.node(lambda _: CUT)
-        good = self.node(lambda heard: next(replies, None) or healthy(heard))
-        lock = Client([torn.endpoint, good.endpoint]).lock("a").acquire()
+        broken = self.node(lambda _: CUT)
+        good = self.node(lambda request: next(replies, None) or healthy(request))
+        lock = Client([broken.endpoint, good.endpoint]).lock("a").acquire()
         self.assertEqual(lock.token, 7)
 
-    @patiently(0.5, 2, 10)
-    def test_a_refusal_that_cannot_be_made_final_leaves_the_outcome_unknown(
-        self, timeout: float
-    ) -> None:
+    @with_escalation(0.5, 2, 10)
+    def test_unconfirmed_hedged_rejection_is_an_unknown_outcome(self, timeout: float) -> None:
         replies = iter([HELD])
-        torn = self.node(lambda _: CUT)
+        broken = self.node(lambda _: CUT)
         good = self.node(lambda _: next(replies, CUT))
         with self.assertRaisesRegex(UnknownOutcome, "a silent node may still take it"):
-            Client([torn.endpoint, good.endpoint], timeout=timeout).lock("a").acquire()
+            Client([broken.endpoint, good.endpoint], timeout=timeout).lock("a").acquire()
 
-    @patiently(0.5, 2, 8)
-    def test_a_refusal_of_one_copy_says_nothing_of_another(self, patience: float) -> None:
-        self.set(PATIENCE=patience, SILENCE=patience)
+    @with_escalation(0.5, 2, 8)
+    def test_429_after_an_ambiguous_attempt_is_an_unknown_outcome(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay, STREAM_IDLE_SECONDS=hedge_delay)
         for failure, wait in product((HANG, CUT), (0, 60)):
             first = iter([HELD] if wait else [])
             bad = self.node(lambda _, first=first, failure=failure: next(first, failure))
@@ -160,39 +156,37 @@ class Calls(WithNodes):
             client = Client([bad.endpoint, good.endpoint])
             with self.assertRaisesRegex(UnknownOutcome, r"\(no"):
                 client.lock("a", wait=wait).acquire()
-            # Its question has no outcome.
+            # A read has no side effect, so its outcome is never unknown.
             with self.assertRaises(Refused):
                 client.inspect("a")
 
-    def test_a_refusal_that_was_to_be_made_final_may_be_of_one_copy(self) -> None:
+    def test_429_while_confirming_a_rejection_is_an_unknown_outcome(self) -> None:
         replies = iter([HELD, problem("quota-exceeded", 429)])
-        torn = self.node(lambda _: CUT)
+        broken = self.node(lambda _: CUT)
         good = self.node(lambda _: next(replies))
         with self.assertRaisesRegex(UnknownOutcome, "a silent node may still take it"):
-            Client([torn.endpoint, good.endpoint]).lock("a").acquire()
+            Client([broken.endpoint, good.endpoint]).lock("a").acquire()
 
-    def test_a_refusal_may_leave_the_outcome_open(self) -> None:
+    def test_rejection_with_outcome_unknown_is_an_unknown_outcome(self) -> None:
         node = self.node(lambda _: problem("unauthenticated", 401, "unknown"))
         with self.assertRaisesRegex(UnknownOutcome, "unauthenticated"):
             Client(node.endpoint).lock("a").acquire()
 
-    def test_a_refusal_of_a_request_that_was_sent_once_is_final(self) -> None:
+    def test_unhedged_rejection_is_final(self) -> None:
         node = self.node(lambda _: HELD)
         with self.assertRaises(LockHeld):
             Client([refusing(self), node.endpoint]).lock("a").acquire()
-        self.assertEqual(len(node.heard), 1)
+        self.assertEqual(len(node.received), 1)
 
-    def test_a_lost_answer_is_asked_for_again_under_the_same_request_id(self) -> None:
+    def test_lost_response_is_retried_with_the_same_request_id(self) -> None:
         replies = iter([CUT, CUT])
-        node = self.node(lambda heard: next(replies, None) or healthy(heard))
+        node = self.node(lambda request: next(replies, None) or healthy(request))
         Client([refusing(self), node.endpoint]).lock("a").acquire()
-        ids = {heard.body["request_id"] for heard in node.asked("POST", "/locks/")}
-        self.assertEqual((len(node.asked("POST", "/locks/")), len(ids)), (3, 1))
+        ids = {request.body["request_id"] for request in node.requests("POST", "/locks/")}
+        self.assertEqual((len(node.requests("POST", "/locks/")), len(ids)), (3, 1))
 
-    @patiently(0.3, 2, 10)
-    def test_without_an_answer_the_error_says_whether_it_may_have_happened(
-        self, timeout: float
-    ) -> None:
+    @with_escalation(0.3, 2, 10)
+    def test_timeout_error_distinguishes_unreachable_from_unknown(self, timeout: float) -> None:
         with self.assertRaises(Unreachable):
             Client(refusing(self), timeout=timeout).lock("a").acquire()
         hung = self.node(lambda _: HANG).endpoint
@@ -200,18 +194,16 @@ class Calls(WithNodes):
             Client(hung, timeout=timeout).lock("a").acquire()
         with self.assertRaises(Unreachable):
             Client(hung, timeout=timeout).inspect("a")
-        lame = self.node(lambda _: problem("no-leader", 503)).endpoint
+        leaderless = self.node(lambda _: problem("no-leader", 503)).endpoint
         with self.assertRaises(Unreachable):
-            Client(lame, timeout=timeout).lock("a").acquire()
+            Client(leaderless, timeout=timeout).lock("a").acquire()
 
-    @patiently(1, 4, 15)
-    def test_no_change_is_sent_so_late_that_a_refusal_becomes_an_unknown_outcome(
-        self, timeout: float
-    ) -> None:
-        self.set(LAST_TRY=timeout, PATIENCE=timeout)
+    @with_escalation(1, 4, 15)
+    def test_write_is_not_retried_just_before_the_deadline(self, timeout: float) -> None:
+        self.set(LAST_ATTEMPT_SECONDS=timeout, HEDGE_DELAY=timeout)
 
-        def refuses_late(_: Heard) -> Reply:
-            node.answer = lambda _: HANG
+        def rejects_late(_: ReceivedRequest) -> Reply:
+            node.handler = lambda _: HANG
             time.sleep(timeout * 0.6)
             return problem("no-leader", 503)
 
@@ -220,30 +212,30 @@ class Calls(WithNodes):
             lambda client: client.lock("a", wait=0.001).acquire(),
             lambda client: client.holder("b").release(),
         ):
-            node = self.node(refuses_late)
+            node = self.node(rejects_late)
             with self.assertRaises(Unreachable):
                 change(Client(node.endpoint, timeout=timeout))
-            self.assertEqual(len(node.heard), 1)
+            self.assertEqual(len(node.received), 1)
 
-    def test_a_call_that_is_shorter_than_a_last_try_still_moves_on(self) -> None:
-        self.set(LAST_TRY=600)
+    def test_short_timeout_still_allows_a_failover(self) -> None:
+        self.set(LAST_ATTEMPT_SECONDS=600)
         client = Client([refusing(self), self.node().endpoint], timeout=60)
         self.assertEqual(client.lock("a").acquire().token, 7)
 
-    @patiently(0.5, 2, 10)
-    def test_a_request_that_must_not_be_repeated_is_sent_once(self, timeout: float) -> None:
+    @with_escalation(0.5, 2, 10)
+    def test_non_idempotent_request_is_sent_once(self, timeout: float) -> None:
         cut, other = self.node(lambda _: CUT), self.node()
         with self.assertRaises(UnknownOutcome):
             Client([cut.endpoint, other.endpoint]).force_release("a", reason="test", all=True)
-        self.assertEqual((len(cut.heard), len(other.heard)), (1, 0))
-        self.set(PATIENCE=0.05)
+        self.assertEqual((len(cut.received), len(other.received)), (1, 0))
+        self.set(HEDGE_DELAY=0.05)
         hung = self.node(lambda _: HANG)
         client = Client([hung.endpoint, other.endpoint], timeout=timeout)
         with self.assertRaises(UnknownOutcome):
             client.force_release("a", reason="test", all=True)
-        self.assertEqual((len(hung.heard), len(other.heard)), (1, 0))
+        self.assertEqual((len(hung.received), len(other.received)), (1, 0))
 
-    def test_a_page_from_something_else_is_named_at_once(self) -> None:
+    def test_foreign_server_is_reported_immediately(self) -> None:
         page = Reply(200, "<html>Please log in</html>", "text/html")
         portal = self.node(lambda _: page)
         with self.assertRaisesRegex(Unreachable, "no node of oarlock.*Please log in"):
@@ -251,13 +243,11 @@ class Calls(WithNodes):
         other = Reply(200, {"status": "ok"})
         with self.assertRaisesRegex(Unreachable, "node of oarlock"):
             Client(self.node(lambda _: other).endpoint, timeout=60).lock("a").acquire()
-        # One good node is enough.
+        # One healthy node is enough.
         Client([portal.endpoint, self.node().endpoint]).lock("a").acquire()
 
-    @patiently(0.5, 2, 10)
-    def test_tls_where_there_is_none_and_none_where_there_is_are_explained(
-        self, timeout: float
-    ) -> None:
+    @with_escalation(0.5, 2, 10)
+    def test_tls_mismatch_is_explained(self, timeout: float) -> None:
         class Alert(Node):
             def _written(self, _: Reply) -> bytes:
                 return b"\x15\x03\x03\x00\x02\x02\x46"
@@ -272,18 +262,18 @@ class Calls(WithNodes):
         with self.assertRaisesRegex(Unreachable, "does the node have a certificate"):
             client.lock("a").acquire()
 
-    def test_a_certificate_that_no_node_accepts_ends_the_call_at_once(self) -> None:
+    def test_certificate_rejected_by_all_nodes_fails_immediately(self) -> None:
         alert = "[SSL: SSLV3_ALERT_CERTIFICATE_REVOKED] sslv3 alert certificate revoked"
         nodes = [self.node(), self.node()]
         receive = "oarlock._http.Connection.receive"
         client = Client([node.endpoint for node in nodes], timeout=60)
-        with mock.patch(receive, side_effect=ssl.SSLError(1, alert)) as asked:
-            with self.assertRaisesRegex(Refused, "certificate was revoked") as refused:
+        with mock.patch(receive, side_effect=ssl.SSLError(1, alert)) as receiver:
+            with self.assertRaisesRegex(Refused, "certificate was revoked") as rejected:
                 client.lock("a").acquire()
-            self.assertEqual(refused.exception.type, "certificate-refused")
-        self.assertEqual(asked.call_count, len(nodes))
+            self.assertEqual(rejected.exception.type, "certificate-refused")
+        self.assertEqual(receiver.call_count, len(nodes))
 
-    def test_an_alert_is_seen_although_the_connection_broke_while_it_was_written_to(self) -> None:
+    def test_tls_alert_is_reported_after_a_write_error(self) -> None:
         async def send() -> None:
             reader = asyncio.StreamReader()
             reader.set_exception(ssl.SSLError(1, "alert certificate expired"))
@@ -293,25 +283,23 @@ class Calls(WithNodes):
         with self.assertRaisesRegex(ssl.SSLError, "certificate expired"):
             asyncio.run(send())
 
-    @patiently(0.2, 1, 5)
-    def test_a_refused_certificate_ends_no_call_that_another_node_has(
-        self, patience: float
-    ) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.2, 1, 5)
+    def test_certificate_rejected_by_one_node_is_retried(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         replies = iter([HANG])
-        slow = self.node(lambda heard: next(replies, None) or healthy(heard))
+        slow = self.node(lambda request: next(replies, None) or healthy(request))
         strict = self.node(lambda _: CUT)
         client = Client([slow.endpoint, strict.endpoint], timeout=20)
-        with mock.patch.object(_attempt, "refused_certificate", return_value="it was revoked"):
+        with mock.patch.object(_attempt, "certificate_advice", return_value="it was revoked"):
             self.assertEqual(client.lock("a").acquire().token, 7)
 
-    def test_a_proxy_that_reaches_no_node_yet_is_asked_again(self) -> None:
+    def test_bad_gateway_is_retried(self) -> None:
         replies = iter([Reply(502, "<html>Bad Gateway</html>", "text/html")] * 2)
-        node = self.node(lambda heard: next(replies, None) or healthy(heard))
+        node = self.node(lambda request: next(replies, None) or healthy(request))
         Client(node.endpoint).lock("a").acquire()
 
-    @patiently(0.3, 2, 10)
-    def test_a_proxy_that_fails_may_have_passed_the_request_on(self, timeout: float) -> None:
+    @with_escalation(0.3, 2, 10)
+    def test_proxy_error_is_an_unknown_outcome(self, timeout: float) -> None:
         for status in (500, 501, 502, 504, 520):
             proxy = self.node(lambda _, status=status: Reply(status, "<html>", "text/html"))
             with self.assertRaises(UnknownOutcome, msg=status):
@@ -320,67 +308,65 @@ class Calls(WithNodes):
         with self.assertRaises(UnknownOutcome):
             Client(unsure.endpoint, timeout=timeout).lock("a").acquire()
 
-    @patiently(0.3, 2, 10)
-    def test_an_answer_that_ends_in_its_head_was_lost(self, timeout: float) -> None:
+    @with_escalation(0.3, 2, 10)
+    def test_truncated_headers_are_an_unknown_outcome(self, timeout: float) -> None:
         class Torn(Node):
             def _written(self, _: Reply) -> bytes:
                 return b"HTTP/1.1 200 OK\r\nContent-"
 
-        torn = Torn(lambda _: Reply(then="cut"))
-        self.addCleanup(torn.stop)
+        broken = Torn(lambda _: Reply(then="cut"))
+        self.addCleanup(broken.stop)
         with self.assertRaises(UnknownOutcome):
-            Client(torn.endpoint, timeout=timeout).lock("a").acquire()
+            Client(broken.endpoint, timeout=timeout).lock("a").acquire()
 
-    @patiently(0.2, 1, 5)
-    def test_a_page_from_something_else_does_not_answer_for_a_node_that_hangs(
-        self, patience: float
-    ) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.2, 1, 5)
+    def test_foreign_server_does_not_resolve_an_ambiguous_attempt(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         hung = self.node(lambda _: HANG)
         portal = self.node(lambda _: Reply(200, "<html>Please log in</html>", "text/html"))
         with self.assertRaises(UnknownOutcome):
-            Client([hung.endpoint, portal.endpoint], timeout=5 * patience).lock("a").acquire()
+            Client([hung.endpoint, portal.endpoint], timeout=5 * hedge_delay).lock("a").acquire()
 
-    def test_a_refusal_is_final_and_has_the_fields_of_the_problem(self) -> None:
+    def test_rejection_exposes_the_problem_fields(self) -> None:
         node = self.node(lambda _: HELD)
         with self.assertRaisesRegex(LockHeld, "held by b; pass wait=") as caught:
             Client(node.endpoint).lock("a").acquire()
         self.assertEqual((caught.exception.owners, caught.exception.type), (["b"], "lock-held"))
-        node.answer = lambda _: problem("forbidden", 403)
-        with self.assertRaises(Refused) as refused:
+        node.handler = lambda _: problem("forbidden", 403)
+        with self.assertRaises(Refused) as rejected:
             Client(node.endpoint).lock("a", wait=9).acquire()
-        self.assertNotIsInstance(refused.exception, LockHeld)
+        self.assertNotIsInstance(rejected.exception, LockHeld)
 
-    def test_connections_are_used_again_also_by_other_clients(self) -> None:
+    def test_connections_are_reused_across_clients(self) -> None:
         node = self.node()
         for _ in range(5):
             with Client(node.endpoint).lock("a"):
                 pass
-        self.assertEqual((len(node.heard), node.connections), (10, 1))
+        self.assertEqual((len(node.received), node.connections), (10, 1))
 
-    def test_a_connection_that_the_node_closed_meanwhile_costs_no_error(self) -> None:
-        node = self.node(lambda heard: Reply(**{**vars(healthy(heard)), "then": "cut"}))
+    def test_closed_idle_connection_causes_no_error(self) -> None:
+        node = self.node(lambda request: Reply(**{**vars(healthy(request)), "then": "cut"}))
         client = Client(node.endpoint, timeout=20)
         for _ in range(5):
             client.lock("a").acquire()
 
-    def test_a_token_does_not_go_in_clear_to_another_machine(self) -> None:
+    def test_token_is_not_sent_in_plaintext_to_a_remote_host(self) -> None:
         node = self.node()
         client = Client(node.endpoint, token="secret")
-        # By its address it is seen to be elsewhere at once; by a name, once it is connected.
+        # A remote IP address is detected before connecting, and a host name afterwards.
         for seen, connections in (([False], 0), ([None, False], 1)):
             with mock.patch("oarlock._http.is_loopback", mock.Mock(side_effect=seen)):
                 with self.assertRaisesRegex(SettingsError, "OARLOCK_CA.*OARLOCK_INSECURE"):
                     client.inspect("a")
             eventually("it is connected", lambda count=connections: node.connections == count)
-        self.assertEqual(node.heard, [])
+        self.assertEqual(node.received, [])
         with mock.patch("oarlock._http.is_loopback", lambda _: False):
             Client(node.endpoint, token="secret", insecure=True).lock("a").acquire()
-        self.assertEqual(node.heard[0].headers["authorization"], "Bearer secret")
+        self.assertEqual(node.received[0].headers["authorization"], "Bearer secret")
 
 
 class SecureNode(Node):
-    """A node with a certificate for `nodes.test`. The first one hangs before it shows it."""
+    """A node with a certificate for `nodes.test`. The first such node hangs in the handshake."""
 
     def _serve(self, connection: socket.socket) -> None:
         if self.endpoint.startswith("127.0.7.1:"):
@@ -392,21 +378,21 @@ class SecureNode(Node):
 
 
 @unittest.skipUnless(sys.platform == "linux", "this system has one loopback address")
-class Names(WithNodes):
-    """A name that stands for several nodes."""
+class Addresses(WithNodes):
+    """A host name that resolves to multiple nodes."""
 
-    def named(self, *answers, kind: type[Node] = Node) -> tuple[str, list[Node]]:
-        """Returns an endpoint, and the nodes that its name leads to."""
+    def named(self, *handlers, kind: type[Node] = Node) -> tuple[str, list[Node]]:
+        """Starts one node per handler, and returns an endpoint that resolves to all of them."""
         nodes: list[Node] = []
-        for number, answer in enumerate(answers, 1):
-            nodes.append(kind(answer, f"127.0.7.{number}", nodes[0].port if nodes else 0))
+        for number, handler in enumerate(handlers, 1):
+            nodes.append(kind(handler, f"127.0.7.{number}", nodes[0].port if nodes else 0))
             self.addCleanup(nodes[-1].stop)
         stream = (socket.AF_INET, socket.SOCK_STREAM, 6, "")
         found = [(*stream, tuple(node.endpoint.split(":"))) for node in nodes]
         found = [(*stream, (host, int(port))) for *_, (host, port) in found]
 
         def look_up(_: object, port: int, *__: object) -> list[tuple[object, ...]]:
-            # Clients of earlier tests still renew their locks.
+            # Clients from earlier tests may still be renewing their locks.
             if int(port) != nodes[0].port:
                 raise socket.gaierror
             return found
@@ -417,81 +403,83 @@ class Names(WithNodes):
         return f"nodes.test:{nodes[0].port}", nodes
 
     @staticmethod
-    def asked(nodes: list[Node]) -> list[int]:
-        """How many requests for locks each node heard."""
-        return [len(node.asked("POST", "/locks/")) for node in nodes]
+    def requests(nodes: list[Node]) -> list[int]:
+        """Returns the number of acquires that each node received."""
+        return [len(node.requests("POST", "/locks/")) for node in nodes]
 
-    @patiently(0.5, 2, 6)
-    def test_a_silent_try_is_followed_by_one_at_the_next_address(self, patience: float) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.5, 2, 6)
+    def test_hung_address_fails_over_to_the_next(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         endpoint, nodes = self.named(lambda _: HANG, lambda _: HANG, healthy)
         client = Client(endpoint, timeout=20)
         client.lock("a").acquire()
-        self.assertEqual(self.asked(nodes), [1, 1, 1])
+        self.assertEqual(self.requests(nodes), [1, 1, 1])
         client.lock("a").acquire()
-        self.assertEqual(self.asked(nodes), [1, 1, 2], "later calls know it")
+        self.assertEqual(self.requests(nodes), [1, 1, 2], "later calls know it")
 
-    def test_a_refusal_to_serve_is_followed_by_a_try_at_the_next_address(self) -> None:
+    def test_leaderless_node_fails_over_to_the_next_address(self) -> None:
         endpoint, nodes = self.named(lambda _: problem("no-leader", 503), healthy)
         Client(endpoint, timeout=20).lock("a").acquire()
-        self.assertEqual(self.asked(nodes), [1, 1])
+        self.assertEqual(self.requests(nodes), [1, 1])
 
-    @patiently(0.5, 2, 6)
-    def test_the_next_address_has_to_show_a_certificate_for_the_name(self, patience: float) -> None:
-        self.set(PATIENCE=patience)
+    @with_escalation(0.5, 2, 6)
+    def test_certificate_is_verified_after_an_address_failover(self, hedge_delay: float) -> None:
+        self.set(HEDGE_DELAY=hedge_delay)
         endpoint, nodes = self.named(healthy, healthy, kind=SecureNode)
         Client(endpoint, ca=CERTIFICATE, timeout=20).lock("a").acquire()
-        self.assertEqual(self.asked(nodes), [0, 1])
+        self.assertEqual(self.requests(nodes), [0, 1])
         other = endpoint.replace("nodes.test", "others.test")
         with self.assertRaisesRegex(Unreachable, "certificate is not good"):
-            Client(other, ca=CERTIFICATE, timeout=6 * patience).lock("a").acquire()
+            Client(other, ca=CERTIFICATE, timeout=6 * hedge_delay).lock("a").acquire()
 
-    @patiently(1.5, 6, 24)
-    def test_a_lock_is_kept_while_the_node_of_its_connections_hangs(self, ttl: float) -> None:
+    @with_escalation(1.5, 6, 24)
+    def test_lock_survives_a_hung_node_with_pooled_connections(self, ttl: float) -> None:
         endpoint, (first, second) = self.named(healthy, healthy)
         client = Client(endpoint)
-        # Several connections are idle.
+        # Fill the pool with idle connections.
         others = [client.lock("b") for _ in range(8)]
         for work in [threading.Thread(target=lock.acquire) for lock in others]:
             work.start()
             self.addCleanup(work.join)
         with client.lock("a", ttl=ttl) as lock:
-            first.answer = lambda _: HANG
-            eventually("renewals there", lambda: len(second.asked("POST", "renew")) >= 4, lock)
+            first.handler = lambda _: HANG
+            eventually("renewals there", lambda: len(second.requests("POST", "renew")) >= 4, lock)
             lock.raise_if_lost()
 
-    @patiently(0.3, 2, 10)
-    def test_a_wait_goes_on_at_the_next_address(self, silence: float) -> None:
-        self.set(SILENCE=silence)
+    @with_escalation(0.3, 2, 10)
+    def test_wait_fails_over_to_the_next_address(self, stream_idle: float) -> None:
+        self.set(STREAM_IDLE_SECONDS=stream_idle)
         replies = iter([HELD])
         endpoint, (_, second) = self.named(
             lambda _: next(replies, HANG), lambda _: events(("granted", lease()))
         )
         Client(endpoint).lock("a", wait=60).acquire()
-        self.assertEqual(self.asked([second]), [1])
+        self.assertEqual(self.requests([second]), [1])
 
 
-class Holding(WithNodes):
+class Renewals(WithNodes):
     """Renewals and losses."""
 
-    @patiently(1.5, 6, 24)
-    def test_renewals_go_round_a_node_that_hangs(self, ttl: float) -> None:
+    @with_escalation(1.5, 6, 24)
+    def test_renewals_fail_over_from_a_hung_node(self, ttl: float) -> None:
         first, second = self.node(), self.node()
         client = Client([first.endpoint, second.endpoint])
         with client.lock("a", ttl=ttl) as lock:
-            first.answer = lambda _: HANG
-            eventually("renewals elsewhere", lambda: len(second.asked("POST", "renew")) >= 4, lock)
+            first.handler = lambda _: HANG
+            eventually(
+                "renewals elsewhere", lambda: len(second.requests("POST", "renew")) >= 4, lock
+            )
             self.assertFalse(lock.lost)
             lock.raise_if_lost()
 
-    @patiently(2, 8, 24)
-    def test_a_lock_is_lost_before_its_lease_can_end(self, ttl: float) -> None:
+    @with_escalation(2, 8, 24)
+    def test_loss_is_reported_before_the_lease_expires(self, ttl: float) -> None:
         node, called = self.node(), threading.Event()
         lock = Client(node.endpoint).lock("a", ttl=ttl, on_lost=called.set)
         began = time.monotonic()
         with self.assertRaisesRegex(LockLost, "no renewal was acknowledged"):
             with lock:
-                node.answer = lambda _: HANG
+                node.handler = lambda _: HANG
                 self.assertFalse(lock.lost)
                 self.assertTrue(lock.lost.wait(30))
                 lost_after = time.monotonic() - began
@@ -499,34 +487,34 @@ class Holding(WithNodes):
                 self.assertEqual(lock.remaining(), 0)
                 with self.assertRaises(LockLost):
                     lock.raise_if_lost()
-        # A third of the TTL is left to stop.
+        # The loss is reported when a third of the TTL remains.
         self.assertGreater(lost_after, 0.6 * ttl)
 
-    def test_the_shortest_ttl_can_be_kept(self) -> None:
+    def test_lock_with_the_minimum_ttl_is_renewed(self) -> None:
         node = self.node()
         client = Client(node.endpoint)
         ends = time.monotonic() + 120
         while time.monotonic() < ends:
-            # A machine may stand still for longer than such a lock lives, but not always.
+            # A stall of the host can exceed such a short TTL, but not on every attempt.
             with contextlib.suppress(OarlockError), client.lock("a", ttl=0.1) as lock:
-                count = len(node.heard)
-                eventually("renewals", lambda count=count: len(node.heard) > count + 5, lock)
+                count = len(node.received)
+                eventually("renewals", lambda count=count: len(node.received) > count + 5, lock)
                 lock.raise_if_lost()
                 return
         self.fail("it was lost each time")
 
-    def test_trust_is_counted_from_the_moment_of_sending(self) -> None:
-        def slow(heard: Heard) -> Reply:
+    def test_lease_deadline_starts_at_the_send_time(self) -> None:
+        def slow(request: ReceivedRequest) -> Reply:
             time.sleep(0.3)
-            return healthy(heard)
+            return healthy(request)
 
         node = self.node(slow)
         lock = Client(node.endpoint).lock("a", ttl=600).acquire()
         now = time.monotonic()
-        # Two thirds of 600 s less 1 % and 50 ms, however long the answer took.
-        self.assertLessEqual(now + lock.remaining(), node.heard[0].at + 593.95 * 2 / 3 + 0.001)
+        # Two thirds of (600 s minus 1 % and 50 ms), regardless of the response time.
+        self.assertLessEqual(now + lock.remaining(), node.received[0].at + 593.95 * 2 / 3 + 0.001)
 
-    def test_a_clock_that_jumps_over_a_suspension_ends_trust_at_once(self) -> None:
+    def test_suspension_past_the_deadline_loses_the_lock(self) -> None:
         node = self.node()
         lock = Client(node.endpoint).lock("a", ttl=30).acquire()
         resumed_at = _clock.now() + 60
@@ -536,60 +524,60 @@ class Holding(WithNodes):
         with self.assertRaises(LockLost):
             lock.release()
 
-    @patiently(1, 5, 25)
-    def test_a_lock_that_is_taken_away_is_lost_with_the_reason(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_force_release_is_reported_as_the_loss_reason(self, ttl: float) -> None:
         node = self.node()
         with self.assertRaisesRegex(LockLost, "by force"):
             with Client(node.endpoint).lock("a", ttl=ttl) as lock:
-                node.answer = lambda _: problem("lease-gone", 410, how="forced")
+                node.handler = lambda _: problem("lease-gone", 410, how="forced")
                 self.assertTrue(lock.lost.wait(30))
 
-    def test_a_loss_that_only_the_release_learns_of_is_reported(self) -> None:
+    def test_release_reports_an_undetected_loss(self) -> None:
         node = self.node()
         with self.assertRaises(LockLost):
             with Client(node.endpoint).lock("a"):
-                node.answer = lambda _: problem("lease-gone", 410, how="forced")
+                node.handler = lambda _: problem("lease-gone", 410, how="forced")
 
-    @patiently(1, 5, 25)
-    def test_the_error_of_the_body_wins_over_a_loss(self, ttl: float) -> None:
+    @with_escalation(1, 5, 25)
+    def test_error_of_the_body_takes_precedence_over_a_loss(self, ttl: float) -> None:
         node = self.node()
         with self.assertRaises(ZeroDivisionError):
             with Client(node.endpoint).lock("a", ttl=ttl) as lock:
-                node.answer = lambda _: problem("lease-gone", 410, how="forced")
+                node.handler = lambda _: problem("lease-gone", 410, how="forced")
                 self.assertTrue(lock.lost.wait(30))
                 raise ZeroDivisionError
 
-    @patiently(3, 12, 30)
-    def test_a_refusal_that_may_pass_costs_no_lock(self, ttl: float) -> None:
+    @with_escalation(3, 12, 30)
+    def test_lock_survives_a_transient_renewal_rejection(self, ttl: float) -> None:
         node = self.node()
         with Client(node.endpoint).lock("a", ttl=ttl) as lock:
-            node.answer = lambda _: problem("quota-exceeded", 429)
-            eventually("a renewal is refused", lambda: node.asked("POST", "renew"), lock)
-            node.answer = healthy
-            count = len(node.heard)
-            eventually("it is renewed", lambda: len(node.heard) > count + 1, lock)
+            node.handler = lambda _: problem("quota-exceeded", 429)
+            eventually("a renewal is refused", lambda: node.requests("POST", "renew"), lock)
+            node.handler = healthy
+            count = len(node.received)
+            eventually("it is renewed", lambda: len(node.received) > count + 1, lock)
             self.assertFalse(lock.lost)
 
-    def test_a_renewal_that_one_node_refuses_while_another_hangs_is_repeated(self) -> None:
+    def test_renewal_is_retried_after_a_429_and_a_hung_node(self) -> None:
         replies = iter([problem("quota-exceeded", 429)])
         late = Reply(200, lease(ttl_ms=1))
-        hung = self.node(lambda heard: HANG if "renew" in heard.path else late)
-        busy = self.node(lambda heard: next(replies, None) or healthy(heard))
+        hung = self.node(lambda request: HANG if "renew" in request.path else late)
+        busy = self.node(lambda request: next(replies, None) or healthy(request))
         client = Client([hung.endpoint, busy.endpoint])
-        # The grant is heard of so late that it counts after a renewal alone.
+        # The grant has almost expired on arrival, so it is usable only after a renewal.
         client.lock("a", ttl=6).acquire().raise_if_lost()
 
-    def test_who_waits_for_a_loss_hears_of_the_release(self) -> None:
+    def test_release_ends_a_wait_for_the_loss_signal(self) -> None:
         lock = Client(self.node().endpoint).lock("a").acquire()
-        heard: list[bool] = []
-        waiter = threading.Thread(target=lambda: heard.append(lock.lost.wait()))
+        results: list[bool] = []
+        waiter = threading.Thread(target=lambda: results.append(lock.lost.wait()))
         waiter.start()
         lock.release()
         waiter.join(30)
-        self.assertEqual(heard, [False])
+        self.assertEqual(results, [False])
 
     @unittest.skipUnless(hasattr(signal, "setitimer"), "this system has no interval timer")
-    def test_a_signal_handler_may_look_at_the_lock_and_release_it(self) -> None:
+    def test_signal_handler_can_inspect_and_release_the_lock(self) -> None:
         program = (
             "import signal, sys; from oarlock import Client\n"
             "lock, left = Client(sys.argv[1]).lock('a').acquire(), 300\n"
@@ -609,29 +597,29 @@ class Holding(WithNodes):
         command = [sys.executable, "-c", program, self.node().endpoint]
         self.assertEqual(subprocess.run(command, timeout=60).returncode, 7)
 
-    @patiently(0.3, 2, 10)
-    def test_a_release_without_an_answer_is_no_error(self, timeout: float) -> None:
+    @with_escalation(0.3, 2, 10)
+    def test_release_without_a_response_only_warns(self, timeout: float) -> None:
         node = self.node()
         with Client(node.endpoint, timeout=timeout).lock("a"):
-            node.answer = lambda _: HANG
+            node.handler = lambda _: HANG
 
 
 class Waiting(WithNodes):
-    """The queue."""
+    """Waiting in the queue."""
 
     def queue(self, stream) -> Node:
-        """A node whose lock is held; `stream` answers those who wait."""
+        """Starts a node whose lock is held. `stream` handles the requests that wait."""
 
-        def answer(heard: Heard) -> Reply:
-            if heard.headers.get("accept") == "text/event-stream":
-                return stream(heard)
-            return HELD if heard.path == "/v1/locks/a" else healthy(heard)
+        def handler(request: ReceivedRequest) -> Reply:
+            if request.headers.get("accept") == "text/event-stream":
+                return stream(request)
+            return HELD if request.path == "/v1/locks/a" else healthy(request)
 
-        return self.node(answer)
+        return self.node(handler)
 
-    @patiently(0.3, 2, 10)
-    def test_a_wait_moves_on_under_the_same_request_id(self, silence: float) -> None:
-        self.set(SILENCE=silence)
+    @with_escalation(0.3, 2, 10)
+    def test_wait_fails_over_with_the_same_request_id(self, stream_idle: float) -> None:
+        self.set(STREAM_IDLE_SECONDS=stream_idle)
         dies = self.queue(lambda _: events(("queued", {**PLACE, "position": 2})))
         hangs = self.queue(lambda _: events(then="hang"))
         silent = self.queue(lambda _: HANG)
@@ -644,80 +632,80 @@ class Waiting(WithNodes):
         with client.lock("a", wait=60, on_wait=places.append) as lock:
             self.assertEqual(lock.token, 7)
         self.assertEqual([place.position for place in places], [2])
-        waits = [it for node in nodes for it in node.heard if "wait_ms" in it.body]
+        waits = [it for node in nodes for it in node.received if "wait_ms" in it.body]
         self.assertEqual(len(waits), 5)
         self.assertEqual(len({wait.body["request_id"] for wait in waits}), 1)
 
-    @patiently(0.3, 2, 10)
-    def test_a_node_that_has_no_room_for_a_stream_is_asked_for_the_answer_alone(
-        self, silence: float
-    ) -> None:
-        self.set(SILENCE=silence)
+    @with_escalation(0.3, 2, 10)
+    def test_rejected_stream_falls_back_to_a_plain_request(self, stream_idle: float) -> None:
+        self.set(STREAM_IDLE_SECONDS=stream_idle)
         replies = iter([HANG])
 
-        def answer(heard: Heard) -> Reply:
-            if "wait_ms" not in heard.body:
-                return HELD if heard.path == "/v1/locks/a" else healthy(heard)
-            if heard.headers.get("accept") == "text/event-stream":
+        def handler(request: ReceivedRequest) -> Reply:
+            if "wait_ms" not in request.body:
+                return HELD if request.path == "/v1/locks/a" else healthy(request)
+            if request.headers.get("accept") == "text/event-stream":
                 return problem("quota-exceeded", 429)
-            return next(replies, None) or healthy(heard)
+            return next(replies, None) or healthy(request)
 
-        node = self.node(answer)
+        node = self.node(handler)
         with Client(node.endpoint).lock("a", wait=60) as lock:
             self.assertEqual(lock.token, 7)
-        waits = [heard.body for heard in node.heard if "wait_ms" in heard.body]
+        waits = [request.body for request in node.received if "wait_ms" in request.body]
         self.assertEqual((len(waits), len({wait["request_id"] for wait in waits})), (4, 1))
-        node.answer = lambda _: problem("quota-exceeded", 429)
+        node.handler = lambda _: problem("quota-exceeded", 429)
         with self.assertRaises(Refused):
             Client(node.endpoint).lock("a", wait=60).acquire()
 
-    def refuses_a_stream(self, refusal: Reply, later: Reply) -> Node:
-        """A node that refuses the first stream, and has one answer to all later waits."""
-        replies = iter([refusal])
+    def rejects_stream(self, rejection: Reply, later: Reply) -> Node:
+        """Starts a node that rejects the first stream, and sends `later` to all further waits."""
+        replies = iter([rejection])
 
-        def answer(heard: Heard) -> Reply:
-            if "wait_ms" in heard.body:
+        def handler(request: ReceivedRequest) -> Reply:
+            if "wait_ms" in request.body:
                 return next(replies, later)
-            return HELD if heard.path == "/v1/locks/a" else healthy(heard)
+            return HELD if request.path == "/v1/locks/a" else healthy(request)
 
-        return self.node(answer)
+        return self.node(handler)
 
-    def test_a_refused_stream_may_leave_the_outcome_open(self) -> None:
-        for refusal, error in (
+    def test_ambiguous_stream_rejection_is_an_unknown_outcome(self) -> None:
+        for rejection, error in (
             (problem("timeout", 503, "unknown"), UnknownOutcome),
             (problem("quota-exceeded", 429, "unknown"), UnknownOutcome),
             (BY_PROXY, UnknownOutcome),
             (problem("no-leader", 503), Refused),
         ):
-            node = self.refuses_a_stream(refusal, problem("quota-exceeded", 429))
-            with self.subTest(refusal), self.assertRaises(error):
+            node = self.rejects_stream(rejection, problem("quota-exceeded", 429))
+            with self.subTest(rejection), self.assertRaises(error):
                 Client(node.endpoint).lock("a", wait=60).acquire()
 
-    @patiently(0.5, 4, 15)
-    def test_the_doubt_of_a_refused_stream_lasts_until_the_deadline(self, timeout: float) -> None:
-        node = self.refuses_a_stream(BY_PROXY, problem("no-leader", 503))
+    @with_escalation(0.5, 4, 15)
+    def test_unknown_outcome_of_a_rejected_stream_lasts_until_the_deadline(
+        self, timeout: float
+    ) -> None:
+        node = self.rejects_stream(BY_PROXY, problem("no-leader", 503))
         with self.assertRaises(UnknownOutcome):
             Client(node.endpoint, timeout=timeout).lock("a", wait=0.001).acquire()
 
-    def test_a_grant_or_a_final_refusal_ends_the_doubt_of_a_refused_stream(self) -> None:
-        node = self.refuses_a_stream(BY_PROXY, Reply(200, lease()))
+    def test_final_response_resolves_the_outcome_of_a_rejected_stream(self) -> None:
+        node = self.rejects_stream(BY_PROXY, Reply(200, lease()))
         self.assertEqual(Client(node.endpoint).lock("a", wait=60).acquire().token, 7)
-        last = node.asked("POST", "/locks/")[-1]
+        last = node.requests("POST", "/locks/")[-1]
         self.assertNotEqual(last.headers.get("accept"), "text/event-stream")
-        node = self.refuses_a_stream(BY_PROXY, problem("wait-timeout", 409, lock="a"))
+        node = self.rejects_stream(BY_PROXY, problem("wait-timeout", 409, lock="a"))
         with self.assertRaises(WaitTimeout):
             Client(node.endpoint).lock("a", wait=60).acquire()
 
-    def test_a_place_that_was_lost_is_taken_anew(self) -> None:
+    def test_dropped_waiter_requeues_with_a_new_request_id(self) -> None:
         gone = vars(problem("lease-gone", 410, how="abandoned"))["body"]
         replies = iter([events(("refused", gone))])
         node = self.queue(lambda _: next(replies, None) or events(("granted", lease())))
         with Client(node.endpoint).lock("a", wait=60):
             pass
-        waits = [it for it in node.heard if "wait_ms" in it.body]
+        waits = [it for it in node.received if "wait_ms" in it.body]
         self.assertEqual(len({wait.body["request_id"] for wait in waits}), 2)
 
-    def test_a_wait_without_an_end_is_asked_for_again_after_an_hour(self) -> None:
+    def test_long_wait_is_resent_after_an_early_timeout(self) -> None:
         over = vars(problem("wait-timeout", 409, lock="a"))["body"]
         for wait in (math.inf, 9_000):
             replies = iter([events(("refused", over))] * 2)
@@ -725,33 +713,33 @@ class Waiting(WithNodes):
                 lambda _, all=replies: next(all, None) or events(("granted", lease()))
             )
             self.assertEqual(Client(node.endpoint).lock("a", wait=wait).acquire().token, 7)
-            waits = [it.body for it in node.heard if "wait_ms" in it.body]
+            waits = [it.body for it in node.received if "wait_ms" in it.body]
             self.assertEqual([it["wait_ms"] for it in waits], [3_600_000] * 3)
             self.assertEqual(len({it["request_id"] for it in waits}), 3)
 
-    def test_a_place_that_was_given_up_ends_the_wait(self) -> None:
+    def test_released_waiter_does_not_requeue(self) -> None:
         gone = vars(problem("lease-gone", 410, how="released"))["body"]
         node = self.queue(lambda _: events(("refused", gone)))
-        with self.assertRaises(Refused) as refused:
+        with self.assertRaises(Refused) as rejected:
             Client(node.endpoint).lock("a", wait=60).acquire()
-        self.assertEqual(refused.exception.type, "lease-gone")
-        self.assertNotIsInstance(refused.exception, LockHeld)
-        self.assertEqual(len([it for it in node.heard if "wait_ms" in it.body]), 1)
+        self.assertEqual(rejected.exception.type, "lease-gone")
+        self.assertNotIsInstance(rejected.exception, LockHeld)
+        self.assertEqual(len([it for it in node.received if "wait_ms" in it.body]), 1)
 
-    def test_a_grant_that_is_heard_of_late_is_renewed_before_it_is_used(self) -> None:
+    def test_late_grant_is_renewed_before_use(self) -> None:
         node = self.queue(lambda _: events(("granted", lease(ttl_ms=1))))
         with Client(node.endpoint).lock("a", ttl=600, wait=60) as lock:
             self.assertGreater(lock.remaining(), 350)
             self.assertFalse(lock.lost)
 
-    def test_a_wait_that_ran_out_says_so_and_leaves_nothing_behind(self) -> None:
+    def test_wait_timeout_is_reported_without_a_release(self) -> None:
         over = vars(problem("wait-timeout", 409, lock="a", why={"text": "held by b"}))["body"]
         node = self.queue(lambda _: events(("refused", over)))
         with self.assertRaisesRegex(WaitTimeout, "held by b"):
             Client(node.endpoint).lock("a", wait=1).acquire()
-        self.assertEqual(node.asked("DELETE", ""), [])
+        self.assertEqual(node.requests("DELETE", ""), [])
 
-    def test_a_cancelled_wait_leaves_the_queue(self) -> None:
+    def test_cancelled_wait_leaves_the_queue(self) -> None:
         node = self.queue(lambda _: events(("queued", PLACE), then="hang"))
 
         async def wait() -> None:
@@ -764,31 +752,31 @@ class Waiting(WithNodes):
                 await task
 
         asyncio.run(wait())
-        self.assertEqual(len(node.asked("DELETE", PLACE["lease_id"])), 1)
+        self.assertEqual(len(node.requests("DELETE", PLACE["lease_id"])), 1)
 
-    def test_an_acquire_that_is_cancelled_while_it_is_granted_gives_the_lock_back(self) -> None:
-        asked, answers = threading.Event(), threading.Event()
+    def test_grant_during_cancellation_is_released(self) -> None:
+        received, respond = threading.Event(), threading.Event()
 
-        def slow(heard: Heard) -> Reply:
-            if heard.method == "POST":
-                asked.set()
-                self.assertTrue(answers.wait(30))
-            return healthy(heard)
+        def slow(request: ReceivedRequest) -> Reply:
+            if request.method == "POST":
+                received.set()
+                self.assertTrue(respond.wait(30))
+            return healthy(request)
 
         node = self.node(slow)
 
         async def cancel() -> None:
             task = asyncio.ensure_future(AsyncClient(node.endpoint).lock("a").acquire())
-            await asyncio.get_running_loop().run_in_executor(None, asked.wait, 30)
+            await asyncio.get_running_loop().run_in_executor(None, received.wait, 30)
             task.cancel()
-            asyncio.get_running_loop().call_later(0.1, answers.set)
+            asyncio.get_running_loop().call_later(0.1, respond.set)
             with self.assertRaises(asyncio.CancelledError):
                 await task
 
         asyncio.run(cancel())
-        self.assertEqual(len(node.asked("DELETE", "/v1/leases/")), 1)
+        self.assertEqual(len(node.requests("DELETE", "/v1/leases/")), 1)
 
-    def test_an_error_in_a_callback_ends_the_wait(self) -> None:
+    def test_error_in_on_wait_ends_the_wait(self) -> None:
         node = self.queue(lambda _: events(("queued", PLACE), then="hang"))
 
         def fail(_: object) -> None:
@@ -796,7 +784,7 @@ class Waiting(WithNodes):
 
         with self.assertRaises(ZeroDivisionError):
             Client(node.endpoint).lock("a", wait=60, on_wait=fail).acquire()
-        self.assertEqual(len(node.asked("DELETE", PLACE["lease_id"])), 1)
+        self.assertEqual(len(node.requests("DELETE", PLACE["lease_id"])), 1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Holders with a name: what the client sends, and pipelines against a real cluster."""
+"""Named holders: the requests that the client sends, and pipelines against a real cluster."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ QUEUED = events(("queued", {"lock": "a", "lease_id": "2e" * 16, "position": 1}),
 
 
 class Requests(unittest.TestCase):
-    """What a node receives."""
+    """The requests that a mock node receives."""
 
     def setUp(self) -> None:
         holder = {"leases": [lease(), {"lock": "c", "freeze": "c"}], "waiting": [{"lock": "b"}]}
         grant = {**lease(), "released": True}
-        self.node = Node(lambda heard: Reply(200, holder if heard.method == "GET" else grant))
+        self.node = Node(lambda request: Reply(200, holder if request.method == "GET" else grant))
         self.addCleanup(self.node.stop)
 
     def sent(self, variables: dict[str, str], lock: str = "a", **options) -> dict:
         with mock.patch.dict(os.environ, variables):
             with Client(self.node.endpoint).lock(lock, **options):
-                body = self.node.asked("POST", "/locks/")[-1].body
+                body = self.node.requests("POST", "/locks/")[-1].body
         return {name: body[name] for name in ("as", "inside", "held", "owner") if name in body}
 
-    def test_an_argument_wins_over_its_variable(self) -> None:
+    def test_argument_overrides_its_environment_variable(self) -> None:
         inside = {"as": "run 7", "inside": True}
         both = {"OARLOCK_AS": "run 7\r\n", "OARLOCK_OWNER": "anna"}
         self.assertEqual(self.sent({"OARLOCK_AS": "run 7"}, held=True), {**inside, "held": True})
@@ -51,18 +51,18 @@ class Requests(unittest.TestCase):
         self.assertEqual(found, {"as": "b", "inside": True, "owner": "ben"})
         self.assertEqual(list(self.sent({"OARLOCK_AS": "", "OARLOCK_OWNER": ""})), ["owner"])
 
-    def test_an_inherited_name_counts_only_for_locks_of_its_holder(self) -> None:
+    def test_inherited_name_applies_only_to_locks_of_its_holder(self) -> None:
         named = [lock for lock in "abcd" if "as" in self.sent({"OARLOCK_AS": "run 7"}, lock)]
         self.assertEqual(named, ["a", "b"])
 
-    def test_with_a_fixed_token_the_default_owner_leaves_the_name_to_the_node(self) -> None:
+    def test_default_owner_omits_the_user_with_a_fixed_token(self) -> None:
         self.assertRegex(self.sent({"OARLOCK_ACCESS_TOKEN": "oarkey1-a"})["owner"], r"^@.+:\d+$")
         with tempfile.NamedTemporaryFile("w", buffering=1) as file:
             print("oarkey1-a", file=file)
             owner = self.sent({"USER": "anna", "OARLOCK_TOKEN_FILE": file.name})["owner"]
         self.assertRegex(owner, r"^anna@.+:\d+$")
 
-    def test_bad_arguments_are_refused_before_anything_is_sent(self) -> None:
+    def test_invalid_holder_arguments_are_rejected_locally(self) -> None:
         client = Client(self.node.endpoint)
         for kind, part, call in [
             (ValueError, "empty", lambda: client.lock("a", holder="")),
@@ -74,63 +74,65 @@ class Requests(unittest.TestCase):
             (ValueError, "empty", lambda: client.holder("b").release("")),
         ]:
             self.assertRaisesRegex(kind, part, call)
-        self.assertEqual(self.node.heard, [])
+        self.assertEqual(self.node.received, [])
 
-    def test_a_wait_of_hours_is_repeated_before_it_ends(self) -> None:
-        self.node.answer = lambda _: events(("granted", lease())) if self.node.heard[2:] else QUEUED
-        with mock.patch.object(_holders, "_REPEAT_AFTER", 0.2):
+    def test_long_wait_of_a_named_holder_is_resent_before_it_times_out(self) -> None:
+        self.node.handler = lambda _: (
+            events(("granted", lease())) if self.node.received[2:] else QUEUED
+        )
+        with mock.patch.object(_holders, "_RESEND_AFTER", 0.2):
             grant = Client(self.node.endpoint).holder("b").acquire("a", math.inf, wait=math.inf)
         self.assertEqual(grant, {"lock": "a", "token": 7})
-        bodies = [heard.body for heard in self.node.heard]
+        bodies = [request.body for request in self.node.received]
         self.assertEqual({(it["wait_ms"], it["ttl_ms"]) for it in bodies}, {(3_600_000, None)})
         self.assertEqual(len({it["request_id"] for it in bodies}), len(bodies))
 
-    def test_an_interrupted_acquire_releases_nothing(self) -> None:
-        self.node.answer = lambda _: QUEUED
+    def test_interrupted_named_acquire_releases_nothing(self) -> None:
+        self.node.handler = lambda _: QUEUED
         with self.assertRaises(ZeroDivisionError):
             Client(self.node.endpoint).holder("b").acquire(
                 "a", 60, wait=60, on_wait=lambda _: 1 / 0
             )
-        self.assertEqual(self.node.asked("DELETE", ""), [])
+        self.assertEqual(self.node.requests("DELETE", ""), [])
 
     def test_a_release_and_a_new_ttl_are_sent_once(self) -> None:
-        self.node.answer = lambda _: CUT
+        self.node.handler = lambda _: CUT
         holder = Client(self.node.endpoint).holder("b")
         self.assertRaises(UnknownOutcome, holder.release)
         self.assertRaises(UnknownOutcome, holder.renew, ttl=60)
-        self.assertEqual(len(self.node.heard), 2)
+        self.assertEqual(len(self.node.received), 2)
 
-    def test_a_refusal_names_holders(self) -> None:
+    def test_rejection_lists_holder_names(self) -> None:
         named = [{"owner": owner, "metadata": {"oarlock.as": "b"}} for owner in ("b", "ben")]
-        self.node.answer = lambda _: problem("not-held", 409, holders=[*named, {"owner": "c"}])
-        with self.assertRaises(NotHeld) as refused:
+        self.node.handler = lambda _: problem("not-held", 409, holders=[*named, {"owner": "c"}])
+        with self.assertRaises(NotHeld) as rejected:
             Client(self.node.endpoint).lock("a", holder="d", held=True, wait=60).acquire()
-        self.assertEqual(refused.exception.owners, ["b", "b (ben)", "c"])
+        self.assertEqual(rejected.exception.owners, ["b", "b (ben)", "c"])
 
 
 class Pipelines(WithCluster):
-    """Jobs that share nothing but a name."""
+    """Jobs that share only a holder name, against a real cluster."""
 
     def setUp(self) -> None:
         super().setUp()
         self.client = Client(self.endpoints, timeout=60)
         self.holder = self.client.holder(f"run {self.name}")
 
-    def test_jobs_go_on_under_one_lock_and_the_last_releases_it(self) -> None:
+    def test_jobs_share_a_lock_until_the_last_releases_it(self) -> None:
         grant = self.holder.acquire(self.name, 900)
         self.assertEqual(self.holder.acquire(self.name, math.inf, metadata={"job": "2"}), grant)
         with self.client.lock(self.name, holder=self.holder.name, held=True) as lock:
             self.assertEqual(lock.token, grant["token"])
-        with self.assertRaises(LockHeld) as refused:
+        with self.assertRaises(LockHeld) as rejected:
             self.client.lock(self.name).acquire()
-        self.assertEqual(refused.exception.owners, [self.holder.name])
+        self.assertEqual(rejected.exception.owners, [self.holder.name])
         self.assertIsNone(self.holder.renew()["ttl_ms"])
         state = self.holder.renew(self.name, ttl=600)
         self.assertEqual((state["ttl_ms"], state["leases"][0]["token"]), (600_000, grant["token"]))
         self.assertEqual([self.holder.release(), self.holder.release()], [[self.name], []])
         self.assertFalse(self.client.inspect(self.name)["held"])
 
-    def test_an_inherited_name_joins_its_holder_and_shares_no_other_lock(self) -> None:
+    def test_inherited_name_joins_only_locks_of_its_holder(self) -> None:
         with mock.patch.dict(os.environ, OARLOCK_AS=self.holder.name):
             client = Client(self.endpoints, timeout=60)
         with client.lock(self.name):
@@ -139,22 +141,22 @@ class Pipelines(WithCluster):
         with client.locks([self.name, self.name + "/more"]) as locks:
             self.assertEqual(locks.tokens[self.name], grant["token"])
 
-    def test_a_later_job_learns_that_the_holder_has_expired(self) -> None:
+    def test_later_job_detects_an_expired_holder(self) -> None:
         self.holder.acquire(self.name, 900)
         self.holder.renew(ttl=0.1)
         with self.client.lock(self.name, wait=60, owner="ben"):
             self.assertRaises(NotHeld, self.holder.renew)
-            with self.assertRaises(NotHeld) as refused:
+            with self.assertRaises(NotHeld) as rejected:
                 self.client.lock(self.name, holder=self.holder.name, held=True).acquire()
-        self.assertEqual(refused.exception.owners, ["ben"])
+        self.assertEqual(rejected.exception.owners, ["ben"])
 
-    def test_a_release_by_name_ends_the_work_under_the_lock(self) -> None:
+    def test_release_by_name_revokes_joined_leases(self) -> None:
         lock = self.client.lock(self.name, holder=self.holder.name, ttl=15).acquire()
         self.holder.release(self.name)
         self.assertTrue(lock.lost.wait(60))
         self.assertRaises(LockLost, lock.release)
 
-    def test_a_release_by_name_ends_a_wait(self) -> None:
+    def test_release_by_name_ends_a_wait(self) -> None:
         def give_up(_place) -> None:
             self.holder.release()
 
@@ -166,7 +168,7 @@ class Pipelines(WithCluster):
                     self.name, holder=self.holder.name, wait=60, on_wait=give_up
                 ).acquire()
 
-    def test_a_repeated_wait_keeps_its_place_with_asyncio(self) -> None:
+    def test_resent_async_wait_keeps_its_queue_position(self) -> None:
         async def run() -> None:
             client = AsyncClient(self.endpoints, timeout=60)
             holder, places = client.holder(self.holder.name), asyncio.Queue()
@@ -186,5 +188,5 @@ class Pipelines(WithCluster):
             self.assertEqual(await holder.release(), [self.name])
             await (await later).release()
 
-        with mock.patch.object(_holders, "_REPEAT_AFTER", 1.0):
+        with mock.patch.object(_holders, "_RESEND_AFTER", 1.0):
             asyncio.run(run())

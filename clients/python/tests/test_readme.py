@@ -1,4 +1,4 @@
-"""Runs each example of the README as a program of its own."""
+"""Runs each example of the README as a separate program."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = pathlib.Path(__file__).parent.parent
 
 
 class Readme(WithCluster):
-    """The first page that a new user sees."""
+    """The examples of the README, against a real cluster."""
 
     def test_every_example_runs(self) -> None:
         text = (ROOT / "README.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""What is read from arguments and variables, and what is refused before anything is sent."""
+"""Parsing of arguments and environment variables, and validation before anything is sent."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from unittest import mock
 from mock_node import CUT, Node
 
 from oarlock import AsyncClient, Claim, Client, SettingsError
-from oarlock._clock import now, trusted_until
+from oarlock._clock import lease_deadline, now
 from oarlock._requests import seconds
 from oarlock._settings import clean, is_loopback, read_settings
 
-# Made for these tests, and used nowhere else.
+# Generated for these tests, and used nowhere else.
 CERTIFICATE = """\
 -----BEGIN CERTIFICATE-----
 MIIBVzCB/qADAgECAgEBMAoGCCqGSM49BAMCMA8xDTALBgNVBAMTBHRlc3QwIBcN
@@ -55,7 +55,7 @@ class Settings(unittest.TestCase):
             file.write(content)
         return path
 
-    def test_marks_spaces_line_ends_and_quotes_around_a_value_mean_nothing(self) -> None:
+    def test_clean_strips_bom_whitespace_and_quotes(self) -> None:
         for text in (
             "a b",
             "\ufeffa b\r\n",
@@ -69,7 +69,7 @@ class Settings(unittest.TestCase):
         for text, same in (('"', '"'), ("\"a'", "\"a'"), ("", ""), ('""', "")):
             self.assertEqual(clean(text), same)
 
-    def test_endpoints_are_read_as_people_write_them(self) -> None:
+    def test_endpoints_are_parsed_leniently(self) -> None:
         for text in (
             "a:1,b:2",
             "a:1, b:2",
@@ -105,12 +105,12 @@ class Settings(unittest.TestCase):
         with self.assertRaises(TypeError):
             read([7400])
 
-    def test_a_variable_that_is_set_and_empty_counts_as_not_set(self) -> None:
+    def test_empty_variable_is_treated_as_unset(self) -> None:
         for empty in ("", " ", "\r\n", '""', "\ufeff"):
             names = ("ENDPOINTS", "ACCESS_TOKEN", "TOKEN_FILE", "CA", "CERT", "KEY", "INSECURE")
             self.assertEqual(read(**dict.fromkeys(names, empty)), read(), repr(empty))
 
-    def test_the_token_comes_from_the_argument_the_file_or_the_variable(self) -> None:
+    def test_token_sources_have_the_documented_precedence(self) -> None:
         path = self.file(b"\xef\xbb\xbfof-file\r\n")
         both = {"TOKEN_FILE": f" '{path}' ", "ACCESS_TOKEN": "of-variable"}
         self.assertEqual(read(token=" given\n", **both).token, "given")
@@ -128,7 +128,7 @@ class Settings(unittest.TestCase):
                 read(token=bad)
             self.assertNotIn(bad, str(caught.exception))
 
-    def test_a_token_is_found_among_what_editors_and_shells_add(self) -> None:
+    def test_token_is_extracted_from_surrounding_text(self) -> None:
         token = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef"
         for text in (
             f"\u201c{token}\u201d",
@@ -147,7 +147,7 @@ class Settings(unittest.TestCase):
             read(TOKEN_FILE=token)
         self.assertNotIn(token, str(caught.exception))
 
-    def test_files_that_cannot_be_used_are_named(self) -> None:
+    def test_error_names_an_unusable_file(self) -> None:
         path = self.file(b"a\xe9")
         with self.assertRaisesRegex(SettingsError, "one access token") as caught:
             read(TOKEN_FILE=path)
@@ -158,7 +158,7 @@ class Settings(unittest.TestCase):
             with self.assertRaises(SettingsError):
                 read(ca=self.file(content))
 
-    def test_certificates_come_whole_or_not_at_all(self) -> None:
+    def test_incomplete_tls_settings_are_rejected(self) -> None:
         for given in ({"cert": "a"}, {"key": "a"}, {"cert": "a", "key": "b"}):
             with self.assertRaises(SettingsError):
                 read(**given)
@@ -167,7 +167,7 @@ class Settings(unittest.TestCase):
         with self.assertRaisesRegex(SettingsError, "leave it out"):
             read(ca="")
 
-    def test_keys_are_read_as_people_save_them_and_never_quoted(self) -> None:
+    def test_pem_is_parsed_leniently_and_keys_are_never_quoted(self) -> None:
         cert, key = CERTIFICATE, PRIVATE_KEY
         secret = key.splitlines()[1]
         for ends in ("\n", "\r\n", "\\n", " ", ""):
@@ -193,7 +193,7 @@ class Settings(unittest.TestCase):
             read(ca=cert, cert=cert, key=key.encode())
         self.assertNotIn(secret, str(wrong.exception))
 
-    def test_insecure_is_said_as_the_command_line_understands_it(self) -> None:
+    def test_insecure_variable_is_parsed_as_in_the_cli(self) -> None:
         for text in ("1", "true", "YES", "on", "t", "y"):
             self.assertTrue(read(token="a", INSECURE=text).insecure, text)
         for text in ("", "0", "false", "No", "off", "f", "n"):
@@ -203,7 +203,7 @@ class Settings(unittest.TestCase):
         # Without a token there is nothing to protect.
         self.assertFalse(read(INSECURE="nope").insecure)
 
-    def test_a_token_would_leak_without_encryption(self) -> None:
+    def test_token_would_leak_without_encryption(self) -> None:
         self.assertTrue(read(token="a").would_leak)
         self.assertFalse(read().would_leak or read(token="a", insecure=True).would_leak)
         for host, here in (("127.0.0.9", True), ("::1", True), ("::ffff:127.0.0.1", True)):
@@ -212,7 +212,7 @@ class Settings(unittest.TestCase):
             self.assertIs(is_loopback(host), False, host)
         self.assertIsNone(is_loopback("localhost"))
 
-    def test_the_variables_of_the_process_are_read(self) -> None:
+    def test_client_reads_the_process_environment(self) -> None:
         with mock.patch.dict(os.environ, OARLOCK_ENDPOINTS="a:1"):
             self.assertEqual(repr(Client()), "Client('a:1')")
             self.assertEqual(repr(AsyncClient("b:2")), "AsyncClient('b:2')")
@@ -220,13 +220,13 @@ class Settings(unittest.TestCase):
 
 class Arguments(unittest.TestCase):
     def setUp(self) -> None:
-        # A guard that fails would send something: here, and nowhere else.
+        # If a validation were missing, the request would go to this mock node.
         node = Node(lambda _: CUT)
         self.client = Client(node.endpoint)
         self.addCleanup(node.stop)
-        self.addCleanup(lambda: self.assertEqual(node.heard, []))
+        self.addCleanup(lambda: self.assertEqual(node.received, []))
 
-    def test_durations_are_seconds_or_timedeltas_that_are_possible(self) -> None:
+    def test_invalid_durations_are_rejected(self) -> None:
         self.assertEqual(seconds(timedelta(minutes=1), "ttl", 0, 90), 60)
         self.assertEqual(seconds(2, "ttl", 0, 90), 2.0)
         client = self.client
@@ -245,7 +245,7 @@ class Arguments(unittest.TestCase):
         with self.assertRaises(ValueError):
             Client(timeout=0)
 
-    def test_what_a_lock_cannot_be_is_refused_before_anything_is_sent(self) -> None:
+    def test_invalid_lock_arguments_are_rejected_locally(self) -> None:
         client = self.client
         wrong = [
             (TypeError, 7, {}),
@@ -276,17 +276,17 @@ class Arguments(unittest.TestCase):
             with self.assertRaises(ValueError):
                 client.force_release("a", reason="test", **target)
 
-    def test_a_claim_says_what_the_api_needs(self) -> None:
+    def test_claim_is_encoded_as_api_fields(self) -> None:
         self.assertEqual(Claim("a", shared=True).fields(), {"mode": "shared"})
         fields = {"mode": "permits", "permits": 1, "limit": 5, "lock_delay_ms": 1500}
         self.assertEqual(Claim("a", limit=5, lock_delay=1.5).fields(), fields)
 
 
-class Trust(unittest.TestCase):
-    def test_trust_ends_before_the_lease_counted_from_sending(self) -> None:
+class LeaseDeadline(unittest.TestCase):
+    def test_lease_deadline_subtracts_drift_and_margin(self) -> None:
         for remaining_ms, sure in ((10_000, 9.85), (1_000, 0.94), (100, 0.049), (20, 0.0)):
-            self.assertAlmostEqual(trusted_until(1000.0, remaining_ms), 1000 + sure)
-        self.assertEqual(trusted_until(1000.0, None), float("inf"))
+            self.assertAlmostEqual(lease_deadline(1000.0, remaining_ms), 1000 + sure)
+        self.assertEqual(lease_deadline(1000.0, None), float("inf"))
         self.assertLessEqual(now(), now())
 
 

@@ -1,4 +1,6 @@
-"""The asyncio form. The background thread works, and the event loop of the program only waits."""
+"""The asyncio API. All I/O runs on the background thread; the caller's event loop only waits for
+results.
+"""
 
 from __future__ import annotations
 
@@ -10,52 +12,54 @@ from types import TracebackType
 from typing import Any, Callable, Literal, TypeVar, cast
 
 from . import _holders, _requests
+from ._acquisition import Acquisition
 from ._base import BaseClient, BaseLock, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
 from ._errors import LockHeld, LockLost, OarlockError
-from ._holding import Holding
-from ._keeper import TICK
+from ._event import OneShotEvent
+from ._keepalive import CHECK_INTERVAL
 from ._locking import CLEANUP_SECONDS_MAX
-from ._once import Once
-from ._requests import Claim, Wish
+from ._renewal import HeldLeases
+from ._requests import AcquireSpec, Claim
 from ._terms import Terms, once_per
-from ._turn import Turn
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
 
 
-def _tell(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *values: object) -> None:
-    """Calls something in the loop of the program, unless that has ended."""
+def _call_in_loop(
+    loop: asyncio.AbstractEventLoop, call: Callable[..., object], *values: object
+) -> None:
+    """Schedules a call on the application's event loop. Does nothing if that loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *values)
 
 
-async def _over(once: Once, timeout: float | None = None) -> None:
-    """Waits for something that happens in the background, for at most so many seconds."""
+async def _wait_for_event(event: OneShotEvent, timeout: float | None = None) -> None:
+    """Waits until a background event is set, or until `timeout` seconds have passed."""
     loop, happened = asyncio.get_running_loop(), asyncio.Event()
 
     def listener() -> None:
-        _tell(loop, happened.set)
+        _call_in_loop(loop, happened.set)
 
     timer = None if timeout is None else loop.call_later(timeout, happened.set)
-    once.listen(listener)
+    event.listen(listener)
     try:
         await happened.wait()
     finally:
-        once.forget(listener)
+        event.unlisten(listener)
         if timer is not None:
             timer.cancel()
 
 
 async def _finish(work: Work[T]) -> T:
-    await _over(work.ended)
+    await _wait_for_event(work.ended)
     return work.result()
 
 
 class AsyncClient(BaseClient):
-    """A client of one cluster for programs with asyncio. Takes the arguments of `Client`."""
+    """An asyncio client for one cluster. Takes the same arguments as `Client`."""
 
     def lock(
         self,
@@ -75,14 +79,15 @@ class AsyncClient(BaseClient):
         on_lost: Callable[[], object] | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> AsyncLock:
-        """Returns a lock, which `async with` or `acquire()` takes. See `Client.lock`.
+        """Returns a lock object; `async with` or `acquire()` acquires it. See `Client.lock`.
 
-        `on_lost` and `on_wait` are functions or coroutine functions, and run in the event loop.
+        `on_lost` and `on_wait` may be functions or coroutine functions. They run on the caller's
+        event loop.
         """
         claim = Claim(name, shared, permits, limit, lock_delay)
-        who = self._who(owner, holder, held)
-        wish = _requests.wish([claim], False, ttl, wait, who, metadata, terms)
-        return AsyncLock(self, wish, on_lost, on_wait)
+        identity = self._identity(owner, holder, held)
+        spec = _requests.acquire_spec([claim], False, ttl, wait, identity, metadata, terms)
+        return AsyncLock(self, spec, on_lost, on_wait)
 
     def locks(
         self,
@@ -98,10 +103,10 @@ class AsyncClient(BaseClient):
         on_lost: Callable[[], object] | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> AsyncLock:
-        """Returns several locks, which are taken together or not at all. See `Client.locks`."""
-        who = self._who(owner, holder, held)
-        wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
-        return AsyncLock(self, wish, on_lost, on_wait)
+        """Returns a lock object that acquires multiple locks atomically. See `Client.locks`."""
+        identity = self._identity(owner, holder, held)
+        spec = _requests.acquire_spec(claims_of(names), True, ttl, wait, identity, metadata, terms)
+        return AsyncLock(self, spec, on_lost, on_wait)
 
     async def once(
         self,
@@ -117,13 +122,15 @@ class AsyncClient(BaseClient):
     ) -> bool:
         """Calls `work` on one of several machines, once per tick. See `Client.once`."""
         check_work(work)
-        who = self._who(owner, False, False)
-        wish = _requests.wish([Claim(name)], False, ttl, 0, who, metadata, once_per(every, terms))
+        identity = self._identity(owner, False, False)
+        spec = _requests.acquire_spec(
+            [Claim(name)], False, ttl, 0, identity, metadata, once_per(every, terms)
+        )
         async with contextlib.AsyncExitStack() as stack:
             try:
-                lock = await stack.enter_async_context(AsyncLock(self, wish, on_lost, None))
-            except LockHeld as refused:
-                if refused.type == "lock-held":
+                lock = await stack.enter_async_context(AsyncLock(self, spec, on_lost, None))
+            except LockHeld as rejected:
+                if rejected.type == "lock-held":
                     return False
                 raise
             result = work(lock)
@@ -132,19 +139,19 @@ class AsyncClient(BaseClient):
         return True
 
     def holder(self, name: str | None = None) -> AsyncNamedHolder:
-        """Returns the holder with this name. See `Client.holder`."""
+        """Returns a handle for the named holder. See `Client.holder`."""
         return AsyncNamedHolder(self, self._holder_name(name))
 
     async def inspect(self, name: str, *, stale: bool = False) -> LockState:
-        """Returns who holds a lock and who waits. `stale` takes the answer of any node."""
-        answer = await _finish(self._ask(_requests.inspect(name, stale)))
-        return cast(LockState, answer.data)
+        """Returns the holders and waiters of a lock. See `Client.inspect`."""
+        reply = await _finish(self._send(_requests.inspect(name, stale)))
+        return cast(LockState, reply.data)
 
     async def list(self, prefix: str = "") -> AsyncIterator[LockState]:
-        """Yields the locks whose names begin with `prefix`."""
+        """Yields the locks whose names start with `prefix`."""
         cursor = None
         while True:
-            data = (await _finish(self._ask(_requests.page(prefix, cursor)))).data
+            data = (await _finish(self._send(_requests.page(prefix, cursor)))).data
             for state in data["locks"]:
                 yield state
             cursor = data.get("cursor")
@@ -160,18 +167,18 @@ class AsyncClient(BaseClient):
         all: bool = False,
         lock_delay: Duration | None = None,
     ) -> tuple[int, ...]:
-        """Takes a lock from its holders. See `Client.force_release`."""
+        """Revokes the leases of a lock's holders. See `Client.force_release`."""
         request = _requests.force_release(name, reason, token, all, lock_delay)
-        answer = await _finish(self._ask(request))
-        return tuple(taken["token"] for taken in answer.data["released"])
+        reply = await _finish(self._send(request))
+        return tuple(taken["token"] for taken in reply.data["released"])
 
     async def status(self) -> ClusterState:
-        """Returns what a node knows of the cluster, from one that serves if there is any."""
+        """Returns the cluster status as one node reports it, preferring a node that is ready."""
         return await _finish(self._status())
 
 
 class AsyncNamedHolder:
-    """A holder whose locks outlive this process. See `NamedHolder`."""
+    """A named holder, whose locks outlive this process. See `NamedHolder`."""
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
@@ -196,10 +203,12 @@ class AsyncNamedHolder:
         terms: Terms | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> Grant:
-        """Takes a lock for the holder. See `NamedHolder.acquire`."""
+        """Acquires a lock for the holder. See `NamedHolder.acquire`."""
         claim = Claim(lock, shared, permits, limit, lock_delay)
-        who = self._client._who(owner, self.name, held)
-        work = self._client._keep(claim, ttl, wait, who, metadata, terms, _hear(on_wait))
+        identity = self._client._identity(owner, self.name, held)
+        work = self._client._acquire_persistent(
+            claim, ttl, wait, identity, metadata, terms, _queue_listener(on_wait)
+        )
         try:
             return await _finish(work)
         finally:
@@ -207,22 +216,22 @@ class AsyncNamedHolder:
 
     async def renew(self, lock: str | None = None, *, ttl: Duration | None = None) -> HolderState:
         """Renews all locks of the holder. See `NamedHolder.renew`."""
-        answer = await _finish(self._client._ask(_holders.renewal(self.name, ttl, lock)))
-        return cast(HolderState, answer.data)
+        reply = await _finish(self._client._send(_holders.renewal(self.name, ttl, lock)))
+        return cast(HolderState, reply.data)
 
     async def release(self, lock: str | None = None) -> list[str]:
-        """Releases one lock of the holder, or all. See `NamedHolder.release`."""
-        answer = await _finish(self._client._ask(_holders.release(self.name, lock)))
-        return _holders.released(answer)
+        """Releases one lock of the holder, or all of them. See `NamedHolder.release`."""
+        reply = await _finish(self._client._send(_holders.release(self.name, lock)))
+        return _holders.released(reply)
 
 
 class AsyncLock(BaseLock):
-    """A lock, or several that are taken together. Made by `AsyncClient`."""
+    """One lock, or multiple locks that are acquired atomically. Created by `AsyncClient`."""
 
     def __init__(
         self,
         client: AsyncClient,
-        wish: Wish,
+        wish: AcquireSpec,
         on_lost: Callable[[], object] | None,
         on_wait: Callable[[Place], object] | None,
     ) -> None:
@@ -232,51 +241,53 @@ class AsyncLock(BaseLock):
         self._on_wait = on_wait
 
     async def acquire(self) -> AsyncLock:
-        """Takes the lock, and returns this object. A cancelled wait leaves the queue at once.
+        """Acquires the lock and returns this object.
 
-        Raises `WaitEnded` if another task calls `release()` meanwhile.
+        Cancelling the call removes the request from the queue immediately. Raises `WaitEnded` if
+        another task calls `release()` during the wait.
         """
         (await self._take()).outlives_object = True
         return self
 
-    async def _take(self) -> Turn:
-        turn = self._client._turn(self._wish, _hear(self._on_wait))
+    async def _take(self) -> Acquisition:
+        acquisition = self._client._acquisition(self._spec, _queue_listener(self._on_wait))
         try:
-            self._begin(turn)
-            await _over(turn.acquiring.begin().ended)
-            holding = turn.granted()
+            self._begin(acquisition)
+            await _wait_for_event(acquisition.acquiring.begin().ended)
+            holding = acquisition.granted()
             if self._on_lost is not None:
-                _Alarm(holding, self._on_lost).look()
-            return turn
+                _LossNotifier(holding, self._on_lost).check()
+            return acquisition
         except BaseException as error:
-            self._finished(turn)
-            # Leaves nothing behind.
-            ended = turn.end(self._watchers).ended
-            # A coroutine whose loop has ended cannot wait any more.
+            self._finished(acquisition)
+            # Leave the queue, and release a grant that arrives in the meantime.
+            ended = acquisition.end(self._finalizers).ended
+            # GeneratorExit means that the event loop is closed, so we cannot await anything.
             if not isinstance(error, GeneratorExit):
-                await _over(ended, 2 * CLEANUP_SECONDS_MAX)
+                await _wait_for_event(ended, 2 * CLEANUP_SECONDS_MAX)
             raise
 
     async def release(self) -> None:
-        """Gives the lock back, or raises `LockLost` if it was lost before.
+        """Releases the lock. Raises `LockLost` if the lock had already been lost.
 
-        Ends a wait for the lock, too. Does nothing if the lock is neither held nor waited for, and
-        in a child of the process that holds it. A cancellation does not stop it.
+        Also cancels a pending `acquire()`. Does nothing if the lock is neither held nor awaited, or
+        in a forked child of the process that holds it. The release completes even if the calling
+        task is cancelled.
         """
-        if turn := self._to_end():
+        if acquisition := self._to_end():
             try:
-                self._finished(turn)
-                work = turn.end(self._watchers)
-                await _over(work.ended, turn.end_seconds_max())
-                if work.ended.has_happened:
+                self._finished(acquisition)
+                work = acquisition.end(self._finalizers)
+                await _wait_for_event(work.ended, acquisition.end_seconds_max())
+                if work.ended.is_set:
                     work.result()
                 else:
-                    turn.give_up()
+                    acquisition.give_up()
             except OarlockError:
                 raise
             except BaseException:
-                # A signal handler raised, perhaps before the order was given.
-                turn.end(self._watchers)
+                # A signal handler raised, possibly before the release was scheduled.
+                acquisition.end(self._finalizers)
                 raise
 
     async def __aenter__(self) -> AsyncLock:
@@ -292,20 +303,20 @@ class AsyncLock(BaseLock):
         try:
             await self.release()
         except LockLost:
-            # The error of the body says more.
+            # Do not mask an exception from the body of the `async with` statement.
             if error is None:
                 raise
 
     @property
     def lost(self) -> AsyncLost:
-        """Whether the lock was lost: true or false, and something to wait for."""
+        """The loss signal of this lock. It can be tested with `if` or awaited with `wait()`."""
         return AsyncLost(self._last)
 
 
 class AsyncLost:
-    """Whether a lock was lost. `if lock.lost:` looks, `await lock.lost.wait()` waits."""
+    """The loss signal of a lock: test it with `if lock.lost:` or `await lock.lost.wait()`."""
 
-    def __init__(self, holding: Holding | None) -> None:
+    def __init__(self, holding: HeldLeases | None) -> None:
         self._holding = holding
 
     def is_set(self) -> bool:
@@ -318,53 +329,53 @@ class AsyncLost:
         """Waits until the lock is lost or released, and returns whether it was lost."""
         holding = self._holding
         while holding is not None and holding.state == "held":
-            # Looks at the clock as well, whatever happens to the thread that renews.
-            await _over(holding.ended, min(holding.remaining() + 0.001, TICK))
+            # Wake up at the lease deadline too, in case the renewal thread is stuck.
+            await _wait_for_event(holding.ended, min(holding.remaining() + 0.001, CHECK_INTERVAL))
         return self.is_set()
 
 
-class _Alarm:
-    """Calls `on_lost` in the loop of the program.
+class _LossNotifier:
+    """Calls `on_lost` on the application's event loop when the lock is lost.
 
-    Uses timers, because a task would hold up programs that wait for all of their tasks. Knows
-    nothing of the lock object, which could not be collected otherwise.
+    It uses timers instead of a task, because a task would block programs that wait for all of their
+    tasks. It has no reference to the lock object, which would prevent garbage collection.
     """
 
-    def __init__(self, holding: Holding, on_lost: Callable[[], object]) -> None:
+    def __init__(self, holding: HeldLeases, on_lost: Callable[[], object]) -> None:
         self._holding = holding
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._is_over = False
-        holding.ended.listen(lambda: _tell(self._loop, self.look))
+        self._has_notified = False
+        holding.ended.listen(lambda: _call_in_loop(self._loop, self.check))
 
-    def look(self) -> None:
-        """Calls it if the lock is lost, and else looks again later."""
+    def check(self) -> None:
+        """Calls `on_lost` if the lock is lost. Schedules the next check if it is still held."""
         if self._timer is not None:
             self._timer.cancel()
         state = self._holding.state
         if state == "held":
-            # By the clock as well, whatever happens to the thread that renews.
-            left = min(self._holding.remaining() + 0.001, TICK)
-            self._timer = self._loop.call_later(left, self.look)
-        elif state == "lost" and not self._is_over:
-            self._is_over = True
+            # Wake up at the lease deadline too, in case the renewal thread is stuck.
+            left = min(self._holding.remaining() + 0.001, CHECK_INTERVAL)
+            self._timer = self._loop.call_later(left, self.check)
+        elif state == "lost" and not self._has_notified:
+            self._has_notified = True
             _call(self._on_lost)
 
 
-def _hear(on_wait: Callable[[Place], object] | None) -> Callable[[dict[str, Any]], None]:
-    """Returns what passes the places in a queue to the loop of the program."""
+def _queue_listener(on_wait: Callable[[Place], object] | None) -> Callable[[dict[str, Any]], None]:
+    """Returns a listener that forwards `queued` events to `on_wait` on the application's loop."""
     loop = asyncio.get_running_loop()
 
-    def hear(event: dict[str, Any]) -> None:
+    def listener(event: dict[str, Any]) -> None:
         if on_wait is not None:
-            _tell(loop, _call, lambda: on_wait(Place.of(event)))
+            _call_in_loop(loop, _call, lambda: on_wait(Place.of(event)))
 
-    return hear
+    return listener
 
 
 def _call(function: Callable[[], object]) -> None:
-    """Calls a function or coroutine function of the program, in its loop."""
+    """Calls a user callback, and runs its result as a task if that is awaitable."""
     result = function()
     if inspect.isawaitable(result):
         call = asyncio.ensure_future(result)
@@ -372,5 +383,5 @@ def _call(function: Callable[[], object]) -> None:
         call.add_done_callback(_calls.discard)
 
 
-#: Coroutines of the program's own functions. The loop alone would forget them.
+#: Strong references to running user callbacks. An event loop references its tasks only weakly.
 _calls: set[asyncio.Future[Any]] = set()

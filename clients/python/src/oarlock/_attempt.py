@@ -1,4 +1,8 @@
-"""One request to one node."""
+"""One attempt of a request: a single exchange with a single node.
+
+Retries and failover are in `_nodes.py`. An attempt tracks whether its request may have been
+applied, so that the caller can distinguish `Unreachable` from `UnknownOutcome`.
+"""
 
 from __future__ import annotations
 
@@ -12,153 +16,167 @@ from functools import partial
 from typing import Any, Callable
 
 from . import _clock
-from ._connections import Connections, Failed, Late, Uncertified, within
-from ._errors import OarlockError, Refused, refusal
-from ._http import Answers, BadAnswer, Connection, Events, Response, refused_certificate
-from ._loop import Found
+from ._connections import AttemptError, CertificateRejectedError, Connections, DeadlineError, within
+from ._errors import OarlockError, Refused, rejection
+from ._http import (
+    BadResponseError,
+    Connection,
+    EventParser,
+    PipelineParser,
+    Response,
+    certificate_advice,
+)
+from ._loop import AddressList
 from ._requests import Request
 from ._settings import Endpoint
 
-#: A try ends after so many seconds. A node itself gives up a request after 10.
-TRY_SECONDS_MAX = 12.0
-#: A node writes to a stream at least every 10 s. One that is silent for longer hangs.
-SILENCE = 12.0
+#: Timeout of one attempt. It exceeds the 10 s after which a node gives up on a request.
+ATTEMPT_SECONDS_MAX = 12.0
+#: A node writes to an event stream at least every 10 s. After this many seconds without data, the
+#: node is considered unresponsive.
+STREAM_IDLE_SECONDS = 12.0
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What a node answered, and when it was asked, by the clock of leases."""
+class Reply:
+    """The decoded body of a successful response, and the send time on the lease clock."""
 
     data: dict[str, Any]
     sent_at: float
 
 
-#: Turns a connection into one for many calls.
-MANY = Request("GET", "/v1/calls", "")
+#: Upgrades a connection to one that carries many pipelined requests.
+PIPELINE_UPGRADE = Request("GET", "/v1/calls", "")
 
 
 class Attempt:
-    """One request to one node."""
+    """One attempt to send a request to one node, after a backoff of `backoff` seconds."""
 
     def __init__(
         self,
         connections: Connections,
         request: Request,
         endpoint: Endpoint,
-        pause: float,
+        backoff: float,
         avoid: Callable[[Attempt], object],
     ) -> None:
         self._connections = connections
-        #: Hears of a node that gave no answer.
+        #: Called when the node fails, so that later requests prefer another node.
         self._avoid = avoid
         self._request = request
         self.endpoint = endpoint
-        self.pause = pause
-        #: Whether the request was sent, and nothing says that its last copy was not carried out.
-        self._last_in_doubt = False
-        #: Whether a refused stream left the outcome open. The plain request is another copy.
-        self._stream_in_doubt = False
-        #: Whether the request was sent, whatever became of it.
+        self.backoff = backoff
+        #: Whether the most recently sent copy of the request may have been applied.
+        self._last_is_ambiguous = False
+        #: Whether a rejected event stream had an unknown outcome. The plain request that follows it
+        #: is a separate copy, whose response does not resolve this.
+        self._stream_is_ambiguous = False
+        #: Whether the request was sent, regardless of the result.
         self.is_sent = False
-        #: Whether the node answered, whatever it said.
-        self.is_heard = False
-        #: Where the request goes, once that is known.
+        #: Whether the node sent a response, with any status.
+        self.has_response = False
+        #: The IP address of the node, once the host name is resolved.
         self.address = ""
 
     @property
-    def in_doubt(self) -> bool:
-        """Whether the request may have been carried out without an answer."""
-        return self._last_in_doubt or self._stream_in_doubt
+    def is_ambiguous(self) -> bool:
+        """Whether the request may have been applied although no response confirms it."""
+        return self._last_is_ambiguous or self._stream_is_ambiguous
 
-    async def run(self, limit: float) -> Answer:
-        """Returns the answer of the node."""
-        if self._request.repeatable:
-            limit = min(limit, self.pause + TRY_SECONDS_MAX)
-        return await self._noted(within(limit, self._admitted(self._ask)))
+    async def run(self, limit: float) -> Reply:
+        """Sends the request and returns the node's reply, within `limit` seconds."""
+        if self._request.idempotent:
+            limit = min(limit, self.backoff + ATTEMPT_SECONDS_MAX)
+        return await self._track_outcome(within(limit, self._with_credentials(self._exchange)))
 
-    async def listen(self, hear: Callable[[dict[str, Any]], None], sends_until: float) -> Answer:
-        """Returns the answer that a stream of events ends with.
+    async def listen(self, listener: Callable[[dict[str, Any]], None], sends_until: float) -> Reply:
+        """Sends the request as an event stream, and returns the final event as the reply.
 
-        If the stream is refused before `sends_until`, asks again without one.
+        If the node rejects the stream before `sends_until`, falls back to a plain request.
         """
-        return await self._noted(self._admitted(partial(self._listen, hear, sends_until)))
+        return await self._track_outcome(
+            self._with_credentials(partial(self._listen, listener, sends_until))
+        )
 
-    async def run_many(
+    async def run_pipelined(
         self,
         requests: Sequence[Request],
-        patience: float,
-        hear: Callable[[Answer | None], object],
+        hedge_delay: float,
+        listener: Callable[[Reply | None], object],
     ) -> None:
-        """Sends requests over one connection, and passes on each answer; `None` for a refusal.
+        """Pipelines requests over one connection, and calls `listener` with each reply in order.
 
-        A node that sends nothing for so many seconds has failed.
+        A rejected request is reported as `None`. The attempt fails if the node sends nothing for
+        `hedge_delay` seconds.
         """
-        self._connections.access.look()
+        self._connections.credentials.reload_if_due()
         connection = await self._connections.connect(self.endpoint, self._in_order)
         try:
             upgrade = {"Connection": "upgrade", "Upgrade": "oarlock-calls"}
-            _, response = await within(patience, self._send(connection, upgrade))
+            _, response = await within(hedge_delay, self._send(connection, upgrade))
             if response.status != 101:
                 foreign = response.status < 500 and response.status not in (401, 403, 429)
-                raise Failed(f"{self.endpoint} takes one call at a time", foreign)
-            sent_at, answers, left = _clock.now(), Answers(), list(reversed(requests))
-            connection.write(b"".join(map(_plain, requests)))
+                raise AttemptError(f"{self.endpoint} takes one call at a time", foreign)
+            sent_at, replies, left = _clock.now(), PipelineParser(), list(reversed(requests))
+            connection.write(b"".join(map(_serialize, requests)))
             while left:
-                for status, body in answers.feed(await within(patience, connection.read())):
+                for status, body in replies.feed(await within(hedge_delay, connection.read())):
                     data = json.loads(body) if status == 200 else {}
-                    hear(Answer(data, sent_at) if left.pop().expects in data else None)
-        except (Late, BadAnswer, OSError, ValueError) as error:
+                    listener(Reply(data, sent_at) if left.pop().expects in data else None)
+        except (DeadlineError, BadResponseError, OSError, ValueError) as error:
             self._avoid(self)
-            raise Failed(f"{self.endpoint}: {error}") from error
+            raise AttemptError(f"{self.endpoint}: {error}") from error
         finally:
             connection.abort()
 
-    async def _admitted(self, send: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Sends the request, and again if its token or certificate was renewed meanwhile."""
-        access = self._connections.access
-        await asyncio.sleep(self.pause)
-        access.look()
+    async def _with_credentials(self, send: Callable[[], Awaitable[Reply]]) -> Reply:
+        """Sends the request. If it is denied and the credentials were rotated, sends it again."""
+        credentials = self._connections.credentials
+        await asyncio.sleep(self.backoff)
+        credentials.reload_if_due()
         while True:
-            used = access.settings
+            used = credentials.settings
             try:
                 return await send()
-            except (Refused, Failed) as error:
-                is_refusal = _is_about_access(error)
-                # A node may break a connection before its reason is read, as of a bad certificate.
-                is_broken = used.tls is not None and isinstance(error, Failed)
-                may_help = is_refusal or is_broken
-                if not may_help or not await access.has_changed(used) or not is_refusal:
+            except (Refused, AttemptError) as error:
+                is_denied = _is_auth_error(error)
+                # A node that rejects a certificate may reset the connection before we can read the
+                # TLS alert, so any failure over TLS triggers a reload.
+                is_broken = used.tls is not None and isinstance(error, AttemptError)
+                may_help = is_denied or is_broken
+                if not may_help or not await credentials.has_changed(used) or not is_denied:
                     raise
-                if _is_unsure(error):
-                    # The token ended during the wait. The place in the queue goes on.
-                    raise Failed(f"{self.endpoint}: {error}") from error
+                if _has_unknown_outcome(error):
+                    # The token expired during the wait, but the request is still queued.
+                    raise AttemptError(f"{self.endpoint}: {error}") from error
 
-    async def _noted(self, work: Awaitable[Answer]) -> Answer:
+    async def _track_outcome(self, work: Awaitable[Reply]) -> Reply:
         try:
-            answer = await work
-        except Failed as failed:
-            self._last_in_doubt = self._last_in_doubt and failed.doubt
+            reply = await work
+        except AttemptError as failed:
+            self._last_is_ambiguous = self._last_is_ambiguous and failed.ambiguous
             self._avoid(self)
             raise
-        except Late:
+        except DeadlineError:
             self._avoid(self)
-            raise Failed(f"{self.endpoint}: no answer in time") from None
+            raise AttemptError(f"{self.endpoint}: no answer in time") from None
         except OarlockError as error:
-            # A token may be revoked during a wait.
-            self._last_in_doubt = _is_unsure(error)
+            # The outcome is unknown if the access token was revoked during a wait.
+            self._last_is_ambiguous = _has_unknown_outcome(error)
             raise
-        self._last_in_doubt = False
-        return answer
+        self._last_is_ambiguous = False
+        return reply
 
-    def _in_order(self, found: Found) -> Found:
+    def _in_order(self, found: AddressList) -> AddressList:
         found = self._connections.idle(self.endpoint).in_order(found)
         self.address = found[0][4][0]
         return found
 
-    async def _ask(self) -> Answer:
+    async def _exchange(self) -> Reply:
         pool = self._connections.idle(self.endpoint)
-        # The node may close an idle connection at this moment: what is sent once takes a new one.
-        idle = pool.take() if self._request.repeatable else None
+        # The node may be closing an idle connection at this moment. A request that cannot be
+        # retried therefore always opens a new connection.
+        idle = pool.take() if self._request.idempotent else None
         connection = idle or await self._connections.connect(self.endpoint, self._in_order)
         kept = False
         try:
@@ -170,100 +188,114 @@ class Attempt:
                 pool.put(connection)
             else:
                 connection.abort()
-        return self._understood(response.status, body, sent_at)
+        return self._parse_response(response.status, body, sent_at)
 
     async def _send(
         self, connection: Connection, headers: dict[str, str]
     ) -> tuple[float, Response]:
         request = self._request
-        # The first address of a name may have refused.
+        # This may differ from the first resolved address, if that refused the connection.
         self.address = connection.address
         headers = {**self._connections.headers(self.endpoint), **headers}
-        sent_at, self.is_sent, self._last_in_doubt = _clock.now(), True, True
+        sent_at, self.is_sent, self._last_is_ambiguous = _clock.now(), True, True
         try:
             await connection.send(request.method, request.path, headers, request.encoded())
             response = await connection.receive()
-            self.is_heard = True
+            self.has_response = True
             return sent_at, response
-        except BadAnswer as error:
-            raise Failed(f"{self.endpoint}: {error}", foreign=True, doubt=False) from error
+        except BadResponseError as error:
+            raise AttemptError(
+                f"{self.endpoint}: {error}", foreign=True, ambiguous=False
+            ) from error
         except OSError as error:
-            if why := refused_certificate(error):
-                raise Uncertified(f"{self.endpoint}: {why}") from error
-            raise Failed(f"{self.endpoint}: {error or type(error).__name__}") from error
+            if why := certificate_advice(error):
+                raise CertificateRejectedError(f"{self.endpoint}: {why}") from error
+            raise AttemptError(f"{self.endpoint}: {error or type(error).__name__}") from error
 
     async def _body(self, response: Response) -> bytes:
         try:
             return await response.read_all()
-        except (BadAnswer, OSError) as error:
-            raise Failed(f"{self.endpoint}: {error}") from error
+        except (BadResponseError, OSError) as error:
+            raise AttemptError(f"{self.endpoint}: {error}") from error
 
-    def _understood(self, status: int, body: bytes, sent_at: float) -> Answer:
-        """Returns a good answer, and raises a refusal or what is wrong with the node."""
+    def _parse_response(self, status: int, body: bytes, sent_at: float) -> Reply:
+        """Returns the reply of a successful response.
+
+        Raises `Refused` for a rejection, and `AttemptError` if another node may do better.
+        """
         try:
             data = json.loads(body)
         except ValueError:
             data = None
         if isinstance(data, dict):
             if 200 <= status < 300 and self._request.expects in data:
-                return Answer(data, sent_at)
+                return Reply(data, sent_at)
             if status >= 400 and "type" in data and "outcome" in data:
                 if status == 408 or status >= 500:
-                    doubt = data["outcome"] != "not_done"
-                    raise Failed(f"{self.endpoint}: {data.get('detail')}", doubt=doubt)
-                raise refusal(data)
+                    ambiguous = data["outcome"] != "not_done"
+                    raise AttemptError(
+                        f"{self.endpoint}: {data.get('detail')}", ambiguous=ambiguous
+                    )
+                raise rejection(data)
         start = " ".join(body[:200].decode("utf-8", "replace").split())[:80]
         why = f"{self.endpoint} is no node of oarlock, or is behind a proxy: {status} {start!r}"
-        # A proxy in front of the nodes says so while none of them answers it. One of them may have
-        # the request.
+        # A proxy returns 429 or 5xx when it gets no response from the nodes. One of them may still
+        # have received the request.
         by_proxy = status == 429 or status >= 500
-        raise Failed(why, foreign=not by_proxy, doubt=by_proxy)
+        raise AttemptError(why, foreign=not by_proxy, ambiguous=by_proxy)
 
-    async def _listen(self, hear: Callable[[dict[str, Any]], None], sends_until: float) -> Answer:
+    async def _listen(
+        self, listener: Callable[[dict[str, Any]], None], sends_until: float
+    ) -> Reply:
         connection = await self._connections.connect(self.endpoint, self._in_order)
         try:
             accept = {"Accept": "text/event-stream"}
-            sent_at, response = await within(SILENCE, self._send(connection, accept))
+            sent_at, response = await within(STREAM_IDLE_SECONDS, self._send(connection, accept))
             if response.content_type != "text/event-stream":
-                body = await within(SILENCE, self._body(response))
+                body = await within(STREAM_IDLE_SECONDS, self._body(response))
                 try:
-                    return self._understood(response.status, body, sent_at)
-                except (Failed, OarlockError) as error:
+                    return self._parse_response(response.status, body, sent_at)
+                except (AttemptError, OarlockError) as error:
                     if response.status not in (429, 503) or time.monotonic() > sends_until:
                         raise
-                    is_open = error.doubt if isinstance(error, Failed) else _is_unsure(error)
-                    self._stream_in_doubt |= is_open
-                # Streams have bounds of their own. A wait without one is cut after a while and
-                # repeated, because nothing shows that its node lives.
-                return await within(SILENCE, self._ask())
-            events = Events()
-            while part := await within(SILENCE, response.read()):
+                    is_open = (
+                        error.ambiguous
+                        if isinstance(error, AttemptError)
+                        else _has_unknown_outcome(error)
+                    )
+                    self._stream_is_ambiguous |= is_open
+                # Nodes limit streams separately from plain requests. A plain request has no
+                # heartbeat to show that the node is alive, so it is aborted and retried
+                # periodically.
+                return await within(STREAM_IDLE_SECONDS, self._exchange())
+            events = EventParser()
+            while part := await within(STREAM_IDLE_SECONDS, response.read()):
                 for kind, text in events.feed(part):
                     if kind == "queued":
-                        hear(json.loads(text))
+                        listener(json.loads(text))
                     elif kind in ("granted", "refused"):
                         status = 200 if kind == "granted" else json.loads(text)["status"]
-                        return self._understood(status, text.encode(), sent_at)
-            raise Failed(f"{self.endpoint}: the stream ended")
-        except (BadAnswer, OSError, KeyError, ValueError) as error:
-            raise Failed(f"{self.endpoint}: {error}") from error
+                        return self._parse_response(status, text.encode(), sent_at)
+            raise AttemptError(f"{self.endpoint}: the stream ended")
+        except (BadResponseError, OSError, KeyError, ValueError) as error:
+            raise AttemptError(f"{self.endpoint}: {error}") from error
         finally:
             connection.abort()
 
 
-def _is_unsure(error: Exception) -> bool:
-    """Whether it is a refusal that leaves the outcome open."""
+def _has_unknown_outcome(error: Exception) -> bool:
+    """Returns whether the error is a rejection with the outcome `unknown`."""
     return isinstance(error, Refused) and error.problem.get("outcome") == "unknown"
 
 
-def _is_about_access(error: Refused | Failed) -> bool:
-    """Whether another token, certificate or authority could help."""
+def _is_auth_error(error: Refused | AttemptError) -> bool:
+    """Returns whether a different access token, certificate or CA could fix the error."""
     if isinstance(error, Refused):
         return error.problem.get("status") in (401, 403)
     return isinstance(error.__cause__, ssl.SSLError)
 
 
-def _plain(request: Request) -> bytes:
-    """Returns a request without a body, as it goes over a connection for many calls."""
+def _serialize(request: Request) -> bytes:
+    """Serializes a request without a body for a pipelined connection."""
     first = f"{request.method} {request.path} HTTP/1.1"
     return f"{first}\r\nHost: oarlock\r\nContent-Length: 0\r\n\r\n".encode("ascii")

@@ -1,4 +1,4 @@
-"""What the blocking and the asyncio form have in common: settings, and what a lock tells."""
+"""Base classes shared by the blocking API and the asyncio API."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from dataclasses import replace
 from typing import Any, Callable, Literal, TypeVar
 
 from . import _holders, _requests
-from ._attempt import Answer
+from ._acquisition import Acquisition, Finalizer
+from ._attempt import Reply
 from ._durations import Duration, seconds
 from ._engine import Work, engine
-from ._holding import Holding
-from ._locking import Hear, lost
+from ._identity import Identity
+from ._locking import QueueListener, lost
 from ._nodes import Nodes
-from ._requests import Claim, Request, Wish
+from ._renewal import HeldLeases
+from ._requests import AcquireSpec, Claim, Request
 from ._settings import PathLike, clean, read_settings
 from ._terms import Terms
-from ._turn import Turn, Watcher
 from ._types import ClusterState, Grant, Wanted
-from ._who import Who
 
 T = TypeVar("T")
 
 
 class BaseClient:
-    """The settings of a client, and its calls as work for the background thread."""
+    """Holds the settings of a client, and submits its requests to the background thread."""
 
     def __init__(
         self,
@@ -46,10 +46,12 @@ class BaseClient:
         endpoints = ",".join(map(str, self._settings.endpoints))
         return f"{type(self).__name__}({endpoints!r})"
 
-    def _who(self, owner: str | None, holder: str | Literal[False] | None, held: bool) -> Who:
-        """Returns who asks. An argument wins over its variable."""
+    def _identity(
+        self, owner: str | None, holder: str | Literal[False] | None, held: bool
+    ) -> Identity:
+        """Returns the identity for a request. Arguments take precedence over the environment."""
         name = self._holder if holder is None else holder
-        return Who(
+        return Identity(
             owner=self._owner if owner is None else owner,
             holder=None if name is False else name,
             held=held,
@@ -72,32 +74,32 @@ class BaseClient:
 
         return Work(background, run).begin()
 
-    def _ask(self, request: Request) -> Work[Answer]:
-        return self._start(lambda nodes: nodes.ask(request, self._timeout))
+    def _send(self, request: Request) -> Work[Reply]:
+        return self._start(lambda nodes: nodes.send(request, self._timeout))
 
-    def _turn(self, wish: Wish, hear: Hear) -> Turn:
-        return Turn(engine(), self._settings, wish, self._timeout, hear)
+    def _acquisition(self, spec: AcquireSpec, listener: QueueListener) -> Acquisition:
+        return Acquisition(engine(), self._settings, spec, self._timeout, listener)
 
-    def _keep(
+    def _acquire_persistent(
         self,
         claim: Claim,
         ttl: Duration,
         wait: Duration,
-        who: Who,
+        identity: Identity,
         metadata: Mapping[str, str] | None,
         terms: Terms | None,
-        hear: Hear,
+        listener: QueueListener,
     ) -> Work[Grant]:
-        wish = _requests.wish(
-            [claim], False, ttl, wait, replace(who, is_kept=True), metadata, terms
+        spec = _requests.acquire_spec(
+            [claim], False, ttl, wait, replace(identity, is_persistent=True), metadata, terms
         )
-        return self._start(lambda nodes: _holders.acquire(nodes, wish, self._timeout, hear))
+        return self._start(lambda nodes: _holders.acquire(nodes, spec, self._timeout, listener))
 
     def _status(self) -> Work[ClusterState]:
         async def status(nodes: Nodes) -> ClusterState:
             request = Request("GET", "/v1/cluster", "members")
-            answers = await nodes.each(request, min(self._timeout, 3.0))
-            states: list[Any] = [answer.data for answer in answers]
+            replies = await nodes.each(request, min(self._timeout, 3.0))
+            states: list[Any] = [reply.data for reply in replies]
             serving = [state for state in states if state["ready"] and state["leader_id"]]
             found: ClusterState = (serving or states)[0]
             return found
@@ -106,7 +108,7 @@ class BaseClient:
 
 
 def claims_of(names: Iterable[str | Claim]) -> list[Claim]:
-    """Returns what several locks were asked for by: names, or claims with more to say."""
+    """Converts the argument of `locks`, a mix of names and `Claim` objects, to claims."""
     if isinstance(names, str):
         raise TypeError(f"locks takes several names, not the text {names!r}; see lock")
     return [one if isinstance(one, Claim) else Claim(one) for one in names]
@@ -119,59 +121,62 @@ def check_work(work: object) -> None:
 
 
 class BaseLock:
-    """One lock or several, and what is known of them.
+    """The state of a lock object, shared by `Lock` and `AsyncLock`.
 
-    Works without a mutex: a signal handler may ask while the main thread is inside, and a forked
-    child would inherit a mutex as another thread of its parent left it.
+    It deliberately has no mutex. A signal handler may call a method while the main thread is inside
+    another, which would deadlock. A forked child could also inherit a mutex that another thread of
+    the parent holds.
     """
 
-    #: The last turn, also after its end.
-    _turn: Turn | None = None
+    #: The most recent acquisition. It is retained after the release.
+    _acquisition: Acquisition | None = None
 
-    def __init__(self, wish: Wish) -> None:
-        self._wish = wish
-        #: The turn that keeps this object busy, by process: a child is free when its parent is not.
-        self._busy: dict[int, Turn] = {}
-        #: What ends a turn with this object. Nothing else refers to it.
-        self._watchers: dict[Turn, Watcher] = {}
+    def __init__(self, spec: AcquireSpec) -> None:
+        self._spec = spec
+        #: The acquisition in progress, by process id. A forked child may use the object even though
+        #: the parent's acquisition is still in progress.
+        self._busy: dict[int, Acquisition] = {}
+        #: Finalizers that release the lock when this object is garbage-collected. This must be the
+        #: only reference to them.
+        self._finalizers: dict[Acquisition, Finalizer] = {}
 
     def __repr__(self) -> str:
         state = "not held" if self._last is None else self._last.state
-        return f"<{type(self).__name__} {self._wish.names}: {state}>"
+        return f"<{type(self).__name__} {self._spec.names}: {state}>"
 
-    def _begin(self, turn: Turn) -> None:
-        """Notes that this object is in use."""
-        if self._busy.setdefault(os.getpid(), turn) is not turn:
+    def _begin(self, acquisition: Acquisition) -> None:
+        """Marks this object as in use by `acquisition`, or raises if it is already in use."""
+        if self._busy.setdefault(os.getpid(), acquisition) is not acquisition:
             raise RuntimeError(
-                f"{self._wish.names}: this object holds or waits already; make another with "
+                f"{self._spec.names}: this object holds or waits already; make another with "
                 "client.lock(...), or release this one first"
             )
-        self._turn = turn
-        self._watchers[turn] = Watcher(turn)
+        self._acquisition = acquisition
+        self._finalizers[acquisition] = Finalizer(acquisition)
 
-    def _finished(self, turn: Turn) -> None:
-        """Notes that this object may be used for another turn."""
-        if self._busy.get(os.getpid()) is turn:
+    def _finished(self, acquisition: Acquisition) -> None:
+        """Marks this object as available for another acquisition."""
+        if self._busy.get(os.getpid()) is acquisition:
             del self._busy[os.getpid()]
 
-    def _to_end(self) -> Turn | None:
-        """Returns the turn that a release ends, if this process has one."""
-        turn = self._turn
-        if turn is None or not turn.is_open:
+    def _to_end(self) -> Acquisition | None:
+        """Returns the acquisition that `release()` must end, if this process has one."""
+        acquisition = self._acquisition
+        if acquisition is None or not acquisition.is_open:
             return None
-        # If the release is interrupted before it begins, the end of this object completes it.
-        turn.outlives_object = False
-        return turn
+        # If the release is interrupted before it is scheduled, the finalizer completes it.
+        acquisition.outlives_object = False
+        return acquisition
 
     @property
-    def _last(self) -> Holding | None:
-        """The last grant, also after its end."""
-        return None if self._turn is None else self._turn.holding
+    def _last(self) -> HeldLeases | None:
+        """The leases of the most recent grant, even if they were released or lost."""
+        return None if self._acquisition is None else self._acquisition.holding
 
-    def _granted(self) -> Holding:
+    def _granted(self) -> HeldLeases:
         holding = self._last
         if holding is None:
-            raise RuntimeError(f"{self._wish.names}: not acquired; use `with`, or call acquire()")
+            raise RuntimeError(f"{self._spec.names}: not acquired; use `with`, or call acquire()")
         return holding
 
     @property
@@ -183,7 +188,8 @@ class BaseLock:
     def token(self) -> int:
         """The fencing token of the lock.
 
-        Send it along with each write, and let the resource refuse smaller ones.
+        Send it with every write, and have the resource reject tokens smaller than the largest it
+        has seen.
         """
         leases = self._granted().leases
         if len(leases) > 1:
@@ -192,7 +198,7 @@ class BaseLock:
 
     @property
     def lease_id(self) -> str:
-        """The right to renew and release the lock: a secret."""
+        """The lease id. Treat it as a secret: anyone who has it can renew or release the lock."""
         leases = self._granted().leases
         if len(leases) > 1:
             raise RuntimeError("several locks are held, each with a lease of its own")
@@ -200,22 +206,22 @@ class BaseLock:
 
     @property
     def wanted(self) -> Wanted | None:
-        """Who waited for the lock when it was last renewed, so that a program can give way."""
+        """The waiters as of the last renewal, or `None`. A program can use it to yield the lock."""
         return next((it.wanted for it in self._granted().leases if it.wanted), None)
 
     def remaining(self) -> float:
-        """Returns for how many seconds the lock may still be trusted, without another renewal."""
+        """Returns the number of seconds for which the lock is safe to use without a renewal."""
         holding = self._last
         return 0.0 if holding is None else holding.remaining()
 
     def raise_if_lost(self) -> None:
         """Raises `LockLost` if the lock was lost.
 
-        Call it before each step that must not happen twice.
+        Call it before each step that must not run concurrently with another holder.
         """
         holding = self._granted()
         state = holding.state
         if state == "lost":
             raise lost(holding)
         if state != "held":
-            raise RuntimeError(f"{self._wish.names}: released already")
+            raise RuntimeError(f"{self._spec.names}: released already")

@@ -1,4 +1,4 @@
-"""The blocking form: for scripts, threads, and everything without an event loop."""
+"""The blocking API, for scripts, threads and other code without an event loop."""
 
 from __future__ import annotations
 
@@ -12,29 +12,30 @@ from types import TracebackType
 from typing import Any, Callable, Literal, Optional, TypeVar, cast
 
 from . import _holders, _requests
+from ._acquisition import Acquisition
 from ._base import BaseClient, BaseLock, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
 from ._errors import LockHeld, LockLost, OarlockError
-from ._holding import Holding
-from ._keeper import TICK
+from ._event import OneShotEvent
+from ._keepalive import CHECK_INTERVAL
 from ._locking import CLEANUP_SECONDS_MAX
-from ._once import Once
-from ._requests import Claim, Wish
+from ._renewal import HeldLeases
+from ._requests import AcquireSpec, Claim
 from ._terms import Terms, once_per
-from ._turn import Turn
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
 
-#: On Windows, Ctrl-C does not interrupt a wait, but is seen between two of them.
+#: On Windows, Ctrl-C does not interrupt a blocking wait. Waits are therefore split into short
+#: intervals, between which Python handles the signal.
 _WAIT_SECONDS_MAX = 0.2 if sys.platform == "win32" else None
 
 _Places = queue.SimpleQueue[Optional[dict[str, Any]]]
 
 
-def _wait(work: Work[Any], places: _Places, hear: Callable[[dict[str, Any]], object]) -> None:
-    """Waits for the end of work in the background, and passes on what it tells meanwhile."""
+def _wait(work: Work[Any], places: _Places, listener: Callable[[dict[str, Any]], object]) -> None:
+    """Blocks until background work ends, and meanwhile passes its queue events to `listener`."""
     work.ended.listen(lambda: places.put(None))
     while True:
         try:
@@ -43,7 +44,7 @@ def _wait(work: Work[Any], places: _Places, hear: Callable[[dict[str, Any]], obj
             continue
         if event is None:
             return
-        hear(event)
+        listener(event)
 
 
 def _finish(work: Work[T]) -> T:
@@ -51,21 +52,21 @@ def _finish(work: Work[T]) -> T:
     return work.result()
 
 
-def _has_ended(once: Once, seconds: float) -> bool:
-    """Waits for at most so many seconds."""
+def _has_ended(event: OneShotEvent, seconds: float) -> bool:
+    """Waits for at most `seconds`, and returns whether the event is set."""
     ends = time.monotonic() + seconds
-    while not once.has_happened and (left := ends - time.monotonic()) > 0:
-        once.wait(min(left, _WAIT_SECONDS_MAX or left))
-    return once.has_happened
+    while not event.is_set and (left := ends - time.monotonic()) > 0:
+        event.wait(min(left, _WAIT_SECONDS_MAX or left))
+    return event.is_set
 
 
 class Client(BaseClient):
-    """A client of one cluster. Safe to use from several threads, and cheap to make.
+    """A client for one cluster. It is thread-safe and cheap to create.
 
-    Without arguments it reads the variables of the command line: `OARLOCK_ENDPOINTS`,
+    Omitted arguments default to the environment variables that the CLI uses: `OARLOCK_ENDPOINTS`,
     `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_CA`, `OARLOCK_CERT`, `OARLOCK_KEY`,
-    `OARLOCK_INSECURE`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout` bounds each call, not counting
-    the wait that it asks for.
+    `OARLOCK_INSECURE`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout` limits each request including
+    its retries, but excluding the time spent waiting for a lock.
     """
 
     def lock(
@@ -86,28 +87,30 @@ class Client(BaseClient):
         on_lost: Callable[[], object] | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> Lock:
-        """Returns a lock, which `with` or `acquire()` takes.
+        """Returns a lock object; `with` or `acquire()` acquires it.
 
-        name: any text; slashes group locks.
-        ttl: how long the lock outlives this process, at least 0.5 s. It is renewed long before.
-        wait: how long to stand in the queue if the lock is held. 0 raises `LockHeld` at once, and
-            `math.inf` waits without an end.
-        shared: share the lock with other shared holders.
-        permits, limit: take so many of so many permits, as of a semaphore.
-        holder: the name of a holder. If it has the lock, this one shares its token at once, and a
-            release leaves the holder its lock. The default is `OARLOCK_AS`, for locks that this
-            holder has or waits for; `False` turns that off.
-        held: raise `NotHeld` unless that holder has the lock already.
-        owner, metadata: what others see of the holder.
-        lock_delay: how long the lock stays closed if this holder is lost instead of releasing it.
-        terms: a build number, a priority, limits to the hold, or how to pass a freeze.
-        on_lost: called in a thread of its own when the lock is lost, before another can have it.
-        on_wait: called with each `Place` in the queue.
+        name: any string; slashes group locks into a hierarchy.
+        ttl: how long the lock stays held if this process dies; at least 0.5 s. The lease is renewed
+            in the background well before it expires.
+        wait: how long to wait in the queue if the lock is held. 0 raises `LockHeld` immediately,
+            and `math.inf` waits indefinitely.
+        shared: acquire in shared mode, which admits other shared holders.
+        permits, limit: use the lock as a semaphore, and acquire `permits` out of `limit` permits.
+        holder: the name of a named holder. If that holder has the lock, this call joins its grant
+            immediately with the same token, and the holder keeps the lock after the release. The
+            default is `OARLOCK_AS`, for locks that this holder has; `False` ignores the variable.
+        held: raise `NotHeld` unless the named holder already has the lock.
+        owner, metadata: describe the holder to other clients.
+        lock_delay: how long the lock stays unavailable if the lease ends without a release.
+        terms: build number, priority, hold time limits, or a way to bypass a freeze.
+        on_lost: called on a dedicated thread when the lock is lost, before another client can
+            acquire it.
+        on_wait: called with a `Place` whenever the queue position changes.
         """
         claim = Claim(name, shared, permits, limit, lock_delay)
-        who = self._who(owner, holder, held)
-        wish = _requests.wish([claim], False, ttl, wait, who, metadata, terms)
-        return Lock(self, wish, on_lost, on_wait)
+        identity = self._identity(owner, holder, held)
+        spec = _requests.acquire_spec([claim], False, ttl, wait, identity, metadata, terms)
+        return Lock(self, spec, on_lost, on_wait)
 
     def locks(
         self,
@@ -123,13 +126,14 @@ class Client(BaseClient):
         on_lost: Callable[[], object] | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> Lock:
-        """Returns several locks, which are taken together or not at all.
+        """Returns a lock object that acquires multiple locks atomically: all or none.
 
-        The order of the names cannot cause a deadlock. A `Claim` says more about one of them.
+        The order of the names cannot cause a deadlock. Pass a `Claim` instead of a name to set the
+        mode or the lock-delay of one lock.
         """
-        who = self._who(owner, holder, held)
-        wish = _requests.wish(claims_of(names), True, ttl, wait, who, metadata, terms)
-        return Lock(self, wish, on_lost, on_wait)
+        identity = self._identity(owner, holder, held)
+        spec = _requests.acquire_spec(claims_of(names), True, ttl, wait, identity, metadata, terms)
+        return Lock(self, spec, on_lost, on_wait)
 
     def once(
         self,
@@ -150,32 +154,37 @@ class Client(BaseClient):
         `LockHeld`. `OARLOCK_AS` has no effect.
         """
         check_work(work)
-        who = self._who(owner, False, False)
-        wish = _requests.wish([Claim(name)], False, ttl, 0, who, metadata, once_per(every, terms))
+        identity = self._identity(owner, False, False)
+        spec = _requests.acquire_spec(
+            [Claim(name)], False, ttl, 0, identity, metadata, once_per(every, terms)
+        )
         with contextlib.ExitStack() as stack:
             try:
-                lock = stack.enter_context(Lock(self, wish, on_lost, None))
-            except LockHeld as refused:
-                if refused.type == "lock-held":
+                lock = stack.enter_context(Lock(self, spec, on_lost, None))
+            except LockHeld as rejected:
+                if rejected.type == "lock-held":
                     return False
                 raise
             work(lock)
         return True
 
     def holder(self, name: str | None = None) -> NamedHolder:
-        """Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet."""
+        """Returns a handle for the named holder, by default `OARLOCK_AS`. Sends no request."""
         return NamedHolder(self, self._holder_name(name))
 
     def inspect(self, name: str, *, stale: bool = False) -> LockState:
-        """Returns who holds a lock and who waits. `stale` takes the answer of any node."""
-        answer = _finish(self._ask(_requests.inspect(name, stale)))
-        return cast(LockState, answer.data)
+        """Returns the holders and waiters of a lock.
+
+        With `stale`, any node responds from its local state, which may be out of date.
+        """
+        reply = _finish(self._send(_requests.inspect(name, stale)))
+        return cast(LockState, reply.data)
 
     def list(self, prefix: str = "") -> Iterator[LockState]:
-        """Yields the locks whose names begin with `prefix`."""
+        """Yields the locks whose names start with `prefix`."""
         cursor = None
         while True:
-            data = _finish(self._ask(_requests.page(prefix, cursor))).data
+            data = _finish(self._send(_requests.page(prefix, cursor))).data
             yield from data["locks"]
             cursor = data.get("cursor")
             if cursor is None:
@@ -190,25 +199,26 @@ class Client(BaseClient):
         all: bool = False,
         lock_delay: Duration | None = None,
     ) -> tuple[int, ...]:
-        """Takes a lock from the holder with this token, or from all, and returns their tokens.
+        """Revokes the lease with fencing token `token`, or all leases, and returns their tokens.
 
-        The lock then stays closed for `lock_delay`, or for what remained of the lease, because the
-        holder may not know yet.
+        The former holder may still be working, so the lock stays unavailable for `lock_delay`, by
+        default for the remaining TTL of the lease.
         """
         request = _requests.force_release(name, reason, token, all, lock_delay)
-        answer = _finish(self._ask(request))
-        return tuple(taken["token"] for taken in answer.data["released"])
+        reply = _finish(self._send(request))
+        return tuple(taken["token"] for taken in reply.data["released"])
 
     def status(self) -> ClusterState:
-        """Returns what a node knows of the cluster, from one that serves if there is any."""
+        """Returns the cluster status as one node reports it, preferring a node that is ready."""
         return _finish(self._status())
 
 
 class NamedHolder:
-    """A holder whose locks outlive this process. Made by `Client.holder`.
+    """A named holder, whose locks outlive this process. Created by `Client.holder`.
 
-    Each client with this name and the same access token or certificate is this holder. Its locks
-    end when it releases them, or when no client has used the name for its TTL.
+    All clients with the same holder name and the same access token or certificate act as one
+    holder. Its locks are held until they are released, or until no client has used the name for the
+    holder's TTL.
     """
 
     def __init__(self, client: Client, name: str) -> None:
@@ -234,18 +244,22 @@ class NamedHolder:
         terms: Terms | None = None,
         on_wait: Callable[[Place], object] | None = None,
     ) -> Grant:
-        """Takes a lock for the holder. Nothing renews it in the background.
+        """Acquires a lock for the holder. The lock is not renewed in the background.
 
-        A repeat returns the same token, and its arguments replace the earlier ones. An interrupted
-        call releases nothing: call `release(lock)` if the holder should not have the lock.
+        If the holder already has the lock, the call returns the same token, and its arguments
+        replace the earlier ones. An interrupted call releases nothing: call `release(lock)` if the
+        holder should not have the lock.
 
         ttl: how long the holder lives after each use of its name: up to 366 days, or `math.inf`.
-        The other arguments are those of `Client.lock`.
+
+        The other arguments are the same as for `Client.lock`.
         """
         claim = Claim(lock, shared, permits, limit, lock_delay)
-        who = self._client._who(owner, self.name, held)
+        identity = self._client._identity(owner, self.name, held)
         places: _Places = queue.SimpleQueue()
-        work = self._client._keep(claim, ttl, wait, who, metadata, terms, places.put)
+        work = self._client._acquire_persistent(
+            claim, ttl, wait, identity, metadata, terms, places.put
+        )
         try:
             _wait(work, places, lambda event: on_wait and on_wait(Place.of(event)))
         finally:
@@ -253,29 +267,30 @@ class NamedHolder:
         return work.result()
 
     def renew(self, lock: str | None = None, *, ttl: Duration | None = None) -> HolderState:
-        """Renews all locks of the holder, and returns what it has. `ttl` replaces its TTL.
+        """Renews all locks of the holder, and returns its state. `ttl` sets a new TTL.
 
-        Raises `NotHeld` if the holder has ended, or does not hold `lock`.
+        Raises `NotHeld` if the holder no longer exists or does not hold `lock`.
         """
-        answer = _finish(self._client._ask(_holders.renewal(self.name, ttl, lock)))
-        return cast(HolderState, answer.data)
+        reply = _finish(self._client._send(_holders.renewal(self.name, ttl, lock)))
+        return cast(HolderState, reply.data)
 
     def release(self, lock: str | None = None) -> list[str]:
-        """Releases one lock of the holder, or all, and leaves their queues. May be repeated.
+        """Releases one lock of the holder, or all of them, and cancels its waits for them.
 
-        Returns the names of these locks. Programs that still work under them lose them.
+        Returns the names of the released locks. Programs that are still working under these locks
+        lose them. Calling it twice is harmless.
         """
-        answer = _finish(self._client._ask(_holders.release(self.name, lock)))
-        return _holders.released(answer)
+        reply = _finish(self._client._send(_holders.release(self.name, lock)))
+        return _holders.released(reply)
 
 
 class Lock(BaseLock):
-    """A lock, or several that are taken together. Made by `Client.lock` and `Client.locks`."""
+    """One lock, or multiple locks that are acquired atomically. Created by `Client`."""
 
     def __init__(
         self,
         client: Client,
-        wish: Wish,
+        wish: AcquireSpec,
         on_lost: Callable[[], object] | None,
         on_wait: Callable[[Place], object] | None,
     ) -> None:
@@ -285,54 +300,55 @@ class Lock(BaseLock):
         self._on_wait = on_wait
 
     def acquire(self) -> Lock:
-        """Takes the lock, and returns this object. An interrupted wait leaves the queue at once.
+        """Acquires the lock and returns this object.
 
-        Raises `WaitEnded` if a signal handler or another thread calls `release()` meanwhile.
+        An interrupted call removes the request from the queue immediately. Raises `WaitEnded` if a
+        signal handler or another thread calls `release()` during the wait.
         """
         self._take().outlives_object = True
         return self
 
-    def _take(self) -> Turn:
+    def _take(self) -> Acquisition:
         places: _Places = queue.SimpleQueue()
-        turn = self._client._turn(self._wish, places.put)
+        acquisition = self._client._acquisition(self._spec, places.put)
         try:
-            self._begin(turn)
-            _wait(turn.acquiring.begin(), places, self._hear)
-            holding = turn.granted()
+            self._begin(acquisition)
+            _wait(acquisition.acquiring.begin(), places, self._on_queued)
+            holding = acquisition.granted()
             if self._on_lost is not None:
-                # Now, because a system that is short of threads might have none at the loss.
+                # Start the thread now: by the time of the loss, the system may be out of threads.
                 watch = [holding, self._on_lost]
                 threading.Thread(target=_watch, args=watch, name="oarlock", daemon=True).start()
-            return turn
+            return acquisition
         except BaseException:
-            self._finished(turn)
-            # Leaves nothing behind.
-            turn.end(self._watchers).ended.wait(2 * CLEANUP_SECONDS_MAX)
+            self._finished(acquisition)
+            # Leave the queue, and release a grant that arrives in the meantime.
+            acquisition.end(self._finalizers).ended.wait(2 * CLEANUP_SECONDS_MAX)
             raise
 
-    def _hear(self, event: dict[str, Any]) -> None:
+    def _on_queued(self, event: dict[str, Any]) -> None:
         if self._on_wait is not None:
             self._on_wait(Place.of(event))
 
     def release(self) -> None:
-        """Gives the lock back, or raises `LockLost` if it was lost before.
+        """Releases the lock. Raises `LockLost` if the lock had already been lost.
 
-        Ends a wait for the lock, too. Does nothing if the lock is neither held nor waited for, and
-        in a child of the process that holds it.
+        Also cancels a pending `acquire()`. Does nothing if the lock is neither held nor awaited, or
+        in a forked child of the process that holds it.
         """
-        if turn := self._to_end():
+        if acquisition := self._to_end():
             try:
-                self._finished(turn)
-                work = turn.end(self._watchers)
-                if _has_ended(work.ended, turn.end_seconds_max()):
+                self._finished(acquisition)
+                work = acquisition.end(self._finalizers)
+                if _has_ended(work.ended, acquisition.end_seconds_max()):
                     work.result()
                 else:
-                    turn.give_up()
+                    acquisition.give_up()
             except OarlockError:
                 raise
             except BaseException:
-                # A signal handler raised, perhaps before the order was given.
-                turn.end(self._watchers)
+                # A signal handler raised, possibly before the release was scheduled.
+                acquisition.end(self._finalizers)
                 raise
 
     def __enter__(self) -> Lock:
@@ -348,20 +364,20 @@ class Lock(BaseLock):
         try:
             self.release()
         except LockLost:
-            # The error of the body says more.
+            # Do not mask an exception from the body of the `with` statement.
             if error is None:
                 raise
 
     @property
     def lost(self) -> Lost:
-        """Whether the lock was lost: true or false, and something to wait for."""
+        """The loss signal of this lock. It can be tested with `if` or awaited with `wait()`."""
         return Lost(self._last)
 
 
 class Lost:
-    """Whether a lock was lost. `if lock.lost:` looks, `lock.lost.wait()` waits."""
+    """The loss signal of a lock: test it with `if lock.lost:` or block on `lock.lost.wait()`."""
 
-    def __init__(self, holding: Holding | None) -> None:
+    def __init__(self, holding: HeldLeases | None) -> None:
         self._holding = holding
 
     def is_set(self) -> bool:
@@ -375,8 +391,8 @@ class Lost:
         ends = None if timeout is None else time.monotonic() + timeout
         holding = self._holding
         while holding is not None and holding.state == "held":
-            # Looks at the clock as well, whatever happens to the thread that renews.
-            left = min(holding.remaining() + 0.001, _WAIT_SECONDS_MAX or TICK)
+            # Wake up at the lease deadline too, in case the renewal thread is stuck.
+            left = min(holding.remaining() + 0.001, _WAIT_SECONDS_MAX or CHECK_INTERVAL)
             if ends is not None:
                 left = min(left, ends - time.monotonic())
                 if left <= 0:
@@ -385,6 +401,6 @@ class Lost:
         return self.is_set()
 
 
-def _watch(holding: Holding, on_lost: Callable[[], object]) -> None:
+def _watch(holding: HeldLeases, on_lost: Callable[[], object]) -> None:
     if Lost(holding).wait():
         on_lost()

@@ -1,4 +1,4 @@
-"""Connections to the nodes that the settings name, kept for later requests."""
+"""Opens connections to the configured nodes and pools them for reuse."""
 
 from __future__ import annotations
 
@@ -7,45 +7,46 @@ import ssl
 from collections.abc import Coroutine
 from typing import Any, Callable, TypeVar
 
-from ._access import Access
+from ._credentials import CredentialReloader
 from ._http import Connection, Pool
-from ._loop import Found
+from ._loop import AddressList
 from ._settings import Endpoint, Settings
 
 T = TypeVar("T")
 
-#: Making a connection, the TLS handshake included.
+#: Timeout for opening a connection, including the TLS handshake.
 CONNECT_SECONDS_MAX = 4.0
 
 
-class Failed(Exception):
-    """A try that brought no answer."""
+class AttemptError(Exception):
+    """An attempt failed without a definite response. Another node may succeed."""
 
-    def __init__(self, why: str, foreign: bool = False, doubt: bool = True) -> None:
+    def __init__(self, why: str, foreign: bool = False, ambiguous: bool = True) -> None:
         super().__init__(why)
-        #: Whether something else than oarlock answered.
+        #: Whether the response came from a server that is not an oarlock node.
         self.foreign = foreign
-        #: Whether the request may have been carried out, provided that it was sent.
-        self.doubt = doubt
+        #: Whether the request may have been applied, provided that it was sent.
+        self.ambiguous = ambiguous
 
 
-class Uncertified(Failed):
-    """The node refuses the certificate of this client, and had read nothing."""
+class CertificateRejectedError(AttemptError):
+    """The node rejected the client certificate, and therefore did not read the request."""
 
     def __init__(self, why: str) -> None:
-        super().__init__(why, doubt=False)
+        super().__init__(why, ambiguous=False)
 
 
-class Late(Exception):
-    """The time for something is over."""
+class DeadlineError(Exception):
+    """The time limit of `within` has passed."""
 
 
 async def within(
     limit: float, work: Coroutine[Any, Any, T], discard: Callable[[T], object] = bool
 ) -> T:
-    """Returns what `work` returns, or cancels it after so many seconds.
+    """Returns the result of `work`, or cancels it after `limit` seconds and raises.
 
-    Passes a result that comes too late to `discard`.
+    A result that arrives after the timeout is passed to `discard`, for example to close a
+    connection.
     """
     # `asyncio.wait_for` can swallow a cancellation before Python 3.12.
     task = asyncio.ensure_future(work)
@@ -61,36 +62,38 @@ async def within(
         task.cancel()
         task.add_done_callback(ended)
     if not in_time:
-        raise Late
+        raise DeadlineError
     return task.result()
 
 
 class Connections:
-    """What is known of the way to each node. Belongs to one event loop."""
+    """The connection pools of all endpoints. Used only on the background event loop."""
 
     def __init__(self, settings: Settings) -> None:
-        self.access = Access(settings)
+        self.credentials = CredentialReloader(settings)
         self._pools: dict[Endpoint, Pool] = {}
-        #: With which certificates the idle connections were made.
+        #: The TLS context of the pooled connections. They are closed when it is replaced.
         self._tls = settings.tls
 
     @property
     def settings(self) -> Settings:
-        """The settings that count now."""
-        return self.access.settings
+        """The current settings."""
+        return self.credentials.settings
 
-    async def connect(self, endpoint: Endpoint, order: Callable[[Found], Found]) -> Connection:
-        """Opens a new connection, or says why there is none."""
+    async def connect(
+        self, endpoint: Endpoint, order: Callable[[AddressList], AddressList]
+    ) -> Connection:
+        """Opens a new connection. Raises `AttemptError` with the reason if that fails."""
         try:
             opening = Connection.open(endpoint, self.settings, order)
             return await within(CONNECT_SECONDS_MAX, opening, Connection.abort)
-        except Late:
-            raise Failed(f"{endpoint}: no connection in time") from None
+        except DeadlineError:
+            raise AttemptError(f"{endpoint}: no connection in time") from None
         except (OSError, UnicodeError) as error:
-            raise Failed(f"{endpoint}: {self._explained(error)}") from error
+            raise AttemptError(f"{endpoint}: {self._describe(error)}") from error
 
-    def _explained(self, error: Exception) -> str:
-        """Returns why there is no connection, and what may help."""
+    def _describe(self, error: Exception) -> str:
+        """Describes a connection error for the user, with a hint where one is known."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return f"the certificate is not good: {error.verify_message}; is `ca` its authority?"
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
@@ -100,7 +103,7 @@ class Connections:
         return reason
 
     def idle(self, endpoint: Endpoint) -> Pool:
-        """Returns the idle connections to a node."""
+        """Returns the pool of idle connections to an endpoint."""
         if self._tls is not self.settings.tls:
             for pool in self._pools.values():
                 pool.close()
@@ -108,7 +111,7 @@ class Connections:
         return self._pools.setdefault(endpoint, Pool())
 
     def headers(self, endpoint: Endpoint) -> dict[str, str]:
-        """Returns the headers of every request."""
+        """Returns the headers that every request carries."""
         headers = {"Host": str(endpoint), "Content-Type": "application/json"}
         if self.settings.token is not None:
             headers["Authorization"] = f"Bearer {self.settings.token}"

@@ -1,4 +1,4 @@
-"""Durations as programs give them and as the API counts them."""
+"""Converts durations from user arguments to the milliseconds of the HTTP API."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import Union
 Duration = Union[float, timedelta]
 
 
-def seconds(value: Duration, what: str, least: float, most: float) -> float:
-    """Returns a duration in seconds, or says why it is none."""
+def seconds(value: Duration, what: str, minimum: float, maximum: float) -> float:
+    """Returns a duration in seconds. Raises if it has the wrong type or is out of range."""
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise TypeError(f"{what} is a number of seconds or a timedelta, not {value!r}")
-    if math.isnan(value) or not least <= value <= most:
-        if most == math.inf:
-            raise ValueError(f"{what} is at least {least:g} seconds, not {value:g}")
-        raise ValueError(f"{what} is {least:g} to {most:g} seconds, not {value:g}")
+    if math.isnan(value) or not minimum <= value <= maximum:
+        if maximum == math.inf:
+            raise ValueError(f"{what} is at least {minimum:g} seconds, not {value:g}")
+        raise ValueError(f"{what} is {minimum:g} to {maximum:g} seconds, not {value:g}")
     return float(value)
 
 
 def milliseconds(duration: float) -> int:
-    """Returns whole milliseconds, as the API counts."""
+    """Converts seconds to whole milliseconds."""
     return round(duration * 1000)

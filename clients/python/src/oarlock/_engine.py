@@ -1,10 +1,11 @@
-"""The background thread of this process: one event loop for all clients, connections and locks.
+"""The background thread: one event loop per process, shared by all clients, connections and locks.
 
-A lock is renewed here, so neither a busy program nor a blocked event loop of its own can lose it.
-Work is handed over as functions; its end, clean-up included, is seen in the thread that waits.
+Leases are renewed on this thread, so a busy main thread or a blocked application event loop cannot
+cause the loss of a lock. The public API submits coroutines as `Work`, and waits until they have
+finished, including their cleanup.
 
-After a fork the child has no such thread, and starts one of its own when it asks for something.
-What it inherited stays untouched: the sockets and the selector are shared with the parent.
+A forked child does not inherit the thread, and starts a new one with its first request. It must not
+touch the inherited engine, because it shares the sockets and the selector with the parent.
 """
 
 from __future__ import annotations
@@ -17,77 +18,77 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, Callable, Generic, TypeVar
 
+from ._event import OneShotEvent
 from ._loop import BackgroundLoop
 from ._nodes import Nodes
-from ._once import Once
 from ._settings import Settings, Source
 
 T = TypeVar("T")
 
-#: At the exit of Python, locks that are being given back have so many seconds.
+#: At interpreter exit, releases that are in progress get this many seconds to complete.
 EXIT_SECONDS_MAX = 3.0
 
 
 class Work(Generic[T]):
-    """A coroutine function that runs in the background."""
+    """A coroutine function that runs on the background thread, and its result."""
 
     def __init__(self, engine: Engine, function: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        #: Happens when the coroutine has ended, clean-up included.
-        self.ended = Once()
+        #: Set when the coroutine has finished, including its cleanup.
+        self.ended = OneShotEvent()
         self._engine = engine
         self._function = function
         self._task: asyncio.Task[T] | None = None
 
     def begin(self) -> Work[T]:
-        """Hands it over. Callable from any thread."""
+        """Schedules the work on the background thread. Thread-safe."""
         self._engine.loop.call_soon_threadsafe(self.task)
         return self
 
     def task(self) -> asyncio.Task[T]:
-        """Returns the task that does it, which begins with the first call. Runs in the loop."""
+        """Returns the task, and creates it on the first call. Must run on the background loop."""
         if self._task is None:
             self._task = self._engine.loop.create_task(self._function())
             self._task.add_done_callback(self._end)
-            # The loop alone would forget it.
+            # The event loop references its tasks only weakly.
             self._engine.working.add(self)
         return self._task
 
     def cancel(self) -> None:
-        """Stops work that has begun, unless it has ended. Callable from any thread."""
+        """Cancels the work unless it has finished. Thread-safe."""
         self._engine.loop.call_soon_threadsafe(lambda: self.task().cancel())
 
     def _end(self, task: asyncio.Task[T]) -> None:
         if not task.cancelled():
-            # Marks the error as seen: a caller that gave up does not ask for it.
+            # Retrieve the exception, or asyncio would log it if the caller has stopped waiting.
             task.exception()
         self._engine.working.discard(self)
-        self.ended.happen()
+        self.ended.set()
 
     @property
     def was_cancelled(self) -> bool:
-        """Whether it was ended before it had a result."""
+        """Whether the work was cancelled before it had a result."""
         return self._task is not None and self._task.cancelled()
 
     @property
     def succeeded(self) -> bool:
-        """Whether there is a result."""
-        task = self._task if self.ended.has_happened else None
+        """Whether the work has finished without an exception."""
+        task = self._task if self.ended.is_set else None
         return task is not None and not task.cancelled() and task.exception() is None
 
     def result(self) -> T:
-        """Returns the result of work that has ended, or raises its error."""
+        """Returns the result of finished work, or raises its exception."""
         assert self._task is not None, "work that has ended had begun"
         return self._task.result()
 
 
 class Engine:
-    """The loop, its thread, and the nodes that clients speak to."""
+    """Owns the background thread, its event loop, and one `Nodes` per client configuration."""
 
     def __init__(self) -> None:
         self.loop = BackgroundLoop()
-        #: Everything that runs.
+        #: Strong references to all running work.
         self.working: set[Work[Any]] = set()
-        #: Tasks that give locks back. The exit of Python waits for them.
+        #: Tasks that are releasing locks. The interpreter waits for them at exit.
         self.ending: set[asyncio.Task[Any]] = set()
         self._nodes: dict[Source, Nodes] = {}
         threading.Thread(target=self._run, name="oarlock", daemon=True).start()
@@ -95,46 +96,47 @@ class Engine:
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         while not self.loop.is_closed():
-            # Some programs raise errors in all of their threads. The renewals go on.
+            # Some programs inject exceptions into all threads. Renewals must continue.
             with contextlib.suppress(BaseException):
                 self.loop.run_forever()
 
     def nodes(self, settings: Settings) -> Nodes:
-        """Returns the nodes for these settings. Runs in the loop."""
+        """Returns the shared `Nodes` for these settings. Must run on the background loop."""
         if settings.source not in self._nodes:
             self._nodes[settings.source] = Nodes(settings)
         nodes = self._nodes[settings.source]
-        nodes.connections.access.offer(settings)
+        nodes.connections.credentials.offer(settings)
         return nodes
 
-    async def settle(self) -> None:
-        """Returns when the locks are given back that the program gave back before."""
+    async def wait_for_releases(self) -> None:
+        """Waits for the releases that are in progress."""
         if self.ending:
             await asyncio.wait(self.ending)
 
 
 class _Process:
-    """What this process has: at most one engine."""
+    """Per-process state: at most one engine."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.engine: Engine | None = None
-        #: Engines of the parents. Kept, because closing one would disturb its owner.
+        #: Engines inherited across forks. They are never closed, because closing their sockets or
+        #: selector would disturb the parent.
         self.inherited: list[Engine] = []
 
     def forked(self) -> None:
-        """Runs in a new child."""
+        """Resets the state in a newly forked child."""
         self.lock = threading.RLock()
         if self.engine is not None:
-            # The copies of the parent's tasks never end; asyncio would report that at the exit.
+            # The copies of the parent's tasks never finish, which asyncio would report at exit.
             self.engine.loop.set_exception_handler(lambda _loop, _context: None)
             self.inherited.append(self.engine)
             self.engine = None
 
     def exit(self) -> None:
-        """Runs at the exit of Python, while the background thread still works."""
+        """Runs at interpreter exit, while the background thread is still alive."""
         if self.engine is not None:
-            Work(self.engine, self.engine.settle).begin().ended.wait(EXIT_SECONDS_MAX)
+            Work(self.engine, self.engine.wait_for_releases).begin().ended.wait(EXIT_SECONDS_MAX)
 
 
 _process = _Process()
@@ -144,7 +146,7 @@ atexit.register(_process.exit)
 
 
 def engine() -> Engine:
-    """Returns the engine of this process, and starts it if there is none."""
+    """Returns the engine of this process, starting it if necessary."""
     with _process.lock:
         if _process.engine is None:
             _process.engine = Engine()

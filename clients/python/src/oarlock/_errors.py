@@ -1,7 +1,7 @@
-"""What can go wrong, as one small hierarchy.
+"""The exception hierarchy.
 
-An error is of its own kind only if a caller would act differently. Every message says what to do.
-Wrong arguments are `TypeError` and `ValueError`, raised before anything is sent.
+An error has a separate class only if a caller would handle it differently. Every message suggests a
+next step. Invalid arguments raise `TypeError` or `ValueError` before any request is sent.
 """
 
 from __future__ import annotations
@@ -9,39 +9,39 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ._who import shown
+from ._identity import shown
 
 
 class OarlockError(Exception):
-    """Any error that this package raises about a cluster or a lock."""
+    """Base class of all errors about a cluster or a lock."""
 
 
 class SettingsError(OarlockError, ValueError):
-    """A setting or variable cannot be used, or would give the access token away."""
+    """A setting or environment variable is invalid, or would expose the access token."""
 
 
 class Unreachable(OarlockError):
-    """No node could answer in time. Nothing was done."""
+    """No node responded in time. The request was not applied."""
 
 
 class UnknownOutcome(OarlockError):
-    """The answer was lost: the request may have taken effect, or not."""
+    """The response was lost. The request may or may not have been applied."""
 
 
 class LockLost(OarlockError):
-    """The lock was held and is not held any more, though it was not released."""
+    """The lock is no longer held, although this program did not release it."""
 
 
 class WaitEnded(OarlockError):
-    """This program called `release()` before the lock was there. Nothing is held."""
+    """This program called `release()` while it was waiting for the lock. Nothing is held."""
 
 
 class Refused(OarlockError):
-    """The cluster said no, and nothing changed."""
+    """The cluster rejected the request. Nothing changed."""
 
     def __init__(self, message: str, problem: Mapping[str, Any] | None = None) -> None:
         super().__init__(message, problem)
-        #: The answer of the cluster; docs/api/errors.md describes its fields.
+        #: The body of the error response. docs/api/errors.md describes its fields.
         self.problem: dict[str, Any] = dict(problem or {})
 
     def __str__(self) -> str:
@@ -49,38 +49,38 @@ class Refused(OarlockError):
 
     @property
     def type(self) -> str:
-        """The stable code of the problem, such as `forbidden`."""
+        """The stable error code, such as `forbidden`."""
         return str(self.problem.get("type", ""))
 
     @property
     def owners(self) -> list[str]:
-        """Who holds the lock, as far as the cluster says: an owner, or the name of a holder."""
+        """The current holders of the lock, by owner or holder name, if the response lists them."""
         return [shown(holder) for holder in self.problem.get("holders") or []]
 
 
 class LockHeld(Refused):
-    """Another client holds the lock or waits for it first, or a freeze keeps new clients out."""
+    """Another client holds the lock or is ahead in the queue, or a freeze blocks the lock."""
 
 
 class WaitTimeout(LockHeld):
-    """The lock was not free within `wait`. The place in the queue is given up."""
+    """The lock did not become available within `wait`. The request has left the queue."""
 
 
 class NotHeld(Refused):
-    """A named holder does not hold the lock that it should hold, or does not exist any more."""
+    """A named holder does not hold the expected lock, or no longer exists."""
 
 
-#: The type of the problem that this package makes itself when no node accepts its certificate.
+#: The error code that the client itself generates when every node rejects its certificate.
 CERTIFICATE_REFUSED = "certificate-refused"
 
 
-def uncertified(detail: str) -> Refused:
-    """Returns the error for a client whose certificate no node accepts."""
+def certificate_error(detail: str) -> Refused:
+    """Returns the error for a client certificate that every node rejects."""
     return Refused(detail, {"type": CERTIFICATE_REFUSED, "detail": detail, "outcome": "not_done"})
 
 
-def refusal(problem: Mapping[str, Any]) -> Refused:
-    """Returns the error for a problem that the cluster answered."""
+def rejection(problem: Mapping[str, Any]) -> Refused:
+    """Maps an error response to the matching subclass of `Refused`."""
     kind, lock = problem.get("type"), problem.get("lock")
     reason = (problem.get("why") or {}).get("text")
     detail = str(problem.get("detail") or problem.get("title") or kind)

@@ -1,7 +1,8 @@
-"""The calls of a holder with a name, whose locks outlive this process.
+"""Requests of a named holder, whose locks outlive this process.
 
-Nothing here renews a lock in the background or takes a request back. A repeated acquire returns the
-lease that the holder has, so a call that is interrupted must not release it.
+These locks are not renewed in the background, and an interrupted acquire is not undone. An acquire
+returns the existing lease if the holder already has the lock, so undoing it could release a lock
+that another job relies on.
 """
 
 from __future__ import annotations
@@ -9,61 +10,64 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from ._attempt import Answer
-from ._connections import Late, within
+from ._attempt import Reply
+from ._connections import DeadlineError, within
 from ._durations import Duration
 from ._errors import Refused
-from ._locking import Hear, may_ask_anew
+from ._locking import QueueListener, may_requeue
 from ._nodes import Nodes
-from ._requests import WAIT_ONCE_MOST, Request, Wish, check_name, holder_ttl, ttl_field
+from ._requests import REQUEST_WAIT_MAX, AcquireSpec, Request, check_name, holder_ttl, ttl_field
 from ._types import Grant
 
-#: A longer wait than one request allows is repeated after so many seconds, which keeps its place.
-_REPEAT_AFTER = WAIT_ONCE_MOST / 2
+#: A wait that exceeds the limit of one request is resent at this interval, in seconds. The new
+#: request keeps the queue position.
+_RESEND_AFTER = REQUEST_WAIT_MAX / 2
 
 
-async def acquire(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Grant:
-    """Takes a lock for the holder, or waits for it as long as the wish says."""
-    if wish.wait:
-        answer = await _wait(nodes, wish, timeout, hear)
+async def acquire(
+    nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener
+) -> Grant:
+    """Acquires a lock for a named holder, waiting for up to `spec.wait` seconds."""
+    if spec.wait:
+        reply = await _wait(nodes, spec, timeout, listener)
     else:
-        answer = await nodes.acquire(wish.request(), timeout)
-    return Grant(lock=answer.data["lock"], token=answer.data["token"])
+        reply = await nodes.acquire(spec.request(), timeout)
+    return Grant(lock=reply.data["lock"], token=reply.data["token"])
 
 
-async def _wait(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Answer:
-    ends = time.monotonic() + wish.wait
+async def _wait(nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener) -> Reply:
+    ends = time.monotonic() + spec.wait
     while True:
         left = max(ends - time.monotonic(), 0.001)
-        wait = min(left, WAIT_ONCE_MOST)
-        following = nodes.follow(wish.request(wait), wait + timeout, hear)
+        wait = min(left, REQUEST_WAIT_MAX)
+        following = nodes.follow(spec.request(wait), wait + timeout, listener)
         try:
-            return await (following if wait == left else within(_REPEAT_AFTER, following))
-        except Late:
+            return await (following if wait == left else within(_RESEND_AFTER, following))
+        except DeadlineError:
             continue
-        except Refused as refused:
-            if not may_ask_anew(refused) or time.monotonic() >= ends:
+        except Refused as rejected:
+            if not may_requeue(rejected) or time.monotonic() >= ends:
                 raise
 
 
 def renewal(holder: str, ttl: Duration | None, lock: str | None) -> Request:
-    """Returns the request that renews a holder."""
+    """Builds the request that renews a named holder."""
     body = _body(holder, lock)
     if ttl is not None:
         body["ttl_ms"] = ttl_field(holder_ttl(ttl))
-    # A late copy could undo a newer TTL.
-    return Request("POST", "/v1/holders/renew", "leases", body, repeatable=ttl is None)
+    # A delayed duplicate could overwrite a TTL that was set later.
+    return Request("POST", "/v1/holders/renew", "leases", body, idempotent=ttl is None)
 
 
 def release(holder: str, lock: str | None) -> Request:
-    """Returns the request that releases one lock of a holder, or all of them."""
-    # A late copy could end a lock that the next job took under the same name.
-    return Request("POST", "/v1/holders/release", "released", _body(holder, lock), repeatable=False)
+    """Builds the request that releases one lock of a named holder, or all of them."""
+    # A delayed duplicate could release a lock that the next job acquired under the same name.
+    return Request("POST", "/v1/holders/release", "released", _body(holder, lock), idempotent=False)
 
 
-def released(answer: Answer) -> list[str]:
-    """Returns the names of the locks that a release ended, without those of freezes."""
-    return sorted({it["lock"] for it in answer.data["released"] if "freeze" not in it})
+def released(reply: Reply) -> list[str]:
+    """Returns the names of the locks in the response to a release, omitting freezes."""
+    return sorted({it["lock"] for it in reply.data["released"] if "freeze" not in it})
 
 
 def _body(holder: str, lock: str | None) -> dict[str, Any]:

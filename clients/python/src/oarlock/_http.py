@@ -1,4 +1,4 @@
-"""HTTP/1.1 over one connection, and server-sent events. Knows nothing of locks."""
+"""A minimal HTTP/1.1 client with server-sent events and a connection pool. It has no lock logic."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ import time
 from typing import Callable
 
 from ._errors import SettingsError
-from ._loop import Found, in_order
+from ._loop import AddressList, in_order
 from ._settings import Endpoint, Settings, is_loopback
 
-#: Largest answer that is read; a page of a listing is far below it.
-ANSWER_BYTES_MAX = 16 * 1024 * 1024
-#: Nodes close a connection that is idle for 75 s.
+#: Maximum size of a response. A page of a lock listing is much smaller.
+RESPONSE_BYTES_MAX = 16 * 1024 * 1024
+#: Pooled connections are discarded before the 75 s after which a node closes them.
 IDLE_SECONDS_MAX = 60.0
-#: So many calls are under way at once, and as many renewals. Further ones would open connections
-#: that a busy machine has no time for. Fewer would hold up programs that are far from the nodes.
-#: A pool keeps as many connections: answers come in bursts, and the next calls need them again.
+#: Maximum number of concurrent requests; renewals have a separate limit of the same size. A higher
+#: limit would open more connections than a busy host can serve, and a lower one would throttle
+#: clients with a long round-trip time. A pool retains as many connections, because responses arrive
+#: in bursts and the next requests need the connections again.
 CALLS_MAX = 100
 
-#: How an answer begins to a request that should have been encrypted.
+#: The first bytes of a TLS alert, which a TLS server sends in response to a plaintext request.
 TLS_ALERT = b"\x15\x03"
 
 
-#: What TLS says of a certificate that the node refuses, and what to do. OpenSSL adds other words.
-REFUSED_CERTIFICATES = {
+#: Substrings of the OpenSSL errors for a rejected client certificate, with advice for each.
+CERTIFICATE_ADVICE = {
     "alert certificate revoked": "the client certificate was revoked: use another one",
     "alert certificate expired": "the client certificate is not valid now: renew it, or set the "
     "clock of this machine",
@@ -38,23 +39,23 @@ REFUSED_CERTIFICATES = {
 }
 
 
-class BadAnswer(Exception):
-    """The other side does not speak HTTP, or stopped in the middle."""
+class BadResponseError(Exception):
+    """The response is not valid HTTP, or is truncated."""
 
 
-def refused_certificate(error: Exception) -> str | None:
-    """Returns what to do if the node refused the certificate of this client.
+def certificate_advice(error: Exception) -> str | None:
+    """Returns advice for the user if the error means that the client certificate was rejected.
 
-    With TLS 1.3 a client learns it when it reads the first answer, and not in the handshake.
+    With TLS 1.3, the client sees the rejection on its first read, after the handshake.
     """
     if not isinstance(error, ssl.SSLError):
         return None
     text = str(error).lower()
-    return next((why for alert, why in REFUSED_CERTIFICATES.items() if alert in text), None)
+    return next((why for alert, why in CERTIFICATE_ADVICE.items() if alert in text), None)
 
 
 class Connection:
-    """A connection to one node. One request at a time."""
+    """A connection to one node. It carries one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -63,16 +64,16 @@ class Connection:
 
     @property
     def address(self) -> str:
-        """The address of the node, without its port."""
+        """The IP address of the node."""
         return str((self._writer.get_extra_info("peername") or [""])[0])
 
     @classmethod
     async def open(
-        cls, endpoint: Endpoint, settings: Settings, order: Callable[[Found], Found]
+        cls, endpoint: Endpoint, settings: Settings, order: Callable[[AddressList], AddressList]
     ) -> Connection:
-        """Connects, unless the access token would then travel in clear to another machine.
+        """Connects to an endpoint. `order` sorts the addresses that its host name resolves to.
 
-        `order` says which address of a name comes first.
+        Raises `SettingsError` if the access token would be sent in plaintext to another host.
         """
         in_order.set(order)
         by_address = is_loopback(endpoint.host)
@@ -86,7 +87,7 @@ class Connection:
             server_hostname=endpoint.host if settings.tls else None,
             **options,  # type: ignore[arg-type]
         )
-        # A name may lead anywhere.
+        # A host name can resolve to any address, so check the actual peer.
         peer = writer.get_extra_info("peername")
         if settings.would_leak and not (peer and is_loopback(peer[0])):
             writer.transport.abort()
@@ -95,20 +96,20 @@ class Connection:
 
     @property
     def is_usable(self) -> bool:
-        """Whether the next request may go over it."""
+        """Whether the connection is open and recent enough to be reused."""
         fresh = self.idle_since is None or time.monotonic() - self.idle_since < IDLE_SECONDS_MAX
         return fresh and not self._writer.is_closing() and not self._reader.at_eof()
 
     def abort(self) -> None:
-        """Closes it at once."""
+        """Closes the connection without flushing it."""
         self._writer.transport.abort()
 
     def write(self, data: bytes) -> None:
-        """Sends bytes, and waits for nothing."""
+        """Queues bytes for sending without waiting."""
         self._writer.write(data)
 
     async def read(self) -> bytes:
-        """Returns the next bytes that arrive."""
+        """Returns the next available bytes. Raises if the connection is closed."""
         if part := await self._reader.read(65536):
             return part
         raise ConnectionResetError("the connection was closed")
@@ -122,13 +123,13 @@ class Connection:
         try:
             await self._writer.drain()
         except ConnectionResetError:
-            # The reader knows more, such as an alert about the client certificate.
+            # The reader may have a more specific error, such as a TLS alert.
             if error := self._reader.exception():
                 raise error from None
             raise
 
     async def receive(self) -> Response:
-        """Reads the head of the answer."""
+        """Reads the status line and the headers of a response."""
         status, headers = 100, dict[str, str]()
         while 100 <= status < 200 and status != 101:
             try:
@@ -136,16 +137,16 @@ class Connection:
             except asyncio.IncompleteReadError as error:
                 if error.partial.startswith(TLS_ALERT):
                     why = "it speaks TLS; name the authority of its certificate (ca, OARLOCK_CA)"
-                    raise BadAnswer(why) from error
+                    raise BadResponseError(why) from error
                 if error.partial and not error.partial.startswith(b"HTTP/"):
-                    raise BadAnswer("the answer is no HTTP") from error
+                    raise BadResponseError("the answer is no HTTP") from error
                 raise ConnectionResetError("the connection was closed") from error
             except asyncio.LimitOverrunError as error:
-                raise BadAnswer("the answer is no HTTP") from error
+                raise BadResponseError("the answer is no HTTP") from error
             first, *rest = head.decode("latin-1").split("\r\n")
             protocol, _, code = first.partition(" ")
             if not protocol.startswith("HTTP/1.") or not code[:3].isdigit():
-                raise BadAnswer("the answer is no HTTP/1.1")
+                raise BadResponseError("the answer is no HTTP/1.1")
             status = int(code[:3])
             pairs = (line.partition(":") for line in rest if line)
             headers = {name.strip().lower(): value.strip() for name, _, value in pairs}
@@ -161,7 +162,7 @@ def _leak(endpoint: Endpoint) -> SettingsError:
 
 
 class Response:
-    """An answer whose body is read as it comes."""
+    """An HTTP response whose body is read incrementally."""
 
     def __init__(self, status: int, headers: dict[str, str], reader: asyncio.StreamReader) -> None:
         self.status = status
@@ -173,13 +174,13 @@ class Response:
         if self._chunked or status in (204, 304):
             self._left = 0
         self._ended = not self._chunked and self._left == 0
-        #: Whether the connection may be used again once the body is read.
+        #: Whether the connection can be reused after the body is read.
         self.keeps_alive = (
             self._left is not None and headers.get("connection", "").lower() != "close"
         )
 
     async def read(self) -> bytes:
-        """Returns the next part of the body, and nothing at its end."""
+        """Returns the next part of the body, or empty bytes at the end."""
         try:
             if not self._ended and self._chunked and self._left == 0:
                 await self._next_chunk()
@@ -190,14 +191,14 @@ class Response:
                 self._ended = not part
                 return part
             if not part:
-                raise BadAnswer("the answer ended early")
+                raise BadResponseError("the answer ended early")
             self._left -= len(part)
             if self._left == 0 and self._chunked:
                 await self._reader.readexactly(2)
             self._ended = self._left == 0 and not self._chunked
             return part
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ValueError) as error:
-            raise BadAnswer("the answer ended early, or is no HTTP") from error
+            raise BadResponseError("the answer ended early, or is no HTTP") from error
 
     async def _next_chunk(self) -> None:
         self._left = int((await self._reader.readuntil(b"\n")).partition(b";")[0], 16)
@@ -212,13 +213,13 @@ class Response:
         while part := await self.read():
             parts.append(part)
             size += len(part)
-            if size > ANSWER_BYTES_MAX:
-                raise BadAnswer(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
+            if size > RESPONSE_BYTES_MAX:
+                raise BadResponseError(f"the answer is longer than {RESPONSE_BYTES_MAX} bytes")
         return b"".join(parts)
 
 
-class Answers:
-    """Puts answers together that follow each other on one connection."""
+class PipelineParser:
+    """Incremental parser for the responses on a pipelined connection."""
 
     _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
@@ -226,12 +227,12 @@ class Answers:
         self._rest = b""
 
     def feed(self, part: bytes) -> list[tuple[int, bytes]]:
-        """Returns the status and body of each answer that is complete now."""
+        """Consumes bytes, and returns the status and body of each response that they complete."""
         data, begins, found = self._rest + part, 0, []
         while (ends := data.find(b"\r\n\r\n", begins)) >= 0:
             length = self._LENGTH.search(data, begins, ends)
             if length is None or not data.startswith(b"HTTP/1.1 ", begins):
-                raise BadAnswer("the answer is no HTTP/1.1, or has no length")
+                raise BadResponseError("the answer is no HTTP/1.1, or has no length")
             body = ends + 4
             ends = body + int(length[1])
             if len(data) < ends:
@@ -242,17 +243,17 @@ class Answers:
         return found
 
 
-class Events:
-    """Puts server-sent events together from the parts in which they arrive."""
+class EventParser:
+    """Incremental parser for server-sent events."""
 
     def __init__(self) -> None:
         self._rest = b""
 
     def feed(self, part: bytes) -> list[tuple[str, str]]:
-        """Returns the kind and data of each event that is complete now. Comments are none."""
+        """Consumes bytes, and returns the type and data of each complete event. Skips comments."""
         *frames, self._rest = (self._rest + part).replace(b"\r\n", b"\n").split(b"\n\n")
-        if len(self._rest) > ANSWER_BYTES_MAX:
-            raise BadAnswer("an event does not end")
+        if len(self._rest) > RESPONSE_BYTES_MAX:
+            raise BadResponseError("an event does not end")
         events = []
         for frame in frames:
             fields = dict[str, str]()
@@ -266,19 +267,19 @@ class Events:
 
 
 class Pool:
-    """Idle connections to one endpoint, and what is known of its addresses.
+    """The idle connections to one endpoint, and the failure history of its addresses.
 
-    A name may stand for several nodes. The address that failed last is tried last.
+    One host name may resolve to multiple nodes. The most recently failed address is tried last.
     """
 
     def __init__(self) -> None:
         self._idle: list[Connection] = []
-        #: Addresses that failed, the latest last.
+        #: Addresses that failed, oldest failure first.
         self._failed: list[str] = []
         self._has_several = False
 
-    def in_order(self, found: Found) -> Found:
-        """Returns the addresses of the name in the order in which they are tried."""
+    def in_order(self, found: AddressList) -> AddressList:
+        """Sorts resolved addresses into the order in which to try them."""
         addresses = {one[4][0] for one in found}
         self._has_several = len(addresses) > 1
         self._failed = [address for address in self._failed if address in addresses]
@@ -286,14 +287,14 @@ class Pool:
         return sorted(found, key=lambda one: ranks.get(one[4][0], 0))
 
     def avoid(self, address: str) -> None:
-        """Lets later requests go to another address, if the name has one."""
+        """Records a failure, so that later requests prefer another address of the host name."""
         self._failed = [*(it for it in self._failed if it != address), address]
         for connection in self._idle:
             if self._has_several and connection.address == address:
                 connection.abort()
 
     def take(self) -> Connection | None:
-        """Returns the connection that was used last, and closes those that are of no use."""
+        """Returns the most recently used connection, and closes those that are unusable."""
         usable = [connection for connection in self._idle if connection.is_usable]
         for connection in self._idle:
             if connection not in usable:
@@ -302,7 +303,7 @@ class Pool:
         return usable.pop() if usable else None
 
     def put(self, connection: Connection) -> None:
-        """Keeps a connection for later."""
+        """Returns a connection to the pool."""
         connection.idle_since = time.monotonic()
         self._idle.append(connection)
         if len(self._idle) > CALLS_MAX:

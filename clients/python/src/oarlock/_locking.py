@@ -1,10 +1,11 @@
-"""Taking and giving back locks.
+"""Acquires and releases the locks of a lock object. Runs on the background event loop.
 
-    ask without waiting --- held, and `wait` is given ---> stand in the queue
-                                                           (place lost: again, while time is left)
+The first request does not wait, so an uncontended acquire needs no event stream. If the lock is
+held and the caller wants to wait, a second request joins the queue. If the cluster drops that
+request, it is sent again while time remains.
 
-A caller that gives up leaves the queue by the lease id that comes with each place: a closed
-connection alone would keep the place for a while.
+After a disconnect, the cluster retains a waiter for a grace period. A caller that gives up
+therefore leaves the queue explicitly, by releasing the lease id from its `queued` event.
 """
 
 from __future__ import annotations
@@ -16,98 +17,108 @@ from dataclasses import replace
 from typing import Any, Callable
 
 from ._errors import LockHeld, LockLost, NotHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout
-from ._holding import Holding, leases_of
 from ._log import warn
 from ._nodes import Nodes
-from ._requests import WAIT_ONCE_MOST, Request, Wish, holder_state
+from ._renewal import HeldLeases, leases_of
+from ._requests import REQUEST_WAIT_MAX, AcquireSpec, Request, holder_state
 
-#: For how long a cancelled call waits until nothing of it is left behind.
+#: How long a cancelled acquire waits for its cleanup, in seconds.
 CLEANUP_SECONDS_MAX = 3.0
-#: How long a lost lock may take to be given back. It may live, though its holder must not trust it.
+#: Timeout for the release of a lost lock, in seconds. The lease may still exist in the cluster, and
+#: releasing it frees the lock sooner.
 LOST_RELEASE_SECONDS_MAX = 1.0
 
-#: Answers to a repeated request that say that its first place, or its grant, is gone.
-_PLACE_LOST = ("lease-gone", "lease-unknown")
+#: Error codes with which a retry reports that its queue entry or its grant no longer exists.
+_LEASE_ENDED = ("lease-gone", "lease-unknown")
 
-Hear = Callable[[dict[str, Any]], None]
+QueueListener = Callable[[dict[str, Any]], None]
 
 
-async def acquire(nodes: Nodes, wish: Wish, timeout: float, hear: Hear) -> Holding:
-    """Takes the locks, or waits for them as long as the wish says."""
+async def acquire(
+    nodes: Nodes, spec: AcquireSpec, timeout: float, listener: QueueListener
+) -> HeldLeases:
+    """Acquires the locks, waiting for up to `spec.wait` seconds."""
     began, waits = time.monotonic(), False
-    if wish.who.is_inherited and not wish.who.held and not await _can_join(nodes, wish, timeout):
-        wish = replace(wish, who=replace(wish.who, holder=None))
+    if (
+        spec.identity.is_inherited
+        and not spec.identity.held
+        and not await _can_join(nodes, spec, timeout)
+    ):
+        spec = replace(spec, identity=replace(spec.identity, holder=None))
     while True:
-        left = began + wish.wait - time.monotonic()
-        wait = min(max(left, 0.001), WAIT_ONCE_MOST) if waits else 0
+        left = began + spec.wait - time.monotonic()
+        wait = min(max(left, 0.001), REQUEST_WAIT_MAX) if waits else 0
         try:
-            return await _ask(nodes, wish, timeout, wait, hear)
+            return await _acquire_once(nodes, spec, timeout, wait, listener)
         except LockHeld:
-            if not wish.wait or (waits and left <= WAIT_ONCE_MOST):
+            if not spec.wait or (waits and left <= REQUEST_WAIT_MAX):
                 raise
             waits = True
-        except Refused as refused:
-            if not may_ask_anew(refused):
+        except Refused as rejected:
+            if not may_requeue(rejected):
                 raise
             if left + (0 if waits else timeout) <= 0:
-                message = f"{wish.names}: the place in the queue was lost; try again"
-                raise WaitTimeout(message, refused.problem) from refused
-            warn("%s: the place in the queue was lost; asking anew", wish.names)
+                message = f"{spec.names}: the place in the queue was lost; try again"
+                raise WaitTimeout(message, rejected.problem) from rejected
+            warn("%s: the place in the queue was lost; asking anew", spec.names)
 
 
-async def _can_join(nodes: Nodes, wish: Wish, timeout: float) -> bool:
-    """Whether the holder has one of the locks, or waits for it.
+async def _can_join(nodes: Nodes, spec: AcquireSpec, timeout: float) -> bool:
+    """Returns whether the named holder holds or waits for one of the locks.
 
-    Only then an inherited name counts: threads that used it for other locks would share them.
+    An inherited name applies only in that case. Otherwise all threads of the program would share
+    every lock under that name.
     """
     try:
-        state = (await nodes.ask(holder_state(str(wish.who.holder)), timeout)).data
+        state = (await nodes.send(holder_state(str(spec.identity.holder)), timeout)).data
     except NotHeld:
         return False
     locks = {it["lock"] for it in state["leases"] + state["waiting"] if "freeze" not in it}
-    return any(claim.name in locks for claim in wish.claims)
+    return any(claim.name in locks for claim in spec.claims)
 
 
-def may_ask_anew(refused: Refused) -> bool:
-    """Whether a request lost its place in the queue, and the program did not give it up."""
-    return refused.type in _PLACE_LOST and refused.problem.get("how") != "released"
+def may_requeue(rejected: Refused) -> bool:
+    """Returns whether the request lost its queue entry for a reason other than a release."""
+    return rejected.type in _LEASE_ENDED and rejected.problem.get("how") != "released"
 
 
-async def _ask(nodes: Nodes, wish: Wish, timeout: float, wait: float, hear: Hear) -> Holding:
-    """Asks for the locks, and stands in their queues for up to `wait` seconds."""
-    request = wish.request(wait)
-    #: The lease ids of this request by the names of the locks, as far as a node told them.
+async def _acquire_once(
+    nodes: Nodes, spec: AcquireSpec, timeout: float, wait: float, listener: QueueListener
+) -> HeldLeases:
+    """Sends one acquire request, which waits in the queues for up to `wait` seconds."""
+    request = spec.request(wait)
+    #: The lease ids from the `queued` events, by lock name.
     places: dict[str, str | None] = {}
-    #: Set when there is something to take back, or nothing any more.
+    #: Set once cleanup can proceed: all lease ids are known, or the request has finished.
     settled = asyncio.Event()
 
     def place(event: dict[str, Any]) -> None:
         places[str(event["lock"])] = event.get("lease_id")
-        if len(places) == len(wish.claims):
+        if len(places) == len(spec.claims):
             settled.set()
-        hear(event)
+        listener(event)
 
-    async def take() -> Holding:
+    async def take() -> HeldLeases:
         if wait:
-            answer = await nodes.follow(request, wait + timeout, place)
+            reply = await nodes.follow(request, wait + timeout, place)
         else:
-            answer = await nodes.acquire(request, timeout)
-        holding = Holding(nodes, leases_of(answer), wish.ttl, wish.max_hold)
+            reply = await nodes.acquire(request, timeout)
+        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold)
         try:
             await holding.confirm()
         except BaseException:
-            await _clean_up(_give_back(nodes, holding.lease_ids, timeout))
+            await _clean_up(_release_leases(nodes, holding.lease_ids, timeout))
             raise
         return holding
 
     async def undo() -> None:
-        # A wait without a stream does not tell its place.
+        # A plain request, the fallback for a rejected stream, gets no `queued` events.
         await asyncio.wait({asyncio.ensure_future(settled.wait())}, timeout=timeout)
         if taking.done():
-            await _give_back(nodes, taking.result().lease_ids, timeout)
+            await _release_leases(nodes, taking.result().lease_ids, timeout)
         else:
             taking.cancel()
-            await _give_back(nodes, filter(None, places.values()), timeout)
+            await _release_leases(nodes, filter(None, places.values()), timeout)
 
     taking = asyncio.ensure_future(take())
     taking.add_done_callback(lambda _: settled.set())
@@ -117,37 +128,37 @@ async def _ask(nodes: Nodes, wish: Wish, timeout: float, wait: float, hear: Hear
         await _clean_up(undo())
         raise
     except UnknownOutcome:
-        # The request may still stand in the queues.
-        await _clean_up(_give_back(nodes, filter(None, places.values()), timeout))
+        # The request may still be queued.
+        await _clean_up(_release_leases(nodes, filter(None, places.values()), timeout))
         raise
-    holding.keep()
+    holding.keep_alive()
     return holding
 
 
-async def release(holding: Holding, timeout: float) -> None:
-    """Gives the locks back, or says that they were lost before.
+async def release(holding: HeldLeases, timeout: float) -> None:
+    """Releases the locks. Raises `LockLost` if they had already been lost.
 
-    Without an answer they stay closed until their TTL ends: that is logged, and no error, because
-    the work under the locks is done.
+    If no node responds, the locks stay held until their TTL expires. That is logged instead of
+    raised, because the work under the locks has completed.
     """
     left = holding.remaining()
     if not holding.release():
-        await _clean_up(_give_back(holding.nodes, holding.lease_ids, LOST_RELEASE_SECONDS_MAX))
+        await _clean_up(_release_leases(holding.nodes, holding.lease_ids, LOST_RELEASE_SECONDS_MAX))
         raise lost(holding)
     try:
         limit = min(timeout, max(left, LOST_RELEASE_SECONDS_MAX))
-        await _give_back(holding.nodes, holding.lease_ids, limit)
-    except Refused as refused:
-        if refused.type not in _PLACE_LOST:
-            warn("%s: not released, and held until the TTL ends: %s", holding.names, refused)
+        await _release_leases(holding.nodes, holding.lease_ids, limit)
+    except Refused as rejected:
+        if rejected.type not in _LEASE_ENDED:
+            warn("%s: not released, and held until the TTL ends: %s", holding.names, rejected)
             return
-        holding.reason = str(refused)
-        raise lost(holding) from refused
+        holding.reason = str(rejected)
+        raise lost(holding) from rejected
     except OarlockError as error:
         warn("%s: held until the TTL ends: %s", holding.names, error)
 
 
-def lost(holding: Holding) -> LockLost:
+def lost(holding: HeldLeases) -> LockLost:
     """Returns the error for locks that were lost."""
     if holding.is_inherited:
         return LockLost(
@@ -160,19 +171,19 @@ def lost(holding: Holding) -> LockLost:
     )
 
 
-async def _give_back(nodes: Nodes, lease_ids: Iterable[str], limit: float) -> None:
-    """Releases leases that are held, and leaves the queues of those that wait."""
+async def _release_leases(nodes: Nodes, lease_ids: Iterable[str], limit: float) -> None:
+    """Releases leases. For a lease that is still queued, this cancels the wait."""
     requests = [Request("DELETE", f"/v1/leases/{it}", "released") for it in lease_ids]
-    answers = await asyncio.gather(
-        *(nodes.ask(request, limit) for request in requests), return_exceptions=True
+    replies = await asyncio.gather(
+        *(nodes.send(request, limit) for request in requests), return_exceptions=True
     )
-    for answer in answers:
-        if isinstance(answer, BaseException):
-            raise answer
+    for reply in replies:
+        if isinstance(reply, BaseException):
+            raise reply
 
 
 async def _clean_up(work: Coroutine[Any, Any, object]) -> None:
-    """Waits a moment for work that leaves nothing behind. It goes on if it takes longer."""
+    """Waits briefly for a cleanup, which continues in the background if it takes longer."""
     await asyncio.wait({_in_background(work)}, timeout=CLEANUP_SECONDS_MAX)
 
 
@@ -182,13 +193,13 @@ def _in_background(work: Coroutine[Any, Any, object]) -> asyncio.Future[None]:
         try:
             await work
         except Refused:
-            # What it should end had ended before.
+            # The lease had already ended.
             pass
         except OarlockError as error:
             warn("a lock may stay closed until its TTL ends: %s", error)
 
     task = asyncio.ensure_future(run())
-    # The loop alone would forget it.
+    # The event loop references its tasks only weakly.
     _cleaning.add(task)
     task.add_done_callback(_cleaning.discard)
     return task

@@ -1,8 +1,8 @@
-"""Warnings of the client, written in a thread of their own.
+"""Logs the client's warnings on a dedicated thread.
 
-A log can block: its pipe is not read, its terminal was stopped by Ctrl-S, a handler of the program
-is slow, or the main thread holds the mutex of a handler. The thread that renews the locks must not
-wait for that, so it only puts its lines into a queue, which never waits.
+Logging can block: a pipe is full, the terminal was stopped with Ctrl-S, a handler is slow, or the
+main thread holds a handler's mutex. The thread that renews leases must never block on that, so it
+only appends to a queue.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import queue
 from functools import partial
 from typing import Callable
 
-from ._once import Once
+from ._event import OneShotEvent
 
 log = logging.getLogger("oarlock")
 
-#: Lines that wait while the log blocks. Further ones are dropped.
+#: Maximum number of queued warnings. Further warnings are dropped while logging blocks.
 LINES_MAX = 1000
-#: At the exit of Python, lines that were not written yet have so many seconds.
+#: At interpreter exit, queued warnings get this many seconds to be written.
 FLUSH_SECONDS_MAX = 1.0
 
 
 class _Writer:
-    """The lines that wait, and the thread that writes them."""
+    """The queue of warnings, and the thread that writes them."""
 
     def __init__(self) -> None:
         self._lines: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
@@ -42,7 +42,7 @@ class _Writer:
                 # `threading.Thread` takes a mutex that the main thread may hold.
                 _thread.start_new_thread(self._write, ())
             except RuntimeError:
-                # There are too many threads. The next line tries again.
+                # The system is out of threads. The next warning tries again.
                 self._runs = False
 
     def _write(self) -> None:
@@ -50,18 +50,18 @@ class _Writer:
             while True:
                 self._lines.get()()
         finally:
-            # A handler of the program raised, which Python reports. The next line goes on.
+            # A log handler raised, which Python reports. The next warning starts a new thread.
             self._runs = False
 
     def flush(self) -> None:
         if self._runs:
-            written = Once()
-            self._lines.put(written.happen)
+            written = OneShotEvent()
+            self._lines.put(written.set)
             written.wait(FLUSH_SECONDS_MAX)
 
 
 class _Process:
-    """What this process has. A forked child has no thread that writes."""
+    """Per-process state. A forked child does not inherit the writer thread."""
 
     writer = _Writer()
 
@@ -71,7 +71,7 @@ class _Process:
 
 
 def warn(text: str, *values: object) -> None:
-    """Writes a warning, soon."""
+    """Queues a warning. Never blocks."""
     _Process.writer.put(partial(log.warning, text, *values))
 
 

@@ -1,8 +1,8 @@
 """The event loop of the background thread.
 
-It differs from the one of asyncio where that depends on the rest of the program. It looks names up
-and reads files in threads of its own, because the executor of asyncio takes no work once the main
-thread has ended. Its errors go through the queue of the log.
+It avoids the parts of asyncio that depend on the rest of the program. DNS lookups and file reads
+run on dedicated threads, because the default executor rejects work once the main thread has exited.
+Errors are reported through the non-blocking queue in `_log.py`.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ from typing import Any, Callable, TypeVar
 from ._log import warn
 
 T = TypeVar("T")
-#: A function, and where its result goes.
+#: A blocking function, and the future for its result.
 _Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
-# Not `new_event_loop`: the program may have chosen a loop that its threads cannot share.
+# Avoid `new_event_loop`: the program may have installed a loop type that is not thread-safe.
 if sys.platform == "win32":
     _Loop = asyncio.ProactorEventLoop
 else:
     _Loop = asyncio.SelectorEventLoop
 
-#: What `socket.getaddrinfo` returns.
-Found = list[tuple[Any, ...]]
+#: The result of `socket.getaddrinfo`.
+AddressList = list[tuple[Any, ...]]
 
-#: Puts the addresses of a name into the order in which the task that connects tries them.
-in_order: ContextVar[Callable[[Found], Found]] = ContextVar("in_order", default=list)
+#: Sorts resolved addresses. The connecting task sets it, and `getaddrinfo` below applies it.
+in_order: ContextVar[Callable[[AddressList], AddressList]] = ContextVar("in_order", default=list)
 
 
 class BackgroundLoop(_Loop):
-    """An event loop that goes on when the main thread has ended."""
+    """An event loop that keeps working after the main thread has exited."""
 
     def __init__(self) -> None:
         super().__init__()
-        # The debug mode is for the program's own loop. Here it would slow down renewals.
+        # Debug mode is meant for the application's loop. Here it would slow down renewals.
         self.set_debug(False)
         self.set_exception_handler(_report)
-        #: Names that are looked up now, however many connections wait for each.
+        #: DNS lookups in progress. Concurrent connections to one host share a lookup.
         self._lookups: dict[tuple[Any, ...], asyncio.Future[Any]] = {}
-        #: What the threads do next, and how much of it has no result yet.
+        #: Jobs for the worker threads. `_pending` counts those without a result.
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         self._pending = 0
-        #: Threads for what may block. They stay: some releases of Python start no thread once the
-        #: main thread has ended.
+        #: The number of worker threads. They never exit, because some Python versions cannot start
+        #: a thread after the main thread has exited.
         self._threads = 0
 
     async def getaddrinfo(
@@ -62,18 +62,16 @@ class BackgroundLoop(_Loop):
         proto: int = 0,
         flags: int = 0,
     ) -> Any:  # noqa: ANN401
-        """Looks a name up without the executor of asyncio."""
-        question = (host, port, family, type, proto, flags)
-        lookup = self._lookups.get(question)
+        """Resolves a host name without the default executor."""
+        query = (host, port, family, type, proto, flags)
+        lookup = self._lookups.get(query)
         if lookup is None:
-            lookup = self._lookups[question] = self.in_thread(
-                partial(socket.getaddrinfo, *question)
-            )
-            lookup.add_done_callback(lambda _: self._lookups.pop(question))
+            lookup = self._lookups[query] = self.in_thread(partial(socket.getaddrinfo, *query))
+            lookup.add_done_callback(lambda _: self._lookups.pop(query))
         return in_order.get()(await asyncio.shield(lookup))
 
     def in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Calls something that may block for long."""
+        """Runs a blocking function on a worker thread."""
         result: asyncio.Future[T] = self.create_future()
         self._jobs.put((function, result))
         self._pending += 1
@@ -83,7 +81,8 @@ class BackgroundLoop(_Loop):
                 _thread.start_new_thread(self._work, ())
                 self._threads += 1
             except RuntimeError:
-                # The others go on with it. Without any, a short stop here is better than no result.
+                # The existing workers will run the job. If there are none, blocking the loop
+                # briefly is better than never producing a result.
                 if not self._threads:
                     self._do(*self._jobs.get())
         return result
@@ -108,7 +107,7 @@ class BackgroundLoop(_Loop):
             result.set_result(found)
         else:
             result.set_exception(error)
-            # Marks the error as seen: those who asked may have given up.
+            # Retrieve the exception, or asyncio would log it if the callers have stopped waiting.
             result.exception()
 
 

@@ -1,7 +1,7 @@
-"""Certificates and keys in PEM as people save them.
+r"""Normalizes PEM certificates and keys.
 
-Editors, secrets in JSON and variables of CI systems change the line ends, also into the two
-characters `\\n`. OpenSSL then finds nothing in the text. No error says what a text holds.
+Editors, JSON secrets and CI variables alter line endings, sometimes into the two characters `\n`.
+OpenSSL then finds no PEM section. Error messages never include the content, which may be a key.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import textwrap
 
 from ._errors import SettingsError
 
-#: How a text begins; a setting that names a file may hold the text itself.
+#: The start of a PEM section. It distinguishes inline PEM from a file path in a setting.
 MARKER = "-----BEGIN "
 _SECTION = re.compile(r"-----BEGIN ([^-]+)-----(.*?)-----END \1-----", re.DOTALL)
 
 
 def clean(text: str) -> str:
-    """Returns the sections of the text, written as OpenSSL reads them."""
+    """Extracts the PEM sections of the text, and reformats them for OpenSSL."""
     sections = _SECTION.findall(re.sub(r"\\+[nr]", "\n", text))
     return "".join(
         f"{MARKER}{label}-----\n{_wrapped(content)}\n-----END {label}-----\n"
@@ -33,17 +33,17 @@ def _wrapped(content: str) -> str:
 
 
 def load_chain(context: ssl.SSLContext, cert: str, key: str) -> None:
-    """Gives the context a certificate and its key; both are texts."""
+    """Loads a client certificate and its key, both PEM strings, into the context."""
     if "ENCRYPTED" in key:
         raise SettingsError(
             "the key is encrypted, and a client asks for no password; "
             "save it without one: openssl pkey -in OLD -out NEW"
         )
-    # OpenSSL reads both from files alone. Nobody else can look into this folder.
-    with tempfile.TemporaryDirectory() as folder:
-        cert_path, key_path = os.path.join(folder, "cert"), os.path.join(folder, "key")
+    # The `ssl` module loads these only from files. The directory is private to this user.
+    with tempfile.TemporaryDirectory() as directory:
+        cert_path, key_path = os.path.join(directory, "cert"), os.path.join(directory, "key")
         for path, text in ((cert_path, cert), (key_path, key)):
             with open(path, "w", encoding="utf-8") as file:
                 file.write(clean(text))
-        # Without a password, a key that needs one would make OpenSSL ask at the terminal.
+        # Pass an empty password, or OpenSSL would prompt at the terminal for an encrypted key.
         context.load_cert_chain(cert_path, key_path, password=lambda: "")

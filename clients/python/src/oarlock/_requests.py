@@ -1,4 +1,4 @@
-"""What is asked of a cluster, as values. Arguments are checked here, before anything is sent."""
+"""Builds the requests of the HTTP API, and validates arguments before anything is sent."""
 
 from __future__ import annotations
 
@@ -11,52 +11,53 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from ._durations import Duration, milliseconds, seconds
-from ._terms import MAX_HOLD_MOST, Terms
-from ._who import Who
+from ._identity import Identity
+from ._terms import MAX_HOLD_MAX, Terms
 
-TTL_LEAST, TTL_MOST = 0.1, 86_400.0
-HOLDER_TTL_MOST = 366 * 86_400.0
-#: A shorter TTL counts as this one: renewals need time, and a busy machine answers after 50 ms.
-TTL_KEPT_LEAST = 0.5
-#: Longest wait of one request. A longer one is asked for again.
-WAIT_ONCE_MOST = 3_600.0
-LOCK_DELAY_MOST = 3_600.0
-LOCKS_MOST = 64
+TTL_MIN, TTL_MAX = 0.1, 86_400.0
+HOLDER_TTL_MAX = 366 * 86_400.0
+#: Shorter TTLs are raised to this value. A renewal needs time, and a busy host can take 50 ms to
+#: respond.
+RENEWED_TTL_MIN = 0.5
+#: The longest wait that one request can specify. A longer wait needs multiple requests.
+REQUEST_WAIT_MAX = 3_600.0
+LOCK_DELAY_MAX = 3_600.0
+LOCKS_MAX = 64
 
-#: How long the cluster keeps the place of a waiter that it does not hear: longer than a silent node
-#: stays unnoticed (`_nodes.SILENCE`), and than it takes to reach another.
+#: How long the cluster retains a disconnected waiter. It must exceed the time to detect a hung node
+#: (`STREAM_IDLE_SECONDS` in `_attempt.py`) and to reach another one.
 GRACE_MS = 20_000
 
 
 @dataclass(frozen=True)
 class Request:
-    """One call of the HTTP API."""
+    """One request of the HTTP API."""
 
     method: str
     path: str
-    #: The field by which an answer is known to come from oarlock.
+    #: A field of every successful response. It identifies the server as an oarlock node.
     expects: str
     body: Mapping[str, Any] | None = None
-    #: Whether a second time has no second effect.
-    repeatable: bool = True
+    #: Whether it is safe to send the request more than once.
+    idempotent: bool = True
 
     @property
-    def changes(self) -> bool:
-        """Whether it leaves something behind when it is done."""
+    def is_write(self) -> bool:
+        """Whether the request modifies the state of the cluster."""
         return self.method != "GET"
 
     def with_wait(self, wait: float) -> Request:
-        """Returns a repeat of a request for locks that waits for them."""
+        """Returns a copy of an acquire with the same request id and a different wait."""
         return replace(self, body={**(self.body or {}), "wait_ms": milliseconds(wait)})
 
     def encoded(self) -> bytes:
-        """Returns the body as it is sent."""
+        """Returns the serialized body."""
         return b"" if self.body is None else json.dumps(self.body).encode()
 
 
 @dataclass(frozen=True)
 class Claim:
-    """One of several locks that are taken together."""
+    """One lock of a multi-lock request, with its mode and lock-delay."""
 
     name: str
     shared: bool = False
@@ -80,73 +81,73 @@ class Claim:
         if self.permits is not None and self.limit is not None and self.permits > self.limit:
             raise ValueError(f"{self.permits} permits of {self.limit} can never be had")
         if self.lock_delay is not None:
-            seconds(self.lock_delay, "lock_delay", 0, LOCK_DELAY_MOST)
+            seconds(self.lock_delay, "lock_delay", 0, LOCK_DELAY_MAX)
 
     def fields(self) -> dict[str, Any]:
-        """Returns the fields that the API has for this."""
+        """Returns the corresponding fields of the request body."""
         found: dict[str, Any] = {"mode": "shared" if self.shared else "exclusive"}
         if self.limit is not None:
             found = {"mode": "permits", "permits": self.permits or 1, "limit": self.limit}
         if self.lock_delay is not None:
-            delay = seconds(self.lock_delay, "lock_delay", 0, LOCK_DELAY_MOST)
+            delay = seconds(self.lock_delay, "lock_delay", 0, LOCK_DELAY_MAX)
             found["lock_delay_ms"] = milliseconds(delay)
         return found
 
 
 @dataclass(frozen=True)
-class Wish:
-    """Locks that a client wants, and on which terms."""
+class AcquireSpec:
+    """The validated arguments of an acquire: the locks and all options."""
 
     claims: tuple[Claim, ...]
-    #: Whether they were asked for as several, even if there is one.
-    together: bool
+    #: Whether to use the multi-lock endpoint, even for a single lock.
+    is_multi: bool
     ttl: float
     wait: float
-    who: Who
+    identity: Identity
     metadata: Mapping[str, str] = field(default_factory=dict)
     terms: Terms | None = None
 
     @property
     def names(self) -> str:
-        """The names of the locks, for messages."""
+        """The names of the locks, formatted for messages."""
         return ", ".join(f"`{claim.name}`" for claim in self.claims)
 
     @property
     def max_hold(self) -> float | None:
-        """After how many seconds the locks end, however often they are renewed."""
+        """The maximum hold time in seconds. Renewals cannot extend the leases beyond it."""
         if self.terms is None or self.terms.max_hold is None:
             return None
-        return seconds(self.terms.max_hold, "max_hold", 0, MAX_HOLD_MOST)
+        return seconds(self.terms.max_hold, "max_hold", 0, MAX_HOLD_MAX)
 
     def request(self, wait: float = 0.0) -> Request:
-        """Returns a new request for the locks, whose repeats have one effect."""
-        body = self.who.fields(self.metadata)
+        """Builds an acquire request with a new request id, which makes its retries idempotent."""
+        body = self.identity.fields(self.metadata)
         body.update(request_id=str(uuid.uuid4()), ttl_ms=ttl_field(self.ttl))
         if self.terms is not None:
             body.update(self.terms.fields())
         if wait:
             body.update(wait_ms=max(milliseconds(wait), 1), grace_ms=GRACE_MS)
-        if self.together:
+        if self.is_multi:
             body["locks"] = [{"name": claim.name, **claim.fields()} for claim in self.claims]
             return Request("POST", "/v1/locks", "leases", body)
         only = self.claims[0]
         return Request("POST", lock_path(only.name), "lease_id", {**body, **only.fields()})
 
 
-def wish(
+def acquire_spec(
     claims: Iterable[Claim],
-    together: bool,
+    is_multi: bool,
     ttl: Duration,
     wait: Duration,
-    who: Who,
+    identity: Identity,
     metadata: Mapping[str, str] | None,
     terms: Terms | None = None,
-) -> Wish:
-    """Checks the terms, and returns them with the locks."""
+) -> AcquireSpec:
+    """Validates the arguments of an acquire, and returns them as an `AcquireSpec`."""
     claims = tuple(claims)
-    if not 1 <= len(claims) <= LOCKS_MOST:
-        raise ValueError(f"1 to {LOCKS_MOST} locks are taken together, not {len(claims)}")
-    _check_who(who)
+    if not 1 <= len(claims) <= LOCKS_MAX:
+        raise ValueError(f"1 to {LOCKS_MAX} locks are taken together, not {len(claims)}")
+    _check_identity(identity)
     if terms is not None and not isinstance(terms, Terms):
         raise TypeError(f"terms are oarlock.Terms, not {terms!r}")
     if metadata is not None:
@@ -159,51 +160,51 @@ def wish(
     if terms is not None and terms.reason is not None:
         _text(terms.reason, "reason")
         more["reason"] = terms.reason
-    if who.is_kept:
+    if identity.is_persistent:
         lives = holder_ttl(ttl)
     else:
-        lives = max(seconds(ttl, "ttl", TTL_LEAST, TTL_MOST), TTL_KEPT_LEAST)
-    return Wish(
+        lives = max(seconds(ttl, "ttl", TTL_MIN, TTL_MAX), RENEWED_TTL_MIN)
+    return AcquireSpec(
         claims,
-        together,
+        is_multi,
         ttl=lives,
         wait=seconds(wait, "wait", 0, math.inf),
-        who=who,
+        identity=identity,
         metadata={**(metadata or {}), **more},
         terms=terms,
     )
 
 
-def _check_who(who: Who) -> None:
-    if who.owner is not None:
-        _text(who.owner, "owner")
-    if who.holder is not None:
-        check_holder(who.holder)
-    if not isinstance(who.held, bool):
-        raise TypeError(f"held is True or False, not {who.held!r}")
-    if who.held and who.holder is None:
+def _check_identity(identity: Identity) -> None:
+    if identity.owner is not None:
+        _text(identity.owner, "owner")
+    if identity.holder is not None:
+        check_holder(identity.holder)
+    if not isinstance(identity.held, bool):
+        raise TypeError(f"held is True or False, not {identity.held!r}")
+    if identity.held and identity.holder is None:
         raise ValueError("held needs the name of a holder: pass holder, or set OARLOCK_AS")
 
 
 def check_holder(name: str) -> None:
-    """Raises unless the name of a holder can be sent."""
+    """Raises unless the holder name is a non-empty, encodable string."""
     _text(name, "the name of a holder")
     if not name:
         raise ValueError("the name of a holder is empty")
 
 
 def holder_ttl(ttl: Duration) -> float:
-    """Returns the TTL of a holder in seconds. With `math.inf` it never expires."""
-    return math.inf if ttl == math.inf else seconds(ttl, "ttl", TTL_LEAST, HOLDER_TTL_MOST)
+    """Validates the TTL of a named holder and returns it in seconds. `math.inf` means no expiry."""
+    return math.inf if ttl == math.inf else seconds(ttl, "ttl", TTL_MIN, HOLDER_TTL_MAX)
 
 
 def ttl_field(ttl: float) -> int | None:
-    """Returns a TTL as the API has it."""
+    """Converts a TTL to the value of `ttl_ms`."""
     return None if ttl == math.inf else milliseconds(ttl)
 
 
 def check_name(name: str) -> None:
-    """Raises unless the name can be sent. The cluster has further rules, and explains them."""
+    """Raises unless the lock name is a non-empty, encodable string. The server checks the rest."""
     _text(name, "the name of a lock")
     if not name:
         raise ValueError("the name of a lock is empty")
@@ -219,23 +220,23 @@ def _text(value: str, what: str) -> None:
 
 
 def lock_path(name: str) -> str:
-    """Returns the path of a lock. The slash separates the parts of a name."""
+    """Returns the URL path of a lock. Slashes in the name are not escaped."""
     return "/v1/locks/" + quote(name, safe="/")
 
 
 def inspect(name: str, stale: bool) -> Request:
-    """Returns the request for the state of a lock."""
+    """Builds the request for the state of a lock."""
     check_name(name)
     return Request("GET", lock_path(name) + ("?consistency=stale" if stale else ""), "lock")
 
 
 def holder_state(name: str) -> Request:
-    """Returns the request for what a named holder has."""
+    """Builds the request for the state of a named holder."""
     return Request("GET", "/v1/holders?as=" + quote(name, safe=""), "leases")
 
 
 def page(prefix: str, cursor: str | None) -> Request:
-    """Returns the request for a page of the locks whose names begin with `prefix`."""
+    """Builds the request for one page of the locks whose names start with `prefix`."""
     _text(prefix, "prefix")
     query = {"prefix": prefix, "limit": "1000", **({"cursor": cursor} if cursor else {})}
     return Request("GET", "/v1/locks?" + urlencode(query, quote_via=quote), "locks")
@@ -244,7 +245,7 @@ def page(prefix: str, cursor: str | None) -> Request:
 def force_release(
     name: str, reason: str, token: int | None, every: bool, lock_delay: Duration | None
 ) -> Request:
-    """Returns the request that takes a lock from its holders."""
+    """Builds a force-release request."""
     check_name(name)
     _text(reason, "reason")
     if token is not None and (isinstance(token, bool) or not isinstance(token, int)):
@@ -254,8 +255,8 @@ def force_release(
     query = {"all": "true"} if token is None else {"token": str(token)}
     query["reason"] = reason
     if lock_delay is not None:
-        delay = seconds(lock_delay, "lock_delay", 0, LOCK_DELAY_MOST)
+        delay = seconds(lock_delay, "lock_delay", 0, LOCK_DELAY_MAX)
         query["lock_delay_ms"] = str(milliseconds(delay))
     path = f"{lock_path(name)}?{urlencode(query, quote_via=quote)}"
-    # A second time could take the lock from a holder that came in between.
-    return Request("DELETE", path, "released", repeatable=token is not None)
+    # Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
+    return Request("DELETE", path, "released", idempotent=token is not None)

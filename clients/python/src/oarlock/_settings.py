@@ -1,7 +1,7 @@
-"""Where the cluster is and who asks: arguments first, then the variables of the command line.
+"""Reads endpoints and credentials from arguments, or else from the CLI's environment variables.
 
-Editors, shells and CI systems add byte order marks, line ends, spaces and quotes that their users
-do not see. They are removed here, as the command line removes them.
+Editors, shells and CI systems add invisible byte order marks, line endings, spaces and quotes. They
+are stripped here in the same way as in the CLI.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PathLike = Union[str, "os.PathLike[str]"]
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Address of a node."""
+    """The address of a node."""
 
     host: str
     port: int
@@ -40,24 +40,24 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class Source:
-    """What settings are read from. The files may change while a program runs."""
+    """The inputs from which `Settings` are loaded. The files may change while a program runs."""
 
     endpoints: tuple[Endpoint, ...]
-    #: A text with the access token, unless a file has it.
+    #: A string that contains the access token. Ignored if `token_file` is set.
     token: str = field(repr=False)
-    #: What the program or its user calls the place of the token.
+    #: The argument, variable or file that supplied the token, for error messages.
     token_name: str
     token_file: str | None
-    #: Files, or the texts themselves.
+    #: File paths, or inline PEM.
     ca: str | None = field(repr=False)
     cert: str | None = field(repr=False)
     key: str | None = field(repr=False)
     insecure: bool
-    #: What `OARLOCK_INSECURE` says.
-    switch: str
+    #: The value of `OARLOCK_INSECURE`.
+    insecure_variable: str
 
     def read(self, last: Settings | None = None) -> Settings:
-        """Returns what the files hold now, or says what is wrong. `last` is what they held."""
+        """Loads the settings, or raises `SettingsError`. Returns `last` if no file has changed."""
         read_at = time.monotonic()
         contents = self._contents({} if last is None else last.contents)
         if last is not None and contents == last.contents:
@@ -65,22 +65,28 @@ class Source:
         text = self.token if self.token_file is None else _plain(contents[self.token_file])
         token = _token(text, self.token_name)
         if token is None and last is not None and last.token is not None:
-            # A file that is being written is empty for a moment.
+            # A file is briefly empty while it is being rewritten.
             return last
-        if token is not None and not self.insecure and self.switch not in (*_TRUE, *_FALSE):
-            raise SettingsError(f"OARLOCK_INSECURE is true or false, not {self.switch!r}")
+        if (
+            token is not None
+            and not self.insecure
+            and self.insecure_variable not in (*_TRUE, *_FALSE)
+        ):
+            raise SettingsError(
+                f"OARLOCK_INSECURE is true or false, not {self.insecure_variable!r}"
+            )
         return Settings(
             source=self,
             contents=contents,
             endpoints=self.endpoints,
             token=token,
-            insecure=self.insecure or self.switch in _TRUE,
+            insecure=self.insecure or self.insecure_variable in _TRUE,
             tls=self._tls(contents),
             read_at=read_at,
         )
 
     def _contents(self, before: Mapping[str, bytes]) -> dict[str, bytes]:
-        """Reads the files. One that is away for a moment, or a pipe, keeps what it held before."""
+        """Reads the files. A pipe or a temporarily missing file keeps its previous content."""
         paths = {path for path in (self.token_file, self.ca, self.cert, self.key) if path}
         return {
             path: before[path] if path in before and not os.path.isfile(path) else _read(path)
@@ -89,7 +95,7 @@ class Source:
         }
 
     def _tls(self, contents: Mapping[str, bytes]) -> ssl.SSLContext | None:
-        def text(given: str) -> _Text:
+        def text(given: str) -> _PemSource:
             return _shown(given), _plain(contents.get(given, given.encode()))
 
         chain = (text(self.cert), text(self.key)) if self.cert and self.key else None
@@ -98,7 +104,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Settings:
-    """All that connections depend on, as it was at one moment."""
+    """A snapshot of the endpoints and credentials that connections use."""
 
     source: Source = field(repr=False)
     contents: Mapping[str, bytes] = field(repr=False)
@@ -110,12 +116,12 @@ class Settings:
 
     @property
     def would_leak(self) -> bool:
-        """Whether an unencrypted connection to another machine would give the token away."""
+        """Whether a connection to another host would expose the access token in plaintext."""
         return self.token is not None and self.tls is None and not self.insecure
 
 
 def is_loopback(host: str) -> bool | None:
-    """Returns whether an address is of this machine; `None` if `host` is a name."""
+    """Returns whether `host` is a loopback address, or `None` if it is a host name."""
     try:
         address = ipaddress.ip_address(host.split("%")[0])
     except ValueError:
@@ -125,7 +131,7 @@ def is_loopback(host: str) -> bool | None:
 
 
 def clean(text: str) -> str:
-    """Returns the value that a person meant: no marks, spaces, line ends or quotes around it."""
+    """Strips byte order marks, whitespace and one pair of quotes from around a value."""
     text = _trim(text)
     if len(text) >= 2 and text[0] == text[-1] and text[0] in "\"'":
         text = _trim(text[1:-1])
@@ -147,7 +153,7 @@ def read_settings(
     insecure: bool,
     variables: Mapping[str, str],
 ) -> Settings:
-    """Returns the settings that the arguments and variables describe, or says what is wrong."""
+    """Loads the settings from arguments and environment variables, or raises `SettingsError`."""
 
     def chosen(argument: PathLike | None, name: str, variable: str) -> str | None:
         if argument is None:
@@ -183,7 +189,7 @@ def read_settings(
         cert=cert,
         key=key,
         insecure=insecure,
-        switch=clean(variables.get("OARLOCK_INSECURE", "")).lower(),
+        insecure_variable=clean(variables.get("OARLOCK_INSECURE", "")).lower(),
     )
     return source.read()
 
@@ -193,7 +199,7 @@ def _endpoint_texts(endpoints: str | Iterable[str]) -> list[str]:
     for one in given:
         if not isinstance(one, str):
             raise TypeError(f"an endpoint is a text such as 'host:7400', not {one!r}")
-    # A list may be quoted as a whole, and so may its entries.
+    # The whole list may be quoted, and so may each entry.
     texts = [part.strip("\ufeff\"'") for one in given for part in re.split(r"[,\s]", one)]
     texts = [text for text in texts if text]
     if not texts:
@@ -203,7 +209,7 @@ def _endpoint_texts(endpoints: str | Iterable[str]) -> list[str]:
 
 def _endpoint(text: str) -> Endpoint:
     address = text
-    shown = text.rpartition("@")[2]  # A user name and a password may stand before it.
+    shown = text.rpartition("@")[2]  # Omit a user name and password.
     for scheme in ("https://", "http://"):
         if address.lower().startswith(scheme):
             address = address[len(scheme) :]
@@ -219,9 +225,9 @@ def _endpoint(text: str) -> Endpoint:
 
 def _token(text: str, name: str) -> str | None:
     if not clean(text):
-        # Also an empty file is no error: the cluster may have no tokens yet.
+        # An empty file is not an error: the cluster may not have any tokens yet.
         return None
-    # A file may have other lines and quotes of any kind around the token.
+    # A file may contain other lines, and any kind of quotes around the token.
     tokens = set(_ACCESS_TOKEN.findall(text)) or {clean(text)}
     token: str = tokens.pop()
     if tokens or not all("!" <= character <= "~" for character in token):
@@ -242,7 +248,7 @@ def _read(path: str) -> bytes:
 
 
 def _plain(data: bytes) -> str:
-    """Returns the plain characters of a file. UTF-16 puts a zero byte beside each of them."""
+    """Decodes ASCII content from UTF-8 or UTF-16, which pads each character with a zero byte."""
     data = data.replace(b"\0", b"")
     for mark in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
         if data.startswith(mark):
@@ -250,11 +256,11 @@ def _plain(data: bytes) -> str:
     return data.decode("utf-8", "replace")
 
 
-#: The name of a file, or what stands for it in messages, and what it holds.
-_Text = tuple[str, str]
+#: The name to show in error messages, and the PEM content.
+_PemSource = tuple[str, str]
 
 
-def _tls(ca: _Text, chain: tuple[_Text, _Text] | None) -> ssl.SSLContext:
+def _tls(ca: _PemSource, chain: tuple[_PemSource, _PemSource] | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if not ssl.HAS_TLSv1_3:
         raise SettingsError(f"the nodes speak TLS 1.3, and this Python has {ssl.OPENSSL_VERSION}")
@@ -276,6 +282,5 @@ def _tls(ca: _Text, chain: tuple[_Text, _Text] | None) -> ssl.SSLContext:
 
 
 def _shown(given: str) -> str:
-    """Returns what stands for a file in messages: CI systems keep certificates in variables, so the
-    text of one may stand in place of its path."""
+    """Returns the name of a PEM setting for error messages, which must not reveal inline PEM."""
     return "the text" if _pem.MARKER in given else given

@@ -1,4 +1,4 @@
-"""What a request asks for besides its locks: the coordination of deployments."""
+"""Optional acquire parameters for the coordination of deployments."""
 
 from __future__ import annotations
 
@@ -7,28 +7,30 @@ from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
 
-MAX_HOLD_LEAST, MAX_HOLD_MOST = 1.0, 366 * 86_400.0
-MIN_HOLD_MOST = MAX_HOLD_MOST
+MAX_HOLD_MIN, MAX_HOLD_MAX = 1.0, 366 * 86_400.0
+MIN_HOLD_MAX = MAX_HOLD_MAX
 #: A job that runs once per tick closes its lock for this part of it. The rest allows for drift.
 TICK_CLOSED_PART = 0.9
-TICK_LEAST = 1.0
-PRIORITY_MOST = 9
+PERIOD_MIN = 1.0
+PRIORITY_MAX = 9
 
 
 @dataclass(frozen=True)
 class Terms:
-    """Terms of a request. All nodes have to know them, since release 0.2.
+    """Options of an acquire. They require release 0.2 or later on all nodes.
 
-    build: the number of the build that is deployed. It replaces older builds that wait, and no
-        older one follows it: those raise `Refused` of the type `superseded`.
-    priority: 0 to 9; greater ones are served first.
-    max_hold, min_hold: in seconds; the lock is lost after the first, and closed to others until
-        the second is over. The holder hears of the loss a third of the TTL before.
-    any: `True` takes one of the locks, the first that is free. A number takes so many of them, all
-        in one step.
-    under: the lease id of a freeze, which then does not keep this client out.
-    override: why the request passes all freezes and newer builds; needs the right `force`.
-    reason: why the program wants the lock; others read it when they are refused or wait.
+    build: the number of the build to deploy. It replaces older builds in the queue, and no older
+        build is granted after it. Those requests raise `Refused` with the type `superseded`.
+    priority: 0 to 9; higher priorities are served first.
+    max_hold: the lock is lost after this many seconds. The loss is reported a third of the TTL
+        earlier.
+    min_hold: others cannot acquire the lock until this many seconds after the grant.
+    any: `True` acquires the first available of the locks. A number acquires that many of them
+        atomically.
+    under: the lease id of a freeze that this request bypasses.
+    override: the reason for bypassing all freezes and newer builds. Requires the permission
+        `force`.
+    reason: why the program needs the lock. Clients that wait or are rejected see it.
     """
 
     build: int | None = None
@@ -46,8 +48,8 @@ class Terms:
                 raise TypeError(f"{what} is a whole number, not {number!r}")
             if number is not None and number < 0:
                 raise ValueError(f"{what} is at least 0, not {number}")
-        if self.priority is not None and self.priority > PRIORITY_MOST:
-            raise ValueError(f"priority is at most {PRIORITY_MOST}, not {self.priority}")
+        if self.priority is not None and self.priority > PRIORITY_MAX:
+            raise ValueError(f"priority is at most {PRIORITY_MAX}, not {self.priority}")
         if self._count is not None and self._count < 1:
             raise ValueError(f"any is True or a number of locks, at least 1, not {self.any}")
         if self.under is not None and self.override is not None:
@@ -59,7 +61,7 @@ class Terms:
         return self.any if type(self.any) is int else None
 
     def fields(self) -> dict[str, Any]:
-        """Returns the fields that the API has for this."""
+        """Returns the corresponding fields of the request body."""
         found: dict[str, Any] = {
             "build": self.build,
             "priority": self.priority,
@@ -69,12 +71,10 @@ class Terms:
             "override": self.override,
         }
         if self.max_hold is not None:
-            longest = seconds(self.max_hold, "max_hold", MAX_HOLD_LEAST, MAX_HOLD_MOST)
+            longest = seconds(self.max_hold, "max_hold", MAX_HOLD_MIN, MAX_HOLD_MAX)
             found["max_hold_ms"] = milliseconds(longest)
         if self.min_hold is not None:
-            found["min_hold_ms"] = milliseconds(
-                seconds(self.min_hold, "min_hold", 0, MIN_HOLD_MOST)
-            )
+            found["min_hold_ms"] = milliseconds(seconds(self.min_hold, "min_hold", 0, MIN_HOLD_MAX))
         return {name: value for name, value in found.items() if value is not None}
 
 
@@ -84,5 +84,5 @@ def once_per(every: Duration, terms: Terms | None) -> Terms:
         raise TypeError(f"terms are oarlock.Terms, not {terms!r}")
     if terms is not None and terms.min_hold is not None:
         raise ValueError("once sets min_hold itself, from every")
-    closed = seconds(every, "every", TICK_LEAST, MIN_HOLD_MOST) * TICK_CLOSED_PART
+    closed = seconds(every, "every", PERIOD_MIN, MIN_HOLD_MAX) * TICK_CLOSED_PART
     return replace(terms or Terms(), min_hold=closed)

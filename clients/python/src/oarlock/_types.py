@@ -1,4 +1,4 @@
-"""What the low-level calls return: the JSON of the HTTP API, as typed dictionaries."""
+"""Result types. Most are typed dictionaries that mirror the JSON of the HTTP API."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 
 
 class Holder(TypedDict):
-    """A holder of a lock, as others see it. `metadata["oarlock.as"]` is its name, if it has one."""
+    """A holder of a lock. For a named holder, `metadata["oarlock.as"]` contains its name."""
 
     owner: str
     mode: str
@@ -30,18 +30,18 @@ class Waiter(TypedDict):
 
 @dataclass(frozen=True)
 class Wanted:
-    """Who waits for a lock that this program holds."""
+    """The waiters for a lock that this program holds."""
 
-    #: How many requests wait.
+    #: The number of waiting requests.
     waiting: int
-    #: The first of them.
+    #: The waiter at the head of the queue.
     first: Waiter
-    #: The newest build among them, if any has a build.
+    #: The highest build number among the waiters, if any has one.
     newest_build: int | None
 
     @classmethod
     def of(cls, renewal: dict[str, Any]) -> Wanted | None:
-        """Returns what the answer to a renewal tells; `None` if no request waits."""
+        """Extracts the waiters from a renewal response. Returns `None` if there are none."""
         if "wanted_by" not in renewal:
             return None
         return cls(renewal["waiting"], renewal["wanted_by"], renewal.get("waiting_build"))
@@ -55,18 +55,18 @@ class Grant(TypedDict):
 
 
 class Waiting(TypedDict):
-    """The place of a named holder in a queue."""
+    """The position of a named holder in the queue of a lock."""
 
     lock: str
     position: int
 
 
 class HolderState(TypedDict):
-    """What a named holder has. The times are `None` if it has no TTL."""
+    """The leases and queue positions of a named holder. The times are `None` without a TTL."""
 
     ttl_ms: int | None
     remaining_ms: int | None
-    #: A freeze of the holder has the key `freeze`, too.
+    #: Includes the holder's freezes, which have the additional key `freeze`.
     leases: list[Grant]
     waiting: list[Waiting]
 
@@ -94,7 +94,9 @@ class Member(TypedDict):
 
 
 class ClusterState(TypedDict):
-    """What a node knows of its cluster. `ready` and a `leader_id` mean that it serves."""
+    """The cluster status as one node reports it. The node serves if `ready` and `leader_id` are
+    set.
+    """
 
     cluster_id: str | None
     node_id: int
@@ -106,19 +108,19 @@ class ClusterState(TypedDict):
 
 @dataclass(frozen=True)
 class Place:
-    """A place in the queue of a lock."""
+    """A position in the queue of a lock."""
 
     lock: str
     #: 1 for the next in line.
     position: int
     #: Estimated seconds until the lock is free, from recent hold times; `None` while unknown.
     estimate: float | None
-    #: What stands in the way, as a sentence.
+    #: A sentence that describes what blocks the request.
     reason: str
 
     @classmethod
     def of(cls, event: dict[str, Any]) -> Place:
-        """Returns the place that an event of the cluster tells."""
+        """Converts a `queued` event."""
         estimate_ms = event.get("estimate_ms")
         return cls(
             lock=str(event.get("lock")),

@@ -1,18 +1,19 @@
-"""Refuses writers that lost their lock.
+"""Fencing: rejects writes from clients that have lost their lock.
 
-A process that is paused for longer than its TTL does not know that another one holds the lock by
-now. Each grant has a token that is greater than all earlier ones, so a service can refuse a smaller
-one than it has seen:
+A process that is paused for longer than its TTL resumes without knowing that another process now
+holds the lock. Each grant has a greater token than all earlier grants, so a service can reject any
+token that is smaller than the highest it has seen:
 
     fences = Fences.in_file("/var/lib/ledger/tokens.json")
     app = WsgiFence(app, "ledger", fences)
 
-This holds for exclusive locks. Shared holders and holders of permits work at the same time with
+This works only for exclusive locks. Shared holders and holders of permits work concurrently with
 different tokens.
 
-A guard knows only the tokens that it has seen. So a client shows its token also with the request
-that reads what it will write: until then, the former holder can change it. The check stands before
-the service: a request that passed it goes on when a newer holder arrives.
+A guard can compare only with tokens that it has seen. In a read-modify-write, the client must
+therefore present its token with the read too; until then, the former holder can still write. The
+check runs before the application, so a request that has passed it continues even if a newer holder
+arrives.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ from http import HTTPStatus
 from typing import Any, Callable
 
 from ._errors import OarlockError
-from ._tokens import Memory, TokenFile, Tokens
+from ._token_store import FileStore, MemoryStore, TokenStore
 
 __all__ = ["AsgiFence", "Fences", "TokenRefused", "WsgiFence"]
 
-#: The greatest token: JSON keeps whole numbers exact up to here. A greater one would lock out all
-#: holders.
+#: The largest valid token, and the largest integer that JSON represents exactly. Accepting a
+#: greater one would lock out all real holders.
 TOKEN_MOST = 2**53 - 1
 
-#: What is wrong with a token, and the status, type and title of the answer.
-_ANSWERS = {
+#: The status, type and title of the error response, for each value of `TokenRefused.flaw`.
+_ERROR_RESPONSES = {
     "missing": (400, "bad-token", "The fencing token is missing or malformed"),
     "malformed": (400, "bad-token", "The fencing token is missing or malformed"),
     "stale": (409, "token-stale", "Another client has held the lock since"),
@@ -43,7 +44,7 @@ _ANSWERS = {
 
 
 class TokenRefused(OarlockError):
-    """Why a request may not act under a lock."""
+    """The fencing token of a request was rejected."""
 
     def __init__(self, lock: str, flaw: str, why: str, newest: int | None) -> None:
         known = "none is known here yet" if newest is None else f"the newest is {newest}"
@@ -51,46 +52,48 @@ class TokenRefused(OarlockError):
         self.lock = lock
         #: `missing`, `malformed`, `stale` or `not-remembered`.
         self.flaw = flaw
-        #: The newest token of the lock that is known here.
+        #: The highest token that this guard has seen for the lock.
         self.newest = newest
 
 
 class Fences:
-    """The newest token of each lock that a service has seen. Safe to use from several threads.
+    """Tracks the highest fencing token that a service has seen for each lock. Thread-safe.
 
-    Every name that is checked stays: take the names from the program, not from requests.
+    Entries are never evicted, so lock names must come from the program and not from requests.
     """
 
-    def __init__(self, tokens: Tokens) -> None:
+    def __init__(self, tokens: TokenStore) -> None:
         self._tokens = tokens
 
     @classmethod
     def in_memory(cls) -> Fences:
-        """Keeps the tokens in this process alone. After a restart a former holder is accepted until
-        a newer one has called."""
-        return cls(Memory())
+        """Stores the tokens in this process only.
+
+        After a restart, a former holder is accepted until a newer holder has sent a request.
+        """
+        return cls(MemoryStore())
 
     @classmethod
     def in_file(cls, path: str | os.PathLike[str]) -> Fences:
-        """Keeps the tokens in a file, for all processes that use it so, as the workers of a server.
+        """Stores the tokens in a file, which the worker processes of a server can share.
 
-        Services on several machines need a common database.
+        A service that runs on multiple hosts needs a shared database instead.
         """
-        return cls(TokenFile(os.fspath(path)))
+        return cls(FileStore(os.fspath(path)))
 
     def newest(self, lock: str) -> int | None:
-        """Returns the newest token of a lock, if one was ever shown."""
-        with self._tokens.turn() as newest:
+        """Returns the highest token seen for a lock, or `None`."""
+        with self._tokens.locked() as newest:
             return newest.get(lock)
 
     def check(self, lock: str, token: str | int | None) -> int:
-        """Accepts the newest token of a lock and greater ones, which it remembers.
+        """Accepts and records a token that is at least as high as any seen for the lock.
 
-        Raises `TokenRefused` for others, and for one that could not be kept.
+        Raises `TokenRefused` if the token is missing, malformed or stale, or cannot be stored.
         """
         text = "" if token is None else str(token).strip()
         try:
-            with self._tokens.turn() as newest:
+            with self._tokens.locked() as newest:
                 known = newest.get(lock)
                 if not text:
                     raise TokenRefused(lock, "missing", f"the token of `{lock}` is missing", known)
@@ -105,20 +108,20 @@ class Fences:
                     self._tokens.write({**newest, lock: number})
                 return number
         except (OSError, ValueError) as error:
-            # Nothing is accepted that a restart would forget.
+            # Never accept a token that a restart would lose.
             why = f"the token of `{lock}` could not be written to disk ({error})"
             raise TokenRefused(lock, "not-remembered", why, None) from error
 
 
-def _answer(refused: TokenRefused) -> tuple[int, bytes]:
-    status, kind, title = _ANSWERS[refused.flaw]
+def _error_response(rejected: TokenRefused) -> tuple[int, bytes]:
+    status, kind, title = _ERROR_RESPONSES[rejected.flaw]
     problem = {
         "type": kind,
         "title": title,
         "status": status,
-        "detail": str(refused),
-        "lock": refused.lock,
-        "newest_token": refused.newest,
+        "detail": str(rejected),
+        "lock": rejected.lock,
+        "newest_token": rejected.newest,
     }
     return status, json.dumps(problem).encode()
 
@@ -127,8 +130,10 @@ _Wsgi = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
 
 class WsgiFence:
-    """Passes on requests whose header `Oarlock-Token` has the newest token of a lock, and answers
-    all others. For Flask, Django and other applications of WSGI."""
+    """WSGI middleware that rejects requests without a current token in `Oarlock-Token`.
+
+    Use it with Flask, Django and other WSGI applications.
+    """
 
     def __init__(self, app: _Wsgi, lock: str, fences: Fences) -> None:
         self._app = app
@@ -138,12 +143,13 @@ class WsgiFence:
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        """Answers one request."""
+        """Handles one request."""
         try:
-            # Servers join two headers to one text, which is no token: a proxy may have added one.
+            # Servers join duplicate headers with a comma, which is rejected as malformed. That is
+            # intended: a proxy may have added one of them.
             self._fences.check(self._lock, environ.get("HTTP_OARLOCK_TOKEN"))
-        except TokenRefused as refused:
-            status, body = _answer(refused)
+        except TokenRefused as rejected:
+            status, body = _error_response(rejected)
             headers = [
                 ("Content-Type", "application/problem+json"),
                 ("Content-Length", str(len(body))),
@@ -160,8 +166,10 @@ _Asgi = Callable[[_Message, _Receive, _Send], Awaitable[None]]
 
 
 class AsgiFence:
-    """Passes on requests whose header `Oarlock-Token` has the newest token of a lock, and answers
-    all others. For FastAPI, Starlette, Django and other applications of ASGI."""
+    """ASGI middleware that rejects requests without a current token in `Oarlock-Token`.
+
+    Use it with FastAPI, Starlette, Django and other ASGI applications.
+    """
 
     def __init__(self, app: _Asgi, lock: str, fences: Fences) -> None:
         self._app = app
@@ -169,27 +177,27 @@ class AsgiFence:
         self._fences = fences
 
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
-        """Answers one request, or lets a websocket begin."""
+        """Handles one request or WebSocket handshake."""
         if scope["type"] in ("http", "websocket"):
             shown = [value for name, value in scope["headers"] if name.lower() == b"oarlock-token"]
-            # Two headers are no token: a proxy may have added one.
+            # Duplicate headers are rejected as malformed: a proxy may have added one of them.
             token = b",".join(shown).decode("latin-1")
             try:
-                # In a thread, because a file has to reach the disk.
+                # The check may call fsync, so it must not run on the event loop.
                 await asyncio.get_running_loop().run_in_executor(
                     None, self._fences.check, self._lock, token
                 )
-            except TokenRefused as refused:
-                await _refuse(refused, scope, send)
+            except TokenRefused as rejected:
+                await _reject(rejected, scope, send)
                 return
         await self._app(scope, receive, send)
 
 
-async def _refuse(refused: TokenRefused, scope: _Message, send: _Send) -> None:
+async def _reject(rejected: TokenRefused, scope: _Message, send: _Send) -> None:
     if scope["type"] == "websocket":
-        await send({"type": "websocket.close", "code": 1008, "reason": refused.flaw})
+        await send({"type": "websocket.close", "code": 1008, "reason": rejected.flaw})
         return
-    status, body = _answer(refused)
+    status, body = _error_response(rejected)
     headers = [
         (b"content-type", b"application/problem+json"),
         (b"content-length", str(len(body)).encode()),

@@ -6,17 +6,17 @@ import json
 import uuid
 from typing import Any
 
-from oarlock import _access, _attempt, _clock, _nodes, _requests
+from oarlock import _attempt, _clock, _credentials, _nodes, _requests
 
 
 def trust_from_answer() -> None:
     """Counts the trust in a lease from the moment of the answer, and not from that of the request."""
 
-    class Answer(_attempt.Answer):
+    class Reply(_attempt.Reply):
         def __init__(self, data: dict[str, Any], sent_at: float) -> None:
             super().__init__(data, _clock.now())
 
-    _attempt.Answer = Answer
+    _attempt.Reply = Reply
 
 
 def new_request_id() -> None:
@@ -43,8 +43,8 @@ def old_credentials() -> None:
     async def has_changed(*_: object) -> bool:
         return False
 
-    _access.Access.look = lambda _: None
-    _access.Access.has_changed = has_changed
+    _credentials.CredentialReloader.reload_if_due = lambda _: None
+    _credentials.CredentialReloader.has_changed = has_changed
 
 
 MISTAKES = {

@@ -1,4 +1,4 @@
-"""Access tokens and certificates that are renewed while a program runs."""
+"""Rotation of access tokens and certificates while a program runs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,23 @@ import tempfile
 import threading
 from unittest import mock
 
-from mock_node import CUT, Heard, Node, Reply, events, eventually, lease, patiently, problem
+from mock_node import (
+    CUT,
+    Node,
+    ReceivedRequest,
+    Reply,
+    events,
+    eventually,
+    lease,
+    problem,
+    with_escalation,
+)
 from test_faults import HELD, PLACE, WithNodes, healthy
 from test_settings import CERTIFICATE, PRIVATE_KEY
 
-from oarlock import Client, LockLost, Refused, _access, _pem
+from oarlock import Client, LockLost, Refused, _credentials, _pem
 
-# Made for these tests, and used nowhere else.
+# Generated for these tests, and used nowhere else.
 RENEWED_CERTIFICATE = """\
 -----BEGIN CERTIFICATE-----
 MIIBkTCCATigAwIBAgIUcisbkFqpe74WhEUpE/7Ydr79Yt8wCgYIKoZIzj0EAwIw
@@ -41,36 +51,36 @@ l/USoZulKGeQcze5nbz/P9yOGm4jeazrKLY28/dEgsYStOLfRgO0yFfV
 
 
 class StrictNode(Node):
-    """A node that accepts clients of one authority alone."""
+    """A TLS node that accepts client certificates from only one CA."""
 
-    authority = CERTIFICATE
+    ca = CERTIFICATE
 
     def _serve(self, connection: socket.socket) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         _pem.load_chain(context, CERTIFICATE, PRIVATE_KEY)
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=self.authority)
+        context.load_verify_locations(cadata=self.ca)
         with contextlib.suppress(OSError):
             super()._serve(context.wrap_socket(connection, server_side=True))
 
 
 class WithFiles(WithNodes):
-    """Files that change."""
+    """Provides a temporary directory for credential files."""
 
     def setUp(self) -> None:
-        folder = tempfile.TemporaryDirectory()
-        self.addCleanup(folder.cleanup)
-        self.folder = pathlib.Path(folder.name)
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.directory = pathlib.Path(directory.name)
 
     def file(self, name: str, text: str) -> str:
-        """Writes a file as a whole, as a renewal does."""
-        (self.folder / "next").write_text(text)
-        os.replace(self.folder / "next", self.folder / name)
-        return str(self.folder / name)
+        """Replaces a file atomically, as a tool that rotates credentials does."""
+        (self.directory / "next").write_text(text)
+        os.replace(self.directory / "next", self.directory / name)
+        return str(self.directory / name)
 
 
 class Tokens(WithFiles):
-    """The file that `OARLOCK_TOKEN_FILE` names."""
+    """Rotation of the file in `OARLOCK_TOKEN_FILE`."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -81,86 +91,84 @@ class Tokens(WithFiles):
         #: The tokens that the nodes accept.
         self.good = ["old"]
 
-    def answer(self, heard: Heard) -> Reply:
-        if heard.headers.get("authorization", "").partition(" ")[2] not in self.good:
+    def handler(self, request: ReceivedRequest) -> Reply:
+        if request.headers.get("authorization", "").partition(" ")[2] not in self.good:
             return problem("unauthenticated", 401)
-        return healthy(heard)
+        return healthy(request)
 
     @staticmethod
     def renewals(node: Node, token: str) -> int:
         bearer = f"Bearer {token}"
-        heard = node.asked("POST", "renew")
-        return len([it for it in heard if it.headers.get("authorization") == bearer])
+        renewals = node.requests("POST", "renew")
+        return len([it for it in renewals if it.headers.get("authorization") == bearer])
 
-    @patiently(3, 12, 30)
-    def test_a_lock_is_kept_when_its_token_is_replaced_and_then_revoked(self, ttl: float) -> None:
-        node = self.node(self.answer)
+    @with_escalation(3, 12, 30)
+    def test_lock_survives_token_rotation(self, ttl: float) -> None:
+        node = self.node(self.handler)
         with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             self.file("token", "new")
             self.good = ["new"]
             eventually("the new one is used", lambda: self.renewals(node, "new") > 3, lock)
             lock.raise_if_lost()
 
-    @patiently(6, 30)
-    def test_a_lock_is_kept_when_the_new_token_comes_after_the_old_one_ended(
-        self, ttl: float
-    ) -> None:
-        node = self.node(self.answer)
+    @with_escalation(6, 30)
+    def test_lock_survives_revocation_before_the_new_token_arrives(self, ttl: float) -> None:
+        node = self.node(self.handler)
         with Client(node.endpoint).lock("a", ttl=ttl) as lock:
             count, self.good = self.renewals(node, "old"), ["new"]
             eventually("it is refused", lambda: self.renewals(node, "old") > count, lock)
-            # As a shell does that writes the output of a command.
-            (self.folder / "token").write_text("")
+            # A shell redirection truncates the file before it writes the new content.
+            (self.directory / "token").write_text("")
             count = self.renewals(node, "old")
             eventually("it is refused", lambda: self.renewals(node, "old") > count, lock)
             self.file("token", "new")
             eventually("the new one is used", lambda: self.renewals(node, "new") > 3, lock)
             lock.raise_if_lost()
 
-    @patiently(1.5, 6, 24)
-    def test_a_new_token_is_used_before_the_old_one_ends(self, ttl: float) -> None:
+    @with_escalation(1.5, 6, 24)
+    def test_new_token_is_used_before_the_old_one_expires(self, ttl: float) -> None:
         self.good = ["old", "new"]
-        node = self.node(self.answer)
-        with mock.patch.object(_access, "LOOK_SECONDS", 0.1):
+        node = self.node(self.handler)
+        with mock.patch.object(_credentials, "RELOAD_SECONDS", 0.1):
             with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 self.file("token", "new")
                 eventually("the new one is used", lambda: self.renewals(node, "new"), lock)
 
-    def test_a_new_client_uses_what_the_file_holds_now(self) -> None:
+    def test_new_client_reloads_the_token_file(self) -> None:
         self.good = ["old", "new"]
-        node = self.node(self.answer)
+        node = self.node(self.handler)
         old = Client(node.endpoint)
         old.inspect("a")
         self.file("token", "new")
         Client(node.endpoint).inspect("a")
         old.inspect("a")
-        tokens = [heard.headers["authorization"] for heard in node.heard]
+        tokens = [request.headers["authorization"] for request in node.received]
         self.assertEqual(tokens, ["Bearer old", "Bearer new", "Bearer new"])
         self.assertEqual(node.connections, 1)
 
-    def test_a_standby_goes_on_waiting_under_the_same_request_id(self) -> None:
+    def test_token_rotation_keeps_the_request_id_of_a_wait(self) -> None:
         queued = threading.Event()
 
-        def answer(heard: Heard) -> Reply:
-            if heard.headers.get("accept") != "text/event-stream":
-                return HELD if heard.path == "/v1/locks/a" else healthy(heard)
-            if heard.headers["authorization"] == "Bearer new":
+        def handler(request: ReceivedRequest) -> Reply:
+            if request.headers.get("accept") != "text/event-stream":
+                return HELD if request.path == "/v1/locks/a" else healthy(request)
+            if request.headers["authorization"] == "Bearer new":
                 return events(("granted", lease()))
             queued.set()
             self.file("token", "new")
             revoked = vars(problem("unauthenticated", 401, "unknown"))["body"]
             return events(("queued", PLACE), ("refused", revoked))
 
-        node = self.node(answer)
+        node = self.node(handler)
         self.assertEqual(Client(node.endpoint).lock("a", wait=60).acquire().token, 7)
-        waits = [heard.body["request_id"] for heard in node.heard if "wait_ms" in heard.body]
+        waits = [
+            request.body["request_id"] for request in node.received if "wait_ms" in request.body
+        ]
         self.assertEqual((len(waits), len(set(waits))), (2, 1))
 
-    @patiently(1.5, 6, 24)
-    def test_a_token_that_is_not_replaced_is_refused_and_named_at_the_loss(
-        self, ttl: float
-    ) -> None:
-        node = self.node(self.answer)
+    @with_escalation(1.5, 6, 24)
+    def test_revoked_token_is_reported_as_the_loss_reason(self, ttl: float) -> None:
+        node = self.node(self.handler)
         with self.assertRaisesRegex(LockLost, "acknowledged in time: unauthenticated"):
             with Client(node.endpoint).lock("a", ttl=ttl) as lock:
                 self.good = []
@@ -168,12 +176,12 @@ class Tokens(WithFiles):
         with self.assertRaises(Refused):
             Client(node.endpoint).lock("a", wait=60).acquire()
 
-    def test_a_pipe_is_read_once(self) -> None:
+    def test_token_pipe_is_read_only_once(self) -> None:
         reading, writing = os.pipe()
         self.addCleanup(os.close, reading)
         os.write(writing, b"old")
         os.close(writing)
-        node = self.node(self.answer)
+        node = self.node(self.handler)
         with mock.patch.dict(os.environ, OARLOCK_TOKEN_FILE=f"/dev/fd/{reading}"):
             client = Client(node.endpoint)
         client.inspect("a")
@@ -183,10 +191,10 @@ class Tokens(WithFiles):
 
 
 class Certificates(WithFiles):
-    """Files with a client certificate and its key."""
+    """Rotation of the client certificate and its key."""
 
-    @patiently(3, 12, 30)
-    def test_a_lock_is_kept_when_its_certificate_is_renewed(self, ttl: float) -> None:
+    @with_escalation(3, 12, 30)
+    def test_lock_survives_certificate_rotation(self, ttl: float) -> None:
         node = StrictNode(healthy)
         self.addCleanup(node.stop)
         files = {"cert": self.file("cert", CERTIFICATE), "key": self.file("key", PRIVATE_KEY)}
@@ -196,10 +204,10 @@ class Certificates(WithFiles):
             with client.lock("a", ttl=ttl) as lock:
                 self.file("cert", RENEWED_CERTIFICATE)
                 self.file("key", RENEWED_KEY)
-                node.authority = RENEWED_CERTIFICATE
+                node.ca = RENEWED_CERTIFICATE
                 replies = iter([CUT])
-                node.answer = lambda heard: next(replies, None) or healthy(heard)
-                count = len(node.heard)
-                eventually("it is renewed", lambda: len(node.heard) > count + 3, lock)
+                node.handler = lambda request: next(replies, None) or healthy(request)
+                count = len(node.received)
+                eventually("it is renewed", lambda: len(node.received) > count + 3, lock)
                 lock.raise_if_lost()
                 self.assertGreater(node.connections, 1)

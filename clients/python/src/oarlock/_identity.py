@@ -1,4 +1,4 @@
-"""Who asks for a lock: the owner that others see, and the name of a holder.
+"""The identity in an acquire: the owner that other clients see, and the holder name.
 
 Clients with the same holder name and the same access token or certificate are one holder. They
 share its locks and do not exclude each other.
@@ -12,28 +12,29 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-#: The key of the metadata under which nodes keep the name of a holder.
+#: The metadata key under which nodes store the holder name.
 NAME_KEY = "oarlock.as"
 
 
 @dataclass(frozen=True)
-class Who:
+class Identity:
     """The owner and the holder name of a request."""
 
     owner: str | None = None
     holder: str | None = None
-    #: Whether the request fails unless the holder has the locks already.
+    #: Whether the request fails unless the holder already has the locks.
     held: bool = False
-    #: Whether the lease belongs to the holder and outlives this process.
-    is_kept: bool = False
-    #: Whether the name comes from `OARLOCK_AS`, and not from the program.
+    #: Whether the lease is persistent: it belongs to the named holder and outlives this process.
+    is_persistent: bool = False
+    #: Whether the name comes from `OARLOCK_AS` instead of an argument.
     is_inherited: bool = False
-    #: Whether the client has an access token that no file can replace. Nodes put its name before
-    #: the `@` of the default owner, and all repeats of a request need the same owner.
+    #: Whether the access token is fixed, as opposed to reloaded from a file. Nodes insert the
+    #: token's name before the `@` of the default owner. All retries of a request must have the same
+    #: owner, so the client relies on this only if the token cannot change.
     has_fixed_token: bool = False
 
     def fields(self, metadata: Mapping[str, str]) -> dict[str, Any]:
-        """Returns the fields that the API has for this, with the metadata."""
+        """Returns the corresponding fields of the request body, including the metadata."""
         user = os.environ.get("USER") or os.environ.get("USERNAME") or "oarlock"
         host = socket.gethostname()
         if self.holder is None:
@@ -43,7 +44,7 @@ class Who:
         found = {
             "as": self.holder,
             "owner": self.owner,
-            "inside": None if self.is_kept else True,
+            "inside": None if self.is_persistent else True,
             "held": self.held or None,
             "metadata": {"host": f"{user}@{host}", **metadata},
         }
@@ -51,7 +52,7 @@ class Who:
 
 
 def shown(holder: Mapping[str, Any]) -> str:
-    """Returns a holder of a lock for people: `owner`, `name`, or `name (owner)` if they differ."""
+    """Formats a lock holder as `owner`, or as `name (owner)` if its holder name differs."""
     owner = str(holder.get("owner"))
     name = (holder.get("metadata") or {}).get(NAME_KEY, owner)
     return owner if name == owner else f"{name} ({owner})"

@@ -1,4 +1,6 @@
-"""Settings that follow their files: tokens and certificates are renewed while programs run."""
+"""Reloads the access token and the certificates when their files change, so that both can be
+rotated while a program runs.
+"""
 
 from __future__ import annotations
 
@@ -12,39 +14,42 @@ from ._log import warn
 from ._loop import BackgroundLoop
 from ._settings import Settings
 
-#: While requests are sent, the files are read again after so many seconds, as nodes read theirs.
-LOOK_SECONDS = 5.0
+#: While requests are being sent, the files are reloaded at this interval. Nodes reload theirs at
+#: the same interval.
+RELOAD_SECONDS = 5.0
 
 
-class Access:
-    """The settings that count now. Belongs to the loop of the background thread."""
+class CredentialReloader:
+    """Holds the current settings and reloads their files. Used only on the background event
+    loop.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self._read_at = settings.read_at
         self._reading = asyncio.Lock()
-        self._look: asyncio.Future[None] | None = None
+        self._reload: asyncio.Future[None] | None = None
 
     def offer(self, settings: Settings) -> None:
-        """Takes what a client read from the same source, if that is newer."""
+        """Adopts settings that a client read from the same source, if they are more recent."""
         if settings.read_at > self.settings.read_at and settings != self.settings:
             self.settings = settings
 
-    def look(self) -> None:
-        """Reads the files again if nobody did for a while. Nothing waits for it."""
-        if time.monotonic() - self._read_at > LOOK_SECONDS and not self._reading.locked():
-            self._look = asyncio.ensure_future(self._read(time.monotonic()))
+    def reload_if_due(self) -> None:
+        """Starts a reload in the background if the last one is older than `RELOAD_SECONDS`."""
+        if time.monotonic() - self._read_at > RELOAD_SECONDS and not self._reading.locked():
+            self._reload = asyncio.ensure_future(self._read(time.monotonic()))
 
     async def has_changed(self, used: Settings) -> bool:
-        """Reads the files again, and returns whether others than the used settings count now."""
+        """Reloads the files, and returns whether the current settings now differ from `used`."""
         if self.settings is used:
             await self._read(time.monotonic())
         return self.settings is not used
 
-    async def _read(self, asked_at: float) -> None:
-        """Returns when the files were read that there were at this moment, or later."""
+    async def _read(self, requested_at: float) -> None:
+        """Reloads the files, unless a concurrent reload started after `requested_at`."""
         async with self._reading:
-            if not self.settings.contents or self._read_at > asked_at:
+            if not self.settings.contents or self._read_at > requested_at:
                 return
             self._read_at = time.monotonic()
             loop = cast(BackgroundLoop, asyncio.get_running_loop())

@@ -1,0 +1,140 @@
+"""One use of a lock object, from the acquire request to the release.
+
+    acquiring --- granted ---> held --- end() ---> released
+        `----------- end() ---------> leaves the queue, and releases a late grant
+
+The program may call `end()` from any thread or signal handler, more than once, and while the
+acquire is still starting. All decisions are therefore serialized on the background thread. This
+avoids a mutex, which a forked child could inherit in the locked state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from typing import Any
+
+from ._engine import Engine, Work
+from ._errors import LockLost, WaitEnded
+from ._locking import CLEANUP_SECONDS_MAX, QueueListener, acquire, lost, release
+from ._log import warn
+from ._renewal import HeldLeases
+from ._requests import AcquireSpec
+from ._settings import Settings
+
+
+class Finalizer:
+    """Ends an acquisition if its lock object is garbage-collected without a release.
+
+    An exception from a signal handler can abort a `with` statement just before `__exit__` runs. The
+    lock object cannot have a `__del__` itself, because Python discards an exception that is raised
+    during `__del__`, such as `KeyboardInterrupt`. After a normal release, this object is dropped on
+    the background thread, where no signal handlers run.
+    """
+
+    _acquisition: Acquisition | None = None
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        self._acquisition = acquisition
+
+    def __del__(self) -> None:
+        acquisition = self._acquisition
+        if acquisition is not None and acquisition.is_open and not acquisition.outlives_object:
+            acquisition.end({})
+
+
+class Acquisition:
+    """One acquire of a lock object, with its result and its release."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        settings: Settings,
+        spec: AcquireSpec,
+        timeout: float,
+        listener: QueueListener,
+    ) -> None:
+        #: Whether the locks stay held after the lock object is garbage-collected.
+        self.outlives_object = False
+        self.acquiring = Work(engine, self._acquire)
+        self._process = os.getpid()
+        self._engine = engine
+        self._settings = settings
+        self._spec = spec
+        self._timeout = timeout
+        self._listener = listener
+        #: The task that cancels the wait or releases the locks.
+        self._ending: asyncio.Task[Any] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this process may still have to release a lock or leave a queue."""
+        failed = self.acquiring.ended.is_set and not self.acquiring.succeeded
+        ended = self._ending is not None and self._ending.done()
+        # During interpreter shutdown, the background thread is frozen and would never respond.
+        can_end = self._process == os.getpid() and not sys.is_finalizing()
+        return can_end and not failed and not ended
+
+    @property
+    def holding(self) -> HeldLeases | None:
+        """The granted leases, even if they were released or lost."""
+        return self.acquiring.result() if self.acquiring.succeeded else None
+
+    def granted(self) -> HeldLeases:
+        """Returns the leases of a finished acquire, or raises its error."""
+        if self.acquiring.was_cancelled or (self._ending is not None and self.acquiring.succeeded):
+            names = self._spec.names
+            raise WaitEnded(f"{names}: release() was called before the lock was there")
+        return self.acquiring.result()
+
+    def end(self, finalizers: dict[Acquisition, Finalizer]) -> Work[None]:
+        """Cancels the wait or releases the locks. Only the first call has an effect.
+
+        Afterwards, drops the finalizer of this acquisition on the background thread.
+        """
+
+        async def end() -> None:
+            try:
+                await self._end()
+            finally:
+                finalizers.pop(self, None)
+
+        return Work(self._engine, end).begin()
+
+    def end_seconds_max(self) -> float:
+        """Returns the maximum duration of `end()`, provided that the background thread runs."""
+        holding = self.holding
+        is_lost = holding is not None and holding.state == "lost"
+        return 2 * CLEANUP_SECONDS_MAX + (0 if is_lost else self._timeout)
+
+    def give_up(self) -> None:
+        """Handles an `end()` that timed out: raises if the lock is lost, and otherwise warns."""
+        holding = self.holding
+        if holding is not None and holding.state == "lost":
+            raise lost(holding)
+        warn("%s: the release hangs; held until the TTL ends or it goes on", self._spec.names)
+
+    async def _acquire(self) -> HeldLeases:
+        nodes = self._engine.nodes(self._settings)
+        return await acquire(nodes, self._spec, self._timeout, self._listener)
+
+    async def _end(self) -> None:
+        if self._ending is not None:
+            await asyncio.wait({self._ending})
+            return
+        self._ending = ending = asyncio.current_task()
+        assert ending is not None, "this is a task"
+        self._engine.ending.add(ending)
+        ending.add_done_callback(self._engine.ending.discard)
+        acquiring = self.acquiring.task()
+        was_held = acquiring.done()
+        acquiring.cancel()
+        await asyncio.wait({acquiring})
+        if acquiring.cancelled() or acquiring.exception() is not None:
+            return
+        try:
+            await release(acquiring.result(), self._timeout)
+        except LockLost:
+            if was_held:
+                raise
