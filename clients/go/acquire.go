@@ -8,71 +8,71 @@ import (
 )
 
 const (
-	// cleanupMost is how long a cancelled call waits until nothing of it is left behind. The rest
-	// goes on in the background.
-	cleanupMost = 3 * time.Second
-	// placesMost is how many places in queues are buffered for a slow OnWait.
-	placesMost = 4 * claimsMost
+	// cleanupMax is how long a cancelled acquire waits for its cleanup. After that, the cleanup
+	// continues in the background.
+	cleanupMax = 3 * time.Second
+	// queueEventsMax is the number of queue events that are buffered for a slow OnWait.
+	queueEventsMax = 4 * claimsMax
 )
 
-// attempt is one call for locks. It has a life of its own, because a call that is cancelled has to
-// leave the queue, or give back what is granted at this moment.
-type attempt struct {
+// acquisition is one call that acquires locks. It runs in a separate goroutine with a separate
+// context, because a cancelled call must still leave the queue or release a concurrent grant.
+type acquisition struct {
 	client *Client
 	spec   *lockSpec
-	// until is when the wait ends, by the clock of leases.
+	// until is the end of the wait on the lease clock.
 	until time.Duration
-	// program is the context of the program, and the parent of that of the lock.
-	program context.Context
-	ctx     context.Context
-	stop    context.CancelFunc
-	// places are passed to OnWait by the goroutine that asked.
-	places chan place
+	// callerCtx is the context that the caller passed. It is the parent of the lock's context.
+	callerCtx context.Context
+	ctx       context.Context
+	stop      context.CancelFunc
+	// events carries queue events to the caller's goroutine, which passes them to OnWait.
+	events chan queueEvent
 	done   chan struct{}
 
-	// All below belongs to the goroutine that asks, until done is closed.
-	held *holding
+	// The remaining fields belong to the goroutine of run until done is closed.
+	held *heldLeases
 	err  error
-	// request is the last one, and leaseIDs are its places in queues, by the names of the locks.
+	// request is the latest request. leaseIDs has the ids of its queue entries, by lock name.
 	request  *request
 	leaseIDs map[string]string
 }
 
-// acquire takes the locks, or waits for them as long as the spec allows.
+// acquire acquires the locks, waiting for up to spec.wait.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
-	if err := c.settleInheritedName(ctx, spec); err != nil {
+	if err := c.resolveInheritedName(ctx, spec); err != nil {
 		return nil, err
 	}
 	for {
-		held, err := c.attempt(ctx, spec, until)
+		held, err := c.runAcquisition(ctx, spec, until)
 		if err != nil {
 			return nil, err
 		}
 		if held.state() == nil {
 			return &Lock{held: held}, nil
 		}
-		// While OnWait was busy, or the machine was suspended.
+		// The lock was lost before the caller saw it: OnWait blocked, or the host was suspended.
 		c.warn("%s: the program had not begun to use it; asking anew", held.names)
 	}
 }
 
-// attempt asks for the locks until the wait is over. What it returns is renewed since the grant, and
-// may be lost: OnWait can take longer than any lock lasts.
-func (c *Client) attempt(ctx context.Context, spec *lockSpec, until time.Duration) (*holding, error) {
+// runAcquisition requests the locks until the wait ends. The leases that it returns have been
+// renewed since the grant, but may already be lost, because OnWait can block for any time.
+func (c *Client) runAcquisition(ctx context.Context, spec *lockSpec, until time.Duration) (*heldLeases, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, spec.givenUp(err)
+		return nil, spec.cancelled(err)
 	}
-	a := &attempt{
-		client: c, spec: spec, until: until, program: ctx,
-		places: make(chan place, placesMost), done: make(chan struct{}),
+	a := &acquisition{
+		client: c, spec: spec, until: until, callerCtx: ctx,
+		events: make(chan queueEvent, queueEventsMax), done: make(chan struct{}),
 	}
 	a.ctx, a.stop = context.WithCancel(context.Background())
 	go a.run()
 	hasReturned := false
 	defer func() {
 		if !hasReturned {
-			// OnWait ended the goroutine of the program.
+			// OnWait panicked or called runtime.Goexit.
 			go a.abandon()
 		}
 	}()
@@ -89,16 +89,16 @@ func (c *Client) attempt(ctx context.Context, spec *lockSpec, until time.Duratio
 		defer close(cleaned)
 		a.abandon()
 	}()
-	waitFor(cleaned, cleanupMost)
-	return nil, spec.givenUp(ctx.Err())
+	waitFor(cleaned, cleanupMax)
+	return nil, spec.cancelled(ctx.Err())
 }
 
-// follow passes each place to OnWait until the call is over, or the program gives up.
-func (a *attempt) follow(ctx context.Context) {
+// follow passes queue events to OnWait until the acquisition finishes or ctx is done.
+func (a *acquisition) follow(ctx context.Context) {
 	for {
 		select {
-		case place := <-a.places:
-			a.spec.report(place)
+		case event := <-a.events:
+			a.spec.report(event)
 		case <-ctx.Done():
 			return
 		case <-a.done:
@@ -107,25 +107,25 @@ func (a *attempt) follow(ctx context.Context) {
 	}
 }
 
-// report passes a place to OnWait.
-func (s *lockSpec) report(place place) {
+// report passes a queue event to OnWait.
+func (s *lockSpec) report(event queueEvent) {
 	if s.onWait != nil {
 		s.onWait(Place{
-			Lock:     place.Lock,
-			Position: place.Position,
-			Estimate: time.Duration(place.EstimateMs) * time.Millisecond,
-			Reason:   place.Why.Text,
+			Lock:     event.Lock,
+			Position: event.Position,
+			Estimate: time.Duration(event.EstimateMs) * time.Millisecond,
+			Reason:   event.Why.Text,
 		})
 	}
 }
 
-// waitsUntil returns when a wait that begins now ends, by the clock of leases.
+// waitsUntil returns the end, on the lease clock, of a wait that starts now.
 func (s *lockSpec) waitsUntil() time.Duration {
 	now := sinceBoot()
-	return now + least(s.wait, forever-now)
+	return now + minDuration(s.wait, forever-now)
 }
 
-func (s *lockSpec) givenUp(err error) error {
+func (s *lockSpec) cancelled(err error) error {
 	return fmt.Errorf("oarlock: %s: the program gave up: %w", s.names(), err)
 }
 
@@ -138,147 +138,149 @@ func waitFor(event <-chan struct{}, limit time.Duration) {
 	}
 }
 
-// run asks until there is an answer that counts for the whole wait.
-func (a *attempt) run() {
+// run sends requests until one of them has a final result.
+func (a *acquisition) run() {
 	defer close(a.done)
 	defer a.stop()
-	// A request that does not wait may lose its grant by slow answers, and then asks anew for as
-	// long as a call may take.
+	// Even a request that does not wait can lose its grant, if responses are slow. It is then sent
+	// again until the client's timeout.
 	again := a.until
 	if a.spec.wait == 0 {
 		again += a.client.timeout
 	}
 	for {
-		left := most(a.until-sinceBoot(), 0)
+		left := maxDuration(a.until-sinceBoot(), 0)
 		if a.spec.wait > 0 {
-			left = most(left, time.Millisecond)
+			left = maxDuration(left, time.Millisecond)
 		}
-		a.held, a.err = a.ask(least(left, waitOnceMost))
-		var refused *Refused
-		if !errors.As(a.err, &refused) {
+		a.held, a.err = a.send(minDuration(left, requestWaitMax))
+		var rejection *Refused
+		if !errors.As(a.err, &rejection) {
 			return
 		}
 		switch {
-		case refused.Type == typeWaitTimeout && left > waitOnceMost:
-		case refused.isEnded() && refused.How == "released":
-			// The program gave the place up by its lease id.
+		case rejection.Type == typeWaitTimeout && left > requestWaitMax:
+		case rejection.isEnded() && rejection.How == "released":
+			// The program cancelled the wait by releasing the lease id.
 			return
-		case refused.isEnded() && sinceBoot() < again:
+		case rejection.isEnded() && sinceBoot() < again:
 			a.client.warn("%s: the place in the queue was lost; asking anew", a.spec.names())
 		default:
-			refused.placeLost = refused.isEnded()
+			rejection.queueEntryLost = rejection.isEnded()
 			return
 		}
 	}
 }
 
-// ask sends one request for the locks, and stands in their queues for so long.
-func (a *attempt) ask(wait time.Duration) (*holding, error) {
+// send sends one acquire request, which waits in the queues for up to wait.
+func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	a.request, a.leaseIDs = a.spec.request(wait), map[string]string{}
 	ctx, cancel := context.WithTimeout(a.ctx, wait+a.client.timeout)
 	defer cancel()
-	answer, err := a.answered(ctx, a.request, wait)
+	reply, err := a.exchange(ctx, a.request, wait)
 	if err != nil {
 		return nil, err
 	}
-	leases, err := leasesOf(answer)
+	leases, err := leasesOf(reply)
 	if err != nil {
 		return nil, err
 	}
-	held := newHolding(a.program, a.client, a.spec, leases)
+	held := newHeldLeases(a.callerCtx, a.client, a.spec, leases)
 	if err := held.confirm(a.ctx); err != nil {
 		held.drop()
-		a.client.giveBack(leases)
+		a.client.releaseQuietly(leases)
 		return nil, err
 	}
-	held.keep()
+	held.keepAlive()
 	return held, nil
 }
 
-func (a *attempt) answered(ctx context.Context, request *request, wait time.Duration) (*answer, error) {
+func (a *acquisition) exchange(ctx context.Context, request *request, wait time.Duration) (*reply, error) {
 	if wait > 0 {
-		return a.client.nodes.wait(ctx, request, a.recordPlace)
+		return a.client.nodes.wait(ctx, request, a.recordEvent)
 	}
-	return a.client.askOnce(ctx, a.spec, request, a.client.giveBackLate)
+	return a.client.tryAcquire(ctx, a.spec, request, a.client.releaseLate)
 }
 
-// askOnce asks for locks without a wait, and makes a refusal final for all copies of the request.
-func (c *Client) askOnce(
-	ctx context.Context, spec *lockSpec, request *request, late func(*answer),
-) (*answer, error) {
+// tryAcquire sends an acquire that does not wait, and makes a rejection final for all copies of the
+// request.
+func (c *Client) tryAcquire(
+	ctx context.Context, spec *lockSpec, request *request, late func(*reply),
+) (*reply, error) {
 	nodes := c.nodes
-	answer, err := nodes.ask(ctx, request, nodes.patience, late)
-	var refused *Refused
-	isRefused := errors.As(err, &refused) && (refused.Type == typeHeld || refused.Type == typeFrozen)
-	if !isRefused || request.sends.Load() < 2 {
-		return answer, err
+	reply, err := nodes.send(ctx, request, nodes.hedgeDelay, late)
+	var rejection *Refused
+	isRejected := errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Type == typeFrozen)
+	if !isRejected || request.sends.Load() < 2 {
+		return reply, err
 	}
-	// The cluster does not remember a request that it refused at once: a slow node could send a copy
-	// to the leader when the lock is free again.
-	answer, err = nodes.ask(ctx, request.settling(), nodes.patience, late)
+	// The cluster does not record an immediate rejection for deduplication. A slow node could
+	// forward its copy after the lock has become free, and acquire it without anyone knowing.
+	reply, err = nodes.send(ctx, request.withShortestWait(), nodes.hedgeDelay, late)
 	switch {
 	case err == nil:
-		return answer, nil
-	case errors.As(err, new(*Refused)) && !isOfOneCopy(err):
-		return nil, refused
+		return reply, nil
+	case errors.As(err, new(*Refused)) && !isInconclusive(err):
+		return nil, rejection
 	}
-	return nil, explain(ErrUnknown, "%s was held, and a node that is silent may still take it: %v",
+	return nil, errorf(ErrUnknown, "%s was held, and a node that is silent may still take it: %v",
 		spec.names(), err)
 }
 
-func (a *attempt) recordPlace(place place) {
-	a.leaseIDs[place.Lock] = place.LeaseID
+func (a *acquisition) recordEvent(event queueEvent) {
+	a.leaseIDs[event.Lock] = event.LeaseID
 	select {
-	case a.places <- place:
+	case a.events <- event:
 	default:
 	}
 }
 
-// abandon leaves the queue, or gives back what is granted meanwhile.
-func (a *attempt) abandon() {
+// abandon leaves the queues, or releases the locks if they were granted in the meantime.
+func (a *acquisition) abandon() {
 	a.stop()
 	<-a.done
 	switch {
 	case a.held != nil:
 		a.held.drop()
-		a.client.giveBack(a.held.leases)
+		a.client.releaseQuietly(a.held.leases)
 	case !errors.Is(a.err, ErrUnknown):
-		// Nothing was sent, or the cluster refused it.
-	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.terms.Any:
-		a.client.giveBack(placesOf(a.leaseIDs))
+		// Nothing was sent, or the cluster rejected the request.
+	case len(a.leaseIDs) == len(a.spec.claims) && !a.spec.acquireOptions.Any:
+		a.client.releaseQuietly(queuedLeases(a.leaseIDs))
 	default:
-		a.client.giveBack(a.find())
+		a.client.releaseQuietly(a.find())
 	}
 }
 
-// find returns what the last request holds or waits for, though its answer was lost: the cluster returns
-// it to a repeat under the same id. No copy of the request takes a lock later.
-func (a *attempt) find() []*lease {
+// find returns the leases that the latest request holds or waits for, after its response was lost.
+// It resends the request with the same id, for which the cluster returns the existing leases. That
+// also prevents a delayed copy from acquiring a lock later.
+func (a *acquisition) find() []*lease {
 	ctx, stop := context.WithTimeout(context.Background(), a.client.timeout)
 	defer stop()
 	leaseIDs := map[string]string{}
-	answer, err := a.client.nodes.wait(ctx, a.request.settling(), func(place place) {
-		leaseIDs[place.Lock] = place.LeaseID
+	reply, err := a.client.nodes.wait(ctx, a.request.withShortestWait(), func(event queueEvent) {
+		leaseIDs[event.Lock] = event.LeaseID
 		if len(leaseIDs) == len(a.spec.claims) {
 			stop()
 		}
 	})
 	if err == nil {
-		leases, _ := leasesOf(answer)
+		leases, _ := leasesOf(reply)
 		return leases
 	}
-	// After a refusal nothing is left.
+	// A rejected request leaves nothing to clean up.
 	if len(leaseIDs) == 0 && !errors.As(err, new(*Refused)) {
 		a.client.warn("%s may stay closed until the TTL ends: %v", a.spec.names(), err)
 	}
-	return placesOf(leaseIDs)
+	return queuedLeases(leaseIDs)
 }
 
-// placesOf returns the leases of a request that waits.
-func placesOf(leaseIDs map[string]string) []*lease {
+// queuedLeases returns the leases of a waiting request.
+func queuedLeases(leaseIDs map[string]string) []*lease {
 	var leases []*lease
 	for name, id := range leaseIDs {
-		// Nodes of the first release do not send it.
+		// Nodes of the first release do not send a lease id with a queue event.
 		if id != "" {
 			leases = append(leases, &lease{Lock: name, LeaseID: id})
 		}
@@ -286,32 +288,32 @@ func placesOf(leaseIDs map[string]string) []*lease {
 	return leases
 }
 
-// giveBackLate takes the answer of a slow node to a request that has failed since.
-func (c *Client) giveBackLate(late *answer) {
+// releaseLate releases the leases that a slow node granted after the call had already failed.
+func (c *Client) releaseLate(late *reply) {
 	if leases, err := leasesOf(late); err == nil {
-		c.giveBack(leases)
+		c.releaseQuietly(leases)
 	}
 }
 
-// giveBack releases leases that are held, and leaves the queues of those that wait, for a program
-// that does not see the result.
-func (c *Client) giveBack(leases []*lease) {
+// releaseQuietly releases held leases and cancels queued ones. It logs errors, because the caller
+// never sees the result.
+func (c *Client) releaseQuietly(leases []*lease) {
 	ctx, cancel := context.WithTimeout(context.Background(), c.timeout)
 	defer cancel()
 	err := c.releaseAll(ctx, leases)
-	// What a refusal is about had ended before.
+	// A rejection means that the lease had already ended.
 	if err != nil && !errors.As(err, new(*Refused)) {
 		c.warn("a lock may stay closed until its TTL ends: %v", err)
 	}
 }
 
-// releaseAll ends leases, side by side.
+// releaseAll releases leases concurrently.
 func (c *Client) releaseAll(ctx context.Context, leases []*lease) error {
 	results := make(chan error, len(leases))
 	for _, one := range leases {
 		request := newRequest("DELETE", "/v1/leases/"+one.LeaseID, "released", nil)
 		go func() {
-			_, err := c.nodes.ask(ctx, request, c.nodes.patience, nil)
+			_, err := c.nodes.send(ctx, request, c.nodes.hedgeDelay, nil)
 			results <- err
 		}()
 	}

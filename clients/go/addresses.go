@@ -9,39 +9,40 @@ import (
 	"time"
 )
 
-// connectNextAfter is how long an address may be silent before the next one of its name is tried, too.
+// connectNextAfter is how long to wait for a connection before also dialing the next address of the
+// host name.
 const connectNextAfter = 300 * time.Millisecond
 
-// route leads to an endpoint. Its name may stand for several nodes: the address that failed last is
-// tried last.
+// route holds the connections to one endpoint. The host name may resolve to multiple nodes; the
+// address that failed most recently is tried last.
 type route struct {
 	settings *settings
 
 	mutex sync.Mutex
-	// identity is the one for which kept and fresh make connections.
-	identity    *identity
-	kept, fresh *http.Transport
-	// failed are addresses, the latest last.
+	// identity has the credentials that the pooled and fresh transports use.
+	identity      *identity
+	pooled, fresh *http.Transport
+	// failed lists the addresses that failed, oldest failure first.
 	failed []string
-	// hasSeveral says that the name has more than one address.
+	// hasSeveral is true if the host name resolves to more than one address.
 	hasSeveral bool
 }
 
-// transports return what keeps its connections, and what makes a new one for each request.
-// Connections that show a former identity are closed after their last answer.
-func (r *route) transports(as *identity) (kept, fresh *http.Transport) {
+// transports returns a transport that pools connections, and one that dials for each request.
+// Connections with outdated credentials are closed after their last response.
+func (r *route) transports(as *identity) (pooled, fresh *http.Transport) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	if r.identity != as {
-		if r.kept != nil {
-			r.kept.CloseIdleConnections()
+		if r.pooled != nil {
+			r.pooled.CloseIdleConnections()
 		}
-		r.identity, r.kept, r.fresh = as, r.newTransport(as, true), r.newTransport(as, false)
+		r.identity, r.pooled, r.fresh = as, r.newTransport(as, true), r.newTransport(as, false)
 	}
-	return r.kept, r.fresh
+	return r.pooled, r.fresh
 }
 
-// inOrder sorts the addresses of the name by the turn at which they are tried.
+// inOrder sorts resolved addresses into the order in which to dial them.
 func (r *route) inOrder(found []string) []string {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
@@ -59,7 +60,7 @@ func (r *route) inOrder(found []string) []string {
 	return found
 }
 
-// avoid lets later requests go to another address, if the name has one.
+// avoid records a failure, so that later requests prefer another address of the host name.
 func (r *route) avoid(address string) {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
@@ -71,12 +72,12 @@ func (r *route) avoid(address string) {
 	}
 	r.failed = append(failed, address)
 	if r.hasSeveral {
-		r.kept.CloseIdleConnections()
+		r.pooled.CloseIdleConnections()
 	}
 }
 
-// connect returns a connection to the first address that takes one. The next address has its turn
-// when one fails or is slow.
+// connect returns a connection to the first address that accepts one. It dials the next address as
+// soon as the previous one fails or is slow.
 func connect(ctx context.Context, network string, addresses []string) (net.Conn, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// hung says nothing.
-func hung(*received) reply { return nil }
+// hung never responds.
+func hung(*received) responder { return nil }
 
 func needsAddresses(t *testing.T) {
 	t.Helper()
@@ -20,22 +20,23 @@ func needsAddresses(t *testing.T) {
 	}
 }
 
-// newNamed returns a client of one endpoint, whose name leads to a node for each answer.
-func newNamed(t testing.TB, answers ...func(*received) reply) (*Client, []*node) {
+// newNamed starts one node per handler, and returns a client whose only endpoint resolves to all of
+// them.
+func newNamed(t testing.TB, handlers ...func(*received) responder) (*Client, []*node) {
 	t.Helper()
 	var nodes []*node
 	port := "0"
-	for i, answer := range answers {
-		nodes = append(nodes, newNodeAt(t, fmt.Sprintf("127.0.9.%d:%s", i+1, port), answer))
+	for i, handler := range handlers {
+		nodes = append(nodes, newNodeAt(t, fmt.Sprintf("127.0.9.%d:%s", i+1, port), handler))
 		_, port, _ = net.SplitHostPort(nodes[0].endpoint)
 	}
 	client := newClient(t, "nodes.test:"+port)
-	client.nodes.settings.lookUp = leadsTo(len(nodes))
+	client.nodes.settings.lookUp = resolvesTo(len(nodes))
 	return client, nodes
 }
 
-// leadsTo resolves each name to so many addresses of this machine.
-func leadsTo(count int) func(context.Context, string) ([]string, error) {
+// resolvesTo resolves every host name to count loopback addresses.
+func resolvesTo(count int) func(context.Context, string) ([]string, error) {
 	return func(context.Context, string) ([]string, error) {
 		var found []string
 		for i := 1; i <= count; i++ {
@@ -45,76 +46,76 @@ func leadsTo(count int) func(context.Context, string) ([]string, error) {
 	}
 }
 
-func wantsAsked(t testing.TB, nodes []*node, counts ...int) {
+func wantsAcquires(t testing.TB, nodes []*node, counts ...int) {
 	t.Helper()
 	for i, node := range nodes {
-		if count := len(node.asked("POST", "/locks/")); count != counts[i] {
+		if count := len(node.requests("POST", "/locks/")); count != counts[i] {
 			t.Fatalf("node %d was asked %d times, and not %d", i+1, count, counts[i])
 		}
 	}
 }
 
-func TestSilentTryIsFollowedByOneAtTheNextAddress(t *testing.T) {
+func TestHungAddressFailsOverToTheNext(t *testing.T) {
 	needsAddresses(t)
-	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
 		client, nodes := newNamed(t, hung, hung, healthy)
-		client.nodes.patience = patience
+		client.nodes.hedgeDelay = hedgeDelay
 		mustLock(t, client)
-		wantsAsked(t, nodes, 1, 1, 1)
-		// Later calls know it.
+		wantsAcquires(t, nodes, 1, 1, 1)
+		// Later calls start at the healthy address.
 		mustLock(t, client)
-		wantsAsked(t, nodes, 1, 1, 2)
+		wantsAcquires(t, nodes, 1, 1, 2)
 	})
 }
 
-func TestNodeWithoutALeaderIsFollowedByTheNextAddress(t *testing.T) {
+func TestLeaderlessNodeFailsOverToTheNextAddress(t *testing.T) {
 	needsAddresses(t)
-	client, nodes := newNamed(t, func(*received) reply { return refuses(problem("no-leader", 503)) }, healthy)
+	client, nodes := newNamed(t, func(*received) responder { return rejects(problem("no-leader", 503)) }, healthy)
 	mustLock(t, client)
-	wantsAsked(t, nodes, 1, 1)
+	wantsAcquires(t, nodes, 1, 1)
 }
 
-func TestWaitGoesOnAtTheNextAddress(t *testing.T) {
+func TestWaitFailsOverToTheNextAddress(t *testing.T) {
 	needsAddresses(t)
-	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
+	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
 		client, nodes := newNamed(t, hung, healthy)
-		client.nodes.patience = patience
+		client.nodes.hedgeDelay = hedgeDelay
 		mustLock(t, client, Wait(time.Minute))
-		wantsAsked(t, nodes, 1, 1)
+		wantsAcquires(t, nodes, 1, 1)
 	})
 }
 
-func TestLockIsKeptWhileTheNodeOfItsConnectionsHangs(t *testing.T) {
+func TestLockSurvivesAHungNodeWithPooledConnections(t *testing.T) {
 	needsAddresses(t)
-	patiently(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
+	withEscalation(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
 		client, nodes := newNamed(t, healthy, healthy)
-		taken := make(chan error)
-		// Several connections are idle.
+		results := make(chan error)
+		// Fill the pool with idle connections.
 		for i := 0; i < 8; i++ {
 			go func() {
 				_, err := client.Lock(ctx, "b")
-				taken <- err
+				results <- err
 			}()
 		}
 		for i := 0; i < 8; i++ {
-			if err := <-taken; err != nil {
+			if err := <-results; err != nil {
 				t.Fatal(err)
 			}
 		}
 		lock := mustLock(t, client, TTL(ttl))
 		nodes[0].set(hung)
-		eventually(t, "it is renewed there", func() bool { return len(nodes[1].asked("POST", "renew")) > 0 })
+		eventually(t, "it is renewed there", func() bool { return len(nodes[1].requests("POST", "renew")) > 0 })
 		if err := lock.Err(); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-func TestNextAddressHasToShowACertificateForTheName(t *testing.T) {
+func TestCertificateIsVerifiedAfterAnAddressFailover(t *testing.T) {
 	needsAddresses(t)
-	patiently(t, []float64{3, 20}, func(t testing.TB, timeout time.Duration) {
+	withEscalation(t, []float64{3, 20}, func(t testing.TB, timeout time.Duration) {
 		cert, key := newCertificate(t)
-		// The system takes connections for a program that never looks at them.
+		// The kernel accepts connections for this listener, but nothing ever reads them.
 		silent := listens(t, "127.0.9.1:0")
 		defer silent.Close()
 		_, port, _ := net.SplitHostPort(silent.Addr().String())
@@ -124,8 +125,8 @@ func TestNextAddressHasToShowACertificateForTheName(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			client.nodes.patience = timeout / 30
-			client.nodes.settings.lookUp = leadsTo(2)
+			client.nodes.hedgeDelay = timeout / 30
+			client.nodes.settings.lookUp = resolvesTo(2)
 			if _, err = client.Inspect(ctx, "a"); !isRight {
 				wants(t, err, ErrUnreachable, "x509")
 			} else if err != nil {

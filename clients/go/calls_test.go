@@ -15,12 +15,12 @@ import (
 
 var ctx = context.Background()
 
-// quiet drops the warnings, which are what many tests are about.
+// quiet discards warnings. Many tests lose locks on purpose.
 var quiet = log.New(io.Discard, "", 0)
 
 func newClient(t testing.TB, endpoints ...string) *Client {
 	t.Helper()
-	client, err := New(Options{Endpoints: endpoints, ErrorLog: quiet, Timeout: patience})
+	client, err := New(Options{Endpoints: endpoints, ErrorLog: quiet, Timeout: testTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,7 +36,7 @@ func mustLock(t testing.TB, client *Client, options ...LockOption) *Lock {
 	return lock
 }
 
-// wants fails unless the error is of this kind and its message has this part.
+// wants fails the test unless err matches kind and its message contains part.
 func wants(t testing.TB, err, kind error, part string) {
 	t.Helper()
 	if !errors.Is(err, kind) || !strings.Contains(err.Error(), part) {
@@ -47,18 +47,18 @@ func wants(t testing.TB, err, kind error, part string) {
 func requestIDs(nodes ...*node) map[any]int {
 	ids := map[any]int{}
 	for _, node := range nodes {
-		for _, request := range node.asked("POST", "/locks/") {
+		for _, request := range node.requests("POST", "/locks/") {
 			ids[request.body["request_id"]]++
 		}
 	}
 	return ids
 }
 
-func TestHungNodeDelaysACallOnlyForAMoment(t *testing.T) {
-	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
-		hung, good := newNode(t, func(*received) reply { return nil }), newNode(t, healthy)
+func TestRequestIsHedgedWhenANodeHangs(t *testing.T) {
+	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
+		hung, good := newNode(t, func(*received) responder { return nil }), newNode(t, healthy)
 		client := newClient(t, hung.endpoint, good.endpoint)
-		client.nodes.patience = patience
+		client.nodes.hedgeDelay = hedgeDelay
 		lock := mustLock(t, client)
 		if err := lock.Release(ctx); err != nil || lock.Token() != 7 {
 			t.Fatal(err, lock.Token())
@@ -66,64 +66,64 @@ func TestHungNodeDelaysACallOnlyForAMoment(t *testing.T) {
 		if ids := requestIDs(hung, good); len(ids) != 1 {
 			t.Fatalf("the request was made anew, and not repeated: %v", ids)
 		}
-		if len(hung.asked("DELETE", "")) > 0 {
+		if len(hung.requests("DELETE", "")) > 0 {
 			t.Fatal("later calls should avoid the node")
 		}
 	})
 }
 
-func TestSlowAnswerStillCountsAfterTheNextNodeWasAsked(t *testing.T) {
-	asked := make(chan struct{})
+func TestSlowResponseWinsAfterHedging(t *testing.T) {
+	requests := make(chan struct{})
 	var once sync.Once
-	slow := newNode(t, func(request *received) reply {
-		<-asked
+	slow := newNode(t, func(request *received) responder {
+		<-requests
 		return healthy(request)
 	})
-	silent := newNode(t, func(request *received) reply {
+	silent := newNode(t, func(request *received) responder {
 		if request.method == "POST" {
-			once.Do(func() { close(asked) })
+			once.Do(func() { close(requests) })
 		}
 		return nil
 	})
 	client := newClient(t, slow.endpoint, silent.endpoint)
-	client.nodes.patience = 50 * time.Millisecond
+	client.nodes.hedgeDelay = 50 * time.Millisecond
 	if lock := mustLock(t, client); lock.Token() != 7 {
 		t.Fatal(lock.Token())
 	}
 }
 
-func TestLostAnswerIsAskedForAgainUnderTheSameRequestID(t *testing.T) {
+func TestLostResponseIsRetriedWithTheSameRequestID(t *testing.T) {
 	var count int32
-	node := newNode(t, func(request *received) reply {
+	node := newNode(t, func(request *received) responder {
 		if atomic.AddInt32(&count, 1) <= 2 {
 			return cut
 		}
 		return healthy(request)
 	})
 	mustLock(t, newClient(t, refusing(t), node.endpoint))
-	if ids := requestIDs(node); len(ids) != 1 || len(node.asked("POST", "/locks/")) != 3 {
+	if ids := requestIDs(node); len(ids) != 1 || len(node.requests("POST", "/locks/")) != 3 {
 		t.Fatalf("three requests under one id, and not %v", ids)
 	}
 }
 
-func TestNoChangeIsSentSoLateThatARefusalBecomesAnUnknownOutcome(t *testing.T) {
+func TestWriteIsNotRetriedJustBeforeTheDeadline(t *testing.T) {
 	for name, change := range map[string]func(*Client) error{
 		"lock": func(c *Client) error { _, err := c.Lock(ctx, "a"); return err },
 		"wait": func(c *Client) error { _, err := c.Lock(ctx, "a", Wait(time.Millisecond)); return err },
 		"once": func(c *Client) error { _, err := c.ForceRelease(ctx, "a", Force{All: true, Reason: "r"}); return err },
 	} {
 		t.Run(name, func(t *testing.T) {
-			patiently(t, []float64{1, 4, 15}, func(t testing.TB, timeout time.Duration) {
+			withEscalation(t, []float64{1, 4, 15}, func(t testing.TB, timeout time.Duration) {
 				var count atomic.Int32
-				node := newNode(t, func(*received) reply {
+				node := newNode(t, func(*received) responder {
 					if count.Add(1) > 1 {
 						return nil
 					}
 					time.Sleep(timeout * 6 / 10)
-					return refuses(problem("no-leader", 503))
+					return rejects(problem("no-leader", 503))
 				})
 				client := newClient(t, node.endpoint)
-				client.timeout, client.nodes.lastTry, client.nodes.patience = timeout, timeout, timeout
+				client.timeout, client.nodes.lastAttempt, client.nodes.hedgeDelay = timeout, timeout, timeout
 				wants(t, change(client), ErrUnreachable, "")
 				if count.Load() != 1 {
 					t.Fatalf("%d requests", count.Load())
@@ -133,19 +133,19 @@ func TestNoChangeIsSentSoLateThatARefusalBecomesAnUnknownOutcome(t *testing.T) {
 	}
 }
 
-func TestCallThatIsShorterThanALastTryStillMovesOn(t *testing.T) {
+func TestShortTimeoutStillAllowsAFailover(t *testing.T) {
 	client := newClient(t, refusing(t), newNode(t, healthy).endpoint)
-	client.nodes.lastTry = 10 * patience
+	client.nodes.lastAttempt = 10 * testTimeout
 	mustLock(t, client)
 }
 
-func TestNoTryBeginsAfterItsCall(t *testing.T) {
+func TestNoAttemptStartsAfterTheCallHasEnded(t *testing.T) {
 	node := newNode(t, healthy)
 	ended, end := context.WithCancel(ctx)
 	end()
-	late := &try{
+	late := &attempt{
 		nodes: newClient(t, node.endpoint).nodes, request: newRequest("POST", "/v1/locks/a", "token", nil),
-		endpoint: node.endpoint, pause: time.Second,
+		endpoint: node.endpoint, backoff: time.Second,
 	}
 	late.run(ended, ctx)
 	if late.err == nil || node.connected() > 0 {
@@ -153,38 +153,38 @@ func TestNoTryBeginsAfterItsCall(t *testing.T) {
 	}
 }
 
-// A copy of a request that was refused could be carried out later.
-func TestRefusalIsFinalForAllCopies(t *testing.T) {
+// A delayed copy of a rejected request could otherwise be applied later.
+func TestHedgedRejectionIsMadeFinal(t *testing.T) {
 	for _, granted := range []bool{true, false} {
-		torn := newNode(t, func(*received) reply { return cut })
-		good := newNode(t, func(request *received) reply {
+		broken := newNode(t, func(*received) responder { return cut })
+		good := newNode(t, func(request *received) responder {
 			if request.method == "POST" && request.body["wait_ms"] == nil || !granted {
-				return refuses(heldByB)
+				return rejects(heldByB)
 			}
 			return healthy(request)
 		})
-		lock, err := newClient(t, torn.endpoint, good.endpoint).Lock(ctx, "a")
+		lock, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
 		if granted && (err != nil || lock.Token() != 7) {
 			t.Fatalf("the grant of the second request counts: %v", err)
 		}
 		if !granted {
 			wants(t, err, ErrHeld, "held by b")
 		}
-		asked := good.asked("POST", "/locks/")
-		if ids := requestIDs(torn, good); len(ids) != 1 || len(asked) != 2 || asked[1].body["wait_ms"] != 1.0 {
-			t.Fatalf("the same request with the shortest wait comes second: %v", asked)
+		requests := good.requests("POST", "/locks/")
+		if ids := requestIDs(broken, good); len(ids) != 1 || len(requests) != 2 || requests[1].body["wait_ms"] != 1.0 {
+			t.Fatalf("the same request with the shortest wait comes second: %v", requests)
 		}
 	}
 }
 
-func TestRefusalOfOneCopySaysNothingOfAnother(t *testing.T) {
-	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
-		for _, failure := range []reply{nil, cut} {
-			failure, refusal := failure, refuses(problem("no", 429))
-			bad, good := newNode(t, func(*received) reply { return failure }), newNode(t, func(*received) reply { return refusal })
+func Test429AfterAnAmbiguousAttemptIsAnUnknownOutcome(t *testing.T) {
+	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
+		for _, failure := range []responder{nil, cut} {
+			failure, rejection := failure, rejects(problem("no", 429))
+			bad, good := newNode(t, func(*received) responder { return failure }), newNode(t, func(*received) responder { return rejection })
 			newHasty := func() *Client {
 				client := newClient(t, bad.endpoint, good.endpoint)
-				client.nodes.patience = patience
+				client.nodes.hedgeDelay = hedgeDelay
 				return client
 			}
 			for _, options := range [][]LockOption{nil, {Wait(time.Minute)}} {
@@ -199,48 +199,48 @@ func TestRefusalOfOneCopySaysNothingOfAnother(t *testing.T) {
 	})
 }
 
-func TestRefusalThatWasToBeMadeFinalMayBeOfOneCopy(t *testing.T) {
-	torn := newNode(t, func(*received) reply { return cut })
-	good := newNode(t, func(request *received) reply {
+func Test429WhileConfirmingARejectionIsAnUnknownOutcome(t *testing.T) {
+	broken := newNode(t, func(*received) responder { return cut })
+	good := newNode(t, func(request *received) responder {
 		if request.body["wait_ms"] == nil {
-			return refuses(heldByB)
+			return rejects(heldByB)
 		}
-		return refuses(problem("quota-exceeded", 429))
+		return rejects(problem("quota-exceeded", 429))
 	})
-	_, err := newClient(t, torn.endpoint, good.endpoint).Lock(ctx, "a")
+	_, err := newClient(t, broken.endpoint, good.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrUnknown, "a node that is silent may still take it")
 }
 
-func TestRefusalMayLeaveTheOutcomeOpen(t *testing.T) {
+func TestRejectionWithOutcomeUnknownIsAnUnknownOutcome(t *testing.T) {
 	unsure := problem("unauthenticated", 401).with(fields{"outcome": "unknown"})
-	_, err := newClient(t, newNode(t, func(*received) reply { return refuses(unsure) }).endpoint).Lock(ctx, "a")
+	_, err := newClient(t, newNode(t, func(*received) responder { return rejects(unsure) }).endpoint).Lock(ctx, "a")
 	wants(t, err, ErrUnknown, "unauthenticated")
 }
 
-func TestRefusalOfTheOnlyCopyIsFinalAtOnce(t *testing.T) {
-	node := newNode(t, func(*received) reply { return refuses(heldByB) })
+func TestUnhedgedRejectionIsFinal(t *testing.T) {
+	node := newNode(t, func(*received) responder { return rejects(heldByB) })
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrHeld, "held by b; pass Wait")
-	var refused *Refused
-	if !errors.As(err, &refused) || refused.Type != typeHeld || refused.Owners()[0] != "b" ||
-		refused.Fields["detail"] != typeHeld || errors.Is(err, ErrWaitTimeout) {
-		t.Fatalf("%+v", refused)
+	var rejection *Refused
+	if !errors.As(err, &rejection) || rejection.Type != typeHeld || rejection.Owners()[0] != "b" ||
+		rejection.Fields["detail"] != typeHeld || errors.Is(err, ErrWaitTimeout) {
+		t.Fatalf("%+v", rejection)
 	}
-	if count := len(node.asked("POST", "")); count != 1 {
+	if count := len(node.requests("POST", "")); count != 1 {
 		t.Fatalf("asked %d times", count)
 	}
-	node.set(func(*received) reply { return refuses(problem("forbidden", 403)) })
+	node.set(func(*received) responder { return rejects(problem("forbidden", 403)) })
 	_, err = newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
-	if !errors.As(err, &refused) || refused.Type != "forbidden" || errors.Is(err, ErrHeld) {
+	if !errors.As(err, &rejection) || rejection.Type != "forbidden" || errors.Is(err, ErrHeld) {
 		t.Fatal(err)
 	}
 }
 
-func TestErrorWithoutAnAnswerSaysWhetherItMayHaveHappened(t *testing.T) {
-	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		hung := newNode(t, func(*received) reply { return nil }).endpoint
-		lame := newNode(t, func(*received) reply { return refuses(problem("no-leader", 503)) }).endpoint
-		for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, lame: ErrUnreachable} {
+func TestTimeoutErrorDistinguishesUnreachableFromUnknown(t *testing.T) {
+	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		hung := newNode(t, func(*received) responder { return nil }).endpoint
+		leaderless := newNode(t, func(*received) responder { return rejects(problem("no-leader", 503)) }).endpoint
+		for endpoint, kind := range map[string]error{refusing(t): ErrUnreachable, hung: ErrUnknown, leaderless: ErrUnreachable} {
 			client := newClient(t, endpoint)
 			client.timeout = timeout
 			_, err := client.Lock(ctx, "a")
@@ -251,35 +251,35 @@ func TestErrorWithoutAnAnswerSaysWhetherItMayHaveHappened(t *testing.T) {
 	})
 }
 
-func TestRequestThatMustNotBeRepeatedIsSentOnce(t *testing.T) {
-	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		torn, other := newNode(t, func(*received) reply { return cut }), newNode(t, healthy)
-		client := newClient(t, torn.endpoint, other.endpoint)
+func TestNonIdempotentRequestIsSentOnce(t *testing.T) {
+	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		broken, other := newNode(t, func(*received) responder { return cut }), newNode(t, healthy)
+		client := newClient(t, broken.endpoint, other.endpoint)
 		_, err := client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
 		wants(t, err, ErrUnknown, "")
-		hung := newNode(t, func(*received) reply { return nil })
+		hung := newNode(t, func(*received) responder { return nil })
 		client = newClient(t, hung.endpoint, other.endpoint)
-		client.nodes.patience, client.timeout = 10*time.Millisecond, timeout
+		client.nodes.hedgeDelay, client.timeout = 10*time.Millisecond, timeout
 		_, err = client.ForceRelease(ctx, "a", Force{Reason: "test", All: true})
 		wants(t, err, ErrUnknown, "")
-		if count := len(other.asked("", "")); len(torn.asked("DELETE", "")) != 1 || len(other.asked("DELETE", "")) != 0 {
+		if count := len(other.requests("", "")); len(broken.requests("DELETE", "")) != 1 || len(other.requests("DELETE", "")) != 0 {
 			t.Fatal("it was repeated", count)
 		}
 	})
 }
 
-func TestPageFromSomethingElseIsNamedAtOnce(t *testing.T) {
+func TestForeignServerIsReportedImmediately(t *testing.T) {
 	page := sends(200, "text/html", "<html>Please log in</html>")
-	portal := newNode(t, func(*received) reply { return page })
+	portal := newNode(t, func(*received) responder { return page })
 	_, err := newClient(t, portal.endpoint).Lock(ctx, "a")
 	wants(t, err, ErrUnreachable, "no node of oarlock")
-	// One good node is enough.
+	// One healthy node is enough.
 	mustLock(t, newClient(t, portal.endpoint, newNode(t, healthy).endpoint))
 }
 
-func TestProxyThatReachesNoNodeYetIsAskedAgain(t *testing.T) {
+func TestBadGatewayIsRetried(t *testing.T) {
 	var count int32
-	node := newNode(t, func(request *received) reply {
+	node := newNode(t, func(request *received) responder {
 		if atomic.AddInt32(&count, 1) <= 2 {
 			return sends(502, "text/html", "<html>Bad Gateway</html>")
 		}
@@ -288,15 +288,15 @@ func TestProxyThatReachesNoNodeYetIsAskedAgain(t *testing.T) {
 	mustLock(t, newClient(t, node.endpoint))
 }
 
-func TestProxyThatFailsMayHavePassedTheRequestOn(t *testing.T) {
-	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
-		answers := []reply{refuses(problem("internal", 500).with(fields{"outcome": "unknown"}))}
+func TestProxyErrorIsAnUnknownOutcome(t *testing.T) {
+	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, timeout time.Duration) {
+		handlers := []responder{rejects(problem("internal", 500).with(fields{"outcome": "unknown"}))}
 		for _, status := range []int{500, 501, 502, 504, 520} {
-			answers = append(answers, sends(status, "text/html", "<html>"))
+			handlers = append(handlers, sends(status, "text/html", "<html>"))
 		}
-		for _, answer := range answers {
-			answer := answer
-			client := newClient(t, newNode(t, func(*received) reply { return answer }).endpoint)
+		for _, handler := range handlers {
+			handler := handler
+			client := newClient(t, newNode(t, func(*received) responder { return handler }).endpoint)
 			client.timeout = timeout
 			_, err := client.Lock(ctx, "a")
 			wants(t, err, ErrUnknown, "")
@@ -304,17 +304,17 @@ func TestProxyThatFailsMayHavePassedTheRequestOn(t *testing.T) {
 	})
 }
 
-func TestPageFromSomethingElseDoesNotAnswerForANodeThatHangs(t *testing.T) {
-	patiently(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
-		portal := newNode(t, func(*received) reply { return sends(200, "text/html", "<html>Please log in</html>") })
+func TestForeignServerDoesNotResolveAnAmbiguousAttempt(t *testing.T) {
+	withEscalation(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
+		portal := newNode(t, func(*received) responder { return sends(200, "text/html", "<html>Please log in</html>") })
 		client := newClient(t, newNode(t, hung).endpoint, portal.endpoint)
-		client.nodes.patience, client.timeout = timeout/20, timeout
+		client.nodes.hedgeDelay, client.timeout = timeout/20, timeout
 		_, err := client.Lock(ctx, "a")
 		wants(t, err, ErrUnknown, "")
 	})
 }
 
-func TestConnectionsAreUsedAgain(t *testing.T) {
+func TestConnectionsAreReused(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for i := 0; i < 5; i++ {
@@ -327,7 +327,7 @@ func TestConnectionsAreUsedAgain(t *testing.T) {
 	}
 }
 
-func TestConnectionThatTheNodeClosedMeanwhileCostsNoError(t *testing.T) {
+func TestClosedIdleConnectionCausesNoError(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for i := 0; i < 5; i++ {
@@ -341,9 +341,9 @@ func TestConnectionThatTheNodeClosedMeanwhileCostsNoError(t *testing.T) {
 	}
 }
 
-// losesAKeptConnection returns a client with an idle connection to a node. The node reads the next
-// request and cuts its connection, and has one answer to all later ones.
-func losesAKeptConnection(t testing.TB, later reply) *Client {
+// losesPooledConnection returns a client with an idle connection to a node. The node reads the next
+// request and closes the connection. It responds to all further requests with later.
+func losesPooledConnection(t testing.TB, later responder) *Client {
 	t.Helper()
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
@@ -351,7 +351,7 @@ func losesAKeptConnection(t testing.TB, later reply) *Client {
 		t.Fatal(err)
 	}
 	var count atomic.Int32
-	node.set(func(*received) reply {
+	node.set(func(*received) responder {
 		if count.Add(1) == 1 {
 			return cut
 		}
@@ -360,35 +360,35 @@ func losesAKeptConnection(t testing.TB, later reply) *Client {
 	return client
 }
 
-func TestKeptConnectionThatBreaksLeavesTheOutcomeOpen(t *testing.T) {
+func TestBrokenPooledConnectionIsAnUnknownOutcome(t *testing.T) {
 	for name, options := range map[string][]LockOption{"lock": nil, "wait": {Wait(time.Millisecond)}} {
 		t.Run(name, func(t *testing.T) {
-			_, err := losesAKeptConnection(t, refuses(problem("quota-exceeded", 429))).Lock(ctx, "a", options...)
+			_, err := losesPooledConnection(t, rejects(problem("quota-exceeded", 429))).Lock(ctx, "a", options...)
 			wants(t, err, ErrUnknown, "quota-exceeded")
 		})
 	}
 }
 
-func TestDoubtOfAKeptConnectionLastsUntilTheDeadline(t *testing.T) {
-	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-		client := losesAKeptConnection(t, refuses(problem("no-leader", 503)))
+func TestUnknownOutcomeOfABrokenConnectionLastsUntilTheDeadline(t *testing.T) {
+	withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := losesPooledConnection(t, rejects(problem("no-leader", 503)))
 		client.timeout = timeout
 		_, err := client.Lock(ctx, "a")
 		wants(t, err, ErrUnknown, "")
 	})
 }
 
-func TestGrantOrFinalRefusalEndsTheDoubtOfAKeptConnection(t *testing.T) {
-	mustLock(t, losesAKeptConnection(t, sends(200, "application/json", grant(30_000))))
-	_, err := losesAKeptConnection(t, refuses(heldByB)).Lock(ctx, "a")
+func TestFinalResponseResolvesTheOutcomeOfABrokenConnection(t *testing.T) {
+	mustLock(t, losesPooledConnection(t, sends(200, "application/json", grant(30_000))))
+	_, err := losesPooledConnection(t, rejects(heldByB)).Lock(ctx, "a")
 	wants(t, err, ErrHeld, "held by b")
 }
 
-func TestTokenDoesNotGoInClearToAnotherMachine(t *testing.T) {
+func TestTokenIsNotSentInPlaintextToARemoteHost(t *testing.T) {
 	node := newNode(t, healthy)
 	_, port, _ := net.SplitHostPort(node.endpoint)
 	for _, options := range []Options{
-		// By its address a node is seen to be elsewhere at once; by a name, once it is connected.
+		// A remote IP address is detected before connecting, and a host name afterwards.
 		{Endpoints: []string{node.endpoint}},
 		{Endpoints: []string{"localhost:" + port}},
 		{Endpoints: []string{node.endpoint}, Insecure: true},
@@ -406,7 +406,7 @@ func TestTokenDoesNotGoInClearToAnotherMachine(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if all := node.asked("GET", ""); len(all) != 1 || all[0].header.Get("Authorization") != "Bearer secret" {
+	if all := node.requests("GET", ""); len(all) != 1 || all[0].header.Get("Authorization") != "Bearer secret" {
 		t.Fatalf("only the insecure client sends the token: %v", all)
 	}
 }

@@ -4,8 +4,8 @@ package oarlock
 
 import "context"
 
-// withCause returns a context that can be ended. Before Go 1.20 no context tells its cause;
-// Lock.Err does.
+// withCause returns a cancellable context. Contexts have no cause before Go 1.20, so callers must
+// use Lock.Err.
 func withCause(parent context.Context) (context.Context, func(error)) {
 	ctx, cancel := context.WithCancel(parent)
 	return ctx, func(error) { cancel() }

@@ -4,7 +4,7 @@ package oarlock
 
 import "context"
 
-// withCause returns a context that tells context.Cause why it ended.
+// withCause returns a cancellable context that reports its cause through context.Cause.
 func withCause(parent context.Context) (context.Context, func(error)) {
 	ctx, cancel := context.WithCancelCause(parent)
 	return ctx, cancel

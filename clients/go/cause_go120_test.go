@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestContextTellsItsCause(t *testing.T) {
+func TestContextReportsItsCause(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	released, lost := mustLock(t, client), mustLock(t, client, TTL(time.Second))
@@ -18,7 +18,7 @@ func TestContextTellsItsCause(t *testing.T) {
 	if cause := context.Cause(released.Context()); cause != ErrReleased {
 		t.Fatal(cause)
 	}
-	node.set(taken)
+	node.set(forceReleased)
 	work, cancel := context.WithCancel(lost.Context())
 	defer cancel()
 	<-work.Done()

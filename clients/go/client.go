@@ -10,29 +10,30 @@ import (
 	"time"
 )
 
-// Client is a client of one cluster. It may be used by several goroutines, which share its
+// Client is a client for one cluster. It is safe for concurrent use, and all goroutines share its
 // connections.
 type Client struct {
 	nodes   *nodes
 	timeout time.Duration
 	log     *log.Logger
-	// who has what OARLOCK_OWNER and OARLOCK_AS say.
-	who who
-	// lines are the warnings that wait for the log.
+	// requester has the values of OARLOCK_OWNER and OARLOCK_AS.
+	requester requester
+	// lines is a semaphore that limits the warnings waiting to be logged.
 	lines chan struct{}
 }
 
-// linesMost are the warnings that wait while the log blocks. Further ones are dropped.
-const linesMost = 100
+// linesMax is the maximum number of pending warnings. Further ones are dropped while the log
+// blocks.
+const linesMax = 100
 
-// New returns a client. It sends nothing yet.
+// New returns a client. It does not connect to the cluster.
 func New(options Options) (*Client, error) {
 	settings, err := readSettings(options, os.Getenv)
 	if err != nil {
 		return nil, err
 	}
-	client := &Client{timeout: options.Timeout, log: options.ErrorLog, lines: make(chan struct{}, linesMost)}
-	client.who = who{
+	client := &Client{timeout: options.Timeout, log: options.ErrorLog, lines: make(chan struct{}, linesMax)}
+	client.requester = requester{
 		owner:         clean(os.Getenv("OARLOCK_OWNER")),
 		holder:        clean(os.Getenv("OARLOCK_AS")),
 		isInherited:   true,
@@ -40,7 +41,7 @@ func New(options Options) (*Client, error) {
 	}
 	client.nodes = newNodes(settings, client.warn)
 	if client.timeout < 0 {
-		return nil, explain(ErrSettings, "Timeout is not negative, as %v is", client.timeout)
+		return nil, errorf(ErrSettings, "Timeout is not negative, as %v is", client.timeout)
 	}
 	if client.timeout == 0 {
 		client.timeout = defaultTimeout
@@ -51,7 +52,7 @@ func New(options Options) (*Client, error) {
 	return client, nil
 }
 
-// warn writes a line in a goroutine of its own: a log that blocks must not stop a renewal.
+// warn logs from a separate goroutine, so that a blocked log cannot delay a renewal.
 func (c *Client) warn(format string, values ...any) {
 	select {
 	case c.lines <- struct{}{}:
@@ -63,31 +64,31 @@ func (c *Client) warn(format string, values ...any) {
 	}
 }
 
-// Lock takes a lock. If another client holds it, the error is an ErrHeld, or with Wait an
-// ErrWaitTimeout once the wait is over.
+// Lock acquires a lock. If another client holds it, the error matches ErrHeld. With the Wait
+// option, the error matches ErrWaitTimeout when the wait times out.
 //
-// When ctx ends, the client leaves the queue at once, and gives back what was granted meanwhile. The
-// context of the lock is a child of ctx; the lock itself is held until Release.
+// If ctx is done first, the client leaves the queue immediately and releases any concurrent grant.
+// The lock's context is a child of ctx, but the lock itself is held until Release.
 func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
-	spec, err := newLockSpec(c.who, []Claim{{Name: name}}, false, options)
+	spec, err := newLockSpec(c.requester, []Claim{{Name: name}}, false, options)
 	if err != nil {
 		return nil, err
 	}
 	return c.acquire(ctx, spec)
 }
 
-// Locks takes several locks together or none of them. The order of the names cannot cause a
+// Locks acquires multiple locks atomically: all or none. The order of the claims cannot cause a
 // deadlock.
 func (c *Client) Locks(ctx context.Context, claims []Claim, options ...LockOption) (*Lock, error) {
-	spec, err := newLockSpec(c.who, claims, true, options)
+	spec, err := newLockSpec(c.requester, claims, true, options)
 	if err != nil {
 		return nil, err
 	}
 	return c.acquire(ctx, spec)
 }
 
-// Do works under a lock: it takes the lock, calls work, and releases it. It returns the error of
-// work; if the lock was lost, the error is an ErrLost that quotes the other one.
+// Do acquires a lock, calls work, and releases the lock. It returns the error of work. If the lock
+// was lost, it returns an ErrLost whose message includes the error of work.
 func (c *Client) Do(
 	ctx context.Context, name string, work func(*Lock) error, options ...LockOption,
 ) error {
@@ -95,37 +96,37 @@ func (c *Client) Do(
 	if err != nil {
 		return err
 	}
-	// Also after a panic.
+	// Release the lock even if work panics.
 	defer lock.Release(ctx)
 	err = work(lock)
 	released := lock.Release(ctx)
 	switch {
 	case errors.Is(released, ErrLost) && err != nil && !errors.Is(err, ErrLost):
-		return explain(ErrLost, "%v; the work ended with: %v", released, err)
+		return errorf(ErrLost, "%v; the work ended with: %v", released, err)
 	case errors.Is(released, ErrLost):
 		return released
 	case released != nil:
-		// The work is done.
+		// The work has completed, so a failed release is only logged.
 		c.warn("%s is held until its TTL ends: %v", lock.held.names, released)
 	}
 	return err
 }
 
-// call sends a request that needs no clean-up, within the timeout.
+// call sends a request that needs no cleanup, within the client's timeout, and decodes the reply.
 func (c *Client) call(ctx context.Context, request *request, into any) error {
 	limited, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	answer, err := c.nodes.ask(limited, request, c.nodes.patience, nil)
+	reply, err := c.nodes.send(limited, request, c.nodes.hedgeDelay, nil)
 	if err != nil {
 		if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
 			return ctx.Err()
 		}
 		return err
 	}
-	return answer.read(into)
+	return reply.read(into)
 }
 
-// Inspect returns who holds a lock and who waits.
+// Inspect returns the holders and waiters of a lock.
 func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
 	claim := Claim{Name: name}
 	if err := claim.check(); err != nil {
@@ -135,7 +136,7 @@ func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
 	return state, c.call(ctx, newRequest("GET", lockPath(name), "lock", nil), state)
 }
 
-// List returns the locks whose names begin with a prefix.
+// List returns the locks whose names start with prefix.
 func (c *Client) List(ctx context.Context, prefix string) ([]LockState, error) {
 	var all []LockState
 	query := url.Values{"prefix": {prefix}, "limit": {"1000"}}
@@ -155,26 +156,27 @@ func (c *Client) List(ctx context.Context, prefix string) ([]LockState, error) {
 	}
 }
 
-// Force says from whom Client.ForceRelease takes a lock, and why.
+// Force holds the parameters of Client.ForceRelease.
 type Force struct {
-	// Reason is told to the former holder, and stands in the audit log.
+	// Reason is reported to the former holder and recorded in the audit log.
 	Reason string
-	// Token is that of one holder. All takes the lock from every holder.
+	// Token selects one holder by its fencing token. All selects every holder.
 	Token uint64
 	All   bool
-	// LockDelay is how long the lock stays closed. Without one it is what remained of the lease,
-	// because the former holder may not know yet. A negative one opens the lock at once.
+	// LockDelay is how long the lock stays unavailable. The default is the remaining TTL of the
+	// lease, because the former holder may still be working. A negative value frees the lock
+	// immediately.
 	LockDelay time.Duration
 }
 
-// ForceRelease takes a lock from its holder, and returns the tokens that were taken.
+// ForceRelease revokes the leases of a lock's holders, and returns their fencing tokens.
 func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]uint64, error) {
 	claim := Claim{Name: name}
 	if err := claim.check(); err != nil {
 		return nil, err
 	}
 	if (force.Token == 0) != force.All {
-		return nil, explain(ErrSettings, "name the Token of one holder, or say All for every holder")
+		return nil, errorf(ErrSettings, "name the Token of one holder, or say All for every holder")
 	}
 	query := url.Values{"reason": {force.Reason}}
 	if force.All {
@@ -183,11 +185,11 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 		query.Set("token", strconv.FormatUint(force.Token, 10))
 	}
 	if force.LockDelay != 0 {
-		query.Set("lock_delay_ms", strconv.FormatInt(most(force.LockDelay, 0).Milliseconds(), 10))
+		query.Set("lock_delay_ms", strconv.FormatInt(maxDuration(force.LockDelay, 0).Milliseconds(), 10))
 	}
 	request := newRequest("DELETE", lockPath(name)+"?"+query.Encode(), "released", nil)
-	// A second time could take the lock from a holder that came in between.
-	request.once = force.All
+	// Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
+	request.atMostOnce = force.All
 	var taken struct{ Released []struct{ Token uint64 } }
 	if err := c.call(ctx, request, &taken); err != nil {
 		return nil, err
@@ -199,18 +201,18 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 	return tokens, nil
 }
 
-// Status returns what a node knows of the cluster, from one that serves if there is any.
+// Status returns the cluster status as one node reports it, preferring a node that is ready.
 func (c *Client) Status(ctx context.Context) (*ClusterState, error) {
-	ctx, cancel := context.WithTimeout(ctx, least(c.timeout, patienceFirst))
+	ctx, cancel := context.WithTimeout(ctx, minDuration(c.timeout, hedgeDelayFirst))
 	defer cancel()
-	answers, err := c.nodes.each(ctx, newRequest("GET", "/v1/cluster", "members", nil))
+	replies, err := c.nodes.each(ctx, newRequest("GET", "/v1/cluster", "members", nil))
 	if err != nil {
 		return nil, err
 	}
 	var found *ClusterState
-	for _, answer := range answers {
+	for _, reply := range replies {
 		state := &ClusterState{}
-		if err := answer.read(state); err != nil {
+		if err := reply.read(state); err != nil {
 			return nil, err
 		}
 		if state.Ready && state.LeaderID != nil {

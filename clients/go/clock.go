@@ -8,47 +8,46 @@ import (
 	"time"
 )
 
-// How long a client may trust its lease: from the moment at which it sent the request, for what
-// then remained of the lease, less 1 % for the rates of two clocks and a margin for everything
-// else. The clock must count the time for which the machine is suspended, because the lease does
-// not stop meanwhile.
+// A client may assume that it holds a lease until a local deadline: the time at which it sent the
+// request, plus the remaining TTL in the response, minus 1 % for clock drift and a fixed margin.
+// The lease keeps expiring while this host is suspended, so the lease clock (sinceBoot) must
+// include suspended time.
 const (
-	trustMargin = 50 * time.Millisecond
-	// forever is later than any moment of the clock.
+	deadlineMargin = 50 * time.Millisecond
+	// forever is later than any time on the lease clock.
 	forever = time.Duration(math.MaxInt64)
-	// tick is the longest sleep. Timers stand still while the machine is suspended, so a sleeper
-	// looks at the clock of leases this often.
-	tick = time.Second
+	// checkInterval is the longest single sleep. Timers do not advance while the host is suspended,
+	// so a sleeping goroutine reads the lease clock at least this often.
+	checkInterval = time.Second
 )
 
-// trusted returns how much of a lease may be trusted, counted from the sending of the request.
-// Without an expiry, remaining is nil.
-func trusted(remainingMs *int64) time.Duration {
+// validFor returns how long a lease is safe to use, measured from the send time of the request.
+// remainingMs is nil for a lease that never expires.
+func validFor(remainingMs *int64) time.Duration {
 	if remainingMs == nil {
 		return forever
 	}
-	sure := time.Duration(*remainingMs-(*remainingMs+99)/100)*time.Millisecond - trustMargin
+	sure := time.Duration(*remainingMs-(*remainingMs+99)/100)*time.Millisecond - deadlineMargin
 	if sure < 0 {
 		return 0
 	}
 	return sure
 }
 
-// sleepUntil sleeps until the clock of leases shows a moment. It returns false if the context ends
-// before.
+// sleepUntil sleeps until the lease clock reaches moment(). It returns false if ctx is done first.
 func sleepUntil(ctx context.Context, moment func() time.Duration) bool {
 	for {
 		left := moment() - sinceBoot()
 		if left <= 0 {
 			return ctx.Err() == nil
 		}
-		if !sleep(ctx, least(left, tick)) {
+		if !sleep(ctx, minDuration(left, checkInterval)) {
 			return false
 		}
 	}
 }
 
-// sleep returns false if the context ends before the time is over.
+// sleep sleeps for span. It returns false if ctx is done first.
 func sleep(ctx context.Context, span time.Duration) bool {
 	if span <= 0 {
 		return ctx.Err() == nil
@@ -57,18 +56,18 @@ func sleep(ctx context.Context, span time.Duration) bool {
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-		// After a stall both may be ready, and select takes either.
+		// After a process pause both cases may be ready, and select picks one at random.
 		return ctx.Err() == nil
 	case <-ctx.Done():
 		return false
 	}
 }
 
-// spread returns a random part of a span, from the given part to all of it, so that clients that
-// failed together do not come back together.
-func spread(span time.Duration, from float64) time.Duration {
+// jitter returns a random duration between from*span and span, so that clients that failed together
+// do not retry together.
+func jitter(span time.Duration, from float64) time.Duration {
 	var bytes [4]byte
-	// Without randomness the whole span is as good.
+	// Without a source of randomness, the full duration will do.
 	if _, err := rand.Read(bytes[:]); err != nil {
 		return span
 	}
@@ -76,14 +75,14 @@ func spread(span time.Duration, from float64) time.Duration {
 	return time.Duration(float64(span) * (from + (1-from)*chance))
 }
 
-func least(a, b time.Duration) time.Duration {
+func minDuration(a, b time.Duration) time.Duration {
 	if a < b {
 		return a
 	}
 	return b
 }
 
-func most(a, b time.Duration) time.Duration {
+func maxDuration(a, b time.Duration) time.Duration {
 	if a > b {
 		return a
 	}

@@ -6,14 +6,14 @@ import (
 	"unsafe"
 )
 
-// clockBoottime is CLOCK_BOOTTIME, which the standard library does not name.
+// clockBoottime is CLOCK_BOOTTIME, for which the standard library has no constant.
 const clockBoottime = 7
 
-// hasBoottime is false in sandboxes that forbid the call. The choice is made once, because moments
-// of two clocks cannot be compared.
+// hasBoottime is false in sandboxes that forbid the system call. It is determined once, because
+// readings of different clocks cannot be compared.
 var hasBoottime = func() bool { _, ok := boottime(); return ok }()
 
-// sinceBoot returns the time since boot, suspension included.
+// sinceBoot reads the lease clock: the time since boot, including suspended time.
 func sinceBoot() time.Duration {
 	if hasBoottime {
 		now, _ := boottime()

@@ -4,6 +4,6 @@ import "time"
 
 var start = time.Now()
 
-// sinceStart returns the time since the start of the process, by the monotonic clock. It never is
-// zero or less, so that a zero moment is always over.
+// sinceStart returns the monotonic time since the process started. It is always positive, so that a
+// zero deadline is always in the past.
 func sinceStart() time.Duration { return time.Since(start) + 1 }

@@ -4,5 +4,6 @@ package oarlock
 
 import "time"
 
-// sinceBoot returns the time of the monotonic clock, the best that the standard library has here.
+// sinceBoot reads the lease clock. On this platform, the standard library offers nothing better
+// than the monotonic clock.
 func sinceBoot() time.Duration { return sinceStart() }

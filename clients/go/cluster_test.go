@@ -16,8 +16,8 @@ import (
 	"oarlock"
 )
 
-// cluster is a real cluster on free loopback ports, for the tests that need one: `oarlock dev`. It
-// starts with the first test that asks for it, and stops after the last one.
+// cluster is a real cluster (`oarlock dev`) on free loopback ports. It starts on first use, and
+// stops after the last test.
 var cluster struct {
 	once      sync.Once
 	endpoints []string
@@ -28,7 +28,7 @@ var cluster struct {
 func TestMain(m *testing.M) {
 	code := m.Run()
 	if program := cluster.program; program != nil {
-		// Its nodes end with it.
+		// This also stops the nodes.
 		_ = program.Process.Signal(os.Interrupt)
 		_ = program.Wait()
 	}
@@ -55,7 +55,7 @@ func startCluster(binary string) error {
 		return err
 	}
 	program := exec.Command(binary, "dev", "--port-base", fmt.Sprint(base))
-	// A build with faults inside serves only where this is set.
+	// A binary built with fault injection refuses to start without this variable.
 	program.Env = append(os.Environ(), "OARLOCK_PROOF=1")
 	output, err := program.StdoutPipe()
 	if err != nil {
@@ -76,7 +76,7 @@ func startCluster(binary string) error {
 	return errors.New("`oarlock dev` ended before its cluster was ready")
 }
 
-// freePorts returns the first port of a cluster, below those that the kernel gives to connections.
+// freePorts returns the base of a free port range, below the kernel's ephemeral ports.
 func freePorts() (int, error) {
 next:
 	for number := 0; number < 200; number++ {
@@ -102,7 +102,7 @@ func realClient(t *testing.T) *oarlock.Client {
 	return client
 }
 
-// take returns a lock that is released at the end of the test.
+// take acquires the lock named after the test, and releases it when the test ends.
 func take(t *testing.T, client *oarlock.Client, options ...oarlock.LockOption) *oarlock.Lock {
 	t.Helper()
 	lock, err := client.Lock(context.Background(), t.Name(), options...)
@@ -132,11 +132,11 @@ func untilQueued(t *testing.T, client *oarlock.Client, length int) {
 	}
 }
 
-func TestLockIsHeldForLongerThanItsTTLAndThenReleased(t *testing.T) {
+func TestLockIsRenewedBeyondItsTTLUntilReleased(t *testing.T) {
 	client := realClient(t)
-	// A slow machine loses a lock with a short TTL.
+	// A slow host can lose a lock with a short TTL, so retry with longer ones.
 	for _, ttl := range []time.Duration{2 * time.Second, 8 * time.Second, 30 * time.Second} {
-		// The lease of a lost lock lives a little longer.
+		// Wait, because the lease of a lock that the previous round lost outlives the loss.
 		lock := take(t, client, oarlock.TTL(ttl), oarlock.Wait(time.Minute),
 			oarlock.Metadata(map[string]string{"run": "7"}))
 		select {
@@ -167,7 +167,7 @@ func TestLockIsHeldForLongerThanItsTTLAndThenReleased(t *testing.T) {
 	t.Fatal("it was lost each time")
 }
 
-func TestWaitersLearnTheirPlacesAndFollow(t *testing.T) {
+func TestWaiterReceivesItsPositionAndThenTheLock(t *testing.T) {
 	client := realClient(t)
 	first := take(t, client)
 	second := take(t, client, oarlock.Wait(time.Minute), oarlock.OnWait(func(place oarlock.Place) {
@@ -183,7 +183,7 @@ func TestWaitersLearnTheirPlacesAndFollow(t *testing.T) {
 	}
 }
 
-func TestWaitThatEndsLeavesTheQueueAtOnce(t *testing.T) {
+func TestTimedOutOrCancelledWaitLeavesTheQueue(t *testing.T) {
 	client := realClient(t)
 	take(t, client)
 	_, err := client.Lock(context.Background(), t.Name(), oarlock.Wait(200*time.Millisecond))
@@ -198,13 +198,13 @@ func TestWaitThatEndsLeavesTheQueueAtOnce(t *testing.T) {
 	}()
 	untilQueued(t, client, 1)
 	stop()
-	// A wait whose connection is merely gone would stay for its grace.
+	// After a mere disconnect, the waiter would stay queued for its grace period.
 	if err := <-ended; !errors.Is(err, context.Canceled) || state(t, client).QueueLength != 0 {
 		t.Fatal(err)
 	}
 }
 
-func TestLockThatIsTakenAwayIsLostBeforeAnotherHasIt(t *testing.T) {
+func TestForceReleaseReportsTheLossBeforeTheNextGrant(t *testing.T) {
 	client := realClient(t)
 	lock := take(t, client, oarlock.TTL(3*time.Second))
 	force := oarlock.Force{Reason: "test", Token: lock.Token()}
@@ -218,7 +218,7 @@ func TestLockThatIsTakenAwayIsLostBeforeAnotherHasIt(t *testing.T) {
 	}
 }
 
-func TestSeveralLocksAreTakenTogetherOrNotAtAll(t *testing.T) {
+func TestMultiLockAcquireIsAtomic(t *testing.T) {
 	client, ctx := realClient(t), context.Background()
 	one, two := t.Name()+"/one", t.Name()+"/two"
 	claims := []oarlock.Claim{{Name: one}, {Name: two, Shared: true}}
@@ -254,21 +254,21 @@ func TestSeveralLocksAreTakenTogetherOrNotAtAll(t *testing.T) {
 	}
 }
 
-func TestNoMorePermitsAreGivenThanThereAre(t *testing.T) {
+func TestPermitsEnforceTheirLimit(t *testing.T) {
 	client := realClient(t)
 	take(t, client, oarlock.Permits(2, 3))
 	take(t, client, oarlock.Permits(1, 3))
 	if _, err := client.Lock(context.Background(), t.Name(), oarlock.Permits(1, 3)); !errors.Is(err, oarlock.ErrHeld) {
 		t.Fatal(err)
 	}
-	var refused *oarlock.Refused
+	var rejection *oarlock.Refused
 	_, err := client.Lock(context.Background(), t.Name(), oarlock.Permits(1, 4))
-	if !errors.As(err, &refused) || refused.Type != "permit-limit-differs" {
+	if !errors.As(err, &rejection) || rejection.Type != "permit-limit-differs" {
 		t.Fatal(err)
 	}
 }
 
-func TestClusterSaysWhoLeads(t *testing.T) {
+func TestStatusReportsTheLeader(t *testing.T) {
 	status, err := realClient(t).Status(context.Background())
 	if err != nil || !status.Ready || status.LeaderID == nil || len(status.Members) != 3 {
 		t.Fatalf("%+v %v", status, err)

@@ -8,10 +8,11 @@ import (
 	"time"
 )
 
-// readAgainAfter is how old the knowledge of the files may be. Nodes look at theirs as often.
-const readAgainAfter = 5 * time.Second
+// reloadInterval is the age at which the credential files are reloaded. Nodes use the same
+// interval.
+const reloadInterval = 5 * time.Second
 
-// identity is how a client and the nodes know each other.
+// identity is the access token and TLS configuration with which the client authenticates.
 type identity struct {
 	token string
 	tls   *tls.Config
@@ -31,51 +32,52 @@ func (i *identity) equals(other *identity) bool {
 		reflect.DeepEqual(i.tls.Certificates, other.tls.Certificates))
 }
 
-// credentials are the identity of a client, which changes while programs run: tokens and certificates
-// are renewed. Files are read beside the requests, because a disk that hangs must not stop a renewal.
+// credentials holds the current identity, and reloads it so that tokens and certificates can be
+// rotated while a program runs. Files are read in the background, because a hung disk must not
+// delay a renewal.
 type credentials struct {
-	// read returns what the files hold now.
+	// read loads the identity from the files.
 	read func() (*identity, error)
 	warn func(string, ...any)
 
 	mutex   sync.Mutex
 	current *identity
 	readAt  time.Duration
-	// reading is closed when the reading that is under way is over. It is nil without one.
+	// reading is closed when the reload in progress finishes. It is nil if there is none.
 	reading chan struct{}
-	// lastError is the message of the last failure to read the files.
+	// lastError is the message of the last failed reload. It suppresses duplicate warnings.
 	lastError string
 }
 
-// shown returns the identity for a request.
-func (c *credentials) shown() *identity {
+// get returns the identity for a request, and starts a reload if one is due.
+func (c *credentials) get() *identity {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	if sinceBoot()-c.readAt > readAgainAfter {
-		c.begin()
+	if sinceBoot()-c.readAt > reloadInterval {
+		c.startReload()
 	}
 	return c.current
 }
 
-// areNewer reads the files again after a refusal. It says whether there is another identity than the
-// one that was refused.
-func (c *credentials) areNewer(refused *identity) bool {
+// hasChanged reloads the files after a rejection, and reports whether the current identity differs
+// from the rejected one.
+func (c *credentials) hasChanged(rejection *identity) bool {
 	c.mutex.Lock()
-	if c.current == refused {
-		c.begin()
+	if c.current == rejection {
+		c.startReload()
 	}
 	reading := c.reading
 	c.mutex.Unlock()
 	if reading != nil {
-		waitFor(reading, patienceFirst)
+		waitFor(reading, hedgeDelayFirst)
 	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	return c.current != refused
+	return c.current != rejection
 }
 
-// begin needs the mutex.
-func (c *credentials) begin() {
+// startReload starts a reload unless one is in progress. The caller must hold the mutex.
+func (c *credentials) startReload() {
 	if c.reading != nil {
 		return
 	}
@@ -87,12 +89,13 @@ func (c *credentials) begin() {
 		c.mutex.Lock()
 		defer c.mutex.Unlock()
 		c.reading, c.readAt = nil, sinceBoot()
-		c.take(found, err)
+		c.adopt(found, err)
 	}()
 }
 
-// take needs the mutex. Files that cannot be used may be half written: the former identity counts.
-func (c *credentials) take(found *identity, err error) {
+// adopt applies the result of a reload. An invalid or empty file may be partially written, so the
+// previous identity stays in effect. The caller must hold the mutex.
+func (c *credentials) adopt(found *identity, err error) {
 	switch {
 	case err != nil:
 		if c.lastError != err.Error() {
@@ -108,10 +111,11 @@ func (c *credentials) take(found *identity, err error) {
 	}
 }
 
-// isOfCredentials says that a token or a certificate was refused, which may be out of date.
-func isOfCredentials(err error) bool {
-	var failure *failed
-	var refused *Refused
-	return errors.As(err, &failure) && failure.uncertified ||
-		errors.As(err, &refused) && refused.Type == typeUnauthenticated
+// isAuthError reports whether a node rejected the access token or the certificate, which may be
+// outdated.
+func isAuthError(err error) bool {
+	var failure *attemptError
+	var rejection *Refused
+	return errors.As(err, &failure) && failure.certRejected ||
+		errors.As(err, &rejection) && rejection.Type == typeUnauthenticated
 }

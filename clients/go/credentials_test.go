@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// replace puts a text into a file in one step, as tools that renew credentials do.
+// replace replaces a file atomically, as a tool that rotates credentials does.
 func replace(t testing.TB, path, text string) {
 	t.Helper()
 	if err := os.Rename(written(t, text), path); err != nil {
@@ -20,7 +20,7 @@ func replace(t testing.TB, path, text string) {
 	}
 }
 
-// tokens are a node that knows one access token, and its clients.
+// tokens is a mock node that accepts one access token, and the token file of its clients.
 type tokens struct {
 	*node
 	path  string
@@ -28,17 +28,17 @@ type tokens struct {
 	valid string
 }
 
-func newTokens(t testing.TB, answer func(*received) reply) *tokens {
+func newTokens(t testing.TB, handler func(*received) responder) *tokens {
 	t.Helper()
 	known := &tokens{path: filepath.Join(t.TempDir(), "token"), valid: "Bearer old"}
 	replace(t, known.path, "old")
-	known.node = newNode(t, func(request *received) reply {
+	known.node = newNode(t, func(request *received) responder {
 		known.mutex.Lock()
 		defer known.mutex.Unlock()
 		if request.header.Get("Authorization") != known.valid {
-			return refuses(problem(typeUnauthenticated, 401).with(fields{"detail": "this token was revoked"}))
+			return rejects(problem(typeUnauthenticated, 401).with(fields{"detail": "this token was revoked"}))
 		}
-		return answer(request)
+		return handler(request)
 	})
 	return known
 }
@@ -49,17 +49,17 @@ func (k *tokens) client(t testing.TB) *Client {
 	return newClient(t, k.endpoint)
 }
 
-// revoke lets the node know the next token alone.
+// revoke makes the node accept only the new token.
 func (k *tokens) revoke() {
 	k.mutex.Lock()
 	defer k.mutex.Unlock()
 	k.valid = "Bearer new"
 }
 
-// shownNew returns how often the new token was shown with such a request.
+// shownNew counts the matching requests that presented the new token.
 func (k *tokens) shownNew(method, part string) int {
 	count := 0
-	for _, request := range k.asked(method, part) {
+	for _, request := range k.requests(method, part) {
 		if request.header.Get("Authorization") == "Bearer new" {
 			count++
 		}
@@ -67,13 +67,13 @@ func (k *tokens) shownNew(method, part string) int {
 	return count
 }
 
-func TestRenewedTokenKeepsALock(t *testing.T) {
-	patiently(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
+func TestLockSurvivesTokenRotation(t *testing.T) {
+	withEscalation(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
 		node := newTokens(t, healthy)
 		lock := mustLock(t, node.client(t), TTL(ttl))
-		// The token is revoked before its successor is there.
+		// The token is revoked before its replacement is available.
 		node.revoke()
-		eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
+		eventually(t, "a renewal is refused", func() bool { return len(node.requests("POST", "renew")) > 0 })
 		replace(t, node.path, "new")
 		eventually(t, "it is renewed", func() bool { return node.shownNew("POST", "renew") > 1 })
 		if err := lock.Err(); err != nil {
@@ -82,19 +82,19 @@ func TestRenewedTokenKeepsALock(t *testing.T) {
 	})
 }
 
-// The node may end the wait before it has told the place.
-func TestRenewedTokenKeepsAPlaceThatWasNotTold(t *testing.T) {
+// The node may end the wait before it has sent a queued event.
+func TestTokenRotationBeforeTheQueuedEventKeepsTheRequestID(t *testing.T) {
 	var known *tokens
-	known = newTokens(t, func(request *received) reply {
+	known = newTokens(t, func(request *received) responder {
 		if request.header.Get("Authorization") == "Bearer new" {
 			return healthy(request)
 		}
 		go known.revoke()
-		return refuses(problem(typeUnauthenticated, 401).with(fields{"outcome": "unknown"}))
+		return rejects(problem(typeUnauthenticated, 401).with(fields{"outcome": "unknown"}))
 	})
 	client, next := known.client(t), written(t, "new")
 	go func() {
-		for len(known.asked("POST", "/locks/")) < 3 {
+		for len(known.requests("POST", "/locks/")) < 3 {
 			time.Sleep(5 * time.Millisecond)
 		}
 		_ = os.Rename(next, known.path)
@@ -105,10 +105,10 @@ func TestRenewedTokenKeepsAPlaceThatWasNotTold(t *testing.T) {
 	}
 }
 
-func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
+func TestTokenRotationKeepsTheQueuePosition(t *testing.T) {
 	var known *tokens
 	revoked := make(chan struct{})
-	known = newTokens(t, func(request *received) reply {
+	known = newTokens(t, func(request *received) responder {
 		if !request.isStream() || request.header.Get("Authorization") == "Bearer new" {
 			return healthy(request)
 		}
@@ -116,16 +116,16 @@ func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
 			streams("queued", placeOne)(response, request)
 			response.(http.Flusher).Flush()
 			<-revoked
-			// The node cannot know whether the request was carried out.
+			// The node cannot tell whether the request was applied.
 			gone := problem(typeUnauthenticated, 401).with(fields{"outcome": "unknown"})
 			streams("refused", gone)(response, request)
 		}
 	})
 	mustLock(t, known.client(t), Wait(time.Minute), OnWait(func(Place) {
-		// The token is revoked before its successor is there.
+		// The token is revoked before its replacement is available.
 		known.revoke()
 		close(revoked)
-		eventually(t, "it is refused", func() bool { return len(known.asked("POST", "/locks/")) > 1 })
+		eventually(t, "it is refused", func() bool { return len(known.requests("POST", "/locks/")) > 1 })
 		replace(t, known.path, "new")
 	}))
 	if ids := requestIDs(known.node); len(ids) != 1 || known.shownNew("POST", "/locks/") == 0 {
@@ -133,27 +133,27 @@ func TestRenewedTokenKeepsAPlaceInTheQueue(t *testing.T) {
 	}
 }
 
-// outlivesItsToken returns a client whose token is renewed while a node has its first request. The
-// node refuses the old token with this outcome, and has one answer for the new token.
-func outlivesItsToken(t testing.TB, outcome string, later reply) *Client {
+// outlivesItsToken returns a client whose token is rotated while a node handles its first request.
+// The node rejects the old token with outcome, and responds to the new token with later.
+func outlivesItsToken(t testing.TB, outcome string, later responder) *Client {
 	t.Helper()
 	path, next := written(t, "old"), written(t, "new")
-	node := newNode(t, func(request *received) reply {
+	node := newNode(t, func(request *received) responder {
 		if request.header.Get("Authorization") == "Bearer new" {
 			return later
 		}
 		_ = os.Rename(next, path)
-		return refuses(problem(typeUnauthenticated, 401).with(fields{"outcome": outcome}))
+		return rejects(problem(typeUnauthenticated, 401).with(fields{"outcome": outcome}))
 	})
 	t.Setenv("OARLOCK_TOKEN_FILE", path)
 	return newClient(t, node.endpoint)
 }
 
-func TestRenewedTokenKeepsTheDoubtOfTheFirstCopy(t *testing.T) {
+func TestTokenRotationPreservesAnUnknownOutcome(t *testing.T) {
 	for name, options := range map[string][]LockOption{"lock": nil, "wait": {Wait(time.Minute)}} {
 		t.Run(name, func(t *testing.T) {
 			for outcome, isOpen := range map[string]bool{"unknown": true, "not_done": false} {
-				client := outlivesItsToken(t, outcome, refuses(problem("quota-exceeded", 429)))
+				client := outlivesItsToken(t, outcome, rejects(problem("quota-exceeded", 429)))
 				_, err := client.Lock(ctx, "a", options...)
 				if err == nil || errors.Is(err, ErrUnknown) != isOpen {
 					t.Errorf("%s: %v", outcome, err)
@@ -163,23 +163,23 @@ func TestRenewedTokenKeepsTheDoubtOfTheFirstCopy(t *testing.T) {
 	}
 }
 
-func TestDoubtOfARefusedTokenLastsUntilTheDeadline(t *testing.T) {
-	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-		client := outlivesItsToken(t, "unknown", refuses(problem("no-leader", 503)))
+func TestUnknownOutcomeOfARejectedTokenLastsUntilTheDeadline(t *testing.T) {
+	withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := outlivesItsToken(t, "unknown", rejects(problem("no-leader", 503)))
 		client.timeout = timeout
 		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
 		wants(t, err, ErrUnknown, "")
 	})
 }
 
-func TestGrantOrFinalRefusalEndsTheDoubtOfARefusedToken(t *testing.T) {
+func TestFinalResponseResolvesTheOutcomeOfARejectedToken(t *testing.T) {
 	mustLock(t, outlivesItsToken(t, "unknown", streams("granted", grant(30_000))), Wait(time.Minute))
-	_, err := outlivesItsToken(t, "unknown", refuses(problem(typeWaitTimeout, 409))).Lock(ctx, "a", Wait(time.Minute))
+	_, err := outlivesItsToken(t, "unknown", rejects(problem(typeWaitTimeout, 409))).Lock(ctx, "a", Wait(time.Minute))
 	wants(t, err, ErrWaitTimeout, "")
 }
 
-func TestLossTellsThatTheTokenWasRevoked(t *testing.T) {
-	patiently(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
+func TestRevokedTokenIsReportedAsTheLossReason(t *testing.T) {
+	withEscalation(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
 		node := newTokens(t, healthy)
 		lock := mustLock(t, node.client(t), TTL(ttl))
 		node.revoke()
@@ -188,13 +188,13 @@ func TestLossTellsThatTheTokenWasRevoked(t *testing.T) {
 	})
 }
 
-func TestTokenIsReadAgainBeforeTheOldOneEnds(t *testing.T) {
+func TestTokenFileIsReloadedPeriodically(t *testing.T) {
 	node := newTokens(t, healthy)
 	client := node.client(t)
 	replace(t, node.path, "new")
 	mustLock(t, client)
 	client.nodes.credentials.mutex.Lock()
-	client.nodes.credentials.readAt -= readAgainAfter
+	client.nodes.credentials.readAt -= reloadInterval
 	client.nodes.credentials.mutex.Unlock()
 	eventually(t, "the new token is shown", func() bool {
 		_, _ = client.Inspect(ctx, "a")
@@ -202,13 +202,13 @@ func TestTokenIsReadAgainBeforeTheOldOneEnds(t *testing.T) {
 	})
 }
 
-func TestFileThatIsBeingWrittenChangesNothing(t *testing.T) {
+func TestPartiallyWrittenTokenFileIsIgnored(t *testing.T) {
 	node := newTokens(t, healthy)
 	client := node.client(t)
 	for _, text := range []string{"", "two words"} {
 		replace(t, node.path, text)
 		credentials := client.nodes.credentials
-		if first := credentials.shown(); credentials.areNewer(first) || first.token != "old" {
+		if first := credentials.get(); credentials.hasChanged(first) || first.token != "old" {
 			t.Fatalf("%q counts as a token", text)
 		}
 	}
@@ -217,7 +217,7 @@ func TestFileThatIsBeingWrittenChangesNothing(t *testing.T) {
 	mustLock(t, client)
 }
 
-func TestRenewedCertificateIsShown(t *testing.T) {
+func TestRotatedCertificateIsPresented(t *testing.T) {
 	server, serverKey := newCertificate(t)
 	old, oldKey := newCertificate(t)
 	renewed, renewedKey := newCertificate(t)
@@ -230,7 +230,7 @@ func TestRenewedCertificateIsShown(t *testing.T) {
 	if _, err := client.Inspect(ctx, "a"); err == nil || !strings.Contains(err.Error(), "certificate") {
 		t.Fatalf("the old one is refused: %v", err)
 	}
-	// For a moment the two do not fit together.
+	// For a moment, the certificate and the key do not match.
 	replace(t, cert, renewed)
 	if _, err := client.Inspect(ctx, "a"); err == nil {
 		t.Fatal("there is no usable certificate")

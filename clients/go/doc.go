@@ -1,4 +1,4 @@
-// Package oarlock holds locks of oarlock, a replicated lock service.
+// Package oarlock is the client of oarlock, a replicated lock service.
 //
 //	client, err := oarlock.New(oarlock.Options{})
 //	…
@@ -9,6 +9,6 @@
 //	defer lock.Release(ctx)
 //	return deploy(lock.Context(), lock.Token())
 //
-// The client renews a lock in the background until it is released. If the lock is lost, its
-// context ends before another client can have the lock.
+// The client renews a lock in the background until it is released. If the lock is lost, its context
+// is cancelled before another client can acquire the lock.
 package oarlock

@@ -12,7 +12,7 @@ import (
 	"oarlock"
 )
 
-// A command that ends when its lock is lost.
+// A child process that is killed when the lock is lost.
 func ExampleClient_Lock() {
 	client, err := oarlock.New(oarlock.Options{})
 	if err != nil {
@@ -32,7 +32,7 @@ func ExampleClient_Lock() {
 	}
 }
 
-// One instance of a service is active, and the others stand by until it ends.
+// One instance of a service is active. The others stand by until it stops.
 func ExampleClient_Do_leaderElection() {
 	client, err := oarlock.New(oarlock.Options{})
 	if err != nil {
@@ -44,14 +44,14 @@ func ExampleClient_Do_leaderElection() {
 		err := client.Do(ctx, "service/leader", func(lock *oarlock.Lock) error {
 			server := &http.Server{Addr: "127.0.0.1:8080"}
 			go func() {
-				// Ends with the leadership.
+				// Stop serving when the leadership is lost.
 				<-lock.Context().Done()
 				server.Close()
 			}()
 			return server.ListenAndServe()
 		}, oarlock.TTL(15*time.Second), oarlock.Wait(oarlock.Forever))
 		log.Println("this instance does not lead:", err)
-		// An error may come at once, and again.
+		// Avoid a busy loop if the error persists.
 		time.Sleep(time.Second)
 	}
 }

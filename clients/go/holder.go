@@ -8,15 +8,15 @@ import (
 	"time"
 )
 
-const holderTTLMost = 366 * 24 * time.Hour
+const holderTTLMax = 366 * 24 * time.Hour
 
-// repeatAfter is when a longer wait than one request allows is repeated, which keeps its place. It is
-// shorter in tests.
-var repeatAfter = waitOnceMost / 2
+// resendAfter is the interval at which a wait that exceeds the limit of one request is resent. The
+// new request keeps the queue position. Tests shorten it.
+var resendAfter = requestWaitMax / 2
 
-// NamedHolder is a holder whose locks outlive this process. Each client with its name and the same
-// access token or certificate is this holder. Its locks end when it releases them, or when no client
-// has used the name for its TTL.
+// NamedHolder is a named holder, whose locks outlive this process. All clients with the same holder
+// name and the same access token or certificate act as one holder. Its locks are held until they
+// are released, or until no client has used the name for the holder's TTL.
 type NamedHolder struct {
 	client *Client
 	name   string
@@ -26,17 +26,18 @@ type NamedHolder struct {
 type Grant struct {
 	Lock  string `json:"lock"`
 	Token uint64 `json:"token"`
-	// Freeze is what is frozen, if the holder holds a freeze instead of a lock.
+	// Freeze is the frozen name or prefix, if this is a freeze instead of a lock.
 	Freeze string `json:"freeze"`
 }
 
-// Waiting is the place of a named holder in a queue.
+// Waiting is the position of a named holder in the queue of a lock.
 type Waiting struct {
 	Lock     string `json:"lock"`
 	Position int    `json:"position"`
 }
 
-// HolderState is what a named holder has. The times are nil if it has no TTL.
+// HolderState has the leases and queue positions of a named holder. The times are nil if it has no
+// TTL.
 type HolderState struct {
 	TTLMs       *int64    `json:"ttl_ms"`
 	RemainingMs *int64    `json:"remaining_ms"`
@@ -44,11 +45,11 @@ type HolderState struct {
 	Waiting     []Waiting `json:"waiting"`
 }
 
-// Holder returns the holder with this name, or for "" the one that OARLOCK_AS names. It sends nothing
-// yet.
+// Holder returns a handle for the named holder. An empty name selects OARLOCK_AS. It sends no
+// request.
 func (c *Client) Holder(name string) *NamedHolder {
 	if name == "" {
-		name = c.who.holder
+		name = c.requester.holder
 	}
 	return &NamedHolder{client: c, name: name}
 }
@@ -56,70 +57,71 @@ func (c *Client) Holder(name string) *NamedHolder {
 // Name returns the name of the holder.
 func (h *NamedHolder) Name() string { return h.name }
 
-// Acquire takes a lock for the holder. Nothing renews it in the background. The holder lives for ttl
-// after each use of its name: up to 366 days, or Forever. The options TTL, As and Unnamed have no
-// effect.
+// Acquire acquires a lock for the holder. The lock is not renewed in the background. The holder
+// lives for ttl after each use of its name: up to 366 days, or Forever. The options TTL, As and
+// Unnamed have no effect.
 //
-// A repeat returns the same token, and its options replace the earlier ones. So the end of ctx releases
-// nothing: call Release if the holder should not have the lock.
+// If the holder already has the lock, Acquire returns the same token, and its options replace the
+// earlier ones. For that reason, cancelling ctx releases nothing: call Release if the holder should
+// not have the lock.
 func (h *NamedHolder) Acquire(
 	ctx context.Context, lock string, ttl time.Duration, options ...LockOption,
 ) (*Grant, error) {
-	kept := who{owner: h.client.who.owner, isKept: true}
+	kept := requester{owner: h.client.requester.owner, isPersistent: true}
 	spec, err := newLockSpec(kept, []Claim{{Name: lock}}, false, with(options, As(h.name), TTL(ttl)))
 	if err != nil {
 		return nil, err
 	}
-	answer, err := h.ask(ctx, spec)
+	reply, err := h.send(ctx, spec)
 	if err != nil {
 		if ctx.Err() != nil && !errors.As(err, new(*Refused)) {
-			return nil, spec.givenUp(ctx.Err())
+			return nil, spec.cancelled(ctx.Err())
 		}
 		return nil, err
 	}
 	grant := &Grant{}
-	return grant, answer.read(grant)
+	return grant, reply.read(grant)
 }
 
-// with returns options followed by more, and leaves the slice of the caller alone.
+// with returns options followed by more, without modifying the caller's slice.
 func with(options []LockOption, more ...LockOption) []LockOption {
 	return append(append([]LockOption(nil), options...), more...)
 }
 
-func (h *NamedHolder) ask(ctx context.Context, spec *lockSpec) (*answer, error) {
+func (h *NamedHolder) send(ctx context.Context, spec *lockSpec) (*reply, error) {
 	if spec.wait == 0 {
 		ctx, cancel := context.WithTimeout(ctx, h.client.timeout)
 		defer cancel()
-		return h.client.askOnce(ctx, spec, spec.request(0), nil)
+		return h.client.tryAcquire(ctx, spec, spec.request(0), nil)
 	}
 	for until := spec.waitsUntil(); ; {
-		left := most(until-sinceBoot(), time.Millisecond)
-		limit := repeatAfter
-		if left <= waitOnceMost {
+		left := maxDuration(until-sinceBoot(), time.Millisecond)
+		limit := resendAfter
+		if left <= requestWaitMax {
 			limit = left + h.client.timeout
 		}
 		limited, cancel := context.WithTimeout(ctx, limit)
-		answer, err := h.client.nodes.wait(limited, spec.request(least(left, waitOnceMost)), spec.report)
-		isDue := left > waitOnceMost && limited.Err() != nil
+		reply, err := h.client.nodes.wait(limited, spec.request(minDuration(left, requestWaitMax)), spec.report)
+		isDue := left > requestWaitMax && limited.Err() != nil
 		cancel()
-		var refused *Refused
-		isLost := errors.As(err, &refused) && refused.isEnded() && refused.How != "released"
+		var rejection *Refused
+		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released"
 		if err == nil || ctx.Err() != nil || sinceBoot() >= until || !(isDue || isLost) {
-			return answer, err
+			return reply, err
 		}
 	}
 }
 
-// Renewal says more about the renewal of a named holder.
+// Renewal holds the optional parameters of NamedHolder.Renew.
 type Renewal struct {
-	// Lock is a lock that the holder has to hold.
+	// Lock, if set, makes the renewal fail unless the holder holds this lock.
 	Lock string
 	// TTL replaces the TTL of the holder, unless it is 0.
 	TTL time.Duration
 }
 
-// Renew renews all locks of the holder, and returns what it has. The error is an ErrNotHeld if the
-// holder has ended, or does not hold the lock that the renewal names.
+// Renew renews all locks of the holder, and returns its state. The error matches ErrNotHeld if the
+// holder no longer exists or does not hold renewal.Lock.
 func (h *NamedHolder) Renew(ctx context.Context, renewal Renewal) (*HolderState, error) {
 	body := map[string]any{}
 	if renewal.Lock != "" {
@@ -138,8 +140,9 @@ func (h *NamedHolder) Renew(ctx context.Context, renewal Renewal) (*HolderState,
 	return state, nil
 }
 
-// Release releases one lock of the holder or leaves its queue, and reports whether there was anything
-// to end. It may be repeated. Programs that still work under the lock lose it.
+// Release releases one lock of the holder or cancels its wait for it, and reports whether there was
+// anything to release. Programs that are still working under the lock lose it. Calling it twice is
+// harmless.
 func (h *NamedHolder) Release(ctx context.Context, lock string) (bool, error) {
 	claim := Claim{Name: lock}
 	if err := claim.check(); err != nil {
@@ -149,8 +152,8 @@ func (h *NamedHolder) Release(ctx context.Context, lock string) (bool, error) {
 	return len(locks) > 0, err
 }
 
-// ReleaseAll releases all locks of the holder, leaves its queues, and returns the names of these locks.
-// It may be repeated.
+// ReleaseAll releases all locks of the holder, cancels its waits, and returns the names of these
+// locks. Calling it twice is harmless.
 func (h *NamedHolder) ReleaseAll(ctx context.Context) ([]string, error) {
 	return h.release(ctx, map[string]any{})
 }
@@ -176,15 +179,16 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 	}
 	body["as"] = h.name
 	request := newRequest("POST", "/v1/holders/"+verb, expects, body)
-	// A late copy could undo a newer TTL, or end a lock that the next job took under the same name.
+	// A delayed duplicate could overwrite a later TTL, or release a lock that the next job acquired
+	// under the same name.
 	_, setsTTL := body["ttl_ms"]
-	request.once = setsTTL || verb == "release"
+	request.atMostOnce = setsTTL || verb == "release"
 	return h.client.call(ctx, request, into)
 }
 
-// settleInheritedName drops the name of OARLOCK_AS from a request, unless that holder has one of the
-// locks or waits for it. Goroutines that used the name for other locks would share them.
-func (c *Client) settleInheritedName(ctx context.Context, spec *lockSpec) error {
+// resolveInheritedName removes the name in OARLOCK_AS from a request, unless that holder holds or
+// waits for one of the locks. Otherwise all goroutines would share every lock under that name.
+func (c *Client) resolveInheritedName(ctx context.Context, spec *lockSpec) error {
 	if spec.holder == "" || !spec.isInherited || spec.isHeld {
 		return nil
 	}
@@ -211,8 +215,8 @@ func (c *Client) settleInheritedName(ctx context.Context, spec *lockSpec) error 
 }
 
 func checkHolderTTL(ttl time.Duration) error {
-	if ttl != Forever && (ttl < ttlLeast || ttl > holderTTLMost) {
-		return explain(ErrSettings, "the TTL of a holder is %v to 366 days, or Forever, not %v", ttlLeast, ttl)
+	if ttl != Forever && (ttl < ttlMin || ttl > holderTTLMax) {
+		return errorf(ErrSettings, "the TTL of a holder is %v to 366 days, or Forever, not %v", ttlMin, ttl)
 	}
 	return nil
 }

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// withHolder grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`.
-func withHolder(request *received) reply {
+// withHolder grants every lock, and reports a holder that holds `a`, waits for `b` and freezes `c`.
+func withHolder(request *received) responder {
 	if request.method != "GET" {
 		return healthy(request)
 	}
@@ -18,30 +18,30 @@ func withHolder(request *received) reply {
 		"leases": []fields{{"lock": "a"}, {"lock": "c", "freeze": "c"}}, "waiting": []fields{{"lock": "b"}}})
 }
 
-func TestInheritedNameCountsOnlyForLocksOfItsHolder(t *testing.T) {
+func TestInheritedNameAppliesOnlyToLocksOfItsHolder(t *testing.T) {
 	t.Setenv("OARLOCK_AS", "run 7")
 	node := newNode(t, withHolder)
 	for lock, want := range map[string]any{"a": "run 7", "b": "run 7", "c": nil, "d": nil} {
 		err := newClient(t, node.endpoint).Do(ctx, lock, func(*Lock) error { return nil })
-		if err != nil || node.asked("POST", "/locks/"+lock)[0].body["as"] != want {
+		if err != nil || node.requests("POST", "/locks/"+lock)[0].body["as"] != want {
 			t.Fatal(lock, err)
 		}
 	}
 }
 
-func TestWithAFixedTokenTheDefaultOwnerLeavesTheNameToTheNode(t *testing.T) {
+func TestDefaultOwnerOmitsTheUserWithAFixedToken(t *testing.T) {
 	t.Setenv("USER", "anna")
 	for token, want := range map[string]string{"": "anna@", "oarkey1-a": "@"} {
 		t.Setenv("OARLOCK_ACCESS_TOKEN", token)
 		node := newNode(t, healthy)
 		mustLock(t, newClient(t, node.endpoint))
-		if owner := node.asked("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
+		if owner := node.requests("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
 			t.Fatal(owner)
 		}
 	}
 }
 
-func TestOptionWinsOverItsVariable(t *testing.T) {
+func TestOptionOverridesItsEnvironmentVariable(t *testing.T) {
 	node := newNode(t, withHolder)
 	for _, one := range []struct {
 		as, owner string
@@ -56,10 +56,10 @@ func TestOptionWinsOverItsVariable(t *testing.T) {
 		t.Setenv("OARLOCK_AS", one.as)
 		t.Setenv("OARLOCK_OWNER", one.owner)
 		mustLock(t, newClient(t, node.endpoint), one.options...)
-		asked := node.asked("POST", "/v1/locks/a")
+		requests := node.requests("POST", "/v1/locks/a")
 		found := fields{}
 		for _, name := range []string{"as", "inside", "held", "owner"} {
-			if value, ok := asked[len(asked)-1].body[name]; ok {
+			if value, ok := requests[len(requests)-1].body[name]; ok {
 				found[name] = value
 			}
 		}
@@ -69,7 +69,7 @@ func TestOptionWinsOverItsVariable(t *testing.T) {
 	}
 }
 
-func TestBadCallsOfAHolderAreRefusedBeforeAnythingIsSent(t *testing.T) {
+func TestInvalidHolderArgumentsAreRejectedLocally(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	_, err := client.Lock(ctx, "a", As(""))
@@ -89,11 +89,11 @@ func TestBadCallsOfAHolderAreRefusedBeforeAnythingIsSent(t *testing.T) {
 	}
 }
 
-func TestWaitOfHoursIsRepeatedBeforeItEnds(t *testing.T) {
-	defer func(usual time.Duration) { repeatAfter = usual }(repeatAfter)
-	repeatAfter = 200 * time.Millisecond
+func TestLongWaitOfANamedHolderIsResentBeforeItTimesOut(t *testing.T) {
+	defer func(usual time.Duration) { resendAfter = usual }(resendAfter)
+	resendAfter = 200 * time.Millisecond
 	node := newNode(t, nil)
-	node.set(func(*received) reply {
+	node.set(func(*received) responder {
 		if len(requestIDs(node)) < 3 {
 			return node.queues(placeOne)
 		}
@@ -103,50 +103,50 @@ func TestWaitOfHoursIsRepeatedBeforeItEnds(t *testing.T) {
 	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
 		t.Fatal(got, err)
 	}
-	for _, request := range node.asked("POST", "") {
+	for _, request := range node.requests("POST", "") {
 		if ttl, ok := request.body["ttl_ms"]; !ok || ttl != nil || request.body["wait_ms"] != 3_600_000.0 {
 			t.Fatalf("sent %v", request.body)
 		}
 	}
 }
 
-func TestCancelledAcquireOfAHolderReleasesNothing(t *testing.T) {
+func TestCancelledNamedAcquireReleasesNothing(t *testing.T) {
 	node := newNode(t, nil)
-	node.set(func(*received) reply { return node.queues(placeOne) })
+	node.set(func(*received) responder { return node.queues(placeOne) })
 	waiting, cancel := context.WithCancel(ctx)
 	defer cancel()
 	holder := newClient(t, node.endpoint).Holder("b")
 	_, err := holder.Acquire(waiting, "a", time.Hour, Wait(time.Hour), OnWait(func(Place) { cancel() }))
 	wants(t, err, context.Canceled, "gave up")
-	if len(node.asked("DELETE", "")) > 0 {
+	if len(node.requests("DELETE", "")) > 0 {
 		t.Fatal("the lease may be that of an earlier job")
 	}
 }
 
 func TestReleaseAndNewTTLAreSentOnce(t *testing.T) {
-	node := newNode(t, func(*received) reply { return cut })
+	node := newNode(t, func(*received) responder { return cut })
 	holder := newClient(t, node.endpoint).Holder("b")
 	_, err := holder.ReleaseAll(ctx)
 	wants(t, err, ErrUnknown, "lost")
 	_, err = holder.Renew(ctx, Renewal{TTL: time.Hour})
 	wants(t, err, ErrUnknown, "lost")
-	if count := len(node.asked("POST", "")); count != 2 {
+	if count := len(node.requests("POST", "")); count != 2 {
 		t.Fatal(count, "requests")
 	}
 }
 
-func TestRefusalNamesHolders(t *testing.T) {
+func TestRejectionListsHolderNames(t *testing.T) {
 	named := fields{nameKey: "b"}
 	holders := []fields{{"owner": "b", "metadata": named}, {"owner": "ben", "metadata": named}, {"owner": "c"}}
-	node := newNode(t, func(*received) reply {
-		return refuses(problem(typeNotHeld, 409).with(fields{"holders": holders}))
+	node := newNode(t, func(*received) responder {
+		return rejects(problem(typeNotHeld, 409).with(fields{"holders": holders}))
 	})
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a", As("d"), Held())
-	var refused *Refused
-	if !errors.Is(err, ErrNotHeld) || errors.Is(err, ErrHeld) || !errors.As(err, &refused) {
+	var rejection *Refused
+	if !errors.Is(err, ErrNotHeld) || errors.Is(err, ErrHeld) || !errors.As(err, &rejection) {
 		t.Fatal(err)
 	}
-	if owners := refused.Owners(); !reflect.DeepEqual(owners, []string{"b", "b (ben)", "c"}) {
+	if owners := rejection.Owners(); !reflect.DeepEqual(owners, []string{"b", "b (ben)", "c"}) {
 		t.Fatal(owners)
 	}
 }

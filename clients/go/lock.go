@@ -8,33 +8,33 @@ import (
 )
 
 const (
-	// releaseLeast is how long a release may take though the context of the program has ended, as it
-	// has after Ctrl-C.
-	releaseLeast = time.Second
-	// lostReleaseMost is how long a lost lock may take to be given back. It may live, though its
-	// holder must not trust it.
-	lostReleaseMost = time.Second
+	// releaseWaitMin is how long Release waits even if the caller's context is done, as it is after
+	// Ctrl-C.
+	releaseWaitMin = time.Second
+	// lostReleaseMax is the timeout for the release of a lost lock. The lease may still exist in
+	// the cluster, and releasing it frees the lock sooner.
+	lostReleaseMax = time.Second
 )
 
-// Lock is a lock, or several that were taken together. It is renewed in the background until it is
-// released or lost, and may be used by several goroutines.
+// Lock is one lock, or multiple locks that were acquired atomically. It is renewed in the
+// background until it is released or lost. It is safe for concurrent use.
 type Lock struct {
-	held     *holding
+	held     *heldLeases
 	once     sync.Once
 	released error
 }
 
-// Context returns a context for the work under the lock. It ends when the lock is lost, early enough
-// to stop before another client can have it, and when the lock is released. It is a child of the
-// context that was passed to Client.Lock. Lock.Err tells the cause, and so does context.Cause from Go
-// 1.20.
+// Context returns a context for the work under the lock. It is cancelled when the lock is released
+// or lost; after a loss, there is still time to stop before another client can acquire the lock. It
+// is a child of the context that was passed to Client.Lock. Lock.Err returns the cause, as does
+// context.Cause from Go 1.20.
 func (l *Lock) Context() context.Context { return &lockContext{l.held.ctx, l.held} }
 
-// lockContext looks at the clock of leases as well: after a suspension, Err knows of the loss before
-// a timer has run.
+// lockContext also checks the lease clock in Err. After the host was suspended, Err therefore
+// reports the loss before any timer has fired.
 type lockContext struct {
 	context.Context
-	held *holding
+	held *heldLeases
 }
 
 func (c *lockContext) Err() error {
@@ -43,12 +43,12 @@ func (c *lockContext) Err() error {
 }
 
 // Err returns nil while the lock is held, an ErrLost after a loss, and ErrReleased after a release.
-// Call it before each step that must not happen twice.
+// Call it before each step that must not run concurrently with another holder.
 func (l *Lock) Err() error { return l.held.state() }
 
-// Token returns the fencing token. Send it along with each write, and let the resource refuse
-// smaller ones. With several locks it is the token of the first one, and protects all: each later
-// grant, of any lock, has a greater token.
+// Token returns the fencing token. Send it with every write, and have the resource reject tokens
+// smaller than the largest it has seen. For multiple locks it returns the token of the first, which
+// protects all of them: every later grant of any lock has a greater token.
 func (l *Lock) Token() uint64 { return l.held.leases[0].Token }
 
 // Tokens returns the fencing token of each lock, by name.
@@ -60,27 +60,28 @@ func (l *Lock) Tokens() map[string]uint64 {
 	return tokens
 }
 
-// LeaseID returns the right to renew and release the lock: a secret. Of several locks it is the one
-// of the first.
+// LeaseID returns the lease id; for multiple locks, that of the first. Treat it as a secret: anyone
+// who has it can renew or release the lock.
 func (l *Lock) LeaseID() string { return l.held.leases[0].LeaseID }
 
-// Wanted returns who waited for the lock when it was last renewed, so that a program can give way, or
-// nil.
+// Wanted returns the waiters as of the last renewal, or nil. A program can use it to yield the
+// lock.
 func (l *Lock) Wanted() *Wanted { return l.held.wanted() }
 
-// Remaining returns how long the lock counts as held without another renewal.
+// Remaining returns how long the lock is safe to use without another renewal.
 func (l *Lock) Remaining() time.Duration {
 	if l.held.state() != nil {
 		return 0
 	}
-	return most(l.held.left(), 0)
+	return maxDuration(l.held.left(), 0)
 }
 
-// Release gives the lock back. It returns an ErrLost if the lock was lost before. After any other
-// error the lock stays closed until its TTL is over. Further calls return what the first one did.
+// Release releases the lock. It returns an ErrLost if the lock had already been lost. After any
+// other error, the lock stays held until its TTL expires. Later calls return the result of the
+// first.
 //
-// The context bounds how long to wait for the answer. One that has ended before still leaves the
-// release a second, so that `defer lock.Release(ctx)` works after Ctrl-C.
+// The context limits the wait for the response. Release waits for up to a second even if the
+// context is already done, so that `defer lock.Release(ctx)` works after Ctrl-C.
 func (l *Lock) Release(ctx context.Context) error {
 	l.once.Do(func() { l.released = l.release(ctx) })
 	return l.released
@@ -88,10 +89,10 @@ func (l *Lock) Release(ctx context.Context) error {
 
 func (l *Lock) release(ctx context.Context) error {
 	held, client := l.held, l.held.client
-	limit := least(client.timeout, most(held.left(), releaseLeast))
+	limit := minDuration(client.timeout, maxDuration(held.left(), releaseWaitMin))
 	lost := held.release()
 	if lost != nil {
-		limit = lostReleaseMost
+		limit = lostReleaseMax
 	}
 	sending, cancel := context.WithTimeout(context.Background(), limit)
 	result := make(chan error, 1)
@@ -100,20 +101,20 @@ func (l *Lock) release(ctx context.Context) error {
 		result <- client.releaseAll(sending, held.leases)
 	}()
 	err := resultWithin(ctx, result)
-	var refused *Refused
+	var rejection *Refused
 	switch {
 	case lost != nil:
 		return lost
-	case errors.As(err, &refused) && refused.isEnded():
-		return held.lost(refused.Detail)
+	case errors.As(err, &rejection) && rejection.isEnded():
+		return held.lost(rejection.Detail)
 	}
 	return err
 }
 
-// resultWithin returns the result, or why it did not come before the context ended.
+// resultWithin waits for the result until ctx is done, but for at least releaseWaitMin.
 func resultWithin(ctx context.Context, result <-chan error) error {
-	least := time.NewTimer(releaseLeast)
-	defer least.Stop()
+	minimum := time.NewTimer(releaseWaitMin)
+	defer minimum.Stop()
 	select {
 	case err := <-result:
 		return err
@@ -122,7 +123,7 @@ func resultWithin(ctx context.Context, result <-chan error) error {
 	select {
 	case err := <-result:
 		return err
-	case <-least.C:
-		return explain(ErrUnknown, "the release has no answer yet (%v); it goes on in the background", ctx.Err())
+	case <-minimum.C:
+		return errorf(ErrUnknown, "the release has no answer yet (%v); it goes on in the background", ctx.Err())
 	}
 }

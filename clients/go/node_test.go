@@ -15,22 +15,22 @@ import (
 	"time"
 )
 
-// patience is how long a condition may take to come true, on slow machines too.
-const patience = time.Minute
+// testTimeout is the timeout for conditions in tests. It is generous, for slow hosts.
+const testTimeout = time.Minute
 
 func eventually(t testing.TB, what string, condition func() bool) {
 	t.Helper()
-	for ends := time.Now().Add(patience); time.Now().Before(ends); time.Sleep(5 * time.Millisecond) {
+	for ends := time.Now().Add(testTimeout); time.Now().Before(ends); time.Sleep(5 * time.Millisecond) {
 		if condition() {
 			return
 		}
 	}
-	t.Fatalf("waited in vain: %s", what)
+	t.Fatalf("timed out waiting until: %s", what)
 }
 
-// patiently passes a test a short span, such as a TTL, and the next one if it fails. A busy machine can
-// miss any short deadline. A bug fails with the longest span as well.
-func patiently(t *testing.T, seconds []float64, test func(testing.TB, time.Duration)) {
+// withEscalation runs a test with a short duration, such as a TTL, and retries with longer ones. A
+// busy host can miss any short deadline. A real bug also fails with the longest duration.
+func withEscalation(t *testing.T, seconds []float64, test func(testing.TB, time.Duration)) {
 	t.Helper()
 	span := time.Duration(seconds[0] * float64(time.Second))
 	if len(seconds) == 1 {
@@ -45,11 +45,11 @@ func patiently(t *testing.T, seconds []float64, test func(testing.TB, time.Durat
 	<-ended
 	if run.failure != "" {
 		t.Logf("failed with %v: %s", span, run.failure)
-		patiently(t, seconds[1:], test)
+		withEscalation(t, seconds[1:], test)
 	}
 }
 
-// trial is a run of a test whose fatal failure ends only that run.
+// trial is one run of a test in which a fatal failure ends only that run.
 type trial struct {
 	testing.TB
 	failure string
@@ -62,43 +62,43 @@ func (t *trial) Fatalf(format string, values ...any) {
 	runtime.Goexit()
 }
 
-// received is a request that a node got.
+// received is a request that a mock node received.
 type received struct {
 	method, path string
 	header       http.Header
 	body         map[string]any
-	// ttlMs is what the last request for a lock asked for.
+	// ttlMs is the TTL of the most recent acquire.
 	ttlMs int64
 	at    time.Time
 }
 
 func (r *received) isStream() bool { return r.header.Get("Accept") == "text/event-stream" }
 
-// reply answers a request. One that returns nothing hangs.
-type reply func(http.ResponseWriter, *http.Request)
+// responder writes a scripted response. A nil responder makes the node hang.
+type responder func(http.ResponseWriter, *http.Request)
 
-// node is a server on loopback that stands in for a node, with the faults that a test asks for.
+// node is a mock node on loopback, with responses and faults that each test scripts.
 type node struct {
 	*httptest.Server
 	endpoint string
 	stopped  chan struct{}
 
 	mutex       sync.Mutex
-	answer      func(*received) reply
+	handler     func(*received) responder
 	all         []*received
 	connections int
 	ttlMs       int64
 }
 
-func newNode(t testing.TB, answer func(*received) reply) *node {
+func newNode(t testing.TB, handler func(*received) responder) *node {
 	t.Helper()
-	return newNodeAt(t, "127.0.0.1:0", answer)
+	return newNodeAt(t, "127.0.0.1:0", handler)
 }
 
-// newNodeAt returns a node at an address of loopback.
-func newNodeAt(t testing.TB, address string, answer func(*received) reply) *node {
+// newNodeAt starts a mock node at a loopback address.
+func newNodeAt(t testing.TB, address string, handler func(*received) responder) *node {
 	t.Helper()
-	node := &node{answer: answer, stopped: make(chan struct{}), ttlMs: 30_000}
+	node := &node{handler: handler, stopped: make(chan struct{}), ttlMs: 30_000}
 	node.Server = httptest.NewUnstartedServer(http.HandlerFunc(node.serve))
 	node.Listener.Close()
 	node.Listener = listens(t, address)
@@ -124,7 +124,7 @@ func (n *node) serve(response http.ResponseWriter, request *http.Request) {
 	found := &received{
 		method: request.Method, path: request.URL.Path, header: request.Header, at: time.Now(),
 	}
-	// A request without a body has none to decode.
+	// Decoding fails for a request without a body, which is fine.
 	_ = json.NewDecoder(request.Body).Decode(&found.body)
 	n.mutex.Lock()
 	if ttl, ok := found.body["ttl_ms"].(float64); ok {
@@ -132,16 +132,16 @@ func (n *node) serve(response http.ResponseWriter, request *http.Request) {
 	}
 	found.ttlMs = n.ttlMs
 	n.all = append(n.all, found)
-	answer := n.answer
+	handler := n.handler
 	n.mutex.Unlock()
-	if reply := answer(found); reply != nil {
-		reply(response, request)
+	if responder := handler(found); responder != nil {
+		responder(response, request)
 		return
 	}
 	n.hang(request)
 }
 
-// hang says nothing, as a node that was suspended.
+// hang never responds, like a paused node.
 func (n *node) hang(request *http.Request) {
 	select {
 	case <-n.stopped:
@@ -149,15 +149,15 @@ func (n *node) hang(request *http.Request) {
 	}
 }
 
-// set replaces the answers of the node.
-func (n *node) set(answer func(*received) reply) {
+// set replaces the handler of the node.
+func (n *node) set(handler func(*received) responder) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
-	n.answer = answer
+	n.handler = handler
 }
 
-// asked returns the requests with this method and this part in their paths.
-func (n *node) asked(method, part string) []*received {
+// requests returns the received requests with this method whose path contains part.
+func (n *node) requests(method, part string) []*received {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	var found []*received
@@ -175,7 +175,7 @@ func (n *node) connected() int {
 	return n.connections
 }
 
-// cut closes the connection without an answer.
+// cut closes the connection without a response.
 func cut(response http.ResponseWriter, _ *http.Request) {
 	connection, _, err := response.(http.Hijacker).Hijack()
 	if err == nil {
@@ -183,7 +183,7 @@ func cut(response http.ResponseWriter, _ *http.Request) {
 	}
 }
 
-func sends(status int, kind string, body any) reply {
+func sends(status int, kind string, body any) responder {
 	return func(response http.ResponseWriter, _ *http.Request) {
 		text, ok := body.(string)
 		if !ok {
@@ -212,7 +212,7 @@ func problem(kind string, status int) fields {
 	return fields{"type": kind, "title": kind, "status": status, "detail": kind, "outcome": "not_done"}
 }
 
-func refuses(problem fields) reply {
+func rejects(problem fields) responder {
 	return sends(problem["status"].(int), "application/problem+json", problem)
 }
 
@@ -228,8 +228,8 @@ var (
 	placeOne = fields{"lock": "a", "lease_id": queuedID, "position": 1, "why": fields{"text": "held by b"}}
 )
 
-// healthy grants every lock at once.
-func healthy(request *received) reply {
+// healthy grants every lock immediately.
+func healthy(request *received) responder {
 	if request.method == "DELETE" {
 		return sends(200, "application/json", fields{"released": true})
 	}
@@ -240,14 +240,13 @@ func healthy(request *received) reply {
 }
 
 // streams sends one event and ends the stream.
-func streams(kind string, data fields) reply {
+func streams(kind string, data fields) responder {
 	encoded, _ := json.Marshal(data)
 	return sends(200, "text/event-stream", fmt.Sprintf("event: %s\ndata: %s\n\n", kind, encoded))
 }
 
-// queue is a node whose lock is held. It answers those who wait with a stream, and goes on for ever
-// after the events that hang.
-func (n *node) queues(data fields) reply {
+// queues sends a queued event, and then keeps the stream open without further events.
+func (n *node) queues(data fields) responder {
 	return func(response http.ResponseWriter, request *http.Request) {
 		streams("queued", data)(response, request)
 		response.(http.Flusher).Flush()
@@ -264,21 +263,21 @@ func listens(t testing.TB, address string) net.Listener {
 	return listener
 }
 
-// refusing is an endpoint that refuses connections: the local side of a connection, whose port no
-// other program can get.
+// refusing returns an endpoint that refuses connections. It is the local end of a connection, so no
+// other program can bind its port.
 func refusing(t testing.TB) string {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	taken, err := net.Dial("tcp", listener.Addr().String())
+	connection, err := net.Dial("tcp", listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		taken.Close()
+		connection.Close()
 		listener.Close()
 	})
-	return taken.LocalAddr().String()
+	return connection.LocalAddr().String()
 }

@@ -9,40 +9,44 @@ import (
 	"time"
 )
 
-// A request goes to one node. If that node is silent for a while, the next one is asked as well, and
-// the first answer counts: a hung node delays a call by that while only, and a slow cluster still
-// answers. This is safe because every request that changes something is repeatable, or is sent once.
+// A request first goes to one node. If that node does not respond within the hedging delay, the
+// request is also sent to the next node, and the first response wins. A hung node thus costs only
+// the hedging delay, and a cluster that is merely slow can still complete the first attempt.
+// Duplicates are safe because only idempotent requests are hedged or retried after an ambiguous
+// failure. An attempt has one of three results:
 //
-//	answered   return it, or the refusal of the cluster
-//	missed     certainly not done: ask the next node
-//	doubt      perhaps done: ask the next node; without an answer the outcome is unknown
+//	response      return the reply, or the rejection
+//	not applied   try the next node; return ErrUnreachable at the deadline
+//	ambiguous     try the next node; return ErrUnknown at the deadline
 //
-// A certificate that no node accepts ends the call: it would be refused again.
+// If every node rejects the client certificate, the call fails early, since retries cannot help.
 const (
-	// patienceFirst is how long a node may be silent before the next one is asked, too.
-	patienceFirst = 3 * time.Second
-	// First and longest pause after all nodes failed; half of it is random.
-	pauseLeast, pauseMost = 50 * time.Millisecond, time.Second
-	// lastTryLeast is what a further try of a change needs before the deadline, or half of a shorter call.
-	lastTryLeast = 200 * time.Millisecond
-	// pauseBeyond is the pause of a try that is too late. The call ends first.
-	pauseBeyond = time.Hour
+	// hedgeDelayFirst is the time without a response after which the request also goes to the next
+	// node.
+	hedgeDelayFirst = 3 * time.Second
+	// Bounds of the exponential backoff after all nodes have failed. Jitter halves it at most.
+	backoffMin, backoffMax = 50 * time.Millisecond, time.Second
+	// A write is not retried within lastAttemptMin of the deadline, or within the second half of a
+	// shorter timeout.
+	lastAttemptMin = 200 * time.Millisecond
+	// backoffNever outlasts the call. It suppresses a retry that would start too late.
+	backoffNever = time.Hour
 )
 
-// longer lets the patience grow with each silent node, to spare a cluster that is merely slow.
-func longer(patience time.Duration) time.Duration { return patience * 3 / 2 }
+// longer increases the hedging delay per unresponsive node, to limit the load on a slow cluster.
+func longer(hedgeDelay time.Duration) time.Duration { return hedgeDelay * 3 / 2 }
 
-// nodes are the nodes that the settings name, and the connections to them.
+// nodes sends requests to the configured nodes, with retries, failover and hedging.
 type nodes struct {
 	settings    *settings
 	credentials *credentials
-	// routes are the ways to the endpoints.
+	// routes has the connections of each endpoint.
 	routes map[string]*route
-	// patience, silence and lastTry differ in tests.
-	patience, silence, lastTry time.Duration
+	// Tests override these timeouts.
+	hedgeDelay, streamIdle, lastAttempt time.Duration
 
 	mutex sync.Mutex
-	// first is the node that is asked first: the last one that gave no reason for doubt.
+	// first is the index of the node to try first. It advances when that node fails.
 	first int
 }
 
@@ -55,14 +59,14 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		settings:    settings,
 		credentials: &credentials{read: settings.read, warn: warn, current: settings.identity, readAt: sinceBoot()},
 		routes:      routes,
-		patience:    patienceFirst,
-		silence:     silenceMost,
-		lastTry:     lastTryLeast,
+		hedgeDelay:  hedgeDelayFirst,
+		streamIdle:  streamIdleMax,
+		lastAttempt: lastAttemptMin,
 	}
 }
 
-// avoid lets later calls begin with another node, and later tries with another address.
-func (n *nodes) avoid(failed *try) {
+// avoid makes later calls start at another node, and later attempts use another address.
+func (n *nodes) avoid(failed *attempt) {
 	if address, ok := failed.address.Load().(string); ok {
 		n.routes[failed.endpoint].avoid(address)
 	}
@@ -80,34 +84,35 @@ func (n *nodes) inOrder() []string {
 	return append(append([]string(nil), all[n.first:]...), all[:n.first]...)
 }
 
-// ask returns the answer to a request, or a *Refused, or why there is no answer before the context
-// ends. If it fails while tries are under way, late receives the answer of one that succeeds.
-func (n *nodes) ask(
-	ctx context.Context, request *request, patience time.Duration, late func(*answer),
-) (*answer, error) {
-	search := newSearch(ctx, n, request)
-	// A try that is under way may outlast the call, but none begins after it.
+// send sends a request with retries until ctx is done. It returns the reply, a *Refused, or the
+// reason why there was no response. If it fails while attempts are still in flight, the replies of
+// those that succeed are passed to late.
+func (n *nodes) send(
+	ctx context.Context, request *request, hedgeDelay time.Duration, late func(*reply),
+) (*reply, error) {
+	retryState := newRetryState(ctx, n, request)
+	// An attempt in flight may outlast the call, but no attempt starts after the call has ended.
 	call, end := context.WithCancel(ctx)
 	defer end()
-	tries, stop := context.WithCancel(context.Background())
-	results, pending := make(chan *try), 0
-	found, err := func() (*answer, error) {
+	attempts, stop := context.WithCancel(context.Background())
+	results, pending := make(chan *attempt), 0
+	found, err := func() (*reply, error) {
 		for ctx.Err() == nil {
-			newest := search.next()
+			newest := retryState.next()
 			pending++
 			go func() {
-				newest.run(call, tries)
+				newest.run(call, attempts)
 				select {
 				case results <- newest:
-				case <-tries.Done():
+				case <-attempts.Done():
 				}
 			}()
-			answer, err := search.follow(ctx, newest, results, &pending, &patience)
-			if answer != nil || err != nil {
-				return answer, err
+			reply, err := retryState.follow(ctx, newest, results, &pending, &hedgeDelay)
+			if reply != nil || err != nil {
+				return reply, err
 			}
 		}
-		return nil, search.failure("")
+		return nil, retryState.failure("")
 	}()
 	if err == nil || late == nil || pending == 0 {
 		stop()
@@ -116,35 +121,36 @@ func (n *nodes) ask(
 	go func() {
 		defer stop()
 		for ; pending > 0; pending-- {
-			if done := <-results; done.answer != nil {
-				late(done.answer)
+			if done := <-results; done.reply != nil {
+				late(done.reply)
 			}
 		}
 	}()
 	return nil, err
 }
 
-// follow waits until the newest try has failed or been silent for too long.
-func (s *search) follow(
-	ctx context.Context, newest *try, results <-chan *try, pending *int, patience *time.Duration,
-) (*answer, error) {
-	timer := time.NewTimer(newest.pause + *patience)
+// follow waits for a final result, or until the latest attempt has failed or exceeded the hedging
+// delay.
+func (s *retryState) follow(
+	ctx context.Context, newest *attempt, results <-chan *attempt, pending *int, hedgeDelay *time.Duration,
+) (*reply, error) {
+	timer := time.NewTimer(newest.backoff + *hedgeDelay)
 	defer timer.Stop()
-	silent := timer.C
-	if s.request.once {
-		silent = nil
+	hedge := timer.C
+	if s.request.atMostOnce {
+		hedge = nil
 	}
 	for {
 		select {
 		case done := <-results:
 			*pending--
-			answer, err := s.judge(done)
-			if answer != nil || err != nil || done == newest {
-				return answer, err
+			reply, err := s.evaluate(done)
+			if reply != nil || err != nil || done == newest {
+				return reply, err
 			}
-		case <-silent:
+		case <-hedge:
 			s.nodes.avoid(newest)
-			*patience = longer(*patience)
+			*hedgeDelay = longer(*hedgeDelay)
 			return nil, nil
 		case <-ctx.Done():
 			return nil, nil
@@ -152,61 +158,60 @@ func (s *search) follow(
 	}
 }
 
-// search is one call on its way through the nodes, and what is known of its outcome.
-type search struct {
-	nodes       *nodes
-	request     *request
-	endpoints   []string
-	tries       []*try
-	why         string
-	uncertified string
-	foreign     int
-	// sendsUntil is the last moment for a further try, or zero. A later one would be cut off, and turn
-	// a certain refusal into an unknown outcome.
+// retryState tracks the attempts of one call, and whether any of them may have been applied.
+type retryState struct {
+	nodes        *nodes
+	request      *request
+	endpoints    []string
+	attempts     []*attempt
+	why          string
+	certRejected string
+	foreign      int
+	// sendsUntil, if set, is the time after which no attempt starts. The deadline would interrupt a
+	// later one, and turn a definite failure into an unknown outcome.
 	sendsUntil time.Time
 }
 
-func newSearch(ctx context.Context, nodes *nodes, request *request) *search {
-	s := &search{nodes: nodes, request: request, endpoints: nodes.inOrder(), why: "no node answered"}
+func newRetryState(ctx context.Context, nodes *nodes, request *request) *retryState {
+	s := &retryState{nodes: nodes, request: request, endpoints: nodes.inOrder(), why: "no node answered"}
 	if ends, ok := ctx.Deadline(); ok && request.method != http.MethodGet && !request.isRenewal {
-		s.sendsUntil = ends.Add(-least(nodes.lastTry, time.Until(ends)/2))
+		s.sendsUntil = ends.Add(-minDuration(nodes.lastAttempt, time.Until(ends)/2))
 	}
 	return s
 }
 
-// isTooLate says whether a further try after this pause would have too little time.
-func (s *search) isTooLate(pause time.Duration) bool {
-	return !s.sendsUntil.IsZero() && time.Until(s.sendsUntil) < pause
+// isTooLate reports whether an attempt after this backoff would start after sendsUntil.
+func (s *retryState) isTooLate(backoff time.Duration) bool {
+	return !s.sendsUntil.IsZero() && time.Until(s.sendsUntil) < backoff
 }
 
-// next returns the next try. After each round of all nodes it begins with a pause.
-func (s *search) next() *try {
-	round, place := len(s.tries)/len(s.endpoints), len(s.tries)%len(s.endpoints)
-	next := &try{nodes: s.nodes, request: s.request, endpoint: s.endpoints[place]}
-	if round > 0 && place == 0 {
-		pause := pauseMost
+// next creates the next attempt. Each new round through the nodes starts with a backoff.
+func (s *retryState) next() *attempt {
+	round, index := len(s.attempts)/len(s.endpoints), len(s.attempts)%len(s.endpoints)
+	next := &attempt{nodes: s.nodes, request: s.request, endpoint: s.endpoints[index]}
+	if round > 0 && index == 0 {
+		backoff := backoffMax
 		if round < 5 {
-			pause = least(pauseLeast<<uint(round), pauseMost)
+			backoff = minDuration(backoffMin<<uint(round), backoffMax)
 		}
-		next.pause = spread(pause, 0.5)
+		next.backoff = jitter(backoff, 0.5)
 	}
-	if len(s.tries) > 0 && !s.isInDoubt() && s.isTooLate(next.pause) {
-		next.pause = pauseBeyond
+	if len(s.attempts) > 0 && !s.isAmbiguous() && s.isTooLate(next.backoff) {
+		next.backoff = backoffNever
 	}
-	s.tries = append(s.tries, next)
+	s.attempts = append(s.attempts, next)
 	return next
 }
 
-// judge returns the answer that a try brought, or neither an answer nor an error if another try may
-// do better.
-func (s *search) judge(done *try) (*answer, error) {
+// evaluate returns the final result of the call after a finished attempt, or nil and nil to retry.
+func (s *retryState) evaluate(done *attempt) (*reply, error) {
 	if done.err == nil {
-		return done.answer, nil
+		return done.reply, nil
 	}
-	var failure *failed
+	var failure *attemptError
 	if !errors.As(done.err, &failure) {
-		saysLittle := errors.Is(done.err, ErrSettings) || isOfOneCopy(done.err)
-		if saysLittle && s.isInDoubt() {
+		inconclusive := errors.Is(done.err, ErrSettings) || isInconclusive(done.err)
+		if inconclusive && s.isAmbiguous() {
 			return nil, s.failure(done.err.Error())
 		}
 		return nil, done.err
@@ -215,86 +220,86 @@ func (s *search) judge(done *try) (*answer, error) {
 	if s.foreign++; !failure.foreign {
 		s.foreign = 0
 	}
-	if failure.uncertified {
-		s.uncertified = failure.why
+	if failure.certRejected {
+		s.certRejected = failure.why
 	}
-	if s.request.once && s.isInDoubt() {
+	if s.request.atMostOnce && s.isAmbiguous() {
 		return nil, s.failure("")
 	}
-	if s.foreign >= len(s.endpoints) && !s.isInDoubt() {
-		return nil, explain(ErrUnreachable, "%s; check the endpoints", s.why)
+	if s.foreign >= len(s.endpoints) && !s.isAmbiguous() {
+		return nil, errorf(ErrUnreachable, "%s; check the endpoints", s.why)
 	}
-	if s.uncertified != "" && len(s.tries) >= len(s.endpoints) && !s.isAccepted() {
-		return nil, &Refused{Type: typeCertificate, Detail: s.uncertified, Outcome: "not_done"}
+	if s.certRejected != "" && len(s.attempts) >= len(s.endpoints) && !s.isAccepted() {
+		return nil, &Refused{Type: typeCertificate, Detail: s.certRejected, Outcome: "not_done"}
 	}
 	return nil, nil
 }
 
-// isAccepted says whether any node took the request. Nodes learn of authorities one after the other,
-// so another one will accept the certificate, too.
-func (s *search) isAccepted() bool {
-	for _, try := range s.tries {
-		if try.isAnswered.Load() || try.isInDoubt() {
+// isAccepted reports whether any node received the request, and thus accepts the certificate. A new
+// CA reaches the nodes one at a time, so a retry can succeed even if others reject it.
+func (s *retryState) isAccepted() bool {
+	for _, attempt := range s.attempts {
+		if attempt.hasResponse.Load() || attempt.isAmbiguous() {
 			return true
 		}
 	}
 	return false
 }
 
-func (s *search) isInDoubt() bool {
+func (s *retryState) isAmbiguous() bool {
 	if s.request.method == http.MethodGet {
 		return false
 	}
-	for _, try := range s.tries {
-		if try.isInDoubt() {
+	for _, attempt := range s.attempts {
+		if attempt.isAmbiguous() {
 			return true
 		}
 	}
 	return false
 }
 
-// failure returns the error for a call that no node answered.
-func (s *search) failure(why string) error {
+// failure returns the error for a call that got no definite response.
+func (s *retryState) failure(why string) error {
 	if why == "" {
 		why = s.why
 	}
-	if s.isInDoubt() {
-		return explain(ErrUnknown, "the answer was lost, and the request may have taken effect (%s); "+
+	if s.isAmbiguous() {
+		return errorf(ErrUnknown, "the answer was lost, and the request may have taken effect (%s); "+
 			"look at the lock before you act on either", why)
 	}
 	return unreachable(why)
 }
 
 func unreachable(why string) error {
-	return explain(ErrUnreachable, "no node could answer in time (%s); check the endpoints, and whether "+
+	return errorf(ErrUnreachable, "no node could answer in time (%s); check the endpoints, and whether "+
 		"the nodes run and have a majority", why)
 }
 
-// each asks all nodes once, side by side, and returns what those that answer say.
-func (n *nodes) each(ctx context.Context, request *request) ([]*answer, error) {
-	results := make(chan *try, len(n.settings.endpoints))
+// each sends a request to all nodes concurrently, and returns the replies that arrive.
+func (n *nodes) each(ctx context.Context, request *request) ([]*reply, error) {
+	results := make(chan *attempt, len(n.settings.endpoints))
 	for _, endpoint := range n.settings.endpoints {
 		go func(endpoint string) {
-			one := &try{nodes: n, request: request, endpoint: endpoint}
+			one := &attempt{nodes: n, request: request, endpoint: endpoint}
 			one.run(ctx, ctx)
 			results <- one
 		}(endpoint)
 	}
-	var answers []*answer
+	var replies []*reply
 	why := error(fmt.Errorf("no node is named"))
 	for range n.settings.endpoints {
-		var failure *failed
+		var failure *attemptError
 		switch done := <-results; {
 		case done.err == nil:
-			answers = append(answers, done.answer)
+			replies = append(replies, done.reply)
 		case errors.As(done.err, &failure):
 			why = done.err
 		default:
 			return nil, done.err
 		}
 	}
-	if len(answers) == 0 {
+	if len(replies) == 0 {
 		return nil, unreachable(why.Error())
 	}
-	return answers, nil
+	return replies, nil
 }

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-const tickLeast = time.Second
+const periodMin = time.Second
 
 // Once calls work on one of several machines, once per tick, and reports whether this one did. The
 // first caller holds the lock during work, as with Do, and the lock stays closed for nine tenths of
@@ -20,8 +20,8 @@ func (c *Client) Once(
 		ran = true
 		return work(lock)
 	}, with(with([]LockOption{Unnamed()}, options...), oncePer(every))...)
-	var refused *Refused
-	if !ran && errors.As(err, &refused) && refused.Type == typeHeld {
+	var rejection *Refused
+	if !ran && errors.As(err, &rejection) && rejection.Type == typeHeld {
 		return false, nil
 	}
 	return ran, err
@@ -30,10 +30,10 @@ func (c *Client) Once(
 // oncePer closes the lock for most of a tick. The rest of the tick allows for drift.
 func oncePer(every time.Duration) LockOption {
 	return func(s *lockSpec) {
-		s.span("the tick of Once", every, tickLeast, minHoldMost)
-		if s.wait != 0 || s.holder != "" || s.terms.MinHoldMs != 0 || s.claims[0].Shared || s.claims[0].Limit != 0 {
-			s.err = explain(ErrSettings, "Once takes none of Wait, As, MinHold, Shared and Permits")
+		s.span("the tick of Once", every, periodMin, minHoldMax)
+		if s.wait != 0 || s.holder != "" || s.acquireOptions.MinHoldMs != 0 || s.claims[0].Shared || s.claims[0].Limit != 0 {
+			s.err = errorf(ErrSettings, "Once takes none of Wait, As, MinHold, Shared and Permits")
 		}
-		s.terms.MinHoldMs = (every / 10 * 9).Milliseconds()
+		s.acquireOptions.MinHoldMs = (every / 10 * 9).Milliseconds()
 	}
 }

@@ -5,17 +5,19 @@ import (
 	"unicode/utf8"
 )
 
-// LockOption says more about a lock that is asked for.
+// LockOption sets an optional parameter of an acquire.
 type LockOption func(*lockSpec)
 
-// TTL is how long the lock outlives this process. The default is 30 s; the client renews it at a
-// third. A TTL is 100 ms to one day, and counts as 500 ms if it is shorter.
+// TTL is how long the lock stays held if this process dies. The default is 30 s, and the client
+// renews the lease after a third of it. The range is 100 ms to one day; values below 500 ms are
+// raised to 500 ms.
 func TTL(ttl time.Duration) LockOption { return func(s *lockSpec) { s.ttl = ttl } }
 
-// Wait is how long to stand in the queue if the lock is held. Without it, ErrHeld comes at once.
+// Wait is how long to wait in the queue if the lock is held. Without it, the call fails immediately
+// with ErrHeld.
 func Wait(wait time.Duration) LockOption { return func(s *lockSpec) { s.wait = wait } }
 
-// Metadata adds texts that others see with the holder.
+// Metadata adds key-value pairs that describe the holder to other clients.
 func Metadata(metadata map[string]string) LockOption {
 	return func(s *lockSpec) {
 		for key, value := range metadata {
@@ -26,18 +28,20 @@ func Metadata(metadata map[string]string) LockOption {
 	}
 }
 
-// OnWait is called with each new place in a queue, by the goroutine that asked for the lock. The client
-// renews a lock that is granted while the function is busy.
+// OnWait sets a function that is called whenever the queue position changes, on the goroutine that
+// requested the lock. If the lock is granted while the function runs, the client renews it.
 func OnWait(f func(Place)) LockOption { return func(s *lockSpec) { s.onWait = f } }
 
-// Shared shares the lock with other shared holders.
-func Shared() LockOption { return ofOne("Shared", func(s *lockSpec) { s.claims[0].Shared = true }) }
+// Shared acquires the lock in shared mode, which admits other shared holders.
+func Shared() LockOption {
+	return singleLock("Shared", func(s *lockSpec) { s.claims[0].Shared = true })
+}
 
-// Permits takes so many of limit permits, as of a semaphore.
+// Permits uses the lock as a semaphore, and acquires permits out of limit permits.
 func Permits(permits, limit int) LockOption {
-	return ofOne("Permits", func(s *lockSpec) {
+	return singleLock("Permits", func(s *lockSpec) {
 		claim := &s.claims[0]
-		// Claim.check accepts zero, which means "not given" there.
+		// Claim.check accepts zero, which means "not set" in a Claim.
 		if permits < 1 || limit < 1 {
 			s.err = claim.invalidPermits()
 		}
@@ -45,16 +49,16 @@ func Permits(permits, limit int) LockOption {
 	})
 }
 
-// LockDelay is how long the lock stays closed if this holder is lost instead of releasing it.
+// LockDelay is how long the lock stays unavailable if the lease ends without a release.
 func LockDelay(delay time.Duration) LockOption {
-	return ofOne("LockDelay", func(s *lockSpec) { s.claims[0].LockDelay = delay })
+	return singleLock("LockDelay", func(s *lockSpec) { s.claims[0].LockDelay = delay })
 }
 
-// ofOne is an option of a single lock. Several locks say it in their claims.
-func ofOne(name string, option LockOption) LockOption {
+// singleLock restricts an option to single-lock calls. Multi-lock calls set it in each Claim.
+func singleLock(name string, option LockOption) LockOption {
 	return func(s *lockSpec) {
-		if s.together {
-			s.err = explain(ErrSettings, "%s is for one lock; say it in the Claim of each", name)
+		if s.isMulti {
+			s.err = errorf(ErrSettings, "%s is for one lock; say it in the Claim of each", name)
 			return
 		}
 		option(s)
@@ -63,6 +67,6 @@ func ofOne(name string, option LockOption) LockOption {
 
 func (s *lockSpec) text(what, text string) {
 	if !utf8.ValidString(text) {
-		s.err = explain(ErrSettings, "%s is not UTF-8: %q", what, text)
+		s.err = errorf(ErrSettings, "%s is not UTF-8: %q", what, text)
 	}
 }

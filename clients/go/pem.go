@@ -7,7 +7,7 @@ import (
 	"unicode"
 )
 
-// pemMarker begins a certificate or key. A setting that names a file may hold the text itself.
+// pemMarker starts a PEM section. It distinguishes inline PEM from a file path in a setting.
 const pemMarker = "-----BEGIN "
 
 var (
@@ -15,8 +15,9 @@ var (
 	pemWrittenEnd = regexp.MustCompile(`\\+[nr]`)
 )
 
-// cleanPEM returns the sections of a text as the standard library reads them. Editors, secrets in
-// JSON and variables of CI systems change the line ends, also into the two characters `\n`.
+// cleanPEM extracts the PEM sections of a text, and reformats them for the standard library.
+// Editors, JSON secrets and CI variables alter line endings, sometimes into the two characters
+// `\n`.
 func cleanPEM(text string) []byte {
 	var clean strings.Builder
 	for _, section := range pemSection.FindAllStringSubmatch(pemWrittenEnd.ReplaceAllString(text, "\n"), -1) {

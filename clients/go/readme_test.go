@@ -10,12 +10,12 @@ import (
 	"testing"
 )
 
-// Packages that the examples use, by their names.
+// imports lists the packages that the examples may use.
 var imports = []string{
 	"context", "database/sql", "errors", "fmt", "log", "net/http", "os", "time", "oarlock", "oarlock/fence",
 }
 
-// surroundings are what the examples find: a client, and work of the reader's own.
+// surroundings declares what the examples assume: a client, and the reader's own functions.
 const surroundings = `
 var (
 	client, _ = oarlock.New(oarlock.Options{})
@@ -46,7 +46,7 @@ func main() {
 }
 `
 
-// TestExamplesOfTheReadmeRun runs the first example as it stands, and the others in one program.
+// The first example runs as it is. The others are combined into one program.
 func TestExamplesOfTheReadmeRun(t *testing.T) {
 	endpoints := strings.Join(realEndpoints(t), ",")
 	text, err := os.ReadFile("README.md")
@@ -61,7 +61,7 @@ func TestExamplesOfTheReadmeRun(t *testing.T) {
 	var functions, names strings.Builder
 	for i, example := range found[1:] {
 		fmt.Fprintf(&functions, "func example%d(ctx context.Context) error {\n%sreturn nil\n}\n", i, example[1])
-		// There is no database.
+		// Examples that need a database are only compiled.
 		if !strings.Contains(example[1], " db,") {
 			fmt.Fprintf(&names, "example%d, ", i)
 		}
@@ -81,11 +81,11 @@ func withImports(program string) string {
 	return "package main\n" + used.String() + program
 }
 
-// run runs a program as the README says, and wants this text in its output.
+// run builds and runs a program as the README describes, and expects want in its output.
 func run(t *testing.T, endpoints, program, want string) {
 	t.Helper()
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "main.go"), []byte(program), 0o600); err != nil {
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "main.go"), []byte(program), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	here, err := os.Getwd()
@@ -96,7 +96,7 @@ func run(t *testing.T, endpoints, program, want string) {
 		{"mod", "init", "example"}, {"mod", "edit", "-replace", "oarlock=" + here}, {"mod", "tidy"}, {"run", "."},
 	} {
 		command := exec.Command("go", arguments...)
-		command.Dir = folder
+		command.Dir = dir
 		command.Env = append(os.Environ(), "OARLOCK_ENDPOINTS="+endpoints, "GOPROXY=off", "GOFLAGS=", "GOWORK=off")
 		output, err := command.CombinedOutput()
 		if err != nil {

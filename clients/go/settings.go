@@ -15,25 +15,29 @@ import (
 	"unicode"
 )
 
-// Options say where the cluster is and who asks. What is left out comes from the variables that the
-// command line reads, too.
+// Options configures the endpoints and credentials of a client. Unset fields default to the
+// environment variables that the CLI uses.
 type Options struct {
-	// Endpoints are some nodes as host:port. OARLOCK_ENDPOINTS separates them by commas or white
-	// space. The default is the cluster of `oarlock dev`.
+	// Endpoints lists nodes as host:port. In OARLOCK_ENDPOINTS they are separated by commas or
+	// whitespace. The default is the cluster of `oarlock dev`.
 	Endpoints []string
-	// Token is the access token: OARLOCK_ACCESS_TOKEN, or a file that OARLOCK_TOKEN_FILE names.
+	// Token is the access token. It defaults to OARLOCK_ACCESS_TOKEN, or to the file in
+	// OARLOCK_TOKEN_FILE.
 	Token string
-	// CA is the authority of the nodes' certificates, and turns on TLS: OARLOCK_CA. It is the path
-	// of a file in PEM or its text, as are Cert and Key.
+	// CA is the certificate authority of the nodes, and enables TLS. It defaults to OARLOCK_CA.
+	// Like Cert and Key, it is the path of a PEM file or inline PEM.
 	CA string
-	// Cert and Key are a client certificate and its key: OARLOCK_CERT and OARLOCK_KEY.
+	// Cert and Key are a client certificate and its key. They default to OARLOCK_CERT and
+	// OARLOCK_KEY.
 	Cert, Key string
-	// Insecure sends the token to other machines without TLS, for private networks:
-	// OARLOCK_INSECURE.
+	// Insecure allows sending the access token to other hosts without TLS, for private networks. It
+	// defaults to OARLOCK_INSECURE.
 	Insecure bool
-	// Timeout bounds each call, not counting the wait that it asks for. The default is 15 s.
+	// Timeout limits each request including its retries, but excluding the time spent waiting for a
+	// lock. The default is 15 s.
 	Timeout time.Duration
-	// ErrorLog receives warnings of failed renewals and lost locks. The default is the standard logger.
+	// ErrorLog receives warnings about failed renewals and lost locks. The default is the standard
+	// logger.
 	ErrorLog *log.Logger
 }
 
@@ -45,28 +49,28 @@ const (
 
 var accessToken = regexp.MustCompile(`oarkey1-[0-9A-Za-z-]*`)
 
-// settings are all that connections depend on.
+// settings has the endpoints and credentials that connections use.
 type settings struct {
 	endpoints []string
-	// identity is the first one of the client.
+	// identity has the credentials as they were when the client was created.
 	*identity
-	// read returns the one that the files hold now.
+	// read loads the current credentials from the files.
 	read func() (*identity, error)
-	// tokenPath is the file of the access token, if it comes from one.
+	// tokenPath is the file that contains the access token, if any.
 	tokenPath string
 	insecure  bool
-	// isLoopback says whether an address is of this machine.
+	// isLoopback and lookUp are fields so that tests can replace them.
 	isLoopback func(net.IP) bool
-	// lookUp returns the addresses of a name.
-	lookUp func(ctx context.Context, host string) ([]string, error)
+	lookUp     func(ctx context.Context, host string) ([]string, error)
 }
 
-// wouldLeak says whether an unencrypted connection to another machine would give the token away.
+// wouldLeak reports whether a connection to another host would expose the access token in
+// plaintext.
 func (s *settings) wouldLeak(as *identity) bool {
 	return as.token != "" && as.tls == nil && !s.insecure
 }
 
-// readSettings returns the settings that the options and variables describe, or says what is wrong.
+// readSettings loads and validates the settings from options and environment variables.
 func readSettings(options Options, variable func(string) string) (*settings, error) {
 	chosen := func(option, name string) string {
 		if text := clean(option); text != "" {
@@ -83,12 +87,12 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 	}
 	texts := split(given...)
 	if len(texts) == 0 {
-		return nil, explain(ErrSettings, "Endpoints is empty; name a node as host:port")
+		return nil, errorf(ErrSettings, "Endpoints is empty; name a node as host:port")
 	}
 	ca := chosen(options.CA, "OARLOCK_CA")
 	cert, key := chosen(options.Cert, "OARLOCK_CERT"), chosen(options.Key, "OARLOCK_KEY")
 	if (cert == "") != (key == "") {
-		return nil, explain(ErrSettings, "a client certificate needs both: Cert and Key")
+		return nil, errorf(ErrSettings, "a client certificate needs both: Cert and Key")
 	}
 	found := &settings{isLoopback: net.IP.IsLoopback, lookUp: net.DefaultResolver.LookupHost}
 	overTLS := cert != ""
@@ -103,7 +107,7 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 		}
 	}
 	if ca == "" && overTLS {
-		return nil, explain(ErrSettings, "name the authority of the nodes' certificates: CA, or OARLOCK_CA")
+		return nil, errorf(ErrSettings, "name the authority of the nodes' certificates: CA, or OARLOCK_CA")
 	}
 	tokenText, tokenPath := options.Token, ""
 	if clean(tokenText) == "" {
@@ -115,16 +119,16 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 	if found.identity, err = found.read(); err != nil {
 		return nil, err
 	}
-	insecure, isKnown := truth(variable("OARLOCK_INSECURE"))
+	insecure, isKnown := parseBool(variable("OARLOCK_INSECURE"))
 	if found.token != "" && !options.Insecure && !isKnown {
-		return nil, explain(ErrSettings, "OARLOCK_INSECURE is true or false, not %q", variable("OARLOCK_INSECURE"))
+		return nil, errorf(ErrSettings, "OARLOCK_INSECURE is true or false, not %q", variable("OARLOCK_INSECURE"))
 	}
 	found.insecure = options.Insecure || insecure
 	return found, nil
 }
 
-// truth reads a switch as the command line does.
-func truth(text string) (value, isKnown bool) {
+// parseBool parses a boolean environment variable in the same way as the CLI.
+func parseBool(text string) (value, isKnown bool) {
 	switch strings.ToLower(clean(text)) {
 	case "true", "1", "yes", "on", "t", "y":
 		return true, true
@@ -134,8 +138,8 @@ func truth(text string) (value, isKnown bool) {
 	return false, false
 }
 
-// clean returns the value that a person meant: editors, shells and CI systems add byte order marks,
-// line ends, spaces and quotes that their users do not see.
+// clean strips the byte order marks, line endings, spaces and quotes that editors, shells and CI
+// systems add around a value.
 func clean(text string) string {
 	text = trim(text)
 	if len(text) >= 2 && text[0] == text[len(text)-1] && (text[0] == '"' || text[0] == '\'') {
@@ -150,7 +154,7 @@ func trim(text string) string {
 	})
 }
 
-// split returns the entries of lists, which may be quoted as a whole or one by one.
+// split returns the entries of lists. A whole list may be quoted, and so may each entry.
 func split(lists ...string) []string {
 	isBetween := func(char rune) bool { return char == ',' || unicode.IsSpace(char) }
 	var parts []string
@@ -171,7 +175,7 @@ func contains(all []string, one string) bool {
 	return false
 }
 
-// endpoint returns the address of a node as host:port.
+// endpoint validates the address of a node, and returns it as host:port.
 func endpoint(text string) (string, error) {
 	address := text
 	for _, scheme := range []string{"https://", "http://"} {
@@ -182,15 +186,15 @@ func endpoint(text string) (string, error) {
 	host, port, err := net.SplitHostPort(strings.TrimRight(address, "/"))
 	number, notNumber := strconv.ParseUint(port, 10, 16)
 	if err != nil || notNumber != nil || number == 0 || host == "" || strings.ContainsAny(host, "/?#@") {
-		// A user name and a password may stand before the address.
+		// Keep a user name and password out of the error message.
 		shown := text[strings.LastIndex(text, "@")+1:]
-		return "", explain(ErrSettings,
+		return "", errorf(ErrSettings,
 			"`%s` is no endpoint; write host:port without a path or user, such as 127.0.0.1:7400", shown)
 	}
 	return net.JoinHostPort(host, port), nil
 }
 
-// readToken returns the token in a text, or in a file if one is named.
+// readToken extracts the access token from text or, if path is set, from that file.
 func readToken(text, path string) (string, error) {
 	source := "Token, or OARLOCK_ACCESS_TOKEN,"
 	if path != "" {
@@ -198,10 +202,10 @@ func readToken(text, path string) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		// It may be empty: the cluster may have no tokens yet.
+		// An empty file is not an error: the cluster may not have any tokens yet.
 		text, source = content, "the file "+path
 	}
-	// A file may have other lines and quotes of any kind around the token.
+	// A file may contain other lines, and any kind of quotes around the token.
 	token := clean(text)
 	for i, found := range accessToken.FindAllString(text, -1) {
 		if i > 0 && found != token {
@@ -218,21 +222,21 @@ func readToken(text, path string) (string, error) {
 }
 
 func notOneToken(source string) error {
-	return explain(ErrSettings, "%s is not one access token: that is one word, `oarkey1-…`", source)
+	return errorf(ErrSettings, "%s is not one access token: that is one word, `oarkey1-…`", source)
 }
 
-// readText returns the plain characters of a file, or the text itself if it stands in place of the
-// path. UTF-16 puts a zero byte beside each character.
+// readText returns the content of a file, or path itself if it is inline PEM. It also decodes ASCII
+// content from UTF-16, which pads each character with a zero byte.
 func readText(path string) (string, error) {
 	if strings.Contains(path, pemMarker) {
 		return path, nil
 	}
 	if accessToken.MatchString(path) {
-		return "", explain(ErrSettings, "OARLOCK_TOKEN_FILE names a file; put a token into OARLOCK_ACCESS_TOKEN")
+		return "", errorf(ErrSettings, "OARLOCK_TOKEN_FILE names a file; put a token into OARLOCK_ACCESS_TOKEN")
 	}
 	data, err := os.ReadFile(path)
 	if err != nil {
-		return "", explain(ErrSettings, "%v", err)
+		return "", errorf(ErrSettings, "%v", err)
 	}
 	data = bytes.ReplaceAll(data, []byte{0}, nil)
 	for _, mark := range []string{"\xff\xfe", "\xfe\xff"} {
@@ -248,7 +252,7 @@ func readTLS(ca, cert, key string) (*tls.Config, error) {
 		return nil, err
 	}
 	if !config.RootCAs.AppendCertsFromPEM(cleanPEM(text)) {
-		return nil, explain(ErrSettings, "%s holds no certificate in PEM", shownPath(ca))
+		return nil, errorf(ErrSettings, "%s holds no certificate in PEM", displayPath(ca))
 	}
 	if cert == "" {
 		return config, nil
@@ -262,22 +266,23 @@ func readTLS(ca, cert, key string) (*tls.Config, error) {
 		return nil, err
 	}
 	if strings.Contains(keyText, "ENCRYPTED") {
-		return nil, explain(ErrSettings, "%s is encrypted, and a client asks for no password; "+
-			"save it without one: openssl pkey -in OLD -out NEW", shownPath(key))
+		return nil, errorf(ErrSettings, "%s is encrypted, and a client asks for no password; "+
+			"save it without one: openssl pkey -in OLD -out NEW", displayPath(key))
 	}
 	pair, err := tls.X509KeyPair(cleanPEM(certText), cleanPEM(keyText))
 	if err != nil {
-		return nil, explain(ErrSettings, "%s and %s are no certificate and key: %v", shownPath(cert), shownPath(key), err)
+		return nil, errorf(ErrSettings, "%s and %s are no certificate and key: %v", displayPath(cert), displayPath(key), err)
 	}
-	// Always sends it: a node says what is wrong with a certificate, and would otherwise see a client
-	// without one.
+	// Send the certificate even if the node does not list its CA. The node can then report what is
+	// wrong with it, instead of reporting that it is missing.
 	config.Certificates = []tls.Certificate{pair}
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	return config, nil
 }
 
-// shownPath returns what an error may quote: never the text of a key.
-func shownPath(path string) string {
+// displayPath returns the name of a PEM setting for error messages, which must not reveal inline
+// PEM.
+func displayPath(path string) string {
 	if strings.Contains(path, pemMarker) {
 		return "the text"
 	}

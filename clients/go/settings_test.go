@@ -19,7 +19,7 @@ import (
 
 const wholeToken = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef"
 
-// reading returns the settings of options and of variables, whose names stand without their prefix.
+// reading loads settings from options and variables. The variable names omit the OARLOCK_ prefix.
 func reading(options Options, variables map[string]string) (*settings, error) {
 	return readSettings(options, func(name string) string { return variables[strings.TrimPrefix(name, "OARLOCK_")] })
 }
@@ -33,7 +33,7 @@ func written(t testing.TB, text string) string {
 	return path
 }
 
-func TestEndpointsAreReadAsPeopleWriteThem(t *testing.T) {
+func TestEndpointsAreParsedLeniently(t *testing.T) {
 	want := []string{"a:1", "b:2"}
 	for _, text := range []string{
 		"a:1,b:2", "a:1, b:2,", " \"a:1\" , b:2\r\n", "http://a:1/,HTTP://b:2", `"a:1, b:2"`, "\ufeffa:1,b:2,a:1",
@@ -61,7 +61,7 @@ func TestEndpointsAreReadAsPeopleWriteThem(t *testing.T) {
 	}
 }
 
-func TestTokenComesFromTheOptionTheFileOrTheVariable(t *testing.T) {
+func TestTokenSourcesHaveTheDocumentedPrecedence(t *testing.T) {
 	both := map[string]string{
 		"TOKEN_FILE": " '" + written(t, "\ufeffof-file\r\n") + "' ", "ACCESS_TOKEN": "of-variable",
 	}
@@ -102,7 +102,7 @@ func TestTokenComesFromTheOptionTheFileOrTheVariable(t *testing.T) {
 	}
 }
 
-func TestSwitchIsReadAsTheCommandLineReadsIt(t *testing.T) {
+func TestInsecureVariableIsParsedAsInTheCLI(t *testing.T) {
 	for text, want := range map[string]bool{
 		"1": true, "true": true, "YES": true, "t": true, "": false, "0": false, "No": false, " off ": false,
 	} {
@@ -120,7 +120,7 @@ func TestSwitchIsReadAsTheCommandLineReadsIt(t *testing.T) {
 	}
 }
 
-// newCertificate returns a certificate of its own authority, and its key.
+// newCertificate returns a self-signed certificate and its key.
 func newCertificate(t testing.TB) (cert, key string) {
 	t.Helper()
 	secret, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -144,7 +144,7 @@ func newCertificate(t testing.TB) (cert, key string) {
 	return cert, string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: plain}))
 }
 
-func TestCertificatesAreReadAsPeopleSaveThem(t *testing.T) {
+func TestPEMIsParsedLenientlyAndKeysAreNeverQuoted(t *testing.T) {
 	cert, key := newCertificate(t)
 	for _, ends := range []string{"\n", "\r\n", `\n`, " ", ""} {
 		cert, key := strings.ReplaceAll(cert, "\n", ends), strings.ReplaceAll(key, "\n", ends)
@@ -171,7 +171,7 @@ func TestCertificatesAreReadAsPeopleSaveThem(t *testing.T) {
 	}
 }
 
-func TestCertificatesComeWholeOrNotAtAll(t *testing.T) {
+func TestIncompleteTLSSettingsAreRejected(t *testing.T) {
 	cert, key := newCertificate(t)
 	for part, options := range map[string]Options{
 		"both":         {CA: cert, Cert: cert},
@@ -185,7 +185,7 @@ func TestCertificatesComeWholeOrNotAtAll(t *testing.T) {
 	}
 }
 
-func TestWhatALockCannotBeIsRefusedBeforeAnythingIsSent(t *testing.T) {
+func TestInvalidLockArgumentsAreRejectedLocally(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for part, options := range map[string][]LockOption{
@@ -216,7 +216,7 @@ func TestWhatALockCannotBeIsRefusedBeforeAnythingIsSent(t *testing.T) {
 	wants(t, err, ErrSettings, "need a limit")
 	_, err = client.ForceRelease(ctx, "a", Force{Reason: "test"})
 	wants(t, err, ErrSettings, "Token")
-	if len(node.asked("POST", ""))+len(node.asked("GET", ""))+len(node.asked("DELETE", "")) > 0 {
+	if len(node.requests("POST", ""))+len(node.requests("GET", ""))+len(node.requests("DELETE", "")) > 0 {
 		t.Fatal("something was sent")
 	}
 }

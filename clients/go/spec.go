@@ -12,61 +12,61 @@ import (
 
 const (
 	defaultTTL     = 30 * time.Second
-	ttlLeast       = 100 * time.Millisecond
-	ttlMost        = 24 * time.Hour
-	lockDelayMost  = time.Hour
-	claimsMost     = 64
-	waitOnceMost   = time.Hour
+	ttlMin         = 100 * time.Millisecond
+	ttlMax         = 24 * time.Hour
+	lockDelayMax   = time.Hour
+	claimsMax      = 64
+	requestWaitMax = time.Hour
 	shortestWaitMs = 1
 
-	// ttlKeptLeast counts in place of a shorter TTL: renewals need time, and a busy machine answers
-	// after 50 ms.
-	ttlKeptLeast = 500 * time.Millisecond
-	// grace is how long the cluster keeps the place of a disconnected waiter: longer than a
-	// silent node stays unnoticed, and than it takes to reach another.
+	// renewedTTLMin replaces shorter TTLs. A renewal needs time, and a busy host can take 50 ms to
+	// respond.
+	renewedTTLMin = 500 * time.Millisecond
+	// grace is how long the cluster retains a disconnected waiter. It must exceed the time to
+	// detect a hung node (streamIdleMax) and to reach another one.
 	grace = 20 * time.Second
 )
 
-// Forever is a wait without an end, as for the election of a leader, or the TTL of a NamedHolder that
+// Forever is an unlimited wait, for example in a leader election, or the TTL of a NamedHolder that
 // never expires.
 const Forever = forever
 
-// Claim is one of several locks that are taken together.
+// Claim is one lock of a multi-lock request, with its mode and lock-delay.
 type Claim struct {
 	Name string
-	// Shared shares the lock with other shared holders.
+	// Shared acquires the lock in shared mode, which admits other shared holders.
 	Shared bool
-	// Permits takes so many of Limit permits, as of a semaphore. With a Limit alone it is one.
+	// Permits and Limit use the lock as a semaphore with Limit permits. Permits defaults to 1.
 	Permits, Limit int
-	// LockDelay is how long the lock stays closed if this holder is lost instead of releasing it.
+	// LockDelay is how long the lock stays unavailable if the lease ends without a release.
 	LockDelay time.Duration
 }
 
 func (c *Claim) check() error {
 	switch {
 	case c.Name == "":
-		return explain(ErrSettings, "the name of a lock is empty")
+		return errorf(ErrSettings, "the name of a lock is empty")
 	case !utf8.ValidString(c.Name):
-		return explain(ErrSettings, "the name of a lock is not UTF-8: %q", c.Name)
+		return errorf(ErrSettings, "the name of a lock is not UTF-8: %q", c.Name)
 	case c.Permits < 0 || c.Limit < 0:
 		return c.invalidPermits()
 	case c.Shared && c.Limit > 0:
-		return explain(ErrSettings, "`%s`: a lock is taken shared or by permits, not both", c.Name)
+		return errorf(ErrSettings, "`%s`: a lock is taken shared or by permits, not both", c.Name)
 	case c.Permits > 0 && c.Limit == 0:
-		return explain(ErrSettings, "`%s`: permits need a limit: how many there are", c.Name)
+		return errorf(ErrSettings, "`%s`: permits need a limit: how many there are", c.Name)
 	case c.Permits > c.Limit:
-		return explain(ErrSettings, "`%s`: %d permits of %d can never be had", c.Name, c.Permits, c.Limit)
-	case c.LockDelay < 0 || c.LockDelay > lockDelayMost:
-		return explain(ErrSettings, "`%s`: a lock-delay is 0 to %v, not %v", c.Name, lockDelayMost, c.LockDelay)
+		return errorf(ErrSettings, "`%s`: %d permits of %d can never be had", c.Name, c.Permits, c.Limit)
+	case c.LockDelay < 0 || c.LockDelay > lockDelayMax:
+		return errorf(ErrSettings, "`%s`: a lock-delay is 0 to %v, not %v", c.Name, lockDelayMax, c.LockDelay)
 	}
 	return nil
 }
 
 func (c *Claim) invalidPermits() error {
-	return explain(ErrSettings, "`%s`: permits and their limit are at least 1", c.Name)
+	return errorf(ErrSettings, "`%s`: permits and their limit are at least 1", c.Name)
 }
 
-// claimFields are the fields that the API has for a claim.
+// claimFields is the JSON form of a Claim.
 type claimFields struct {
 	Name        string `json:"name,omitempty"`
 	Mode        string `json:"mode"`
@@ -89,27 +89,27 @@ func (c *Claim) fields() claimFields {
 	return fields
 }
 
-// lockSpec describes the locks that a client asks for, and their terms.
+// lockSpec has the validated arguments of an acquire: the locks and all options.
 type lockSpec struct {
 	claims []Claim
-	// together says that several locks were asked for, even if there is one.
-	together  bool
+	// isMulti selects the multi-lock endpoint, even for a single lock.
+	isMulti   bool
 	ttl, wait time.Duration
-	who
-	metadata map[string]string
-	terms    terms
-	onWait   func(Place)
+	requester
+	metadata       map[string]string
+	acquireOptions acquireOptions
+	onWait         func(Place)
 	// err reports an option with an invalid value.
 	err error
 }
 
-func newLockSpec(who who, claims []Claim, together bool, options []LockOption) (*lockSpec, error) {
+func newLockSpec(requester requester, claims []Claim, isMulti bool, options []LockOption) (*lockSpec, error) {
 	spec := &lockSpec{
-		who:      who,
-		claims:   append([]Claim(nil), claims...),
-		together: together,
-		ttl:      defaultTTL,
-		metadata: map[string]string{},
+		requester: requester,
+		claims:    append([]Claim(nil), claims...),
+		isMulti:   isMulti,
+		ttl:       defaultTTL,
+		metadata:  map[string]string{},
 	}
 	for _, option := range options {
 		option(spec)
@@ -117,8 +117,8 @@ func newLockSpec(who who, claims []Claim, together bool, options []LockOption) (
 	if spec.err != nil {
 		return nil, spec.err
 	}
-	if len(claims) == 0 || len(claims) > claimsMost {
-		return nil, explain(ErrSettings, "1 to %d locks are taken together, not %d", claimsMost, len(claims))
+	if len(claims) == 0 || len(claims) > claimsMax {
+		return nil, errorf(ErrSettings, "1 to %d locks are taken together, not %d", claimsMax, len(claims))
 	}
 	for i := range spec.claims {
 		if err := spec.claims[i].check(); err != nil {
@@ -129,30 +129,30 @@ func newLockSpec(who who, claims []Claim, together bool, options []LockOption) (
 		return nil, err
 	}
 	if spec.isHeld && spec.holder == "" {
-		return nil, explain(ErrSettings, "Held needs the name of a holder: pass As, or set OARLOCK_AS")
+		return nil, errorf(ErrSettings, "Held needs the name of a holder: pass As, or set OARLOCK_AS")
 	}
 	if spec.wait < 0 {
-		return nil, explain(ErrSettings, "a wait is not negative, as %v is", spec.wait)
+		return nil, errorf(ErrSettings, "a wait is not negative, as %v is", spec.wait)
 	}
-	if spec.terms.Under != nil && spec.terms.Override != nil {
-		return nil, explain(ErrSettings, "Under passes one freeze and Override all of them: give one")
+	if spec.acquireOptions.Under != nil && spec.acquireOptions.Override != nil {
+		return nil, errorf(ErrSettings, "Under passes one freeze and Override all of them: give one")
 	}
 	return spec, nil
 }
 
-// checkTTL checks the TTL, and raises one that is too short for renewals in the background.
+// checkTTL validates the TTL, and raises it if it is too short for background renewals.
 func (s *lockSpec) checkTTL() error {
-	if s.isKept {
+	if s.isPersistent {
 		return checkHolderTTL(s.ttl)
 	}
-	if s.ttl < ttlLeast || s.ttl > ttlMost {
-		return explain(ErrSettings, "a TTL is %v to %v, not %v", ttlLeast, ttlMost, s.ttl)
+	if s.ttl < ttlMin || s.ttl > ttlMax {
+		return errorf(ErrSettings, "a TTL is %v to %v, not %v", ttlMin, ttlMax, s.ttl)
 	}
-	s.ttl = most(s.ttl, ttlKeptLeast)
+	s.ttl = maxDuration(s.ttl, renewedTTLMin)
 	return nil
 }
 
-// ttlField returns a TTL as the API has it: null for Forever.
+// ttlField converts a TTL to the value of ttl_ms, which is null for Forever.
 func ttlField(ttl time.Duration) *int64 {
 	if ttl == Forever {
 		return nil
@@ -161,7 +161,7 @@ func ttlField(ttl time.Duration) *int64 {
 	return &milliseconds
 }
 
-// names returns the names of the locks, for messages.
+// names returns the names of the locks, formatted for messages.
 func (s *lockSpec) names() string {
 	names := make([]string, len(s.claims))
 	for i, claim := range s.claims {
@@ -172,28 +172,28 @@ func (s *lockSpec) names() string {
 
 func quoted(names []string) string { return "`" + strings.Join(names, "`, `") + "`" }
 
-// acquireBody is the body of a request for locks.
+// acquireBody is the body of an acquire request.
 type acquireBody struct {
 	RequestID string        `json:"request_id"`
 	TTLMs     *int64        `json:"ttl_ms"`
 	WaitMs    int64         `json:"wait_ms,omitempty"`
 	GraceMs   int64         `json:"grace_ms,omitempty"`
 	Locks     []claimFields `json:"locks,omitempty"`
-	whoFields
+	requesterFields
 	*claimFields
-	terms
+	acquireOptions
 }
 
-// request returns a new request for the locks, whose repeats have one effect.
+// request builds an acquire request with a new request id, which makes its retries idempotent.
 func (s *lockSpec) request(wait time.Duration) *request {
 	body := acquireBody{
-		whoFields: s.who.fields(s.metadata), RequestID: newUUID(), TTLMs: ttlField(s.ttl), terms: s.terms,
+		requesterFields: s.requester.fields(s.metadata), RequestID: newUUID(), TTLMs: ttlField(s.ttl), acquireOptions: s.acquireOptions,
 	}
 	if wait > 0 {
-		body.WaitMs = int64(most(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
+		body.WaitMs = int64(maxDuration(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
 		body.GraceMs = grace.Milliseconds()
 	}
-	if !s.together {
+	if !s.isMulti {
 		fields := s.claims[0].fields()
 		body.claimFields = &fields
 		return newRequest("POST", lockPath(s.claims[0].Name), "lease_id", body)
@@ -206,11 +206,11 @@ func (s *lockSpec) request(wait time.Duration) *request {
 	return newRequest("POST", "/v1/locks", "leases", body)
 }
 
-// settling returns the same request with the shortest wait. The cluster remembers the id of a
-// request that waited, however briefly, and answers all its copies alike.
-func (r *request) settling() *request {
+// withShortestWait returns a copy of an acquire that waits for 1 ms. The cluster records the
+// outcome of any request that waited, and returns the same outcome for all of its copies.
+func (r *request) withShortestWait() *request {
 	var body map[string]any
-	// The body was written by newRequest.
+	// newRequest encoded this body, so decoding cannot fail.
 	_ = json.Unmarshal(r.body, &body)
 	body["wait_ms"] = shortestWaitMs
 	return newRequest(r.method, r.path, r.expects, body)
@@ -220,14 +220,14 @@ func (r *request) settling() *request {
 func newUUID() string {
 	var id [16]byte
 	if _, err := rand.Read(id[:]); err != nil {
-		// A repeated id could take the lock of another client.
+		// A duplicate request id could return the lease of another client.
 		panic("oarlock: this system gives no random bytes: " + err.Error())
 	}
 	id[6], id[8] = id[6]&0x0f|0x40, id[8]&0x3f|0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])
 }
 
-// lockPath returns the path of a lock. The slash separates the parts of a name.
+// lockPath returns the URL path of a lock. Slashes in the name are not escaped.
 func lockPath(name string) string {
 	parts := strings.Split(name, "/")
 	for i, part := range parts {

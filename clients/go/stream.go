@@ -12,104 +12,106 @@ import (
 	"time"
 )
 
-// silenceMost is how long a stream may be silent. A node writes at least every 10 s, so one that is
-// silent for longer hangs.
-const silenceMost = 12 * time.Second
+// streamIdleMax is the time without data after which the node of a stream is considered
+// unresponsive. A node writes at least every 10 s.
+const streamIdleMax = 12 * time.Second
 
-// place is the event that reports a place in a queue.
-type place struct {
+// queueEvent is the "queued" event, which reports a position in a queue.
+type queueEvent struct {
 	Lock string `json:"lock"`
-	// LeaseID leaves the queue, or gives the lock back if it was granted meanwhile.
+	// LeaseID is used to leave the queue, or to release the lock if it was granted in the meantime.
 	LeaseID    string `json:"lease_id"`
 	Position   int    `json:"position"`
 	EstimateMs int64  `json:"estimate_ms"`
 	Why        Why    `json:"why"`
 }
 
-// wait returns the answer to a request that stands in a queue. It moves on from nodes that fail or
-// go silent: the place in the queue stays, because the request id does.
-func (n *nodes) wait(ctx context.Context, request *request, onPlace func(place)) (*answer, error) {
-	search, patience := newSearch(ctx, n, request), n.patience
-	// A credential that ends during the wait may be renewed as long as the cluster keeps the place.
-	isQueued, kept := false, time.Duration(0)
-	listening := func(place place) {
-		isQueued, kept = true, 0
-		onPlace(place)
+// wait sends a waiting acquire as an event stream, and returns the final reply. It fails over when
+// a node fails or goes idle. The retry has the same request id, and so keeps the queue position.
+func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEvent)) (*reply, error) {
+	retryState, hedgeDelay := newRetryState(ctx, n, request), n.hedgeDelay
+	// If the credentials expire during the wait, keep retrying for as long as the cluster retains
+	// the queue entry: they may be rotated in time.
+	isQueued, retainedUntil := false, time.Duration(0)
+	onEvent := func(event queueEvent) {
+		isQueued, retainedUntil = true, 0
+		onPlace(event)
 	}
 	for ctx.Err() == nil {
-		try := search.next()
-		if !sleep(ctx, try.pause) {
+		attempt := retryState.next()
+		if !sleep(ctx, attempt.backoff) {
 			break
 		}
-		try.note(try.renewing(func() (*answer, error) {
-			return try.listen(ctx, search, least(patience, n.silence), listening)
+		attempt.finish(attempt.withCredentials(func() (*reply, error) {
+			return attempt.listen(ctx, retryState, minDuration(hedgeDelay, n.streamIdle), onEvent)
 		}))
-		if isOfCredentials(try.err) && (isQueued || isOfOneCopy(try.err)) {
-			// It waited, even if its place was not reported yet.
+		if isAuthError(attempt.err) && (isQueued || isInconclusive(attempt.err)) {
+			// The request is queued, even if no event has reported that yet.
 			isQueued = true
-			if kept == 0 {
-				kept = sinceBoot() + grace
+			if retainedUntil == 0 {
+				retainedUntil = sinceBoot() + grace
 			}
-			if sinceBoot() < kept {
+			if sinceBoot() < retainedUntil {
 				continue
 			}
 		}
-		if answer, err := search.judge(try); answer != nil || err != nil {
-			return answer, err
+		if reply, err := retryState.evaluate(attempt); reply != nil || err != nil {
+			return reply, err
 		}
-		if !try.isAnswered.Load() {
-			patience = longer(patience)
+		if !attempt.hasResponse.Load() {
+			hedgeDelay = longer(hedgeDelay)
 		}
 	}
-	return nil, search.failure("")
+	return nil, retryState.failure("")
 }
 
-// listen follows the events of one node until the last one, which is the answer. The node has to
-// begin its answer within a first time, because the next node may know more.
-func (t *try) listen(
-	ctx context.Context, search *search, first time.Duration, onPlace func(place),
-) (*answer, error) {
+// listen reads the event stream of one node, and returns the final event as the reply. The node
+// must start its response within first; otherwise the next node is tried.
+func (t *attempt) listen(
+	ctx context.Context, retryState *retryState, first time.Duration, onPlace func(queueEvent),
+) (*reply, error) {
 	streaming, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watchdog := time.AfterFunc(first, cancel)
 	defer watchdog.Stop()
-	response, err := t.send(streaming, "text/event-stream")
+	response, err := t.roundTrip(streaming, "text/event-stream")
 	if err != nil {
 		return nil, err
 	}
 	defer response.Body.Close()
-	watchdog.Reset(t.nodes.silence)
+	watchdog.Reset(t.nodes.streamIdle)
 	kind, _, _ := mime.ParseMediaType(response.Header.Get("Content-Type"))
 	if kind != "text/event-stream" {
-		answer, err := t.whole(response)
+		reply, err := t.readResponse(response)
 		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
-		if isBusy && !search.isTooLate(0) {
-			t.keepDoubt(err)
-			// Streams have bounds of their own. A plain request waits as well, but a node that hangs
-			// looks the same: the next one is asked after a while, which keeps the place.
-			limited, cancel := context.WithTimeout(ctx, t.nodes.silence)
+		if isBusy && !retryState.isTooLate(0) {
+			t.recordAmbiguity(err)
+			// Nodes limit streams separately from plain requests. A plain request has no heartbeat
+			// to show that the node is alive, so it is periodically retried at the next node. That
+			// keeps the queue position.
+			limited, cancel := context.WithTimeout(ctx, t.nodes.streamIdle)
 			defer cancel()
-			return t.ask(limited)
+			return t.exchange(limited)
 		}
-		return answer, err
+		return reply, err
 	}
-	lines := bufio.NewScanner(&activityReader{response.Body, func() { watchdog.Reset(t.nodes.silence) }})
-	lines.Buffer(nil, answerMost)
+	lines := bufio.NewScanner(&activityReader{response.Body, func() { watchdog.Reset(t.nodes.streamIdle) }})
+	lines.Buffer(nil, responseBytesMax)
 	for {
 		kind, data, err := nextEvent(lines)
 		if err != nil {
-			return nil, &failed{why: fmt.Sprintf("%s: the stream ended: %v", t.endpoint, err)}
+			return nil, &attemptError{why: fmt.Sprintf("%s: the stream ended: %v", t.endpoint, err)}
 		}
 		switch kind {
 		case "queued":
-			var place place
-			if json.Unmarshal(data, &place) == nil {
-				onPlace(place)
+			var event queueEvent
+			if json.Unmarshal(data, &event) == nil {
+				onPlace(event)
 			}
 		case "granted":
-			return t.understood(http.StatusOK, data)
+			return t.parse(http.StatusOK, data)
 		case "refused":
-			return t.understood(refusal(data).Status, data)
+			return t.parse(parseRejection(data).Status, data)
 		}
 	}
 }
@@ -128,7 +130,7 @@ func (r *activityReader) Read(into []byte) (int, error) {
 	return count, err
 }
 
-// nextEvent reads the next server-sent event with data. Comments are none.
+// nextEvent reads the next server-sent event that has data. It skips comments.
 func nextEvent(lines *bufio.Scanner) (kind string, data []byte, err error) {
 	for lines.Scan() {
 		name, value, _ := strings.Cut(lines.Text(), ":")
@@ -137,7 +139,7 @@ func nextEvent(lines *bufio.Scanner) (kind string, data []byte, err error) {
 		case "event":
 			kind = value
 		case "data":
-			// A node writes JSON, which fits into one line.
+			// Nodes send JSON on a single line, so multi-line data is not needed.
 			data = []byte(value)
 		case "":
 			if lines.Text() != "" {

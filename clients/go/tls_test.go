@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// newSecureNode returns the endpoint of a node with TLS, whose own certificate is the authority of
-// clients. It counts the certificates of a client as holders.
+// newSecureNode starts a TLS node whose own certificate is also the CA for clients. It reports the
+// number of client certificates as holder_count.
 func newSecureNode(t testing.TB, cert, key string, asks tls.ClientAuthType) string {
 	t.Helper()
 	return newSecureNodeAt(t, "127.0.0.1:0", cert, key, asks)
@@ -41,12 +41,12 @@ func newSecureNodeAt(t testing.TB, address, cert, key string, asks tls.ClientAut
 	return server.Listener.Addr().String()
 }
 
-func TestCertificatesOfBothSidesAreChecked(t *testing.T) {
+func TestMutualTLSVerifiesBothCertificates(t *testing.T) {
 	cert, key := newCertificate(t)
 	other, otherKey := newCertificate(t)
 	endpoint := newSecureNode(t, cert, key, tls.RequireAndVerifyClientCert)
 	inspect := func(options Options) error {
-		options.Endpoints, options.Timeout, options.ErrorLog = []string{endpoint}, patience, quiet
+		options.Endpoints, options.Timeout, options.ErrorLog = []string{endpoint}, testTimeout, quiet
 		client, err := New(options)
 		if err != nil {
 			t.Fatal(err)
@@ -58,16 +58,16 @@ func TestCertificatesOfBothSidesAreChecked(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, options := range []Options{{CA: cert}, {CA: cert, Cert: other, Key: otherKey}} {
-		var refused *Refused
-		if err := inspect(options); !errors.As(err, &refused) || refused.Type != typeCertificate {
+		var rejection *Refused
+		if err := inspect(options); !errors.As(err, &rejection) || rejection.Type != typeCertificate {
 			t.Errorf("the certificate should be refused at once: %v", err)
 		}
 	}
 }
 
-// A node names the authorities that it knows. It can say what is wrong with a certificate only if it
-// gets one of another authority all the same.
-func TestCertificateIsSentWhateverTheNodeKnows(t *testing.T) {
+// A node lists the CAs that it accepts. It can report what is wrong with a certificate from another
+// CA only if the client sends it anyway.
+func TestClientCertificateIsSentForAnUnlistedCA(t *testing.T) {
 	cert, key := newCertificate(t)
 	other, otherKey := newCertificate(t)
 	endpoint := newSecureNode(t, cert, key, tls.RequestClientCert)
@@ -80,7 +80,7 @@ func TestCertificateIsSentWhateverTheNodeKnows(t *testing.T) {
 	}
 }
 
-// alerts answers as TLS does to a request that is not encrypted.
+// alerts responds like a TLS server to a plaintext request.
 func alerts(response http.ResponseWriter, _ *http.Request) {
 	connection, _, err := response.(http.Hijacker).Hijack()
 	if err == nil {
@@ -89,12 +89,12 @@ func alerts(response http.ResponseWriter, _ *http.Request) {
 	}
 }
 
-func TestTLSOnOneSideAloneIsExplained(t *testing.T) {
-	patiently(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
+func TestTLSMismatchIsExplained(t *testing.T) {
+	withEscalation(t, []float64{1, 10}, func(t testing.TB, timeout time.Duration) {
 		cert, key := newCertificate(t)
 		other, _ := newCertificate(t)
 		secure, plain := newSecureNode(t, cert, key, tls.RequireAndVerifyClientCert), newNode(t, healthy).endpoint
-		alert := newNode(t, func(*received) reply { return alerts }).endpoint
+		alert := newNode(t, func(*received) responder { return alerts }).endpoint
 		for part, options := range map[string]Options{
 			"OARLOCK_CA":                       {Endpoints: []string{alert}},
 			"does the node have a certificate": {Endpoints: []string{plain}, CA: cert},

@@ -2,7 +2,7 @@ package oarlock
 
 import "time"
 
-// Holder is a holder of a lock, as others see it.
+// Holder is a holder of a lock, as other clients see it.
 type Holder struct {
 	Owner       string            `json:"owner"`
 	Mode        string            `json:"mode"`
@@ -16,7 +16,7 @@ type Holder struct {
 // Name returns the name of a named holder, or "".
 func (h Holder) Name() string { return h.Metadata[nameKey] }
 
-// Waiter stands in the queue of a lock.
+// Waiter is a request in the queue of a lock.
 type Waiter struct {
 	Owner     string            `json:"owner"`
 	Mode      string            `json:"mode"`
@@ -28,19 +28,19 @@ type Waiter struct {
 // Name returns the name of a named holder, or "".
 func (w Waiter) Name() string { return w.Metadata[nameKey] }
 
-// Wanted says who waits for a lock that this program holds.
+// Wanted describes the waiters for a lock that this program holds.
 type Wanted struct {
-	// Waiting is how many requests wait.
+	// Waiting is the number of waiting requests.
 	Waiting int
-	// First is the first of them.
+	// First is the waiter at the head of the queue.
 	First Waiter
-	// NewestBuild is the newest build among them, if any has a build.
+	// NewestBuild is the highest build number among the waiters, if any has one.
 	NewestBuild *uint64
 }
 
-// Freeze keeps new clients out of the locks that it covers.
+// Freeze blocks new grants of the locks that it covers.
 type Freeze struct {
-	// Name is a lock, or with a slash at its end everything below it.
+	// Name is a lock name or, with a trailing slash, a prefix.
 	Name   string    `json:"name"`
 	Owner  string    `json:"owner"`
 	Reason string    `json:"reason"`
@@ -48,16 +48,16 @@ type Freeze struct {
 	Since  time.Time `json:"since"`
 	// EndsInMs is nil if the freeze lasts until it is lifted.
 	EndsInMs *int64 `json:"ends_in_ms"`
-	// Except has the names that stay open.
+	// Except lists the names that the freeze does not block.
 	Except   []string          `json:"except"`
 	Metadata map[string]string `json:"metadata"`
 }
 
-// Why says what stands between a new request and a lock.
+// Why describes what blocks a new request for a lock.
 type Why struct {
-	// Cause is for programs, such as "held", "queue" or "free".
+	// Cause is a stable code, such as "held", "queue" or "free".
 	Cause string `json:"cause"`
-	// Text is a sentence for people.
+	// Text is a human-readable sentence.
 	Text string `json:"text"`
 }
 
@@ -72,13 +72,14 @@ type LockState struct {
 	LastToken    *uint64  `json:"last_token"`
 	TokenCeiling uint64   `json:"token_ceiling"`
 	Why          Why      `json:"why"`
-	// Freezes are those that cover the lock. Client.List leaves them out, and NewestBuild.
+	// Freezes lists the freezes that cover the lock. Client.List omits Freezes and NewestBuild.
 	Freezes []Freeze `json:"freezes"`
-	// NewestBuild is the newest build that was granted the lock lately.
+	// NewestBuild is the highest build number that was recently granted the lock.
 	NewestBuild *uint64 `json:"newest_build"`
 }
 
-// Owners names those who hold the lock: each by its owner, its name, or as "name (owner)".
+// Owners returns the holders of the lock, each as "owner", or as "name (owner)" if its holder name
+// differs.
 func (s *LockState) Owners() []string { return ownersOf(s.Holders) }
 
 func ownersOf(holders []Holder) []string {
@@ -100,7 +101,8 @@ type Member struct {
 	Voter       bool   `json:"voter"`
 }
 
-// ClusterState is what a node knows of its cluster. Ready and a LeaderID mean that it serves.
+// ClusterState is the cluster status as one node reports it. The node serves requests if Ready and
+// LeaderID are set.
 type ClusterState struct {
 	ClusterID string   `json:"cluster_id"`
 	NodeID    uint64   `json:"node_id"`
@@ -110,14 +112,14 @@ type ClusterState struct {
 	Ready     bool     `json:"ready"`
 }
 
-// Place is a place in the queue of a lock.
+// Place is a position in the queue of a lock.
 type Place struct {
 	Lock string
 	// Position is 1 for the next in line.
 	Position int
-	// Estimate is how long it may take until the lock is free, judged by recent hold times; 0 while
+	// Estimate is the expected time until the lock is free, based on recent hold times; 0 if
 	// unknown.
 	Estimate time.Duration
-	// Reason says what stands in the way, as a sentence.
+	// Reason is a sentence that describes what blocks the request.
 	Reason string
 }

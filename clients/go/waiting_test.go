@@ -12,39 +12,39 @@ import (
 	"time"
 )
 
-// newQueue returns a node whose lock is held. It answers those who wait with a stream.
-func newQueue(t testing.TB, stream func(*node) reply) *node {
+// newQueue starts a node whose lock is held. stream handles the requests that wait.
+func newQueue(t testing.TB, stream func(*node) responder) *node {
 	queue := newNode(t, healthy)
-	queue.set(func(request *received) reply {
+	queue.set(func(request *received) responder {
 		switch {
 		case request.isStream():
 			return stream(queue)
 		case request.path == "/v1/locks/a":
-			return refuses(heldByB)
+			return rejects(heldByB)
 		}
 		return healthy(request)
 	})
 	return queue
 }
 
-func queuedForEver(node *node) reply { return node.queues(placeOne) }
+func queuedForever(node *node) responder { return node.queues(placeOne) }
 
-func TestWaitMovesOnUnderTheSameRequestID(t *testing.T) {
-	patiently(t, []float64{0.3, 3, 10}, func(t testing.TB, silence time.Duration) {
+func TestWaitFailsOverWithTheSameRequestID(t *testing.T) {
+	withEscalation(t, []float64{0.3, 3, 10}, func(t testing.TB, streamIdle time.Duration) {
 		nodes := []*node{
-			newQueue(t, func(*node) reply { return streams("queued", placeOne.with(fields{"position": 2})) }),
-			newQueue(t, func(node *node) reply { return node.queues(placeOne.with(fields{"position": 1})) }),
-			newQueue(t, func(*node) reply { return nil }),
-			newQueue(t, func(*node) reply { return cut }),
-			newQueue(t, func(*node) reply { return streams("refused", problem("shutting-down", 503)) }),
-			newQueue(t, func(*node) reply { return streams("granted", grant(30_000)) }),
+			newQueue(t, func(*node) responder { return streams("queued", placeOne.with(fields{"position": 2})) }),
+			newQueue(t, func(node *node) responder { return node.queues(placeOne.with(fields{"position": 1})) }),
+			newQueue(t, func(*node) responder { return nil }),
+			newQueue(t, func(*node) responder { return cut }),
+			newQueue(t, func(*node) responder { return streams("refused", problem("shutting-down", 503)) }),
+			newQueue(t, func(*node) responder { return streams("granted", grant(30_000)) }),
 		}
 		var endpoints []string
 		for _, node := range nodes {
 			endpoints = append(endpoints, node.endpoint)
 		}
 		client := newClient(t, endpoints...)
-		client.nodes.silence = silence
+		client.nodes.streamIdle = streamIdle
 		var positions []int
 		lock := mustLock(t, client, Wait(time.Minute), OnWait(func(place Place) {
 			if place.Lock != "a" || place.Reason != "held by b" {
@@ -59,9 +59,9 @@ func TestWaitMovesOnUnderTheSameRequestID(t *testing.T) {
 			t.Fatalf("the places come in order: %v", positions)
 		}
 		for _, node := range nodes {
-			asked := node.asked("POST", "/locks/")
-			if len(asked) == 0 || asked[0].body["grace_ms"] != 20_000.0 {
-				t.Fatalf("each node keeps the place long enough: %v", asked)
+			requests := node.requests("POST", "/locks/")
+			if len(requests) == 0 || requests[0].body["grace_ms"] != 20_000.0 {
+				t.Fatalf("each node keeps the place long enough: %v", requests)
 			}
 		}
 		if ids := requestIDs(nodes...); len(ids) != 1 {
@@ -70,10 +70,10 @@ func TestWaitMovesOnUnderTheSameRequestID(t *testing.T) {
 	})
 }
 
-func TestNodeWithoutRoomForStreamsAnswersOnce(t *testing.T) {
-	node := newNode(t, func(request *received) reply {
+func TestRejectedStreamFallsBackToAPlainRequest(t *testing.T) {
+	node := newNode(t, func(request *received) responder {
 		if request.isStream() {
-			return refuses(problem("quota-exceeded", 429))
+			return rejects(problem("quota-exceeded", 429))
 		}
 		return healthy(request)
 	})
@@ -85,32 +85,32 @@ func TestNodeWithoutRoomForStreamsAnswersOnce(t *testing.T) {
 
 var byProxy = sends(503, "text/plain", "no streams")
 
-// refusesAStream returns a node that refuses the first stream, and has one answer to all later waits.
-func refusesAStream(t testing.TB, refusal, later reply) *node {
+// rejectsStream starts a node that rejects the first stream, and sends later to all further waits.
+func rejectsStream(t testing.TB, rejection, later responder) *node {
 	var count atomic.Int32
-	return newNode(t, func(request *received) reply {
+	return newNode(t, func(request *received) responder {
 		if request.body["wait_ms"] == nil {
 			return healthy(request)
 		}
 		if count.Add(1) == 1 {
-			return refusal
+			return rejection
 		}
 		return later
 	})
 }
 
-func TestRefusedStreamMayLeaveTheOutcomeOpen(t *testing.T) {
+func TestAmbiguousStreamRejectionIsAnUnknownOutcome(t *testing.T) {
 	unknown := fields{"outcome": "unknown"}
 	for name, test := range map[string]struct {
-		refusal reply
-		isOpen  bool
+		rejection responder
+		isOpen    bool
 	}{
-		"503":      {refuses(problem("timeout", 503).with(unknown)), true},
-		"429":      {refuses(problem("quota-exceeded", 429).with(unknown)), true},
+		"503":      {rejects(problem("timeout", 503).with(unknown)), true},
+		"429":      {rejects(problem("quota-exceeded", 429).with(unknown)), true},
 		"proxy":    {byProxy, true},
-		"not done": {refuses(problem("no-leader", 503)), false},
+		"not done": {rejects(problem("no-leader", 503)), false},
 	} {
-		node := refusesAStream(t, test.refusal, refuses(problem("quota-exceeded", 429)))
+		node := rejectsStream(t, test.rejection, rejects(problem("quota-exceeded", 429)))
 		_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
 		if err == nil || errors.Is(err, ErrUnknown) != test.isOpen {
 			t.Errorf("%s: %v", name, err)
@@ -118,29 +118,29 @@ func TestRefusedStreamMayLeaveTheOutcomeOpen(t *testing.T) {
 	}
 }
 
-func TestDoubtOfARefusedStreamLastsUntilTheDeadline(t *testing.T) {
-	patiently(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
-		client := newClient(t, refusesAStream(t, byProxy, refuses(problem("no-leader", 503))).endpoint)
+func TestUnknownOutcomeOfARejectedStreamLastsUntilTheDeadline(t *testing.T) {
+	withEscalation(t, []float64{0.5, 4, 15}, func(t testing.TB, timeout time.Duration) {
+		client := newClient(t, rejectsStream(t, byProxy, rejects(problem("no-leader", 503))).endpoint)
 		client.timeout = timeout
 		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
 		wants(t, err, ErrUnknown, "")
 	})
 }
 
-func TestGrantOrFinalRefusalEndsTheDoubtOfARefusedStream(t *testing.T) {
-	node := refusesAStream(t, byProxy, sends(200, "application/json", grant(30_000)))
+func TestFinalResponseResolvesTheOutcomeOfARejectedStream(t *testing.T) {
+	node := rejectsStream(t, byProxy, sends(200, "application/json", grant(30_000)))
 	mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if node.asked("POST", "/locks/")[1].isStream() {
+	if node.requests("POST", "/locks/")[1].isStream() {
 		t.Fatal("the second request asks for no stream")
 	}
-	node = refusesAStream(t, byProxy, refuses(problem(typeWaitTimeout, 409)))
+	node = rejectsStream(t, byProxy, rejects(problem(typeWaitTimeout, 409)))
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
 	wants(t, err, ErrWaitTimeout, "")
 }
 
-func TestPlaceThatWasLostIsTakenAnew(t *testing.T) {
+func TestDroppedWaiterRequeuesWithANewRequestID(t *testing.T) {
 	var count int32
-	node := newQueue(t, func(*node) reply {
+	node := newQueue(t, func(*node) responder {
 		if atomic.AddInt32(&count, 1) == 1 {
 			return streams("refused", problem(typeLeaseGone, 410).with(fields{"how": "abandoned"}))
 		}
@@ -152,12 +152,12 @@ func TestPlaceThatWasLostIsTakenAnew(t *testing.T) {
 	}
 }
 
-func TestPlaceThatWasGivenUpEndsTheWait(t *testing.T) {
+func TestReleasedWaiterDoesNotRequeue(t *testing.T) {
 	gone := problem(typeLeaseGone, 410).with(fields{"how": "released"})
-	node := newQueue(t, func(*node) reply { return streams("refused", gone) })
+	node := newQueue(t, func(*node) responder { return streams("refused", gone) })
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Minute))
-	var refused *Refused
-	if !errors.As(err, &refused) || refused.Type != typeLeaseGone || errors.Is(err, ErrHeld) {
+	var rejection *Refused
+	if !errors.As(err, &rejection) || rejection.Type != typeLeaseGone || errors.Is(err, ErrHeld) {
 		t.Fatal(err)
 	}
 	if ids := requestIDs(node); len(ids) != 1 {
@@ -165,36 +165,36 @@ func TestPlaceThatWasGivenUpEndsTheWait(t *testing.T) {
 	}
 }
 
-func TestGrantThatArrivesLateIsRenewedBeforeItIsUsed(t *testing.T) {
-	node := newQueue(t, func(*node) reply { return streams("granted", grant(1)) })
+func TestLateGrantIsRenewedBeforeUse(t *testing.T) {
+	node := newQueue(t, func(*node) responder { return streams("granted", grant(1)) })
 	lock := mustLock(t, newClient(t, node.endpoint), Wait(time.Minute))
-	if len(node.asked("POST", "renew")) == 0 || lock.Err() != nil {
+	if len(node.requests("POST", "renew")) == 0 || lock.Err() != nil {
 		t.Fatal(lock.Err())
 	}
 }
 
-func TestWaitThatRanOutSaysSoAndLeavesNothingBehind(t *testing.T) {
+func TestWaitTimeoutIsReportedWithoutARelease(t *testing.T) {
 	over := problem(typeWaitTimeout, 409).with(fields{"lock": "a", "why": fields{"text": "held by b"}})
-	node := newQueue(t, func(*node) reply { return streams("refused", over) })
+	node := newQueue(t, func(*node) responder { return streams("refused", over) })
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a", Wait(time.Second))
 	wants(t, err, ErrWaitTimeout, "held by b")
 	wants(t, err, ErrHeld, "")
-	if len(node.asked("DELETE", "")) > 0 {
+	if len(node.requests("DELETE", "")) > 0 {
 		t.Fatal("there was nothing to give back")
 	}
 }
 
 func TestCancelledWaitLeavesTheQueue(t *testing.T) {
-	node := newQueue(t, queuedForEver)
+	node := newQueue(t, queuedForever)
 	program, stop := context.WithCancel(ctx)
 	_, err := newClient(t, node.endpoint).Lock(
 		program, "a", Wait(Forever), OnWait(func(Place) { stop() }))
 	wants(t, err, context.Canceled, "gave up")
-	eventually(t, "it leaves", func() bool { return len(node.asked("DELETE", queuedID)) == 1 })
+	eventually(t, "it leaves", func() bool { return len(node.requests("DELETE", queuedID)) == 1 })
 }
 
 func TestPanicInACallbackLeavesTheQueue(t *testing.T) {
-	node := newQueue(t, queuedForEver)
+	node := newQueue(t, queuedForever)
 	func() {
 		defer func() {
 			if recover() == nil {
@@ -203,63 +203,63 @@ func TestPanicInACallbackLeavesTheQueue(t *testing.T) {
 		}()
 		_, _ = newClient(t, node.endpoint).Lock(ctx, "a", Wait(Forever), OnWait(func(Place) { panic("oops") }))
 	}()
-	eventually(t, "it leaves", func() bool { return len(node.asked("DELETE", queuedID)) == 1 })
+	eventually(t, "it leaves", func() bool { return len(node.requests("DELETE", queuedID)) == 1 })
 }
 
-func TestLockThatIsGrantedWhileTheProgramGivesUpIsGivenBack(t *testing.T) {
+func TestGrantDuringCancellationIsReleased(t *testing.T) {
 	for _, options := range [][]LockOption{nil, {Wait(time.Minute)}} {
-		asked, goesOn := make(chan struct{}), make(chan struct{})
+		requests, resume := make(chan struct{}), make(chan struct{})
 		var once sync.Once
-		node := newNode(t, func(request *received) reply {
+		node := newNode(t, func(request *received) responder {
 			if request.method == "POST" {
-				once.Do(func() { close(asked) })
-				<-goesOn
+				once.Do(func() { close(requests) })
+				<-resume
 			}
 			return healthy(request)
 		})
 		program, stop := context.WithCancel(ctx)
 		go func() {
-			<-asked
+			<-requests
 			stop()
-			time.AfterFunc(50*time.Millisecond, func() { close(goesOn) })
+			time.AfterFunc(50*time.Millisecond, func() { close(resume) })
 		}()
 		_, err := newClient(t, node.endpoint).Lock(program, "a", options...)
 		wants(t, err, context.Canceled, "")
-		eventually(t, "it is given back", func() bool { return len(node.asked("DELETE", grantedID)) > 0 })
+		eventually(t, "it is given back", func() bool { return len(node.requests("DELETE", grantedID)) > 0 })
 		if ids := requestIDs(node); len(ids) != 1 {
 			t.Fatalf("the client asks what became of its request, and not for another lock: %v", ids)
 		}
 	}
 }
 
-// The answer of a request that was sent while the program gave up is never read. The request may have
-// taken the lock, or a place in the queue.
-func TestRequestWhoseAnswerWasCutOffLeavesNothingBehind(t *testing.T) {
-	for want, answer := range map[string]reply{
+// If the caller cancels while a request is in flight, its response is never read. The request may
+// have acquired the lock or joined the queue.
+func TestCancelledRequestInFlightIsUndone(t *testing.T) {
+	for want, handler := range map[string]responder{
 		grantedID: streams("granted", grant(30_000)), queuedID: streams("queued", placeOne),
 	} {
 		program, stop := context.WithCancel(ctx)
 		var count int32
-		node := newNode(t, func(request *received) reply {
+		node := newNode(t, func(request *received) responder {
 			switch {
 			case request.method != "POST":
 				return healthy(request)
 			case atomic.AddInt32(&count, 1) > 1:
-				return answer
+				return handler
 			}
 			stop()
 			return nil
 		})
 		_, err := newClient(t, node.endpoint).Lock(program, "a", Wait(time.Minute))
 		wants(t, err, context.Canceled, "")
-		eventually(t, "it is given back", func() bool { return len(node.asked("DELETE", want)) == 1 })
+		eventually(t, "it is given back", func() bool { return len(node.requests("DELETE", want)) == 1 })
 	}
 }
 
-func TestLockWhoseAnswerNeverCameIsGivenBack(t *testing.T) {
-	patiently(t, []float64{0.5, 5}, func(t testing.TB, timeout time.Duration) {
+func TestGrantWithALostResponseIsReleased(t *testing.T) {
+	withEscalation(t, []float64{0.5, 5}, func(t testing.TB, timeout time.Duration) {
 		var count int32
-		node := newNode(t, func(request *received) reply {
+		node := newNode(t, func(request *received) responder {
 			if request.method == "POST" && atomic.AddInt32(&count, 1) == 1 {
 				return nil
 			}
@@ -269,60 +269,60 @@ func TestLockWhoseAnswerNeverCameIsGivenBack(t *testing.T) {
 		client.timeout = timeout
 		_, err := client.Lock(ctx, "a", Wait(time.Millisecond))
 		wants(t, err, ErrUnknown, "")
-		eventually(t, "it is given back", func() bool { return len(node.asked("DELETE", grantedID)) == 1 })
+		eventually(t, "it is given back", func() bool { return len(node.requests("DELETE", grantedID)) == 1 })
 	})
 }
 
-func TestWaitWithoutAStreamMovesOnFromANodeThatHangs(t *testing.T) {
-	noStreams := func(request *received) reply {
+func TestPlainWaitFailsOverFromAHungNode(t *testing.T) {
+	noStreams := func(request *received) responder {
 		if request.isStream() {
-			return refuses(problem("quota-exceeded", 429))
+			return rejects(problem("quota-exceeded", 429))
 		}
 		return nil
 	}
 	hung, good := newNode(t, noStreams), newNode(t, healthy)
 	client := newClient(t, hung.endpoint, good.endpoint)
-	client.nodes.silence = 300 * time.Millisecond
+	client.nodes.streamIdle = 300 * time.Millisecond
 	mustLock(t, client, Wait(Forever))
 	if ids := requestIDs(hung, good); len(ids) != 1 {
 		t.Fatalf("the place belongs to one id, and not %v", ids)
 	}
 }
 
-func TestGrantThatComesAfterARefusalIsGivenBack(t *testing.T) {
-	patiently(t, []float64{0.1, 1, 5}, func(t testing.TB, patience time.Duration) {
-		refused := make(chan struct{})
-		late := newNode(t, func(request *received) reply {
+func TestGrantAfterARejectionIsReleased(t *testing.T) {
+	withEscalation(t, []float64{0.1, 1, 5}, func(t testing.TB, hedgeDelay time.Duration) {
+		rejection := make(chan struct{})
+		late := newNode(t, func(request *received) responder {
 			if request.method == "POST" {
-				<-refused
+				<-rejection
 			}
 			return healthy(request)
 		})
-		busy := newNode(t, func(request *received) reply {
+		busy := newNode(t, func(request *received) responder {
 			if request.method == "POST" {
-				return refuses(problem("quota-exceeded", 429))
+				return rejects(problem("quota-exceeded", 429))
 			}
 			return healthy(request)
 		})
 		client := newClient(t, late.endpoint, busy.endpoint)
-		client.nodes.patience = patience
+		client.nodes.hedgeDelay = hedgeDelay
 		_, err := client.Lock(ctx, "a")
-		close(refused)
+		close(rejection)
 		if err == nil {
 			t.Fatal("it was refused")
 		}
 		eventually(t, "it is given back", func() bool {
-			return len(busy.asked("DELETE", grantedID))+len(late.asked("DELETE", grantedID)) > 0
+			return len(busy.requests("DELETE", grantedID))+len(late.requests("DELETE", grantedID)) > 0
 		})
 	})
 }
 
-// grantsDuring returns a node that grants the lock with this TTL while OnWait is busy, and that
-// callback. The node grants it with token 8 to a second request.
+// grantsDuring returns a node that grants the lock with this TTL while OnWait blocks, and that
+// OnWait option. A second request is granted with token 8.
 func grantsDuring(t testing.TB, ttl time.Duration, busy func(*node)) (*node, LockOption) {
 	called := make(chan struct{})
 	var count int32
-	node := newQueue(t, func(*node) reply {
+	node := newQueue(t, func(*node) responder {
 		if atomic.AddInt32(&count, 1) > 1 {
 			return streams("granted", grant(ttl.Milliseconds()).with(fields{"token": 8}))
 		}
@@ -339,11 +339,11 @@ func grantsDuring(t testing.TB, ttl time.Duration, busy func(*node)) (*node, Loc
 	})
 }
 
-func TestLockIsRenewedWhileOnWaitIsBusy(t *testing.T) {
-	patiently(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
+func TestLockIsRenewedWhileOnWaitBlocks(t *testing.T) {
+	withEscalation(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
 		node, onWait := grantsDuring(t, ttl, func(node *node) {
 			eventually(t, "it is renewed for longer than its TTL", func() bool {
-				renewals := node.asked("POST", "renew")
+				renewals := node.requests("POST", "renew")
 				return len(renewals) > 0 && time.Since(renewals[0].at) > ttl
 			})
 		})
@@ -354,19 +354,19 @@ func TestLockIsRenewedWhileOnWaitIsBusy(t *testing.T) {
 	})
 }
 
-func TestLockThatIsLostWhileOnWaitIsBusyIsAskedForAnew(t *testing.T) {
-	patiently(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
+func TestLockLostWhileOnWaitBlocksIsRequestedAgain(t *testing.T) {
+	withEscalation(t, []float64{3, 24}, func(t testing.TB, ttl time.Duration) {
 		lost := make(chan struct{})
 		var once sync.Once
 		node, onWait := grantsDuring(t, ttl, func(node *node) {
-			answer := node.answer
-			node.set(taken)
+			handler := node.handler
+			node.set(forceReleased)
 			select {
 			case <-lost:
-			case <-time.After(patience):
+			case <-time.After(testTimeout):
 				t.Fatal("the loss is not noticed while OnWait is busy")
 			}
-			node.set(answer)
+			node.set(handler)
 		})
 		client := newClient(t, node.endpoint)
 		client.log = log.New(writer(func(line string) {
@@ -386,7 +386,7 @@ func TestLockThatIsLostWhileOnWaitIsBusyIsAskedForAnew(t *testing.T) {
 	})
 }
 
-// writer receives what a log writes.
+// writer passes each log line to a function.
 type writer func(string)
 
 func (w writer) Write(line []byte) (int, error) {

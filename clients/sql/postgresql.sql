@@ -1,23 +1,26 @@
--- Refuses the fencing token of a client that lost its lock. For PostgreSQL 9.5 and later; run it once:
+-- Rejects the fencing token of a client that has lost its lock. Requires PostgreSQL 9.5 or later.
+-- Install it once:
 --
 --     psql -f postgresql.sql
 --
--- Then begin each transaction under the lock `ledger` with its token, also one that only reads what a later one
--- writes, and commit it:
+-- Start every transaction under a lock, here `ledger`, by checking its token. This includes a
+-- transaction that only reads data for a later write, which must be committed too:
 --
 --     BEGIN;
 --     SELECT oarlock_fence('ledger', 42);
 --
--- A holder that has not shown its token yet is unknown here, and the former one can still write.
+-- Until the new holder has presented its token, the former holder can still write.
 --
 --     SQLSTATE OL001   the token is stale: stop working under the lock
 --     SQLSTATE OL002   the token is missing or malformed
---     SQLSTATE 40001   at REPEATABLE READ and SERIALIZABLE, the former holder was just writing: repeat the transaction
+--     SQLSTATE 40001   at REPEATABLE READ and SERIALIZABLE, the former holder was writing
+--                      concurrently: retry the transaction
 --
--- The message names the newest token of the lock. The row of the lock stays locked until the transaction ends, so
--- that two holders cannot interleave.
+-- The error message includes the highest token of the lock. The lock's row stays locked until the
+-- transaction ends, so that two holders cannot interleave.
 --
--- The table and the functions are made in the first schema of the search path. Other roles need rights:
+-- The table and the functions are created in the first schema of the search path. Other roles need
+-- these privileges:
 --
 --     GRANT USAGE ON SCHEMA app TO writer;
 --     GRANT SELECT, INSERT, UPDATE ON app.oarlock_fences TO writer;
@@ -27,7 +30,7 @@ CREATE TABLE IF NOT EXISTS oarlock_fences (
     token bigint NOT NULL
 );
 
--- Takes text, so that a malformed token gets the same answer as a missing one instead of an error of types.
+-- The token is passed as text, so that a malformed one raises OL002 instead of a type error.
 CREATE OR REPLACE FUNCTION oarlock_fence(lock_name text, shown text) RETURNS bigint
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -40,7 +43,8 @@ BEGIN
     IF shown ~ '^[0-9]{1,16}$' THEN
         given := shown::bigint;
     END IF;
-    -- No token is greater: JSON keeps whole numbers exact up to here. A greater one would lock out all holders.
+    -- The upper bound is the largest integer that JSON represents exactly. Accepting a greater
+    -- token would lock out all real holders.
     IF given BETWEEN 1 AND 9007199254740991 THEN
         INSERT INTO oarlock_fences AS known (lock, token) VALUES (lock_name, given)
             ON CONFLICT (lock) DO UPDATE SET token = excluded.token WHERE known.token <= excluded.token;
@@ -62,7 +66,8 @@ $$;
 CREATE OR REPLACE FUNCTION oarlock_fence(lock_name text, token bigint) RETURNS bigint
 LANGUAGE sql AS $$ SELECT oarlock_fence(lock_name, token::text) $$;
 
--- Callers with another search path use the same table: two tables would each know only some of the tokens.
+-- Pin the search path, so that all callers use the same table. Two tables would each see only some
+-- of the tokens.
 DO $$
 DECLARE
     signature text;

@@ -1,18 +1,20 @@
--- Refuses the fencing token of a client that lost its lock. For SQLite 3.38 and later; run it once:
+-- Rejects the fencing token of a client that has lost its lock. Requires SQLite 3.38 or later.
+-- Install it once:
 --
 --     sqlite3 app.db <sqlite.sql
 --
--- Then begin each transaction under the lock `ledger` with its token, also one that only reads what a later one
--- writes, and commit it:
+-- Start every transaction under a lock, here `ledger`, by checking its token. This includes a
+-- transaction that only reads data for a later write, which must be committed too:
 --
 --     BEGIN;
 --     INSERT INTO oarlock_fence VALUES ('ledger', 42);
 --
--- A holder that has not shown its token yet is unknown here, and the former one can still write.
+-- Until the new holder has presented its token, the former holder can still write.
 --
--- A stale, missing or malformed token fails this statement, and the message names the newest token of the lock.
--- Roll the transaction back then, as most libraries do when a statement fails. The program `sqlite3` does not: it
--- goes on with the next line, and commits. Start it with `-bail`:
+-- The statement fails for a stale, missing or malformed token, and the error message includes the
+-- highest token of the lock. Roll the transaction back in that case, as most libraries do when a
+-- statement fails. The `sqlite3` shell instead continues with the next line and commits, unless it
+-- is started with `-bail`:
 --
 --     sqlite3 -bail app.db <changes.sql
 
@@ -25,14 +27,14 @@ CREATE VIEW IF NOT EXISTS oarlock_fence AS SELECT lock, token FROM oarlock_fence
 
 CREATE TRIGGER IF NOT EXISTS oarlock_fence_check INSTEAD OF INSERT ON oarlock_fence
 BEGIN
-    -- RAISE takes only a fixed text before SQLite 3.47. The error of json_extract quotes its path, which is
-    -- no path here but the message.
+    -- Before SQLite 3.47, RAISE accepts only a constant message. json_extract quotes an invalid
+    -- path in its error, so the message is passed as the path.
     SELECT json_extract('{}', 'oarlock: ' || CASE
         WHEN coalesce(NEW.lock, '') = '' THEN 'the name of the lock is missing'
         ELSE 'the token of lock "' || NEW.lock || '" is ' || CASE
             WHEN coalesce(NEW.token, '') = '' THEN 'missing'
-            -- No token is greater: JSON keeps whole numbers exact up to here. A greater one would lock out all
-            -- holders.
+            -- The upper bound is the largest integer that JSON represents exactly. Accepting a
+            -- greater token would lock out all real holders.
             WHEN NEW.token GLOB '*[^0-9]*' OR CAST(NEW.token AS INTEGER) NOT BETWEEN 1 AND 9007199254740991
                 THEN 'malformed'
             ELSE 'stale'

@@ -1,18 +1,18 @@
-// Package fence refuses writers that lost their lock.
+// Package fence rejects writes from clients that have lost their lock.
 //
-// A process that is paused for longer than its TTL does not know that another one holds the lock by
-// now. Each grant has a token that is greater than all earlier ones, so a service or a database can
-// refuse a smaller one than it has seen:
+// A process that is paused for longer than its TTL resumes without knowing that another process now
+// holds the lock. Each grant has a greater token than all earlier grants, so a service or a
+// database can reject any token that is smaller than the highest it has seen:
 //
 //	fences, err := fence.InFile("/var/lib/ledger/tokens.json")
 //	…
 //	http.Handle("/ledger", fence.Handler("ledger", fences, ledger))
 //
-// This holds for exclusive locks. Shared holders and holders of permits work at the same time with
+// This works only for exclusive locks. Shared holders and holders of permits work concurrently with
 // different tokens.
 //
-// A guard knows only the tokens that it has seen. So show the token also before you read what you
-// will write: until then, the former holder can change it.
+// A guard can compare only with tokens that it has seen. In a read-modify-write, present the token
+// before the read too; until then, the former holder can still write.
 package fence
 
 import (
@@ -23,27 +23,27 @@ import (
 	"sync"
 )
 
-// tokenMost is the greatest token: JSON keeps whole numbers exact up to here. A greater one would lock
-// out all holders.
-const tokenMost = 1<<53 - 1
+// tokenMax is the largest valid token, and the largest integer that JSON represents exactly.
+// Accepting a greater one would lock out all real holders.
+const tokenMax = 1<<53 - 1
 
-// What is wrong with a token, for errors.Is.
+// Sentinel errors for errors.Is.
 var (
-	// ErrMissing means that there is no token.
+	// ErrMissing means that the request has no token.
 	ErrMissing = errors.New("the fencing token is missing")
-	// ErrMalformed means that the token is not a whole number from 1 to 2^53 - 1.
+	// ErrMalformed means that the token is not an integer from 1 to 2^53 - 1.
 	ErrMalformed = errors.New("the fencing token is malformed")
-	// ErrStale means that another client has held the lock since: stop working under it.
+	// ErrStale means that another client has acquired the lock since. The caller must stop working.
 	ErrStale = errors.New("the fencing token is stale")
-	// ErrNotKept means that the token is good and could not be written to disk. Nothing is accepted
-	// that a restart would forget.
+	// ErrNotKept means that the token is valid but could not be written to disk. A token that a
+	// restart would lose is never accepted.
 	ErrNotKept = errors.New("the fencing token could not be kept")
 )
 
-// Refused says why a request may not act under a lock.
+// Refused is the error for a rejected fencing token.
 type Refused struct {
 	Lock string
-	// Newest is the newest token of the lock that is known here, or 0.
+	// Newest is the highest token that this guard has seen for the lock, or 0.
 	Newest uint64
 
 	kind    error
@@ -57,27 +57,27 @@ func (r *Refused) Error() string {
 	return fmt.Sprintf("%s; the newest is %d", r.message, r.Newest)
 }
 
-// Unwrap returns one of the errors above.
+// Unwrap returns one of the sentinel errors.
 func (r *Refused) Unwrap() error { return r.kind }
 
-// Fences are the newest tokens of the locks that a service has seen. It may be used by several
-// goroutines.
+// Fences tracks the highest fencing token that a service has seen for each lock. It is safe for
+// concurrent use.
 //
-// Every name that is checked stays in memory: take the names from the program, not from requests.
+// Entries are never evicted, so lock names must come from the program and not from requests.
 type Fences struct {
 	mutex  sync.Mutex
 	newest map[string]uint64
-	// writing is held while the file is written, which puts the changes of the tokens in an order.
+	// writing serializes updates. It is held while the file is written.
 	writing sync.Mutex
 	file    *tokenFile
 }
 
-// InMemory keeps the tokens in memory. After a restart of the service a former holder is accepted
-// until a newer one has called.
+// InMemory stores the tokens in memory. After a restart of the service, a former holder is accepted
+// until a newer holder has sent a request.
 func InMemory() *Fences { return &Fences{newest: map[string]uint64{}} }
 
-// InFile keeps the tokens in a file, which is made if it does not exist, and locked against a second
-// process until Close. Several instances of a service need a common database.
+// InFile stores the tokens in a file, which is created if necessary and locked against other
+// processes until Close. A service with multiple instances needs a shared database instead.
 func InFile(path string) (*Fences, error) {
 	file, newest, err := openTokenFile(path)
 	if err != nil {
@@ -86,7 +86,7 @@ func InFile(path string) (*Fences, error) {
 	return &Fences{newest: newest, file: file}, nil
 }
 
-// Close lets another process have the file.
+// Close unlocks the file for other processes.
 func (f *Fences) Close() error {
 	f.writing.Lock()
 	defer f.writing.Unlock()
@@ -96,24 +96,24 @@ func (f *Fences) Close() error {
 	return f.file.locked.Close()
 }
 
-// Newest returns the newest token of a lock, or 0 if none was ever shown.
+// Newest returns the highest token seen for a lock, or 0.
 func (f *Fences) Newest(lock string) uint64 {
 	f.mutex.Lock()
 	defer f.mutex.Unlock()
 	return f.newest[lock]
 }
 
-// Check accepts the newest token of a lock and greater ones, which it remembers. A token is text as a
-// client sent it. With a file, the first call with a greater token returns after the file is synced.
-// The error is a *Refused.
+// Check accepts and records a token that is at least as high as any seen for the lock. The token is
+// the string that the client sent. With a file, the first call with a higher token returns after
+// fsync. Any error is a *Refused.
 func (f *Fences) Check(lock, token string) (uint64, error) {
 	token = strings.TrimSpace(token)
 	if token == "" {
-		return 0, f.refused(lock, ErrMissing, "the token of `%s` is missing", lock)
+		return 0, f.reject(lock, ErrMissing, "the token of `%s` is missing", lock)
 	}
 	number, err := strconv.ParseUint(token, 10, 64)
-	if err != nil || number < 1 || number > tokenMost {
-		return 0, f.refused(lock, ErrMalformed, "the token of `%s` is malformed", lock)
+	if err != nil || number < 1 || number > tokenMax {
+		return 0, f.reject(lock, ErrMalformed, "the token of `%s` is malformed", lock)
 	}
 	if newest := f.Newest(lock); number <= newest {
 		return f.compared(lock, number, newest)
@@ -123,7 +123,7 @@ func (f *Fences) Check(lock, token string) (uint64, error) {
 
 func (f *Fences) compared(lock string, token, newest uint64) (uint64, error) {
 	if token < newest {
-		return 0, f.refused(lock, ErrStale, "token %d of `%s` is stale", token, lock)
+		return 0, f.reject(lock, ErrStale, "token %d of `%s` is stale", token, lock)
 	}
 	return token, nil
 }
@@ -136,7 +136,7 @@ func (f *Fences) remember(lock string, token uint64) (uint64, error) {
 	}
 	if f.file != nil {
 		if err := f.file.write(f.with(lock, token)); err != nil {
-			return 0, f.refused(lock, ErrNotKept, "the token of `%s` could not be written to disk (%v)", lock, err)
+			return 0, f.reject(lock, ErrNotKept, "the token of `%s` could not be written to disk (%v)", lock, err)
 		}
 	}
 	f.mutex.Lock()
@@ -145,7 +145,7 @@ func (f *Fences) remember(lock string, token uint64) (uint64, error) {
 	return token, nil
 }
 
-// with returns all tokens and a new one.
+// with returns a copy of all tokens in which lock has the given token.
 func (f *Fences) with(lock string, token uint64) map[string]uint64 {
 	f.mutex.Lock()
 	defer f.mutex.Unlock()
@@ -157,6 +157,6 @@ func (f *Fences) with(lock string, token uint64) map[string]uint64 {
 	return all
 }
 
-func (f *Fences) refused(lock string, kind error, format string, values ...any) error {
+func (f *Fences) reject(lock string, kind error, format string, values ...any) error {
 	return &Refused{Lock: lock, Newest: f.Newest(lock), kind: kind, message: fmt.Sprintf(format, values...)}
 }

@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-func TestTokensAreComparedAndRemembered(t *testing.T) {
+func TestCheckValidatesAndRecordsTokens(t *testing.T) {
 	fences := InMemory()
 	for _, one := range []struct {
 		token  string
@@ -43,7 +43,7 @@ func TestTokensAreComparedAndRemembered(t *testing.T) {
 	}
 }
 
-func TestFileKeepsTheTokensForOneProcess(t *testing.T) {
+func TestTokenFileIsPersistentAndExclusiveToOneProcess(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "tokens.json")
 	first, err := InFile(path)
 	if err != nil {
@@ -66,7 +66,7 @@ func TestFileKeepsTheTokensForOneProcess(t *testing.T) {
 	if _, err := second.Check("ledger", "41"); !errors.Is(err, ErrStale) {
 		t.Fatalf("it was forgotten: %v", err)
 	}
-	// Nothing is accepted that a restart would forget.
+	// A token that a restart would lose must not be accepted.
 	if err := os.Mkdir(path+".next", 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +75,7 @@ func TestFileKeepsTheTokensForOneProcess(t *testing.T) {
 	}
 }
 
-func TestFileThatHoldsSomethingElseIsLeftAlone(t *testing.T) {
+func TestInvalidTokenFileIsRejected(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "tokens.json")
 	if err := os.WriteFile(path, []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
@@ -85,7 +85,7 @@ func TestFileThatHoldsSomethingElseIsLeftAlone(t *testing.T) {
 	}
 }
 
-func TestGoroutinesShareTheTokens(t *testing.T) {
+func TestConcurrentChecksStoreTheHighestToken(t *testing.T) {
 	fences, err := InFile(filepath.Join(t.TempDir(), "tokens.json"))
 	if err != nil {
 		t.Fatal(err)
@@ -107,7 +107,7 @@ func TestGoroutinesShareTheTokens(t *testing.T) {
 	}
 }
 
-func TestHandlerAnswersAsTheOneForRustDoes(t *testing.T) {
+func TestHandlerResponsesMatchTheRustGuard(t *testing.T) {
 	service := http.HandlerFunc(func(response http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(response, `{"type": "served"}`)
 	})

@@ -10,11 +10,11 @@ import (
 	"runtime"
 )
 
-// tokenFile is the file in which a service keeps the newest tokens: a JSON object of lock names and
-// numbers. Each write replaces the whole file, so that a crash leaves the old tokens or the new ones.
+// tokenFile stores the highest tokens as a JSON object that maps lock names to numbers. Each write
+// replaces the file atomically, so a crash leaves either the old or the new tokens.
 type tokenFile struct {
 	path string
-	// locked is a file beside it. A lock on the tokens themselves would go with the replaced file.
+	// locked is a separate lock file. A lock on the token file would be lost when it is replaced.
 	locked *os.File
 }
 
@@ -51,7 +51,7 @@ func readTokens(path string) (map[string]uint64, error) {
 	return newest, nil
 }
 
-// write returns after the tokens are on disk.
+// write replaces the file atomically, and returns after fsync.
 func (f *tokenFile) write(newest map[string]uint64) error {
 	text, err := json.Marshal(newest)
 	if err != nil {
@@ -72,13 +72,13 @@ func (f *tokenFile) write(newest map[string]uint64) error {
 		err = os.Rename(next.Name(), f.path)
 	}
 	if err != nil || runtime.GOOS == "windows" {
-		// Windows cannot sync a folder.
+		// Windows cannot fsync a directory.
 		return err
 	}
-	folder, err := os.Open(filepath.Dir(f.path))
+	dir, err := os.Open(filepath.Dir(f.path))
 	if err != nil {
 		return err
 	}
-	defer folder.Close()
-	return folder.Sync()
+	defer dir.Close()
+	return dir.Sync()
 }

@@ -7,27 +7,27 @@ import (
 	"strings"
 )
 
-// TokenHeader is the header with the token of a request.
+// TokenHeader is the request header that carries the fencing token.
 const TokenHeader = "Oarlock-Token"
 
-// Handler refuses requests without the newest token of a lock, and passes the others on. Handlers of
-// several locks may share their fences.
+// Handler rejects requests without a current token for the lock, and passes the others to next.
+// Handlers for different locks may share one Fences.
 //
-// A request that passed the check goes on when a newer holder arrives: where both write the same
-// rows, check the token in the transaction as well.
+// A request that has passed the check continues even if a newer holder arrives. If both could write
+// the same rows, also check the token inside the transaction.
 func Handler(lock string, fences *Fences, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
-		// Two headers are as wrong as a text: a proxy may have added one.
-		shown := strings.Join(request.Header.Values(TokenHeader), ",")
-		if _, err := fences.Check(lock, shown); err != nil {
-			answer(response, err)
+		// Duplicate headers are rejected as malformed: a proxy may have added one of them.
+		presented := strings.Join(request.Header.Values(TokenHeader), ",")
+		if _, err := fences.Check(lock, presented); err != nil {
+			writeProblem(response, err)
 			return
 		}
 		next.ServeHTTP(response, request)
 	})
 }
 
-// problem is the answer to a client that lost its lock (RFC 9457).
+// problem is the body of the error response (RFC 9457).
 type problem struct {
 	Type   string  `json:"type"`
 	Title  string  `json:"title"`
@@ -37,7 +37,7 @@ type problem struct {
 	Newest *uint64 `json:"newest_token"`
 }
 
-func answer(response http.ResponseWriter, err error) {
+func writeProblem(response http.ResponseWriter, err error) {
 	found := problem{
 		Type: "bad-token", Title: "The fencing token is missing or malformed",
 		Status: http.StatusBadRequest, Detail: err.Error(),
@@ -59,6 +59,6 @@ func answer(response http.ResponseWriter, err error) {
 	}
 	response.Header().Set("Content-Type", "application/problem+json")
 	response.WriteHeader(found.Status)
-	// The client may have gone.
+	// The client may have disconnected.
 	_ = json.NewEncoder(response).Encode(found)
 }

@@ -7,7 +7,7 @@ import (
 	"syscall"
 )
 
-// lockFile locks a file for as long as it is open.
+// lockFile locks a file exclusively until it is closed.
 func lockFile(file *os.File) error {
 	return syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 }

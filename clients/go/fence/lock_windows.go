@@ -8,7 +8,7 @@ import (
 
 var lockFileEx = syscall.NewLazyDLL("kernel32.dll").NewProc("LockFileEx")
 
-// lockFile locks a file for as long as it is open.
+// lockFile locks a file exclusively until it is closed.
 func lockFile(file *os.File) error {
 	// LOCKFILE_EXCLUSIVE_LOCK and LOCKFILE_FAIL_IMMEDIATELY.
 	const flags = 2 | 1

@@ -8,22 +8,23 @@ import (
 	"strings"
 )
 
-// Database says how a database is shown a token. Run the file of clients/sql once before.
+// Database checks fencing tokens in one kind of SQL database. Install the matching script from
+// clients/sql first.
 type Database struct{ show string }
 
-// The databases that have a file in clients/sql.
+// The databases that have a script in clients/sql.
 var (
 	PostgreSQL = Database{"SELECT oarlock_fence($1::text, $2::bigint)"}
 	SQLite     = Database{"INSERT INTO oarlock_fence VALUES (?, ?)"}
 )
 
-// Begin begins a transaction under a lock, and shows the database the token. Use it also for a
-// transaction that only reads what a later one writes, and commit that one too: a rollback takes the
-// token back.
+// Begin starts a transaction and checks the fencing token in it. Also use it for a transaction that
+// only reads data for a later write, and commit that transaction: a rollback would discard the
+// recorded token.
 //
-// An ErrStale means that another client has held the lock since: stop working under it. Other errors
-// of the database are returned as they are. SQLSTATE 40001 means that the former holder was just
-// writing: begin again.
+// ErrStale means that another client has acquired the lock since, and the caller must stop working.
+// Other database errors are returned unchanged. SQLSTATE 40001 means that the former holder was
+// writing concurrently; retry the transaction.
 func (d Database) Begin(
 	ctx context.Context, db *sql.DB, options *sql.TxOptions, lock string, token uint64,
 ) (*sql.Tx, error) {
@@ -32,39 +33,40 @@ func (d Database) Begin(
 		return nil, err
 	}
 	if err := d.Show(ctx, transaction, lock, token); err != nil {
-		// The error that led here says more.
+		// The original error is more useful than that of the rollback.
 		_ = transaction.Rollback()
 		return nil, err
 	}
 	return transaction, nil
 }
 
-// Show shows a token in a transaction that has begun. It has to be the first statement. After an
-// error, roll back.
+// Show checks a fencing token in an open transaction, as its first statement. Roll back after an
+// error.
 func (d Database) Show(ctx context.Context, transaction *sql.Tx, lock string, token uint64) error {
-	if token > tokenMost {
+	if token > tokenMax {
 		return fmt.Errorf("fence: %w: %d", ErrMalformed, token)
 	}
 	_, err := transaction.ExecContext(ctx, d.show, lock, int64(token))
 	if kind := kindOf(err); kind != nil {
-		return &refusedByDatabase{kind, err}
+		return &databaseError{kind, err}
 	}
 	return err
 }
 
-// refusedByDatabase has the message of the database, which names the newest token.
-type refusedByDatabase struct{ kind, cause error }
+// databaseError wraps the database's error for a rejected token, which includes the highest token.
+type databaseError struct{ kind, cause error }
 
-func (r *refusedByDatabase) Error() string        { return "fence: " + r.cause.Error() }
-func (r *refusedByDatabase) Unwrap() error        { return r.cause }
-func (r *refusedByDatabase) Is(target error) bool { return target == r.kind }
+func (r *databaseError) Error() string        { return "fence: " + r.cause.Error() }
+func (r *databaseError) Unwrap() error        { return r.cause }
+func (r *databaseError) Is(target error) bool { return target == r.kind }
 
-// kindOf returns what a database says of a token, or nil if the error is about something else.
+// kindOf maps a database error to a sentinel error. It returns nil if the error is not about the
+// token.
 func kindOf(err error) error {
 	if err == nil {
 		return nil
 	}
-	// The drivers of PostgreSQL have this method.
+	// PostgreSQL drivers implement this method.
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
 		switch coded.SQLState() {
@@ -75,7 +77,7 @@ func kindOf(err error) error {
 		}
 		return nil
 	}
-	// SQLite has no codes for errors of triggers.
+	// SQLite has no error codes for triggers, so match the message.
 	_, about, ok := strings.Cut(err.Error(), "oarlock: ")
 	switch {
 	case !ok:

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// database is a driver that notes what it is asked, and answers with an error.
+// database is a fake SQL driver that records statements and returns err.
 type database struct {
 	statements []string
 	err        error
@@ -29,13 +29,13 @@ func (d *database) ExecContext(_ context.Context, query string, values []driver.
 	return driver.ResultNoRows, d.err
 }
 
-// coded is an error as the drivers of PostgreSQL have it.
+// coded is an error with an SQLSTATE, like those of PostgreSQL drivers.
 type coded string
 
 func (c coded) Error() string    { return "oarlock: SQLSTATE " + string(c) }
 func (c coded) SQLState() string { return string(c) }
 
-func TestTransactionBeginsWithTheToken(t *testing.T) {
+func TestTransactionStartsWithTheTokenCheck(t *testing.T) {
 	for _, one := range []struct {
 		kind  Database
 		query string
@@ -57,7 +57,7 @@ func TestTransactionBeginsWithTheToken(t *testing.T) {
 	}
 }
 
-func TestRefusalOfADatabaseIsToldByItsKind(t *testing.T) {
+func TestDatabaseErrorsMapToSentinelErrors(t *testing.T) {
 	serialization := coded("40001")
 	for _, one := range []struct {
 		err  error
@@ -78,7 +78,7 @@ func TestRefusalOfADatabaseIsToldByItsKind(t *testing.T) {
 			t.Errorf("after %v came %s", err, last)
 		}
 	}
-	_, err := SQLite.Begin(context.Background(), sql.OpenDB(&database{}), nil, "ledger", tokenMost+1)
+	_, err := SQLite.Begin(context.Background(), sql.OpenDB(&database{}), nil, "ledger", tokenMax+1)
 	if !errors.Is(err, ErrMalformed) {
 		t.Error(err)
 	}

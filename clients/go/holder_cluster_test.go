@@ -10,7 +10,7 @@ import (
 	"oarlock"
 )
 
-func TestJobsGoOnUnderOneLockAndTheLastReleasesIt(t *testing.T) {
+func TestJobsShareALockUntilTheLastReleasesIt(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())
 	grant, err := holder.Acquire(ctx, t.Name(), 15*time.Minute, oarlock.Wait(time.Minute))
@@ -39,7 +39,7 @@ func TestJobsGoOnUnderOneLockAndTheLastReleasesIt(t *testing.T) {
 	take(t, client)
 }
 
-func TestInheritedNameJoinsItsHolderAndSharesNoOtherLock(t *testing.T) {
+func TestInheritedNameJoinsOnlyLocksOfItsHolder(t *testing.T) {
 	realEndpoints(t)
 	t.Setenv("OARLOCK_AS", "run + "+t.Name())
 	ctx, client := context.Background(), realClient(t)
@@ -53,7 +53,7 @@ func TestInheritedNameJoinsItsHolderAndSharesNoOtherLock(t *testing.T) {
 	}
 }
 
-func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
+func TestLaterJobDetectsAnExpiredHolder(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())
 	if _, err := holder.Acquire(ctx, t.Name(), time.Hour); err != nil {
@@ -67,13 +67,13 @@ func TestLaterJobLearnsThatTheHolderHasExpired(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err := client.Lock(ctx, t.Name(), oarlock.As(holder.Name()), oarlock.Held())
-	var refused *oarlock.Refused
-	if !errors.Is(err, oarlock.ErrNotHeld) || !errors.As(err, &refused) || refused.Owners()[0] != "ben" {
+	var rejection *oarlock.Refused
+	if !errors.Is(err, oarlock.ErrNotHeld) || !errors.As(err, &rejection) || rejection.Owners()[0] != "ben" {
 		t.Fatal(err)
 	}
 }
 
-func TestReleaseByNameEndsTheWorkUnderTheLock(t *testing.T) {
+func TestReleaseByNameRevokesJoinedLeases(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	holder := client.Holder("run of " + t.Name())
 	lock := take(t, client, oarlock.As(holder.Name()), oarlock.TTL(15*time.Second))
@@ -95,8 +95,8 @@ func TestReleaseByNameEndsAWait(t *testing.T) {
 	take(t, client)
 	giveUp := oarlock.OnWait(func(oarlock.Place) { _, _ = holder.ReleaseAll(ctx) })
 	_, err := holder.Acquire(ctx, t.Name(), time.Hour, oarlock.Wait(time.Minute), giveUp)
-	var refused *oarlock.Refused
-	if !errors.As(err, &refused) || refused.How != "released" {
+	var rejection *oarlock.Refused
+	if !errors.As(err, &rejection) || rejection.How != "released" {
 		t.Fatal(err)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestTermsAreSentAsTheAPIHasThem(t *testing.T) {
+func TestDeploymentOptionsAreEncodedAsAPIFields(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for _, one := range []struct {
@@ -21,8 +21,8 @@ func TestTermsAreSentAsTheAPIHasThem(t *testing.T) {
 		{[]LockOption{Any(), Override("INC-42"), Reason("a fix")}, fields{"any": true, "override": "INC-42"}},
 	} {
 		mustLock(t, client, one.options...)
-		asked := node.asked("POST", "/v1/locks/a")
-		body, found := asked[len(asked)-1].body, fields{}
+		requests := node.requests("POST", "/v1/locks/a")
+		body, found := requests[len(requests)-1].body, fields{}
 		for _, name := range []string{"build", "priority", "max_hold_ms", "min_hold_ms", "any", "under", "override"} {
 			if value, ok := body[name]; ok {
 				found[name] = value
@@ -37,7 +37,7 @@ func TestTermsAreSentAsTheAPIHasThem(t *testing.T) {
 	}
 }
 
-func TestTermsThatCannotBeMetAreRefusedBeforeAnythingIsSent(t *testing.T) {
+func TestInvalidDeploymentOptionsAreRejectedLocally(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	for part, option := range map[string]LockOption{
@@ -47,45 +47,45 @@ func TestTermsThatCannotBeMetAreRefusedBeforeAnythingIsSent(t *testing.T) {
 		_, err := client.Lock(ctx, "a", option)
 		wants(t, err, ErrSettings, part)
 	}
-	if len(node.asked("", "")) > 0 {
+	if len(node.requests("", "")) > 0 {
 		t.Fatal("nothing was to be sent")
 	}
 }
 
-func TestFreezeAndNewerBuildAreRefusalsWithDetails(t *testing.T) {
+func TestFrozenAndSupersededRejectionsHaveDetails(t *testing.T) {
 	frozen := problem(typeFrozen, 409).with(fields{"lock": "a", "why": fields{"text": "frozen by anna"},
 		"freezes": []fields{{"name": "/", "owner": "anna", "reason": "migration", "ends_in_ms": nil}}})
-	node := newNode(t, func(*received) reply { return refuses(frozen) })
+	node := newNode(t, func(*received) responder { return rejects(frozen) })
 	client := newClient(t, node.endpoint)
 	_, err := client.Lock(ctx, "a")
 	wants(t, err, ErrHeld, "`a`: frozen by anna; pass Wait")
-	var refused *Refused
-	if !errors.As(err, &refused) || refused.Type != "frozen" || len(refused.Freezes) != 1 {
-		t.Fatalf("%+v", refused)
+	var rejection *Refused
+	if !errors.As(err, &rejection) || rejection.Type != "frozen" || len(rejection.Freezes) != 1 {
+		t.Fatalf("%+v", rejection)
 	}
-	if freeze := refused.Freezes[0]; freeze.Owner != "anna" || freeze.Reason != "migration" || freeze.EndsInMs != nil {
+	if freeze := rejection.Freezes[0]; freeze.Owner != "anna" || freeze.Reason != "migration" || freeze.EndsInMs != nil {
 		t.Fatalf("%+v", freeze)
 	}
-	node.set(func(*received) reply {
-		return refuses(problem("superseded", 412).with(fields{"detail": "build 7 is newer"}))
+	node.set(func(*received) responder {
+		return rejects(problem("superseded", 412).with(fields{"detail": "build 7 is newer"}))
 	})
 	_, err = client.Lock(ctx, "a", Build(6), Wait(time.Minute))
-	if !errors.As(err, &refused) || refused.Type != "superseded" || refused.Detail != "build 7 is newer" || errors.Is(err, ErrHeld) {
+	if !errors.As(err, &rejection) || rejection.Type != "superseded" || rejection.Detail != "build 7 is newer" || errors.Is(err, ErrHeld) {
 		t.Fatal(err)
 	}
 }
 
-func TestRenewalsTellWhoWaits(t *testing.T) {
+func TestRenewalReportsTheWaiters(t *testing.T) {
 	waiting := fields{"remaining_ms": 1000, "waiting": 2, "wanted_by": fields{"owner": "ben"}, "waiting_build": 8}
 	node := newNode(t, healthy)
 	lock := mustLock(t, newClient(t, node.endpoint))
 	if lock.Wanted() != nil {
 		t.Fatal("nobody waits")
 	}
-	renew := func(answered fields) {
+	renew := func(body fields) {
 		t.Helper()
-		node.set(func(*received) reply { return sends(200, "application/json", answered) })
-		if err := lock.held.renew(ctx, patience, false); err != nil {
+		node.set(func(*received) responder { return sends(200, "application/json", body) })
+		if err := lock.held.renew(ctx, testTimeout, false); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -100,22 +100,22 @@ func TestRenewalsTellWhoWaits(t *testing.T) {
 	}
 }
 
-// Renewals cannot move the end of a MaxHold, so the time to stop the work is kept free before it.
-func TestMaxHoldLeavesTimeToStop(t *testing.T) {
+// Renewals cannot extend a lease beyond MaxHold, so the loss must be reported early enough to stop.
+func TestMaxHoldReservesTimeToStop(t *testing.T) {
 	lock := mustLock(t, newClient(t, newNode(t, healthy).endpoint), TTL(30*time.Second), MaxHold(35*time.Second))
 	held := lock.held
-	if held.pauseLeast() != renewPauseLeast {
+	if held.minInterval() != renewIntervalMin {
 		t.Fatal("the next renewal counts")
 	}
 	remaining, sentAt := int64(25_000), sinceBoot()+10*time.Second
 	body, _ := json.Marshal(fields{"remaining_ms": remaining})
-	if err := held.extend(held.leases[0], &answer{body, sentAt}, false); err != nil {
+	if err := held.extend(held.leases[0], &reply{body, sentAt}, false); err != nil {
 		t.Fatal(err)
 	}
-	if until := held.deadline() - sentAt; until != trusted(&remaining)-10*time.Second {
-		t.Fatalf("a third of the TTL is left, and not %v", trusted(&remaining)-until)
+	if until := held.deadline() - sentAt; until != validFor(&remaining)-10*time.Second {
+		t.Fatalf("a third of the TTL is left, and not %v", validFor(&remaining)-until)
 	}
-	if held.pauseLeast() != 10*time.Second {
+	if held.minInterval() != 10*time.Second {
 		t.Fatal("further renewals are in no hurry")
 	}
 	held.mutex.Lock()

@@ -9,28 +9,28 @@ import (
 	"time"
 )
 
-func taken(request *received) reply {
-	return refuses(problem(typeLeaseGone, 410).with(fields{"how": "forced"}))
+func forceReleased(request *received) responder {
+	return rejects(problem(typeLeaseGone, 410).with(fields{"how": "forced"}))
 }
 
-func TestRenewalsGoRoundANodeThatHangs(t *testing.T) {
-	patiently(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
+func TestRenewalsFailOverFromAHungNode(t *testing.T) {
+	withEscalation(t, []float64{3, 30}, func(t testing.TB, ttl time.Duration) {
 		first, second := newNode(t, healthy), newNode(t, healthy)
 		second.ttlMs = ttl.Milliseconds()
 		lock := mustLock(t, newClient(t, first.endpoint, second.endpoint), TTL(ttl))
-		first.set(func(*received) reply { return nil })
-		eventually(t, "it is renewed elsewhere", func() bool { return len(second.asked("POST", "renew")) >= 3 })
+		first.set(func(*received) responder { return nil })
+		eventually(t, "it is renewed elsewhere", func() bool { return len(second.requests("POST", "renew")) >= 3 })
 		if err := lock.Err(); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-func TestLockIsLostBeforeItsLeaseCanEnd(t *testing.T) {
-	patiently(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
+func TestLossIsReportedBeforeTheLeaseExpires(t *testing.T) {
+	withEscalation(t, []float64{2, 20}, func(t testing.TB, ttl time.Duration) {
 		node, began := newNode(t, healthy), time.Now()
 		lock := mustLock(t, newClient(t, node.endpoint), TTL(ttl))
-		node.set(func(*received) reply { return nil })
+		node.set(func(*received) responder { return nil })
 		<-lock.Context().Done()
 		ended := time.Now()
 		wants(t, lock.Err(), ErrLost, "no renewal was acknowledged")
@@ -38,33 +38,33 @@ func TestLockIsLostBeforeItsLeaseCanEnd(t *testing.T) {
 		if lock.Remaining() != 0 || lock.Context().Err() != context.Canceled {
 			t.Fatal(lock.Remaining(), lock.Context().Err())
 		}
-		// Two thirds of the TTL, less 1 % and 50 ms; a third is left to stop the work.
+		// Two thirds of (the TTL minus 1 % and 50 ms). The last third is for stopping the work.
 		if after := ended.Sub(began); after < ttl*64/100 {
 			t.Fatalf("it was lost after %v, which is too early", after)
 		}
 	})
 }
 
-func TestTrustIsCountedFromTheMomentOfSending(t *testing.T) {
-	node := newNode(t, func(request *received) reply {
+func TestLeaseDeadlineStartsAtTheSendTime(t *testing.T) {
+	node := newNode(t, func(request *received) responder {
 		time.Sleep(300 * time.Millisecond)
 		return healthy(request)
 	})
 	lock := mustLock(t, newClient(t, node.endpoint), TTL(10*time.Minute))
-	// Two thirds of 600 s, less 1 % and 50 ms, however long the answer took.
-	most := node.asked("POST", "/locks/")[0].at.Add(395_967 * time.Millisecond)
+	// Two thirds of (600 s minus 1 % and 50 ms), regardless of the response time.
+	most := node.requests("POST", "/locks/")[0].at.Add(395_967 * time.Millisecond)
 	if now, left := time.Now(), lock.Remaining(); now.Add(left).After(most) {
 		t.Fatalf("%v remain, %v too long", left, now.Add(left).Sub(most))
 	}
 }
 
-func TestTrustEndsBeforeTheLease(t *testing.T) {
+func TestLeaseDeadlineSubtractsDriftAndMargin(t *testing.T) {
 	for remaining, sure := range map[int64]time.Duration{10_000: 9850, 1000: 940, 100: 49, 20: 0} {
-		if found := trusted(&remaining); found != sure*time.Millisecond {
+		if found := validFor(&remaining); found != sure*time.Millisecond {
 			t.Errorf("%d ms: %v", remaining, found)
 		}
 	}
-	if trusted(nil) != forever || heldUntil(5, nil) != forever {
+	if validFor(nil) != forever || heldUntil(5, nil) != forever {
 		t.Error("a lease without an expiry is trusted for ever")
 	}
 	if before := sinceBoot(); before <= 0 || sinceBoot() < before {
@@ -72,8 +72,8 @@ func TestTrustEndsBeforeTheLease(t *testing.T) {
 	}
 }
 
-// A machine that was suspended sees the clock jump while no timer has run.
-func TestSuspensionEndsTrustAtOnce(t *testing.T) {
+// When a host resumes from suspension, the lease clock has jumped but no timer has fired.
+func TestSuspensionPastTheDeadlineLosesTheLock(t *testing.T) {
 	lock := mustLock(t, newClient(t, newNode(t, healthy).endpoint))
 	work := lock.Context()
 	if work.Err() != nil {
@@ -89,12 +89,13 @@ func TestSuspensionEndsTrustAtOnce(t *testing.T) {
 	wants(t, lock.Release(ctx), ErrLost, "")
 }
 
-func TestTimersAreCheckedAgainstTheClock(t *testing.T) {
+func TestPeriodicCheckDetectsAPassedDeadline(t *testing.T) {
 	lock := mustLock(t, newClient(t, newNode(t, healthy).endpoint))
 	lock.held.mutex.Lock()
 	lock.held.leases[0].until = sinceBoot() - time.Minute
 	lock.held.mutex.Unlock()
-	// Nobody asks: the timer that looks every second ends it, and not the one for the whole trust.
+	// Nothing calls Err. The periodic check must detect the loss, long before the original
+	// deadline.
 	select {
 	case <-lock.Context().Done():
 	case <-time.After(15 * time.Second):
@@ -102,28 +103,28 @@ func TestTimersAreCheckedAgainstTheClock(t *testing.T) {
 	}
 }
 
-func TestLockThatIsTakenAwayIsLostWithTheReason(t *testing.T) {
-	patiently(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
+func TestForceReleaseIsReportedAsTheLossReason(t *testing.T) {
+	withEscalation(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
 		node := newNode(t, healthy)
 		client := newClient(t, node.endpoint)
 		lock := mustLock(t, client, TTL(ttl))
-		node.set(taken)
+		node.set(forceReleased)
 		<-lock.Context().Done()
 		wants(t, lock.Err(), ErrLost, "by force")
-		// A loss that only the release learns of is reported, too.
+		// A loss that is first detected by the release is also reported.
 		node.set(healthy)
 		lock = mustLock(t, client)
-		node.set(taken)
+		node.set(forceReleased)
 		wants(t, lock.Release(ctx), ErrLost, "")
 	})
 }
 
-func TestRefusalThatMayPassCostsNoLock(t *testing.T) {
-	patiently(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
+func TestLockSurvivesATransientRenewalRejection(t *testing.T) {
+	withEscalation(t, []float64{6, 30}, func(t testing.TB, ttl time.Duration) {
 		node := newNode(t, healthy)
 		lock := mustLock(t, newClient(t, node.endpoint), TTL(ttl))
-		node.set(func(*received) reply { return refuses(problem("quota-exceeded", 429)) })
-		eventually(t, "a renewal is refused", func() bool { return len(node.asked("POST", "renew")) > 0 })
+		node.set(func(*received) responder { return rejects(problem("quota-exceeded", 429)) })
+		eventually(t, "a renewal is refused", func() bool { return len(node.requests("POST", "renew")) > 0 })
 		node.set(healthy)
 		before := lock.Remaining()
 		eventually(t, "it is renewed", func() bool { return lock.Remaining() > before })
@@ -133,28 +134,28 @@ func TestRefusalThatMayPassCostsNoLock(t *testing.T) {
 	})
 }
 
-func TestRenewalThatOneNodeRefusesWhileAnotherHangsIsRepeated(t *testing.T) {
-	late := newNode(t, func(request *received) reply {
+func TestRenewalIsRetriedAfterA429AndAHungNode(t *testing.T) {
+	late := newNode(t, func(request *received) responder {
 		if strings.Contains(request.path, "renew") {
 			return nil
 		}
 		return sends(200, "application/json", grant(1))
 	})
 	var count int32
-	busy := newNode(t, func(request *received) reply {
+	busy := newNode(t, func(request *received) responder {
 		if atomic.AddInt32(&count, 1) == 1 {
-			return refuses(problem("quota-exceeded", 429))
+			return rejects(problem("quota-exceeded", 429))
 		}
 		return healthy(request)
 	})
-	// The grant arrives so late that it counts after a renewal alone.
+	// The grant has almost expired on arrival, so it is usable only after a renewal.
 	lock := mustLock(t, newClient(t, late.endpoint, busy.endpoint), TTL(6*time.Second))
 	if err := lock.Err(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestReleaseEndsTheContextAndIsDoneOnce(t *testing.T) {
+func TestReleaseCancelsTheContextAndIsSentOnce(t *testing.T) {
 	node := newNode(t, healthy)
 	lock := mustLock(t, newClient(t, node.endpoint))
 	for i := 0; i < 2; i++ {
@@ -162,12 +163,12 @@ func TestReleaseEndsTheContextAndIsDoneOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if lock.Err() != ErrReleased || lock.Context().Err() != context.Canceled || len(node.asked("DELETE", "")) != 1 {
+	if lock.Err() != ErrReleased || lock.Context().Err() != context.Canceled || len(node.requests("DELETE", "")) != 1 {
 		t.Fatal(lock.Err(), lock.Context().Err())
 	}
 }
 
-func TestReleaseWorksAfterTheContextOfTheProgramHasEnded(t *testing.T) {
+func TestReleaseWorksWithACancelledContext(t *testing.T) {
 	node := newNode(t, healthy)
 	program, stop := context.WithCancel(ctx)
 	lock, err := newClient(t, node.endpoint).Lock(program, "a")
@@ -179,16 +180,16 @@ func TestReleaseWorksAfterTheContextOfTheProgramHasEnded(t *testing.T) {
 	if lock.Err() != nil {
 		t.Fatal("it is held until the release")
 	}
-	if err := lock.Release(program); err != nil || len(node.asked("DELETE", "")) != 1 {
+	if err := lock.Release(program); err != nil || len(node.requests("DELETE", "")) != 1 {
 		t.Fatal(err)
 	}
 	hung := mustLock(t, newClient(t, node.endpoint))
-	node.set(func(*received) reply { return nil })
+	node.set(func(*received) responder { return nil })
 	wants(t, hung.Release(program), ErrUnknown, "")
 }
 
-func TestDoReleasesAndTellsOfALoss(t *testing.T) {
-	patiently(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
+func TestDoReleasesTheLockAndReportsALoss(t *testing.T) {
+	withEscalation(t, []float64{1, 5, 25}, func(t testing.TB, ttl time.Duration) {
 		node := newNode(t, healthy)
 		client := newClient(t, node.endpoint)
 		oops := errors.New("oops")
@@ -198,11 +199,11 @@ func TestDoReleasesAndTellsOfALoss(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if len(node.asked("DELETE", "")) != 2 {
+		if len(node.requests("DELETE", "")) != 2 {
 			t.Fatal("it was not released")
 		}
 		err := client.Do(ctx, "a", func(lock *Lock) error {
-			node.set(taken)
+			node.set(forceReleased)
 			<-lock.Context().Done()
 			return lock.Context().Err()
 		}, TTL(ttl))

@@ -12,40 +12,40 @@ import (
 	"oarlock"
 )
 
-// freeze freezes the lock of a test, and returns the lease id of the freeze.
+// freeze freezes the lock named after the test, and returns the lease id of the freeze.
 func freeze(t *testing.T) string {
 	t.Helper()
 	body := `{"name": "` + t.Name() + `", "owner": "anna", "reason": "migration", "for_ms": 600000}`
-	answer, err := http.Post("http://"+realEndpoints(t)[0]+"/v1/freezes", "application/json", strings.NewReader(body))
+	response, err := http.Post("http://"+realEndpoints(t)[0]+"/v1/freezes", "application/json", strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer answer.Body.Close()
+	defer response.Body.Close()
 	var frozen struct {
 		LeaseID string `json:"lease_id"`
 	}
-	if err := json.NewDecoder(answer.Body).Decode(&frozen); err != nil || frozen.LeaseID == "" {
-		t.Fatal(answer.Status, err)
+	if err := json.NewDecoder(response.Body).Decode(&frozen); err != nil || frozen.LeaseID == "" {
+		t.Fatal(response.Status, err)
 	}
 	return frozen.LeaseID
 }
 
-// lockAndRelease takes the lock of a test for a moment.
+// lockAndRelease acquires and releases the lock named after the test.
 func lockAndRelease(t *testing.T, client *oarlock.Client, options ...oarlock.LockOption) error {
 	t.Helper()
 	nothing := func(*oarlock.Lock) error { return nil }
 	return client.Do(context.Background(), t.Name(), nothing, options...)
 }
 
-func TestFreezeKeepsNewClientsOut(t *testing.T) {
+func TestFreezeBlocksRequestsThatDoNotBypassIt(t *testing.T) {
 	client := realClient(t)
 	leaseID := freeze(t)
-	var refused *oarlock.Refused
+	var rejection *oarlock.Refused
 	err := lockAndRelease(t, client)
-	if !errors.Is(err, oarlock.ErrHeld) || !errors.As(err, &refused) || refused.Type != "frozen" {
+	if !errors.Is(err, oarlock.ErrHeld) || !errors.As(err, &rejection) || rejection.Type != "frozen" {
 		t.Fatal(err)
 	}
-	if found := refused.Freezes; len(found) != 1 || found[0].Owner != "anna" || found[0].Reason != "migration" {
+	if found := rejection.Freezes; len(found) != 1 || found[0].Owner != "anna" || found[0].Reason != "migration" {
 		t.Fatalf("%+v", found)
 	}
 	if found := state(t, client).Freezes; len(found) != 1 || found[0].Name != t.Name() {
@@ -58,14 +58,14 @@ func TestFreezeKeepsNewClientsOut(t *testing.T) {
 	}
 }
 
-func TestNoOlderBuildFollowsANewerOne(t *testing.T) {
+func TestOlderBuildIsRejectedAfterANewerOne(t *testing.T) {
 	client := realClient(t)
 	if err := lockAndRelease(t, client, oarlock.Build(7)); err != nil {
 		t.Fatal(err)
 	}
-	var refused *oarlock.Refused
+	var rejection *oarlock.Refused
 	err := lockAndRelease(t, client, oarlock.Build(6), oarlock.Wait(time.Minute))
-	if !errors.As(err, &refused) || refused.Type != "superseded" || !strings.Contains(refused.Detail, "build 7") {
+	if !errors.As(err, &rejection) || rejection.Type != "superseded" || !strings.Contains(rejection.Detail, "build 7") {
 		t.Fatal(err)
 	}
 	if newest := state(t, client).NewestBuild; newest == nil || *newest != 7 {
@@ -76,7 +76,7 @@ func TestNoOlderBuildFollowsANewerOne(t *testing.T) {
 	}
 }
 
-func TestAnyTakesTheLockThatIsFree(t *testing.T) {
+func TestAnyAcquiresTheFirstFreeLock(t *testing.T) {
 	client, ctx := realClient(t), context.Background()
 	claims := []oarlock.Claim{{Name: t.Name() + "/one"}, {Name: t.Name() + "/two"}}
 	var locks []*oarlock.Lock
@@ -90,7 +90,7 @@ func TestAnyTakesTheLockThatIsFree(t *testing.T) {
 		}
 		locks = append(locks, lock)
 	}
-	// The second one comes free first.
+	// The second lock is released first.
 	next, err := client.Locks(ctx, claims, oarlock.Any(), oarlock.Wait(time.Minute), oarlock.OnWait(func(oarlock.Place) {
 		_ = locks[1].Release(ctx)
 	}))
@@ -104,7 +104,7 @@ func TestAnyTakesTheLockThatIsFree(t *testing.T) {
 	}
 }
 
-func TestHolderLearnsWhoWaits(t *testing.T) {
+func TestHolderSeesItsWaiters(t *testing.T) {
 	client := realClient(t)
 	lock := take(t, client, oarlock.TTL(15*time.Second))
 	waiting, stop := context.WithCancel(context.Background())
@@ -128,7 +128,7 @@ func TestHolderLearnsWhoWaits(t *testing.T) {
 	<-ended
 }
 
-func TestMaxHoldEndsALockInTime(t *testing.T) {
+func TestMaxHoldReportsTheLossBeforeTheNextGrant(t *testing.T) {
 	client := realClient(t)
 	lock := take(t, client, oarlock.MaxHold(2*time.Second))
 	take(t, client, oarlock.Wait(time.Minute))
@@ -137,7 +137,7 @@ func TestMaxHoldEndsALockInTime(t *testing.T) {
 	}
 }
 
-func TestMinHoldKeepsTheLockClosedAfterARelease(t *testing.T) {
+func TestMinHoldOutlastsTheRelease(t *testing.T) {
 	client := realClient(t)
 	if err := lockAndRelease(t, client, oarlock.MinHold(time.Hour)); err != nil {
 		t.Fatal(err)
@@ -147,7 +147,7 @@ func TestMinHoldKeepsTheLockClosedAfterARelease(t *testing.T) {
 	}
 }
 
-func TestGreaterPriorityGoesFirst(t *testing.T) {
+func TestHigherPriorityIsServedFirst(t *testing.T) {
 	client, ctx := realClient(t), context.Background()
 	first := take(t, client)
 	order := make(chan int, 2)
@@ -168,7 +168,7 @@ func TestGreaterPriorityGoesFirst(t *testing.T) {
 	}
 }
 
-func TestAnyTwoOfAPoolAreTakenTogetherOrNotAtAll(t *testing.T) {
+func TestAnyTwoOfAPoolAreAcquiredAtomically(t *testing.T) {
 	ctx, client := context.Background(), realClient(t)
 	pool := []oarlock.Claim{{Name: t.Name() + "/1"}, {Name: t.Name() + "/2"}, {Name: t.Name() + "/3"}}
 	two, err := client.Locks(ctx, pool, oarlock.AnyOf(2))

@@ -1,0 +1,343 @@
+package oarlock
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"sync"
+	"time"
+)
+
+const (
+	// renewIntervalMin is the minimum interval between two renewals.
+	renewIntervalMin = 5 * time.Millisecond
+	// A renewal is hedged to the next node after 10 % of the TTL, within these bounds.
+	hedgeDivisor                 = 10
+	hedgeDelayMin, hedgeDelayMax = 10 * time.Millisecond, 2 * time.Second
+)
+
+// freshFractions decides whether a new grant is renewed before use. That happens if less than 90 %
+// of its time is left and, if that response is slow too, again at the next threshold.
+var freshFractions = []float64{0.9, 0.5, 0.25}
+
+// howEnded has the user-facing text for each value of "how" in a lease-gone error.
+var howEnded = map[string]string{
+	"forced":      "it was taken away by force",
+	"expired":     "it was not renewed in time",
+	"released":    "it was released by its lease id or the name of its holder",
+	"handed-over": "it was handed over",
+}
+
+// lease is one lease of a grant.
+type lease struct {
+	Lock        string `json:"lock"`
+	LeaseID     string `json:"lease_id"`
+	Token       uint64 `json:"token"`
+	RemainingMs *int64 `json:"remaining_ms"`
+	// until is the time on the lease clock at which the lease is considered lost, unless it is
+	// renewed.
+	until time.Duration
+	// wanted has the waiters as of the last renewal.
+	wanted *Wanted
+}
+
+// heldUntil returns when to report a lease as lost. A third of its validity remains then, which
+// gives the program time to stop before another client can acquire the lock.
+func heldUntil(sentAt time.Duration, remainingMs *int64) time.Duration {
+	validity := validFor(remainingMs)
+	if validity == forever {
+		return forever
+	}
+	return sentAt + validity*2/3
+}
+
+func leasesOf(reply *reply) ([]*lease, error) {
+	var granted struct{ Leases []*lease }
+	if err := reply.read(&granted); err != nil {
+		return nil, err
+	}
+	if granted.Leases == nil {
+		granted.Leases = []*lease{{}}
+		if err := json.Unmarshal(reply.body, granted.Leases[0]); err != nil {
+			return nil, err
+		}
+	}
+	for _, lease := range granted.Leases {
+		lease.until = heldUntil(reply.sentAt, lease.RemainingMs)
+	}
+	return granted.Leases, nil
+}
+
+// heldLeases renews the leases of one grant. Losing one of them loses all.
+//
+//	held ---- release --------------------------> released
+//	  \------ not renewed in time, or revoked --> lost
+//
+// Both end states are final. Every read of the state compares the deadline with the clock. A
+// program that resumes from a long pause therefore sees the loss immediately, even before any timer
+// fires.
+type heldLeases struct {
+	client *Client
+	names  string
+	// ttl is the maximum lifetime of a lease without a renewal.
+	ttl    time.Duration
+	leases []*lease
+	// notice is how long before the end of MaxHold the loss is reported; 0 without a limit.
+	notice time.Duration
+
+	mutex sync.Mutex
+	// err is nil while the leases are held, and afterwards has the reason why they are not.
+	err error
+	// lastRejection is the detail of the last rejected renewal, if a retry may still succeed.
+	lastRejection string
+	// isCapped is true if the leases expire because of MaxHold, so that renewals cannot extend
+	// them.
+	isCapped bool
+	// ctx is done when the leases end or the caller's context is done.
+	ctx    context.Context
+	cancel func(error)
+	// alive is done only when the leases end. It controls the background goroutines.
+	alive context.Context
+	stop  context.CancelFunc
+}
+
+// newHeldLeases wraps a new grant. Its context is a child of callerCtx.
+func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, leases []*lease) *heldLeases {
+	held := &heldLeases{client: client, ttl: spec.ttl, leases: leases}
+	granted := make([]string, len(leases))
+	for i, lease := range leases {
+		granted[i] = lease.Lock
+	}
+	held.names = quoted(granted)
+	if maxHold := time.Duration(spec.acquireOptions.MaxHoldMs) * time.Millisecond; maxHold > 0 {
+		held.ttl = minDuration(spec.ttl, maxHold)
+		held.notice, held.isCapped = held.ttl/3, maxHold <= spec.ttl
+	}
+	held.ctx, held.cancel = withCause(callerCtx)
+	held.alive, held.stop = context.WithCancel(context.Background())
+	return held
+}
+
+// confirm renews immediately if part of the TTL has already elapsed, as it has after a wait.
+func (h *heldLeases) confirm(ctx context.Context) error {
+	ttlMs := h.ttl.Milliseconds()
+	whole := heldUntil(0, &ttlMs)
+	for _, part := range freshFractions {
+		if h.left() < time.Duration(float64(whole)*part) {
+			if err := h.renew(ctx, h.ttl, true); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// keepAlive starts the goroutines that renew the leases and watch their deadline.
+func (h *heldLeases) keepAlive() {
+	go h.watch()
+	go h.renewals()
+}
+
+// deadline returns when the leases are considered lost, unless they are renewed.
+func (h *heldLeases) deadline() time.Duration {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	return h.until()
+}
+
+// left returns the time until the deadline. It may be negative.
+func (h *heldLeases) left() time.Duration { return h.deadline() - sinceBoot() }
+
+// until returns the earliest deadline of the leases. The caller must hold the mutex.
+func (h *heldLeases) until() time.Duration {
+	until := forever
+	for _, lease := range h.leases {
+		until = minDuration(until, lease.until)
+	}
+	return until
+}
+
+// state returns nil while the leases are held. It reports the loss if the deadline has passed.
+func (h *heldLeases) state() error {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	if h.err == nil && h.until() <= sinceBoot() {
+		reason := "no renewal was acknowledged in time"
+		switch {
+		case h.isCapped:
+			reason = "its MaxHold is over"
+		case h.lastRejection != "":
+			reason += " (" + h.lastRejection + ")"
+		}
+		h.end(h.lost(reason))
+	}
+	return h.err
+}
+
+func (h *heldLeases) lost(reason string) error {
+	return errorf(ErrLost, "%s was lost while in use: %s; another client may hold it, so check what "+
+		"this one wrote meanwhile", h.names, reason)
+}
+
+// end moves to a final state, unless one was already reached. The caller must hold the mutex.
+func (h *heldLeases) end(err error) {
+	if h.err != nil {
+		return
+	}
+	h.err = err
+	h.cancel(err)
+	h.stop()
+	if err != ErrReleased {
+		h.client.warn("%v", err)
+	}
+}
+
+// release marks the leases as released locally. It returns an error if they had already been lost.
+func (h *heldLeases) release() error {
+	if err := h.state(); err != nil {
+		return err
+	}
+	if err := h.drop(); err != ErrReleased {
+		return err
+	}
+	return nil
+}
+
+// drop marks the leases as released unless they had already ended, and returns the final state.
+func (h *heldLeases) drop() error {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	h.end(ErrReleased)
+	return h.err
+}
+
+func (h *heldLeases) watch() {
+	sleepUntil(h.alive, h.deadline)
+	// This cancels the context if no renewal succeeded in time.
+	_ = h.state()
+}
+
+// renewals renews the leases at about a third of their TTL, until they end.
+func (h *heldLeases) renewals() {
+	for {
+		// Add jitter, so that locks that were acquired together do not stay in lockstep.
+		due := sinceBoot() + maxDuration(jitter(h.left()/2, 0.7), h.minInterval())
+		if !sleepUntil(h.alive, func() time.Duration { return due }) {
+			return
+		}
+		err := h.renew(h.alive, h.left(), false)
+		var rejection *Refused
+		switch {
+		case err == nil || h.alive.Err() != nil:
+		case errors.As(err, &rejection):
+			reason := howEnded[rejection.How]
+			if reason == "" {
+				reason = rejection.Detail
+			}
+			h.mutex.Lock()
+			h.end(h.lost(reason))
+			h.mutex.Unlock()
+		default:
+			h.client.warn("%s was not renewed: %v", h.names, err)
+		}
+	}
+}
+
+// minInterval returns the minimum time until the next renewal. Near MaxHold the remaining time only
+// shrinks, and halving it each time would renew ever faster, to no effect.
+func (h *heldLeases) minInterval() time.Duration {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	if h.isCapped {
+		return h.ttl / 3
+	}
+	return renewIntervalMin
+}
+
+// wanted returns the waiters of the first lease that has any.
+func (h *heldLeases) wanted() *Wanted {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	for _, lease := range h.leases {
+		if lease.wanted != nil {
+			return lease.wanted
+		}
+	}
+	return nil
+}
+
+// renew renews all leases concurrently. With isFirst, the grant has not been handed to the caller
+// yet, so a renewal is applied even if the local deadline has passed.
+func (h *heldLeases) renew(ctx context.Context, limit time.Duration, isFirst bool) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	results := make(chan error, len(h.leases))
+	for _, one := range h.leases {
+		go func(one *lease) { results <- h.renewOne(ctx, one, isFirst) }(one)
+	}
+	var failure error
+	for range h.leases {
+		if err := <-results; err != nil && failure == nil {
+			failure = err
+			cancel()
+		}
+	}
+	return failure
+}
+
+func (h *heldLeases) renewOne(ctx context.Context, one *lease, isFirst bool) error {
+	hedgeDelay := minDuration(maxDuration(h.ttl/hedgeDivisor, hedgeDelayMin), hedgeDelayMax)
+	for {
+		request := newRequest("POST", "/v1/leases/"+one.LeaseID+"/renew", "remaining_ms", nil)
+		request.isRenewal = true
+		reply, err := h.client.nodes.send(ctx, request, hedgeDelay, nil)
+		if err == nil {
+			return h.extend(one, reply, isFirst)
+		}
+		var rejection *Refused
+		isUnknown := errors.Is(err, ErrUnknown) && ctx.Err() == nil
+		if !isUnknown && (!errors.As(err, &rejection) || rejection.isEnded()) {
+			return err
+		}
+		// Other errors may clear before the deadline, for example a rate limit or an access token
+		// that is being rotated.
+		h.client.warn("`%s` is not renewed yet: %v", one.Lock, err)
+		if rejection != nil {
+			h.mutex.Lock()
+			h.lastRejection = rejection.Detail
+			h.mutex.Unlock()
+		}
+		if !sleep(ctx, hedgeDelay) {
+			return err
+		}
+	}
+}
+
+// extend applies a renewal response. A response after the deadline does not revive the lease.
+func (h *heldLeases) extend(one *lease, reply *reply, isFirst bool) error {
+	var renewed struct {
+		RemainingMs  *int64  `json:"remaining_ms"`
+		Waiting      int     `json:"waiting"`
+		WantedBy     *Waiter `json:"wanted_by"`
+		WaitingBuild *uint64 `json:"waiting_build"`
+	}
+	if err := reply.read(&renewed); err != nil {
+		return err
+	}
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	one.wanted, h.lastRejection = nil, ""
+	if renewed.WantedBy != nil {
+		one.wanted = &Wanted{renewed.Waiting, *renewed.WantedBy, renewed.WaitingBuild}
+	}
+	if !isFirst && (h.err != nil || h.until() <= sinceBoot()) {
+		return nil
+	}
+	until := heldUntil(reply.sentAt, renewed.RemainingMs)
+	if h.notice > 0 && renewed.RemainingMs != nil {
+		until = minDuration(until, reply.sentAt+validFor(renewed.RemainingMs)-h.notice)
+		h.isCapped = *renewed.RemainingMs < h.ttl.Milliseconds()*9/10
+	}
+	one.until = maxDuration(one.until, until)
+	return nil
+}

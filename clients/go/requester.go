@@ -1,0 +1,107 @@
+package oarlock
+
+import (
+	"fmt"
+	"os"
+	"unicode/utf8"
+)
+
+// nameKey is the metadata key under which nodes store the holder name.
+const nameKey = "oarlock.as"
+
+// requester is the identity in an acquire: the owner that other clients see, and the holder name.
+type requester struct {
+	owner, holder string
+	// isHeld makes the request fail unless the holder already has the locks.
+	isHeld bool
+	// isPersistent is true if the lease belongs to the named holder and outlives this process.
+	isPersistent bool
+	// isInherited is true if the name comes from OARLOCK_AS instead of an option.
+	isInherited bool
+	// hasFixedToken is true if the access token is fixed, as opposed to reloaded from a file. Nodes
+	// insert the token's name before the "@" of the default owner. All retries of a request must
+	// have the same owner, so the client relies on this only if the token cannot change.
+	hasFixedToken bool
+}
+
+// Owner describes the holder to other clients. The default is OARLOCK_OWNER, the holder name, or
+// user@host:pid.
+func Owner(owner string) LockOption {
+	return func(s *lockSpec) {
+		s.text("owner", owner)
+		if owner != "" {
+			s.owner = owner
+		}
+	}
+}
+
+// As acquires the lock under a holder name. If that holder has the lock, the call joins its grant
+// immediately with the same token, and the holder keeps the lock after the release. Clients with
+// the same name and the same access token or certificate do not exclude each other. The default is
+// OARLOCK_AS, for locks that this holder has.
+func As(holder string) LockOption {
+	return func(s *lockSpec) {
+		if err := checkHolder(holder); err != nil {
+			s.err = err
+		}
+		s.holder, s.isInherited = holder, false
+	}
+}
+
+// Unnamed acquires the lock without a holder name, and ignores OARLOCK_AS.
+func Unnamed() LockOption { return func(s *lockSpec) { s.holder = "" } }
+
+// Held makes the call fail with ErrNotHeld unless the named holder already has the lock.
+func Held() LockOption { return func(s *lockSpec) { s.isHeld = true } }
+
+func checkHolder(name string) error {
+	switch {
+	case name == "":
+		return errorf(ErrSettings, "the name of a holder is empty; pass one, or set OARLOCK_AS")
+	case !utf8.ValidString(name):
+		return errorf(ErrSettings, "the name of a holder is not UTF-8: %q", name)
+	}
+	return nil
+}
+
+// requesterFields is the JSON form of a requester.
+type requesterFields struct {
+	Owner    string            `json:"owner,omitempty"`
+	As       string            `json:"as,omitempty"`
+	Inside   bool              `json:"inside,omitempty"`
+	Held     bool              `json:"held,omitempty"`
+	Metadata map[string]string `json:"metadata"`
+}
+
+func (w requester) fields(metadata map[string]string) requesterFields {
+	user, host := userAndHost()
+	if w.holder == "" {
+		if w.hasFixedToken {
+			user = ""
+		}
+		if w.owner == "" {
+			w.owner = fmt.Sprintf("%s@%s:%d", user, host, os.Getpid())
+		}
+		return requesterFields{Owner: w.owner, Metadata: metadata}
+	}
+	all := map[string]string{"host": user + "@" + host}
+	for key, value := range metadata {
+		all[key] = value
+	}
+	return requesterFields{Owner: w.owner, As: w.holder, Inside: !w.isPersistent, Held: w.isHeld, Metadata: all}
+}
+
+func userAndHost() (user, host string) {
+	user = os.Getenv("USER")
+	if user == "" {
+		user = os.Getenv("USERNAME")
+	}
+	if user == "" {
+		user = "oarlock"
+	}
+	host, err := os.Hostname()
+	if err != nil {
+		host = "unknown"
+	}
+	return user, host
+}
