@@ -1,17 +1,20 @@
-// One request to one node.
+// One attempt of a request: a single exchange with a single node.
+//
+// Retries and failover are in nodes.js. An attempt tracks whether its request may have been
+// applied, so that the caller can distinguish `Unreachable` from `UnknownOutcome`.
 
 import { once } from "node:events";
 
 import { clock, sleep } from "./clock.js";
 import {
-  explained,
+  certificateAdvice,
+  describeError,
+  drain,
   isDistrusted,
-  leave,
   readAll,
   readEvents,
-  refusedCertificate,
 } from "./connection.js";
-import { OarlockError, refusal, Refused } from "./errors.js";
+import { OarlockError, Refused, rejectionError } from "./errors.js";
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
 /** @typedef {import("./connection.js").Connections} Connections */
@@ -19,32 +22,34 @@ import { OarlockError, refusal, Refused } from "./errors.js";
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 
 /**
- * @typedef {object} Answer What a node answered.
+ * @typedef {object} Reply A successful response.
  * @property {any} data
- * @property {number} sentAt When it was asked, by the clock of leases.
+ * @property {number} sentAt The send time of the request on the lease clock.
  */
 
-/** Longest times in milliseconds, in an object, so that tests can shorten them. */
-export const pace = {
-  /** After so long without an answer the next node is asked, too. */
-  patience: 3_000,
-  /** Making a connection, the TLS handshake included. */
+/** Timeouts in milliseconds. They are in an object so that tests can shorten them. */
+export const timeouts = {
+  /** The time without a response after which the request is also sent to the next node. */
+  hedgeDelay: 3_000,
+  /** Opening a connection, including the TLS handshake. */
   connect: 4_000,
-  /** One try. A node itself gives up a request after 10 s. */
+  /** One attempt. It exceeds the 10 s after which a node gives up on a request. */
   attempt: 12_000,
-  /** A node writes to a stream at least every 10 s. One that is silent for longer hangs. */
-  silence: 12_000,
-  /** What a further try of a change needs before the deadline, or half of a shorter call. */
-  lastTry: 200,
+  /** An event stream without data. A healthy node writes at least every 10 s. */
+  streamIdle: 12_000,
+  /**
+   * A write is not retried this close to the deadline, or in the second half of a shorter timeout.
+   */
+  lastAttempt: 200,
 };
 
-/** A try that brought no answer. */
-export class Failed extends Error {
+/** An attempt failed without a definite response. Another node may succeed. */
+export class AttemptError extends Error {
   /**
    * @param {string} why
    * @param {{ isForeign?: boolean, isLate?: boolean, isDone?: false | undefined }} what
-   *   `isForeign`: something else than oarlock answered. `isLate`: the time for an answer was over.
-   *   `isDone`: false if the request was certainly not carried out.
+   *   `isForeign`: the server is not an oarlock node. `isLate`: the attempt timed out. `isDone`:
+   *   false if the request was definitely not applied.
    */
   constructor(why, { isForeign = false, isLate = false, isDone } = {}) {
     super(why);
@@ -54,8 +59,8 @@ export class Failed extends Error {
   }
 }
 
-/** The node refuses the certificate of this client, and had read nothing. */
-export class Uncertified extends Failed {
+/** The node rejected the client certificate, and therefore did not read the request. */
+export class CertificateRejectedError extends AttemptError {
   /** @param {string} why */
   constructor(why) {
     super(why, { isDone: false });
@@ -67,23 +72,23 @@ export class Attempt {
   #isBackground;
   #request;
 
-  /** How often the request was sent. */
+  /** The number of times that the request was sent. */
   sends = 0;
-  /** Whether the node answered, whatever it said. */
-  isHeard = false;
-  /** Where the request goes, once that is known. */
+  /** Whether the node sent a response, with any status. */
+  hasResponse = false;
+  /** The IP address of the node, once the host name is resolved. */
   address = "";
-  /** @type {Answer | undefined} */
-  answer;
+  /** @type {Reply | undefined} */
+  reply;
   /** @type {unknown} */
   error;
   /** @type {Promise<Attempt>} */
   ended = Promise.resolve(this);
 
-  /** Whether the request was sent, and nothing says that its last copy was not carried out. */
-  #isLastInDoubt = false;
-  /** Whether an earlier copy left the outcome open. The refusal of a later one does not clear it. */
-  #isEarlierInDoubt = false;
+  /** Whether the most recently sent copy of the request may have been applied. */
+  #isLastAmbiguous = false;
+  /** The same for earlier copies. The rejection of a later copy does not clear it. */
+  #isEarlierAmbiguous = false;
   #isOver = false;
   #stop = new AbortController();
 
@@ -91,116 +96,119 @@ export class Attempt {
    * @param {Connections} connections
    * @param {Request} request
    * @param {Endpoint} endpoint
-   * @param {number} pause Milliseconds before it begins.
-   * @param {boolean} isBackground Whether it does not keep the process alive.
+   * @param {number} backoff Milliseconds to wait before sending.
+   * @param {boolean} isBackground Does not keep the process alive.
    */
-  constructor(connections, request, endpoint, pause, isBackground) {
+  constructor(connections, request, endpoint, backoff, isBackground) {
     this.#connections = connections;
     this.#request = request;
     this.endpoint = endpoint;
-    this.pause = pause;
+    this.backoff = backoff;
     this.#isBackground = isBackground;
   }
 
-  /** Whether the request may have been carried out without an answer. */
-  get inDoubt() {
-    return this.#isLastInDoubt || this.#isEarlierInDoubt;
+  /** Whether the request may have been applied although no response confirms it. */
+  get isAmbiguous() {
+    return this.#isLastAmbiguous || this.#isEarlierAmbiguous;
   }
 
   /**
-   * Asks for one answer, within so many milliseconds.
+   * Starts a plain request with a timeout of `limit` milliseconds.
    * @param {number} limit
    */
-  ask(limit) {
-    this.ended = this.#run(() => this.#ask());
-    const most = this.#request.isOnce ? limit : Math.min(limit, this.pause + pace.attempt);
-    this.#endAfter(most, "no answer in time");
+  start(limit) {
+    this.ended = this.#run(() => this.#exchange());
+    const timeout = this.#request.isAtMostOnce
+      ? limit
+      : Math.min(limit, this.backoff + timeouts.attempt);
+    this.#endAfter(timeout, "no answer in time");
     return this;
   }
 
   /**
-   * Waits for the last event of a stream.
-   * @param {(event: any) => void} hear Gets each place in a queue.
-   * @param {number} first Milliseconds until the node has to say something.
-   * @param {number} sendsUntil If the stream is refused before then, asks again without one.
+   * Starts a request as an event stream, whose final event is the reply.
+   * @param {(event: any) => void} listener Receives each `queued` event.
+   * @param {number} first Milliseconds within which the node must start its response.
+   * @param {number} sendsUntil Until this time, a rejected stream falls back to a plain request.
    */
-  listen(hear, first, sendsUntil) {
-    this.ended = this.#run(() => this.#listen(hear, first, sendsUntil));
+  listen(listener, first, sendsUntil) {
+    this.ended = this.#run(() => this.#listen(listener, first, sendsUntil));
     return this;
   }
 
-  /** Ends it without a result, if it has none yet. */
+  /** Aborts the attempt, unless it has finished. */
   cancel() {
-    this.#end(new Failed("the call has ended"));
+    this.#end(new AttemptError("the call has ended"));
   }
 
-  /** @param {Failed} why */
+  /** @param {AttemptError} why */
   #end(why) {
     if (!this.#isOver) {
       this.#stop.abort(why);
     }
   }
 
-  /** @param {() => Promise<Answer>} work */
+  /** @param {() => Promise<Reply>} work */
   async #run(work) {
     try {
       const { signal } = this.#stop;
-      await (this.pause > 0 && sleep(this.pause, { signal, ref: !this.#isBackground }));
+      await (this.backoff > 0 && sleep(this.backoff, { signal, ref: !this.#isBackground }));
       signal.throwIfAborted();
-      this.answer = await this.#admitted(work);
-      this.#isLastInDoubt = false;
+      this.reply = await this.#withCredentials(work);
+      this.#isLastAmbiguous = false;
     } catch (error) {
       const { aborted, reason } = this.#stop.signal;
-      this.error = this.#named(aborted ? reason : error);
-      this.#isLastInDoubt &&= !isCertain(this.error);
+      this.error = this.#describe(aborted ? reason : error);
+      this.#isLastAmbiguous &&= !wasNotApplied(this.error);
     }
     this.#isOver = true;
     return this;
   }
 
   /**
-   * Sends the request, and again if its token or certificate was renewed meanwhile.
-   * @param {() => Promise<Answer>} work
+   * Sends the request. If it is denied and the credentials were rotated, sends it again.
+   * @param {() => Promise<Reply>} work
    */
-  async #admitted(work) {
-    const { access } = this.#connections;
-    access.look();
+  async #withCredentials(work) {
+    const { credentials } = this.#connections;
+    credentials.reloadIfDue();
     for (;;) {
-      const used = access.settings;
+      const used = credentials.settings;
       try {
         return await work();
       } catch (error) {
-        const isRefusal = isAboutAccess(error);
-        // A node may break a connection before its reason is read, such as a bad certificate.
+        const isRejection = isAuthError(error);
+        // A node that rejects a certificate may reset the connection before we can read the TLS
+        // alert, so any failure over TLS triggers a reload.
         const isBroken = used.tls !== undefined && !(error instanceof OarlockError);
-        const mayHelp = !this.#stop.signal.aborted && (isRefusal || isBroken);
-        if (!mayHelp || !await access.hasChanged(used) || !isRefusal) {
+        const mayHelp = !this.#stop.signal.aborted && (isRejection || isBroken);
+        if (!mayHelp || !await credentials.hasChanged(used) || !isRejection) {
           throw error;
         }
-        if (error instanceof Refused && isUnsure(error)) {
-          // The token ended during the wait. The place in the queue goes on.
-          throw new Failed(`${this.endpoint.text}: ${error.message}`);
+        if (error instanceof Refused && hasUnknownOutcome(error)) {
+          // The token expired during the wait, but the request is still queued.
+          throw new AttemptError(`${this.endpoint.text}: ${error.message}`);
         }
       }
     }
   }
 
   /**
-   * Returns an error that says which node it is about.
+   * Converts a transport error to an error that names the node.
    * @param {unknown} error
    */
-  #named(error) {
-    if (error instanceof OarlockError || error instanceof Failed) {
+  #describe(error) {
+    if (error instanceof OarlockError || error instanceof AttemptError) {
       return error;
     }
     const found = /** @type {Error & { code?: string }} */ (error);
-    const refused = refusedCertificate(found);
-    if (refused !== undefined) {
-      return new Uncertified(`${this.endpoint.text}: ${refused}`);
+    const rejected = certificateAdvice(found);
+    if (rejected !== undefined) {
+      return new CertificateRejectedError(`${this.endpoint.text}: ${rejected}`);
     }
-    const why = explained(found, this.#connections.settings, this.sends > 0);
+    const why = describeError(found, this.#connections.settings, this.sends > 0);
     const isForeign = Boolean(found.code?.startsWith("HPE_"));
-    return new Failed(`${this.endpoint.text}: ${why}`, {
+    return new AttemptError(`${this.endpoint.text}: ${why}`, {
       isForeign,
       isDone: isForeign ? false : undefined,
     });
@@ -211,7 +219,8 @@ export class Attempt {
    * @param {string} why
    */
   #endAfter(span, why) {
-    const late = () => this.#end(new Failed(`${this.endpoint.text}: ${why}`, { isLate: true }));
+    const late = () =>
+      this.#end(new AttemptError(`${this.endpoint.text}: ${why}`, { isLate: true }));
     const timer = setTimeout(late, span);
     if (this.#isBackground) {
       timer.unref();
@@ -220,64 +229,64 @@ export class Attempt {
     return timer;
   }
 
-  /** @returns {Promise<Answer>} */
-  async #ask() {
+  /** @returns {Promise<Reply>} */
+  async #exchange() {
     const { response, sentAt } = await this.#send("application/json");
-    return this.#understood(response, await readAll(response), sentAt);
+    return this.#parse(response, await readAll(response), sentAt);
   }
 
   /**
-   * @param {(event: any) => void} hear
+   * @param {(event: any) => void} listener
    * @param {number} first
    * @param {number} sendsUntil
-   * @returns {Promise<Answer>}
+   * @returns {Promise<Reply>}
    */
-  async #listen(hear, first, sendsUntil) {
+  async #listen(listener, first, sendsUntil) {
     let silent = this.#endAfter(first, "no answer in time");
     const alive = () => {
       clearTimeout(silent);
-      silent = this.#endAfter(pace.silence, "the node went silent");
+      silent = this.#endAfter(timeouts.streamIdle, "the node went silent");
     };
     const { response, sentAt } = await this.#send("text/event-stream");
     if (!response.headers["content-type"]?.startsWith("text/event-stream")) {
       const body = await readAll(response);
       try {
-        return this.#understood(response, body, sentAt);
+        return this.#parse(response, body, sentAt);
       } catch (error) {
         const isBusy = response.statusCode === 429 || response.statusCode === 503;
         if (!isBusy || performance.now() > sendsUntil) {
           throw error;
         }
-        this.#isEarlierInDoubt ||= !isCertain(error);
+        this.#isEarlierAmbiguous ||= !wasNotApplied(error);
       }
-      // Streams have bounds of their own. A wait without one is cut after a while and repeated,
-      // because nothing shows that its node lives.
+      // Nodes limit streams separately from plain requests. A plain request has no heartbeat to
+      // show that the node is alive, so it is aborted and retried periodically.
       alive();
-      return await this.#ask();
+      return await this.#exchange();
     }
-    const last = await lastEvent(readEvents(response, alive), hear);
+    const last = await lastEvent(readEvents(response, alive), listener);
     if (last === undefined) {
-      throw new Failed(`${this.endpoint.text}: the stream ended`);
+      throw new AttemptError(`${this.endpoint.text}: the stream ended`);
     }
-    leave(response);
+    drain(response);
     const statusCode = last.kind === "granted" ? 200 : JSON.parse(last.data).status;
-    return this.#understood({ statusCode }, last.data, sentAt);
+    return this.#parse({ statusCode }, last.data, sentAt);
   }
 
   /**
-   * Returns the head of the answer. A node may close an idle connection at the moment at which it
-   * is used again: then a new one is taken.
+   * Sends the request, and returns the response with its body unread. If the node closes a pooled
+   * connection just as it is reused, the request is sent again on a new one.
    * @param {string} accept
    */
   async #send(accept) {
     try {
-      return await this.#sendOver(accept, Boolean(this.#request.isOnce));
+      return await this.#sendOver(accept, Boolean(this.#request.isAtMostOnce));
     } catch (error) {
-      if (!(error instanceof Stale) || this.#stop.signal.aborted) {
-        throw error instanceof Stale ? error.cause : error;
+      if (!(error instanceof StaleConnectionError) || this.#stop.signal.aborted) {
+        throw error instanceof StaleConnectionError ? error.cause : error;
       }
       // The node may have read the request before the connection broke.
-      this.#isEarlierInDoubt = true;
+      this.#isEarlierAmbiguous = true;
       return await this.#sendOver(accept, true);
     }
   }
@@ -290,10 +299,10 @@ export class Attempt {
   async #sendOver(accept, isFresh) {
     const { signal } = this.#stop;
     const sentAt = clock.now();
-    const goesTo = (/** @type {string} */ address) => {
+    const onAddress = (/** @type {string} */ address) => {
       this.address = address;
     };
-    const how = { accept, isBackground: this.#isBackground, isFresh, goesTo };
+    const how = { accept, isBackground: this.#isBackground, isFresh, onAddress };
     const sent = this.#connections.send(this.endpoint, this.#request, how);
     const stop = () => sent.destroy(signal.reason);
     signal.addEventListener("abort", stop, { once: true });
@@ -301,10 +310,13 @@ export class Attempt {
     sent.once("socket", (socket) => {
       const connected = () => {
         clearTimeout(late);
-        this.#isLastInDoubt = true;
+        this.#isLastAmbiguous = true;
         this.sends += 1;
       };
-      const late = setTimeout(() => sent.destroy(new Error("no connection in time")), pace.connect);
+      const late = setTimeout(
+        () => sent.destroy(new Error("no connection in time")),
+        timeouts.connect,
+      );
       late.unref();
       sent.once("close", () => clearTimeout(late));
       if (sent.reusedSocket) {
@@ -315,26 +327,29 @@ export class Attempt {
     });
     try {
       const [response] = await once(sent, "response");
-      this.isHeard = true;
-      // Errors after the head belong to those who read the body.
+      this.hasResponse = true;
+      // From here on, errors surface in the code that reads the body.
       sent.on("error", () => {});
       return { response, sentAt };
     } catch (error) {
       sent.on("error", () => {});
       const { code } = /** @type {{ code?: string }} */ (error);
       const isStale = sent.reusedSocket && (code === "ECONNRESET" || code === "EPIPE");
-      throw isStale ? new Stale("the node had closed the connection", { cause: error }) : error;
+      throw isStale
+        ? new StaleConnectionError("the node had closed the connection", { cause: error })
+        : error;
     }
   }
 
   /**
-   * Returns a good answer, and throws a refusal or what is wrong with the node.
+   * Returns the reply of a successful response. Throws `Refused` for a rejection, and
+   * `AttemptError` if another node may do better.
    * @param {{ statusCode?: number | undefined }} response
    * @param {string} body
    * @param {number} sentAt
-   * @returns {Answer}
+   * @returns {Reply}
    */
-  #understood({ statusCode: status = 0 }, body, sentAt) {
+  #parse({ statusCode: status = 0 }, body, sentAt) {
     const data = parsed(body);
     if (data !== undefined) {
       if (status >= 200 && status < 300 && this.#request.expects in data) {
@@ -343,30 +358,30 @@ export class Attempt {
       if (status >= 400 && "type" in data && "outcome" in data) {
         if (status === 408 || status >= 500) {
           const isDone = data.outcome === "not_done" ? false : undefined;
-          throw new Failed(`${this.endpoint.text}: ${data.detail}`, { isDone });
+          throw new AttemptError(`${this.endpoint.text}: ${data.detail}`, { isDone });
         }
-        throw refusal(data);
+        throw rejectionError(data);
       }
     }
     const start = JSON.stringify(body.slice(0, 200).split(/\s+/).join(" ").slice(0, 80));
     const why =
       `${this.endpoint.text} is no node of oarlock, or is behind a proxy: ${status} ${start}`;
-    // A proxy in front of the nodes says so while none of them answers it. One of them may have the
-    // request.
+    // A proxy returns 429 or 5xx when it gets no response from the nodes. One of them may still
+    // have received the request.
     const isForeign = status !== 429 && status < 500;
-    throw new Failed(why, { isForeign, isDone: isForeign ? false : undefined });
+    throw new AttemptError(why, { isForeign, isDone: isForeign ? false : undefined });
   }
 }
 
 /**
- * Returns the event that ends a wait, if there is one. Newer nodes may tell others, too.
+ * Returns the final event of a wait, if any. Ignores event types that newer nodes may add.
  * @param {AsyncIterable<{ kind: string, data: string }>} events
- * @param {(event: any) => void} hear
+ * @param {(event: any) => void} listener
  */
-async function lastEvent(events, hear) {
+async function lastEvent(events, listener) {
   for await (const event of events) {
     if (event.kind === "queued") {
-      hear(JSON.parse(event.data));
+      listener(JSON.parse(event.data));
     } else if (event.kind === "granted" || event.kind === "refused") {
       return event;
     }
@@ -375,40 +390,40 @@ async function lastEvent(events, hear) {
 }
 
 /**
- * Returns whether an error says that its copy of the request was not carried out.
+ * Returns whether the error proves that its copy of the request was not applied.
  * @param {unknown} error
  */
-function isCertain(error) {
-  return error instanceof Failed
+function wasNotApplied(error) {
+  return error instanceof AttemptError
     ? error.isDone === false
-    : error instanceof OarlockError && !isUnsure(error);
+    : error instanceof OarlockError && !hasUnknownOutcome(error);
 }
 
 /**
- * Returns whether a refusal leaves the outcome open, as of a token that is revoked during a wait.
+ * Returns whether a rejection has the outcome `unknown`, as when a token is revoked during a wait.
  * @param {OarlockError} error
  */
-function isUnsure(error) {
+function hasUnknownOutcome(error) {
   return error instanceof Refused && error.problem.outcome === "unknown";
 }
 
 /**
- * Returns whether another token, certificate or authority could help.
+ * Returns whether a different access token, certificate or CA could fix the error.
  * @param {unknown} error
  */
-function isAboutAccess(error) {
+function isAuthError(error) {
   if (error instanceof Refused) {
     return error.problem.status === 401 || error.problem.status === 403;
   }
-  const trouble = /** @type {import("./connection.js").Trouble} */ (error);
-  return refusedCertificate(trouble) !== undefined || isDistrusted(trouble);
+  const transportError = /** @type {import("./connection.js").TransportError} */ (error);
+  return certificateAdvice(transportError) !== undefined || isDistrusted(transportError);
 }
 
-/** A request whose kept connection broke before an answer. */
-class Stale extends Error {}
+/** A pooled connection broke before the response arrived. */
+class StaleConnectionError extends Error {}
 
 /**
- * Returns the object that a body holds, if it is one.
+ * Parses a body as a JSON object. Returns `undefined` for anything else.
  * @param {string} body
  * @returns {any}
  */

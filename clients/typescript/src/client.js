@@ -1,4 +1,4 @@
-// The calls of a program.
+// The `Client` class. Its methods are documented in index.d.ts.
 
 import { LockHeld, NotHeld } from "./errors.js";
 import { NamedHolder } from "./holder.js";
@@ -13,10 +13,10 @@ import {
   holderState,
   inspection,
   milliseconds,
+  multiLockSpec,
   oncePer,
   page,
-  wishOfOne,
-  wishOfSeveral,
+  singleLockSpec,
 } from "./requests.js";
 import { clean, readSettings } from "./settings.js";
 
@@ -25,17 +25,17 @@ import { clean, readSettings } from "./settings.js";
 /** @typedef {import("./index.js").ClusterState} ClusterState */
 /** @typedef {import("./index.js").LockOptions} LockOptions */
 /** @typedef {import("./index.js").LockState} LockState */
-/** @typedef {import("./requests.js").Wish} Wish */
+/** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
 const OPTIONS = ["endpoints", "token", "ca", "cert", "key", "insecure", "timeout"];
-/** A node that is asked for the state of the cluster answers at once, or not at all. */
-const STATUS_MOST = 3_000;
+/** Timeout of a status request. A node responds from local state, so a slow one is down. */
+const STATUS_TIMEOUT = 3_000;
 
 export class Client {
   #nodes;
   #timeout;
-  /** What `OARLOCK_OWNER` and `OARLOCK_AS` say. */
-  #who;
+  /** The default identity, from `OARLOCK_OWNER` and `OARLOCK_AS`. */
+  #identity;
 
   /** @param {import("./index.js").ClientOptions} [options] */
   constructor(options = {}) {
@@ -43,7 +43,7 @@ export class Client {
     this.#timeout = milliseconds(options.timeout ?? 15, "timeout", 0.001, 86_400);
     const settings = readSettings(options, process.env);
     this.#nodes = new Nodes(settings);
-    this.#who = {
+    this.#identity = {
       owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
       as: clean(process.env.OARLOCK_AS ?? "") || undefined,
       hasFixedToken: settings.token !== undefined && settings.source.tokenFile === undefined,
@@ -79,7 +79,7 @@ export class Client {
    * @param {LockOptions} [options]
    */
   async acquire(name, options = {}) {
-    return await this.#acquire((who) => wishOfOne(name, options, who), options);
+    return await this.#acquire((identity) => singleLockSpec(name, options, identity), options);
   }
 
   /**
@@ -88,7 +88,7 @@ export class Client {
    */
   async acquireAll(names, options = {}) {
     const claims = claimsOf(names);
-    return await this.#acquire((who) => wishOfSeveral(claims, options, who), options);
+    return await this.#acquire((identity) => multiLockSpec(claims, options, identity), options);
   }
 
   /**
@@ -113,11 +113,11 @@ export class Client {
   }
 
   /** @param {string | undefined} [name] */
-  holder(name = this.#who.as) {
+  holder(name = this.#identity.as) {
     if (name === undefined) {
       throw new TypeError("pass the name of the holder, or set OARLOCK_AS");
     }
-    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#who, as: holderName(name) });
+    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#identity, as: holderName(name) });
   }
 
   /**
@@ -126,7 +126,7 @@ export class Client {
    * @returns {Promise<LockState>}
    */
   async inspect(name, options = {}) {
-    return (await this.#nodes.ask(inspection(name, options), this.#timeout)).data;
+    return (await this.#nodes.send(inspection(name, options), this.#timeout)).data;
   }
 
   /**
@@ -138,9 +138,9 @@ export class Client {
     let cursor = null;
     do {
       /** @type {import("./nodes.js").Result} */
-      const answer = await this.#nodes.ask(page(prefix, cursor), this.#timeout);
-      yield* answer.data.locks;
-      cursor = answer.data.cursor ?? null;
+      const reply = await this.#nodes.send(page(prefix, cursor), this.#timeout);
+      yield* reply.data.locks;
+      cursor = reply.data.cursor ?? null;
     } while (cursor !== null);
   }
 
@@ -150,26 +150,26 @@ export class Client {
    * @returns {Promise<number[]>}
    */
   async forceRelease(name, options) {
-    const { data } = await this.#nodes.ask(forceRelease(name, options), this.#timeout);
+    const { data } = await this.#nodes.send(forceRelease(name, options), this.#timeout);
     return data.released.map((/** @type {{ token: number }} */ taken) => taken.token);
   }
 
   /** @returns {Promise<ClusterState>} */
   async status() {
     const request = { method: "GET", path: "/v1/cluster", expects: "members" };
-    const states = await this.#nodes.each(request, Math.min(this.#timeout, STATUS_MOST));
+    const states = await this.#nodes.each(request, Math.min(this.#timeout, STATUS_TIMEOUT));
     return states.find((state) => state.ready && state.leader_id) ?? states[0];
   }
 
   /**
-   * Returns whether a holder has one of the locks, or waits for it. Only then an inherited name
-   * counts: tasks that used it for other locks would share them.
+   * Returns whether the named holder holds or waits for one of the locks. An inherited name applies
+   * only in that case. Otherwise all tasks of the program would share every lock under that name.
    * @param {string} as
    * @param {string[]} locks
    */
   async #canJoin(as, locks) {
     try {
-      const { data } = await this.#nodes.ask(holderState(as), this.#timeout);
+      const { data } = await this.#nodes.send(holderState(as), this.#timeout);
       return [...data.leases, ...data.waiting].some((it) => !it.freeze && locks.includes(it.lock));
     } catch (error) {
       if (error instanceof NotHeld) {
@@ -180,17 +180,17 @@ export class Client {
   }
 
   /**
-   * @param {(usual: import("./who.js").Who) => Wish} wishOf
+   * @param {(defaults: import("./identity.js").Identity) => AcquireSpec} specOf
    * @param {AcquireOptions} options
    */
-  async #acquire(wishOf, options) {
-    let wish = wishOf(this.#who);
-    const { as, held, isInherited } = wish.who;
-    if (as !== undefined && isInherited && !held && !await this.#canJoin(as, wish.locks)) {
-      wish = wishOf({ ...this.#who, as: undefined });
+  async #acquire(specOf, options) {
+    let spec = specOf(this.#identity);
+    const { as, held, isInherited } = spec.identity;
+    if (as !== undefined && isInherited && !held && !await this.#canJoin(as, spec.locks)) {
+      spec = specOf({ ...this.#identity, as: undefined });
     }
     const { signal, onWait } = options;
-    const holding = await acquire(this.#nodes, wish, this.#timeout, signal, (event) => {
+    const holding = await acquire(this.#nodes, spec, this.#timeout, signal, (event) => {
       return onWait?.(placeOf(event));
     });
     return new Lock(holding, this.#timeout);
@@ -198,7 +198,7 @@ export class Client {
 }
 
 /**
- * Returns the options, which may be left out, and the work.
+ * Separates the optional options argument from the work function.
  * @template T, O
  * @param {O | ((lock: Lock) => Promise<T> | T)} options
  * @param {((lock: Lock) => Promise<T> | T) | undefined} work
@@ -213,7 +213,7 @@ function workOf(options, work) {
 }
 
 /**
- * Works under a lock, and gives it back.
+ * Runs the work under a lock, and releases the lock.
  * @template T
  * @param {Lock} lock
  * @param {(lock: Lock) => Promise<T> | T} work
@@ -223,9 +223,9 @@ async function within(lock, work) {
   try {
     result = await work(lock);
   } catch (error) {
-    // The error of the work says more than that of the release.
+    // Do not mask the error of the work with that of the release.
     await lock.release().catch(() => {});
-    // Functions of Node wrap the reason of a signal into an error of their own.
+    // Node's APIs wrap the abort reason of a signal in an `AbortError`. Unwrap it.
     const { reason } = lock.signal;
     throw reason !== undefined && /** @type {Error} */ (error)?.cause === reason ? reason : error;
   }

@@ -1,22 +1,21 @@
-// How long a client may trust its lease.
+// The lease clock, and the time for which a client may assume that it holds a lease.
 //
-// From the moment at which it sent the request, for what then remained of the lease, less 1 % for
-// the rates of two clocks and a margin for everything else. The clock must count the time for which
-// the machine is suspended, because the lease does not stop meanwhile. The timers and the monotonic
-// clock of Node do not count it on Linux.
+// That time starts when the request was sent. It lasts for the remaining TTL in the response, minus
+// 1 % for clock drift and a fixed margin. The lease keeps expiring while this host is suspended, so
+// the clock must include suspended time. On Linux, Node's timers and monotonic clock do not.
 
 import { openSync, readSync } from "node:fs";
 import { uptime } from "node:os";
 
-/** Taken off besides the 1 % and the steps of the clock, in milliseconds. */
+/** Safety margin in milliseconds, in addition to the 1 % for drift and the clock's resolution. */
 const MARGIN = 50;
-/** Longest sleep in milliseconds. Timers stand still while the machine is suspended. */
-export const TICK = 1000;
+/** Maximum milliseconds between checks. Timers do not advance while the host is suspended. */
+export const CHECK_INTERVAL = 1000;
 
 /** @typedef {{ now: () => number, step: number }} Clock */
 
 /**
- * Returns a clock in milliseconds that counts suspension, and the size of its steps.
+ * Selects a clock in milliseconds that includes suspended time. `step` is its resolution.
  * @returns {Clock}
  */
 function chosen() {
@@ -26,7 +25,7 @@ function chosen() {
       read();
       return { now: read, step: 10 };
     } catch {
-      // A system without /proc.
+      // /proc is not mounted.
     }
   }
   if (process.platform === "win32") {
@@ -35,9 +34,9 @@ function chosen() {
   return { now: () => performance.now(), step: 0 };
 }
 
-/** Returns what reads CLOCK_BOOTTIME, which Linux tells in steps of 10 ms. */
+/** Returns a function that reads CLOCK_BOOTTIME, which /proc/uptime reports in steps of 10 ms. */
 function bootTime() {
-  // Stays open: a program that is short of file descriptors must still see its locks end.
+  // The file stays open, so that a program that runs out of file descriptors still detects a loss.
   const file = openSync("/proc/uptime", "r");
   const text = Buffer.alloc(64);
   return () => {
@@ -50,19 +49,19 @@ function bootTime() {
   };
 }
 
-/** The clock of leases. */
+/** The lease clock. */
 export const clock = chosen();
 
 /**
- * Returns for how many milliseconds a lease is sure to live after the request was sent.
- * @param {number} span What remained of it, and for how long the request had waited before.
+ * Returns the milliseconds for which a lease is safe to use, measured from the send time.
+ * @param {number} span The remaining TTL, plus the time that the request waited in the queue.
  */
-export function sure(span) {
+export function validFor(span) {
   return Math.max(span - Math.ceil(span / 100) - MARGIN - clock.step, 0);
 }
 
 /**
- * Sleeps for so many milliseconds, or until the signal fires.
+ * Sleeps for `span` milliseconds, or until the signal is aborted.
  * @param {number} span
  * @param {{ signal?: AbortSignal, ref?: boolean }} options `ref`: keeps the process alive.
  * @returns {Promise<void>}

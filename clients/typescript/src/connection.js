@@ -1,27 +1,27 @@
-// HTTP requests to one node, and what its failures mean. Knows nothing of locks.
+// HTTP connections to the nodes, and the classification of transport errors. No lock logic.
 
 import { lookup } from "node:dns";
 import * as http from "node:http";
 import * as https from "node:https";
 
-import { Access } from "./access.js";
+import { CredentialReloader } from "./credentials.js";
 import { SettingsError } from "./errors.js";
-import { CALLS_MOST } from "./room.js";
+import { CALLS_MAX } from "./limiter.js";
 import { addresses, wouldLeak } from "./settings.js";
 
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Settings} Settings */
 /** @typedef {import("./requests.js").Request} Request */
 
-/** Nodes close a connection that is idle for 75 s. */
+/** Pooled connections are discarded before the 75 s after which a node closes them. */
 const IDLE_MAX = 60_000;
-/** Largest answer that is read; a page of a listing is far below it. */
-const ANSWER_BYTES_MAX = 16 * 1024 * 1024;
-/** How long a node may take to end a stream whose last event was read. */
+/** Maximum size of a response. A page of a lock listing is much smaller. */
+const RESPONSE_BYTES_MAX = 16 * 1024 * 1024;
+/** Milliseconds within which a node must end a stream after its final event. */
 const STREAM_END_MAX = 1_000;
 
-/** What TLS says of a certificate that the node refuses, and what to do. */
-const REFUSED_CERTIFICATES = {
+/** The TLS alerts for a rejected client certificate, with advice for each. */
+const CERTIFICATE_ADVICE = {
   "certificate revoked": "the client certificate was revoked: use another one",
   "certificate expired":
     "the client certificate is not valid now: renew it, or set the clock of this machine",
@@ -31,50 +31,50 @@ const REFUSED_CERTIFICATES = {
   "certificate unknown": "the node refuses the client certificate; its log says why",
 };
 
-/** @typedef {Error & { code?: string, rawPacket?: Buffer, errors?: Error[] }} Trouble */
+/** @typedef {Error & { code?: string, rawPacket?: Buffer, errors?: Error[] }} TransportError */
 
 /**
- * Returns what to do if the node refused the certificate of this client. With TLS 1.3 a client
- * learns it when it reads the first answer, and not in the handshake.
- * @param {Trouble} error
+ * Returns advice for the user if the error means that the client certificate was rejected. With TLS
+ * 1.3, the client sees the rejection on its first read, after the handshake.
+ * @param {TransportError} error
  */
-export function refusedCertificate(error) {
+export function certificateAdvice(error) {
   const alert = /alert (.*)/.exec(tlsReason(error) ?? "")?.[1];
-  return Object.entries(REFUSED_CERTIFICATES).find(([words]) => words === alert)?.[1];
+  return Object.entries(CERTIFICATE_ADVICE).find(([words]) => words === alert)?.[1];
 }
 
 /**
- * Returns the words of OpenSSL for an error, out of a line with names and places of its source.
- * @param {Trouble} error
+ * Extracts the reason from an OpenSSL error message, which also lists source locations.
+ * @param {TransportError} error
  */
 function tlsReason({ message }) {
   return /:SSL routines:[^:]*:([^:]+)/.exec(message)?.[1];
 }
 
 /**
- * Returns whether the certificate of a node is not good for this client.
- * @param {Trouble} error
+ * Returns whether this client rejected the certificate of the node.
+ * @param {TransportError} error
  */
 export function isDistrusted({ code = "" }) {
   return /CERT|SIGNATURE|ISSUER/.test(code);
 }
 
 /**
- * Returns why there is no answer, and what may help.
- * @param {Trouble} error
+ * Describes a transport error for the user, with a hint where one is known.
+ * @param {TransportError} error
  * @param {Settings} settings
  * @param {boolean} isSent
  * @returns {string}
  */
-export function explained(error, settings, isSent) {
+export function describeError(error, settings, isSent) {
   const { code = "", errors = [] } = error;
   if (code.startsWith("HPE_")) {
-    // A node that expects TLS answers a request in clear text with an alert.
+    // A TLS server responds to a plaintext request with an alert.
     return error.rawPacket?.[0] === 0x15
       ? "it speaks TLS; name the authority of its certificate (ca, OARLOCK_CA)"
       : "the answer is no HTTP";
   }
-  // A name with several addresses fails with one error for each of them.
+  // A host name with multiple addresses fails with one error per address.
   const all = errors.map((one) => one.message).join("; ");
   const reason = tlsReason(error) ?? (error.message || all || code);
   if (settings.tls === undefined || isSent) {
@@ -89,20 +89,20 @@ export function explained(error, settings, isSent) {
 }
 
 /**
- * Addresses of an endpoint. A name may stand for several nodes: the one that failed last is tried
- * last.
+ * The failure history of an endpoint's addresses. One host name may resolve to multiple nodes, and
+ * the most recently failed address is tried last.
  */
 class Addresses {
   /**
-   * Those that failed, the latest last.
+   * Addresses that failed, oldest failure first.
    * @type {string[]}
    */
   #failed = [];
-  /** Whether the name has more than one. */
+  /** Whether the host name resolves to more than one address. */
   areSeveral = false;
 
   /**
-   * Returns what a name leads to in the order in which it is tried.
+   * Sorts resolved addresses into the order in which to try them.
    * @param {import("node:dns").LookupAddress[]} found
    */
   inOrder(found) {
@@ -119,27 +119,27 @@ class Addresses {
   }
 }
 
-/** Connections to the nodes, kept for later requests. */
+/** Opens connections to the nodes and pools them for reuse. */
 export class Connections {
   #agent;
-  /** With which certificates the connections of the agent are made. */
+  /** The TLS context of the agent's connections. */
   #tls;
   /** @type {Map<Endpoint, Addresses>} */
   #known;
 
   /** @param {Settings} settings */
   constructor(settings) {
-    this.access = new Access(settings);
+    this.credentials = new CredentialReloader(settings);
     this.#known = new Map(settings.endpoints.map((endpoint) => [endpoint, new Addresses()]));
     this.#tls = settings.tls;
     this.#agent = agentOf(settings);
   }
 
-  /** The settings that count now. */
+  /** The current settings. Replaces the agent if the certificates have changed. */
   get settings() {
-    const { settings } = this.access;
+    const { settings } = this.credentials;
     if (this.#tls !== settings.tls) {
-      // The idle ones end, and those that are in use do afterwards.
+      // Close idle connections now, and busy ones when their request completes.
       this.#agent.maxFreeSockets = 0;
       Object.values(this.#agent.freeSockets).flat().forEach((socket) => socket?.destroy());
       this.#tls = settings.tls;
@@ -155,12 +155,12 @@ export class Connections {
    * @param {object} how
    * @param {string} how.accept
    * @param {boolean} how.isBackground Does not keep the process alive.
-   * @param {boolean} how.isFresh Takes a new connection.
-   * @param {boolean} [how.isUpgrade] Asks for a connection for many calls.
-   * @param {(address: string) => void} how.goesTo Hears to which address of a name it goes.
+   * @param {boolean} how.isFresh Opens a new connection.
+   * @param {boolean} [how.isUpgrade] Requests an upgrade to a pipelined connection.
+   * @param {(address: string) => void} how.onAddress Receives the IP address of the node.
    * @returns {http.ClientRequest}
    */
-  send(endpoint, request, { accept, isBackground, isFresh, isUpgrade, goesTo }) {
+  send(endpoint, request, { accept, isBackground, isFresh, isUpgrade, onAddress }) {
     const { settings } = this;
     if (wouldLeak(settings) && isAddress(endpoint.host) && !addresses.isLoopback(endpoint.host)) {
       throw leak(endpoint);
@@ -187,15 +187,15 @@ export class Connections {
       headers,
       agent: isFresh ? false : this.#agent,
       secureContext: settings.tls,
-      lookup: this.#resolver(endpoint, goesTo),
+      lookup: this.#resolver(endpoint, onAddress),
     };
     const sent = settings.tls ? https.request(options) : http.request(options);
     sent.on("socket", (socket) => {
       if (isBackground) {
         socket.unref();
       }
-      // The first address of a name may have refused.
-      const connected = () => goesTo(socket.remoteAddress ?? "");
+      // This may differ from the first resolved address, if that refused the connection.
+      const connected = () => onAddress(socket.remoteAddress ?? "");
       socket.connecting ? socket.once("connect", connected) : connected();
     });
     sent.end(body);
@@ -203,7 +203,7 @@ export class Connections {
   }
 
   /**
-   * Lets later requests go to another address, if the name has one.
+   * Records a failure, so that later requests prefer another address of the host name.
    * @param {Endpoint} endpoint
    * @param {string} address
    */
@@ -219,12 +219,12 @@ export class Connections {
   }
 
   /**
-   * Returns a resolver that fails if the access token would go to another machine in clear text.
+   * Returns a resolver that fails if the access token would be sent in plaintext to another host.
    * @param {Endpoint} endpoint
-   * @param {(address: string) => void} goesTo
+   * @param {(address: string) => void} onAddress
    * @returns {import("node:net").LookupFunction}
    */
-  #resolver(endpoint, goesTo) {
+  #resolver(endpoint, onAddress) {
     return (name, options, done) => {
       lookup(name, { ...options, all: true }, (error, found) => {
         if (error) {
@@ -236,7 +236,7 @@ export class Connections {
         }
         const ordered = this.#known.get(endpoint)?.inOrder(found) ?? found;
         const { address = "", family = 0 } = ordered[0] ?? {};
-        goesTo(address);
+        onAddress(address);
         if ("all" in options && options.all) {
           return /** @type {Function} */ (done)(null, ordered);
         }
@@ -251,8 +251,8 @@ function agentOf({ tls }) {
   /** @type {https.AgentOptions} */
   const options = {
     keepAlive: true,
-    // Answers come in bursts, and the next calls need their connections again.
-    maxFreeSockets: CALLS_MOST,
+    // Responses arrive in bursts, and the next requests need the connections again.
+    maxFreeSockets: CALLS_MAX,
     timeout: IDLE_MAX,
     scheduling: "lifo",
   };
@@ -274,7 +274,7 @@ function leak(endpoint) {
 }
 
 /**
- * Returns the whole body of an answer.
+ * Reads the whole body of a response.
  * @param {http.IncomingMessage} response
  */
 export async function readAll(response) {
@@ -283,8 +283,8 @@ export async function readAll(response) {
   for await (const part of response) {
     parts.push(part);
     size += part.length;
-    if (size > ANSWER_BYTES_MAX) {
-      throw new Error(`the answer is longer than ${ANSWER_BYTES_MAX} bytes`);
+    if (size > RESPONSE_BYTES_MAX) {
+      throw new Error(`the answer is longer than ${RESPONSE_BYTES_MAX} bytes`);
     }
   }
   return Buffer.concat(parts).toString("utf8");
@@ -293,18 +293,18 @@ export async function readAll(response) {
 /**
  * Reads server-sent events. The generator returns when the stream ends.
  * @param {http.IncomingMessage} response
- * @param {() => void} alive Called with each part, also with comments.
+ * @param {() => void} alive Called whenever data arrives, including comments.
  * @returns {AsyncGenerator<{ kind: string, data: string }, void, undefined>}
  */
 export async function* readEvents(response, alive) {
   let rest = "";
   response.setEncoding("utf8");
-  // Without `destroyOnReturn` a stream that was read to its last event leaves its connection whole.
+  // Do not destroy the stream after its final event, so that the connection can be reused.
   for await (const part of response.iterator({ destroyOnReturn: false })) {
     alive();
     const frames = (rest + part).replaceAll("\r\n", "\n").split("\n\n");
     rest = frames.pop() ?? "";
-    if (rest.length > ANSWER_BYTES_MAX) {
+    if (rest.length > RESPONSE_BYTES_MAX) {
       throw new Error("an event does not end");
     }
     for (const frame of frames) {
@@ -323,14 +323,14 @@ export async function* readEvents(response, alive) {
 }
 
 /**
- * Lets a stream end whose last event was read, so that its connection can be used again.
+ * Drains a stream after its final event, so that its connection can be reused.
  * @param {http.IncomingMessage} response
  */
-export function leave(response) {
+export function drain(response) {
   response.socket.unref();
   const late = setTimeout(() => response.destroy(), STREAM_END_MAX).unref();
   response.once("close", () => clearTimeout(late));
-  // Nothing of what follows is needed.
+  // Errors after the final event do not matter.
   response.on("error", () => {});
   response.resume();
 }

@@ -1,9 +1,10 @@
-// What can go wrong, as one small hierarchy.
+// The error classes. They are documented in index.d.ts.
 //
-// An error is of its own kind only if a caller would act differently. Every message says what to
-// do. Wrong arguments are `TypeError` and `RangeError`, thrown before anything is sent.
+// An error has a separate class only if a caller would handle it differently. Every message
+// suggests a next step. Invalid arguments throw `TypeError` or `RangeError` before any request is
+// sent.
 
-import { shownHolder } from "./who.js";
+import { formatHolder } from "./identity.js";
 
 /** @typedef {import("./index.js").Problem} Problem */
 
@@ -33,7 +34,7 @@ export class Refused extends OarlockError {
   }
 
   get owners() {
-    return (this.problem.holders ?? []).map(shownHolder);
+    return (this.problem.holders ?? []).map(formatHolder);
   }
 }
 
@@ -44,7 +45,7 @@ export class NotHeld extends Refused {}
 export class WaitTimeout extends LockHeld {}
 
 /**
- * Gives errors their names on the prototypes, so that a log of an error shows no field for it.
+ * Sets `name` on the prototypes of error classes, so that it does not appear as a field in logs.
  * @param {Record<string, { prototype: Error }>} kinds
  */
 export function nameErrors(kinds) {
@@ -56,22 +57,22 @@ export function nameErrors(kinds) {
 nameErrors({ OarlockError, SettingsError, Unreachable, UnknownOutcome, LockLost });
 nameErrors({ Refused, LockHeld, NotHeld, WaitTimeout });
 
-/** Type of the problem that this package makes itself when no node accepts its certificate. */
+/** The error code that the client itself generates when every node rejects its certificate. */
 export const CERTIFICATE_REFUSED = "certificate-refused";
 
 /**
- * Returns the error for a client whose certificate no node accepts.
+ * Returns the error for a client certificate that every node rejects.
  * @param {string} detail
  */
-export function uncertified(detail) {
+export function certificateError(detail) {
   return new Refused(detail, { type: CERTIFICATE_REFUSED, detail, outcome: "not_done" });
 }
 
 /**
- * Returns the error for a problem that the cluster answered.
+ * Maps an error response to the matching subclass of `Refused`.
  * @param {Problem} problem
  */
-export function refusal(problem) {
+export function rejectionError(problem) {
   const { type, lock } = problem;
   const why = /** @type {{ text?: string } | null | undefined} */ (problem.why);
   const detail = String(problem.detail || problem.title || type);

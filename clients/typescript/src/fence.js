@@ -1,8 +1,9 @@
-// Fencing for HTTP services: requests of a client that lost its lock are refused.
+// Fencing for HTTP services: rejects requests from clients that have lost their lock.
 //
-// A service knows only the tokens that it has seen. So a client sends its token also with the
-// request that reads what it will write: until then, the former holder can change it. The check
-// stands before the service: a request that passed it goes on when a newer holder arrives.
+// A service can compare only with tokens that it has seen. In a read-modify-write, the client must
+// therefore send its token with the read too; until then, the former holder can still write. The
+// check runs before the handler, so a request that has passed it continues even if a newer holder
+// arrives.
 
 import { nameErrors, OarlockError } from "./errors.js";
 import { TokenFile } from "./tokenfile.js";
@@ -10,7 +11,7 @@ import { TokenFile } from "./tokenfile.js";
 /** @typedef {import("./index.js").FencedRequest} FencedRequest */
 /** @typedef {import("./index.js").FencedResponse} FencedResponse */
 
-/** The header with the token of a request, as Node writes names of headers. */
+/** The request header that carries the fencing token. Node converts header names to lower case. */
 const TOKEN_HEADER = "oarlock-token";
 
 const REASONS = {
@@ -23,8 +24,8 @@ const REASONS = {
 };
 
 const MALFORMED = [400, "bad-token", "The fencing token is missing or malformed"];
-/** Status, type and title of the answer to each flaw. */
-const ANSWERS = {
+/** The status, type and title of the error response, for each value of `TokenRefused.flaw`. */
+const ERROR_RESPONSES = {
   missing: MALFORMED,
   malformed: MALFORMED,
   stale: [409, "token-stale", "Another client has held the lock since"],
@@ -55,7 +56,7 @@ export class Fences {
   #newest;
   #file;
   /**
-   * Puts the changes of the tokens in an order.
+   * The latest update of the tokens. Updates are chained, so they never overlap.
    * @type {Promise<unknown>}
    */
   #last = Promise.resolve();
@@ -94,7 +95,7 @@ export class Fences {
       throw new TokenRefused(lock, "missing", this.newest(lock));
     }
     const token = Number(text);
-    // A token above the greatest would lock out all holders.
+    // Accepting a token beyond the largest safe integer would lock out all real holders.
     if (!/^\d+$/.test(text) || !Number.isSafeInteger(token) || token < 1) {
       throw new TokenRefused(lock, "malformed", this.newest(lock));
     }
@@ -107,7 +108,7 @@ export class Fences {
   }
 
   /**
-   * Returns whether a token is the newest one already.
+   * Returns whether a token equals the highest known one. Throws if it is stale.
    * @param {string} lock
    * @param {number} token
    */
@@ -129,7 +130,7 @@ export class Fences {
       try {
         await this.#file?.write(all);
       } catch (error) {
-        // Nothing is accepted that a restart would forget.
+        // Never accept a token that a restart would lose.
         const { message } = /** @type {Error} */ (error);
         throw new TokenRefused(lock, "not-remembered", this.newest(lock), message);
       }
@@ -151,7 +152,7 @@ export class Fences {
 export function fenced(lock, fences, handler) {
   /** @type {(request: Q, response: S, ...rest: R) => Promise<void>} */
   const guard = async (request, response, ...rest) => {
-    // Node joins two headers to one text, which is no token: a proxy may have added one.
+    // Duplicate headers are rejected as malformed: a proxy may have added one of them.
     const shown = request.headers[TOKEN_HEADER];
     try {
       await fences.check(lock, Array.isArray(shown) ? shown.join(",") : shown);
@@ -159,7 +160,7 @@ export function fenced(lock, fences, handler) {
       if (!(error instanceof TokenRefused)) {
         throw error;
       }
-      return answer(response, error);
+      return writeProblem(response, error);
     }
     await handler(request, response, ...rest);
   };
@@ -171,7 +172,7 @@ export function fenced(lock, fences, handler) {
       if (typeof next !== "function") {
         throw error;
       }
-      // Express 4 ignores what a promise brings, and an error that nobody handles ends the process.
+      // Express 4 ignores the handler's promise, and an unhandled rejection would end the process.
       next(error);
     }
   };
@@ -179,11 +180,11 @@ export function fenced(lock, fences, handler) {
 
 /**
  * @param {FencedResponse} response
- * @param {TokenRefused} refused
+ * @param {TokenRefused} rejection
  */
-function answer(response, refused) {
-  const [status, type, title] = ANSWERS[refused.flaw];
-  const { lock, newest = null, message: detail } = refused;
+function writeProblem(response, rejection) {
+  const [status, type, title] = ERROR_RESPONSES[rejection.flaw];
+  const { lock, newest = null, message: detail } = rejection;
   response.writeHead(Number(status), { "Content-Type": "application/problem+json" });
   response.end(JSON.stringify({ type, title, status, detail, lock, newest_token: newest }));
 }

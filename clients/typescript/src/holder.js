@@ -1,38 +1,39 @@
-// A holder with a name, whose locks outlive this process.
+// A named holder, whose locks outlive this process.
 //
-// Nothing here renews a lock in the background or takes a request back. A repeated acquire returns
-// the lease that the holder has, so a call that is given up must not release it.
+// These locks are not renewed in the background, and an aborted acquire is not undone. An acquire
+// returns the existing lease if the holder already has the lock, so undoing it could release a lock
+// that another job relies on.
 
-import { askOnce, mayAskAnew, placeOf, WAIT_ONCE_MOST, withWait } from "./locking.js";
-import { holderRelease, holderRenewal, identified, wishOfOne } from "./requests.js";
+import { mayRequeue, placeOf, REQUEST_WAIT_MAX, tryAcquire, withWait } from "./locking.js";
+import { holderRelease, holderRenewal, singleLockSpec, withRequestId } from "./requests.js";
 
 /** @typedef {import("./nodes.js").Nodes} Nodes */
-/** @typedef {import("./requests.js").Wish} Wish */
+/** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
 /**
- * A longer wait than one request allows is repeated after so many milliseconds, which keeps its
- * place. In an object, so that tests can shorten it.
+ * A wait that exceeds the limit of one request is resent after this many milliseconds. The new
+ * request keeps the queue position. The value is in an object so that tests can shorten it.
  */
-export const repeat = { after: WAIT_ONCE_MOST / 2 };
+export const resend = { after: REQUEST_WAIT_MAX / 2 };
 
 export class NamedHolder {
   #nodes;
   #timeout;
-  #who;
+  #identity;
 
   /**
    * @param {Nodes} nodes
    * @param {number} timeout
-   * @param {import("./who.js").Who & { as: string }} who
+   * @param {import("./identity.js").Identity & { as: string }} identity
    */
-  constructor(nodes, timeout, who) {
+  constructor(nodes, timeout, identity) {
     this.#nodes = nodes;
     this.#timeout = timeout;
-    this.#who = { ...who, isKept: true };
+    this.#identity = { ...identity, isPersistent: true };
   }
 
   get name() {
-    return this.#who.as;
+    return this.#identity.as;
   }
 
   /**
@@ -41,11 +42,11 @@ export class NamedHolder {
    * @returns {Promise<import("./index.js").Grant>}
    */
   async acquire(lock, options) {
-    const wish = wishOfOne(lock, options, this.#who);
+    const spec = singleLockSpec(lock, options, this.#identity);
     options.signal?.throwIfAborted();
-    const { data } = wish.wait > 0
-      ? await this.#wait(wish, options)
-      : await askOnce(this.#nodes, identified(wish), this.#timeout);
+    const { data } = spec.wait > 0
+      ? await this.#wait(spec, options)
+      : await tryAcquire(this.#nodes, withRequestId(spec), this.#timeout);
     return { lock: data.lock, token: data.token };
   }
 
@@ -54,39 +55,39 @@ export class NamedHolder {
    * @returns {Promise<import("./index.js").HolderState>}
    */
   async renew(options = {}) {
-    return (await this.#nodes.ask(holderRenewal(this.name, options), this.#timeout)).data;
+    return (await this.#nodes.send(holderRenewal(this.name, options), this.#timeout)).data;
   }
 
   /** @param {string} [lock] */
   async release(lock) {
-    const { data } = await this.#nodes.ask(holderRelease(this.name, lock), this.#timeout);
+    const { data } = await this.#nodes.send(holderRelease(this.name, lock), this.#timeout);
     /** @type {import("./index.js").Grant[]} */
     const ended = data.released;
     return [...new Set(ended.filter((one) => !one.freeze).map((one) => one.lock))].sort();
   }
 
   /**
-   * @param {Wish} wish
+   * @param {AcquireSpec} spec
    * @param {import("./index.js").HolderLockOptions} options
    */
-  async #wait(wish, { signal, onWait }) {
-    for (const ends = performance.now() + wish.wait;;) {
+  async #wait(spec, { signal, onWait }) {
+    for (const ends = performance.now() + spec.wait;;) {
       const left = Math.max(ends - performance.now(), 1);
-      const wait = Math.min(left, WAIT_ONCE_MOST);
+      const wait = Math.min(left, REQUEST_WAIT_MAX);
       const stop = new AbortController();
       const giveUp = () => stop.abort(signal?.reason);
-      const hear = (/** @type {any} */ event) => {
+      const listener = (/** @type {any} */ event) => {
         new Promise((resolve) => resolve(onWait?.(placeOf(event)))).catch((it) => stop.abort(it));
       };
       const due = Symbol("a repeat is due");
-      const timer = wait < left ? setTimeout(() => stop.abort(due), repeat.after) : undefined;
+      const timer = wait < left ? setTimeout(() => stop.abort(due), resend.after) : undefined;
       signal?.addEventListener("abort", giveUp, { once: true });
       try {
-        const request = withWait(identified(wish), wait);
-        return await this.#nodes.follow(request, wait + this.#timeout, hear, stop.signal);
+        const request = withWait(withRequestId(spec), wait);
+        return await this.#nodes.follow(request, wait + this.#timeout, listener, stop.signal);
       } catch (error) {
         signal?.throwIfAborted();
-        if (error !== due && !(mayAskAnew(error) && performance.now() < ends)) {
+        if (error !== due && !(mayRequeue(error) && performance.now() < ends)) {
           throw error;
         }
       } finally {

@@ -16,146 +16,157 @@ declare global {
   }
 }
 
-/** Where the cluster is and who asks. An option wins over its variable. */
+/** The endpoints and credentials of a client. An option overrides its environment variable. */
 export interface ClientOptions {
   /**
-   * `host:port` of some nodes, separated by commas or white space, or a list. `OARLOCK_ENDPOINTS`;
-   * by default those of `oarlock dev`.
+   * Nodes as `host:port`: a list, or a string separated by commas or whitespace. Defaults to
+   * `OARLOCK_ENDPOINTS`, and then to the cluster of `oarlock dev`.
    */
   endpoints?: string | Iterable<string> | undefined;
-  /** Access token. `OARLOCK_ACCESS_TOKEN`, or a file that `OARLOCK_TOKEN_FILE` names. */
+  /** The access token. Defaults to `OARLOCK_ACCESS_TOKEN`, or the file in `OARLOCK_TOKEN_FILE`. */
   token?: string | undefined;
   /**
-   * Authority of the nodes' certificates, as a file or as the text itself: turns on TLS.
+   * The certificate authority of the nodes, as a file path or inline PEM. Enables TLS. Defaults to
    * `OARLOCK_CA`.
    */
   ca?: string | undefined;
-  /** Client certificate, as a file or as the text itself. `OARLOCK_CERT`. */
+  /** The client certificate, as a file path or inline PEM. Defaults to `OARLOCK_CERT`. */
   cert?: string | undefined;
-  /** Key of the client certificate, as a file or as the text itself. `OARLOCK_KEY`. */
+  /** The key of the client certificate, as a file path or inline PEM. Defaults to `OARLOCK_KEY`. */
   key?: string | undefined;
-  /** Sends the token to other machines without TLS, in a private network. `OARLOCK_INSECURE`. */
+  /**
+   * Allows sending the access token to other hosts without TLS, for private networks. Defaults to
+   * `OARLOCK_INSECURE`.
+   */
   insecure?: boolean | undefined;
-  /** Bounds each call, not counting the wait that it asks for. 15 by default. */
+  /**
+   * Limits each request including its retries, but excluding the time spent waiting for a lock.
+   * Defaults to 15.
+   */
   timeout?: number | undefined;
 }
 
-/** How to take one lock or several. */
+/** Options for acquiring one or multiple locks. */
 export interface AcquireOptions {
   /**
-   * How long the lock outlives this process, at least 0.5. It is renewed long before. 30 by
-   * default.
+   * How long the lock stays held if this process dies; at least 0.5. The lease is renewed in the
+   * background well before it expires. Defaults to 30.
    */
   ttl?: number | undefined;
   /**
-   * How long to stand in the queue if the lock is held. 0, the default, throws `LockHeld` at once, and
-   * `Infinity` waits without an end.
+   * How long to wait in the queue if the lock is held. The default of 0 throws `LockHeld`
+   * immediately, and `Infinity` waits indefinitely.
    */
   wait?: number | undefined;
   /**
-   * The name of a holder. If it has the lock, this one shares its token at once, and a release
-   * leaves the holder its lock. The default is `OARLOCK_AS`, for locks that this holder has or waits
-   * for; `false` turns that off.
+   * The name of a named holder. If that holder has the lock, the call joins its grant immediately
+   * with the same token, and the holder keeps the lock after the release. The default is
+   * `OARLOCK_AS`, for locks that this holder has; `false` ignores the variable.
    */
   as?: string | false | undefined;
-  /** Throws `NotHeld` unless that holder has the lock already. */
+  /** Throws `NotHeld` unless the named holder already has the lock. */
   held?: boolean | undefined;
-  /** Who holds the lock, for people. By default `OARLOCK_OWNER`, `as`, or `user@host:pid`. */
+  /**
+   * Describes the holder to other clients. Defaults to `OARLOCK_OWNER`, `as` or `user@host:pid`.
+   */
   owner?: string | undefined;
-  /** Texts that others see with the owner. */
+  /** Key-value pairs that other clients see with the owner. */
   metadata?: Readonly<Record<string, string>> | undefined;
-  /** A build number, a priority, limits to the hold, or how to pass a freeze. */
+  /** Build number, priority, hold time limits, or a way to bypass a freeze. */
   terms?: Terms | undefined;
   /**
-   * Gives up: leaves the queue at once, and gives back what was granted meanwhile. Has no effect on
-   * a lock that is held.
+   * Aborts the acquire: leaves the queue immediately, and releases any concurrent grant. It has no
+   * effect once the lock is held.
    */
   signal?: AbortSignal | undefined;
-  /** Called with each place in the queue. An error, also of a promise, ends the wait. */
+  /** Called whenever the queue position changes. If it throws or rejects, the wait is aborted. */
   onWait?: ((place: Place) => unknown) | undefined;
 }
 
-/** Terms of a deployment. All nodes have to know them, since release 0.2. */
+/** Options for the coordination of deployments. They require release 0.2 or later on all nodes. */
 export interface Terms {
-  /** Why the program wants the lock. Others read it when they are refused or wait. */
+  /** Why the program needs the lock. Clients that wait or are rejected see it. */
   reason?: string | undefined;
   /**
-   * The number of the build that is deployed. It replaces older builds that wait, and no older one
-   * follows it: those throw `Refused` of the type `superseded`.
+   * The number of the build to deploy. It replaces older builds in the queue, and no older build is
+   * granted after it. Those requests throw `Refused` with the type `superseded`.
    */
   build?: number | undefined;
-  /** 0 to 9. Greater ones are served first, equal ones in the order of their arrival. */
+  /** 0 to 9. Higher priorities are served first, and equal ones in order of arrival. */
   priority?: number | undefined;
   /**
-   * After how long the lock is lost, however often it is renewed. Its holder hears of it a third of
+   * The time after which the lock is lost, regardless of renewals. The loss is reported a third of
    * the TTL earlier.
    */
   maxHold?: number | undefined;
-  /** How long after the grant no other client gets the lock, even if it is released before. */
+  /**
+   * The time after the grant during which no other client can acquire the lock, even if it is
+   * released earlier.
+   */
   minHold?: number | undefined;
   /**
-   * `true` takes one of several locks, the first that is free. A number takes so many of them, all
-   * in one step. `tokens` of the lock says which.
+   * `true` acquires the first available of multiple locks. A number acquires that many of them
+   * atomically. `Lock.tokens` shows which ones.
    */
   any?: boolean | number | undefined;
-  /** Passes the freeze with this lease id. */
+  /** Bypasses the freeze with this lease id. */
   under?: string | undefined;
   /**
-   * Passes all freezes and newer builds, for a reason that the audit log keeps. Needs the right
-   * `force`.
+   * Bypasses all freezes and newer builds. The audit log records this reason. Requires the
+   * permission `force`.
    */
   override?: string | undefined;
 }
 
-/** How to take one of several locks. */
+/** The mode and lock-delay of one lock. */
 export interface ClaimOptions {
-  /** Shares the lock with other shared holders. */
+  /** Acquires the lock in shared mode, which admits other shared holders. */
   shared?: boolean | undefined;
-  /** Takes so many permits of `limit`, as of a semaphore. 1 by default if there is a `limit`. */
+  /** The number of permits to acquire out of `limit`, as with a semaphore. Defaults to 1. */
   permits?: number | undefined;
-  /** How many permits there are. All clients name the same number. */
+  /** The total number of permits. All clients must specify the same number. */
   limit?: number | undefined;
-  /** How long the lock stays closed if this holder is lost instead of releasing it. */
+  /** How long the lock stays unavailable if the lease ends without a release. */
   lockDelay?: number | undefined;
 }
 
-/** One of several locks that are taken together. */
+/** One lock of a multi-lock request. */
 export interface Claim extends ClaimOptions {
   name: string;
 }
 
-/** How to take one lock. */
+/** Options for acquiring one lock. */
 export interface LockOptions extends AcquireOptions, ClaimOptions {}
 
-/** How to take the lock of a job that runs once per tick. */
+/** Options of `Client.once`. */
 export interface OnceOptions extends Pick<AcquireOptions, "ttl" | "owner" | "metadata" | "signal"> {
   terms?: Omit<Terms, "minHold"> | undefined;
 }
 
-/** How a named holder takes a lock. */
+/** Options of `NamedHolder.acquire`. */
 export interface HolderLockOptions extends Omit<LockOptions, "as" | "ttl" | "signal"> {
   /** How long the holder lives after each use of its name: up to 366 days, or `Infinity`. */
   ttl: number;
-  /** Ends a wait, and releases nothing: call `release` if the holder should not have the lock. */
+  /** Aborts a wait, but releases nothing: call `release` if the holder should not have the lock. */
   signal?: AbortSignal | undefined;
 }
 
-/** A place in the queue of a lock. */
+/** A position in the queue of a lock. */
 export interface Place {
   lock: string;
   /** 1 for the next in line. */
   position: number;
   /** Estimated seconds until the lock is free, from recent hold times; `null` while unknown. */
   estimate: number | null;
-  /** What stands in the way, as a sentence. */
+  /** A sentence that describes what blocks the request. */
   reason: string;
 }
 
-/** A client of one cluster. Keep it: its calls share connections. */
+/** A client for one cluster. Reuse it, because its calls share connections. */
 export class Client {
   constructor(options?: ClientOptions);
 
-  /** Takes a lock, works, and gives the lock back. Returns what the work returns. */
+  /** Acquires a lock, calls `work`, and releases the lock. Returns the result of `work`. */
   lock<T>(name: string, work: (lock: Lock) => Promise<T> | T): Promise<T>;
   lock<T>(
     name: string,
@@ -163,7 +174,7 @@ export class Client {
     work: (lock: Lock) => Promise<T> | T,
   ): Promise<T>;
 
-  /** Takes several locks together or not at all, works, and gives them back. */
+  /** Acquires multiple locks atomically, calls `work`, and releases them. */
   locks<T>(
     names: Iterable<string | Claim>,
     work: (lock: Lock) => Promise<T> | T,
@@ -174,10 +185,10 @@ export class Client {
     work: (lock: Lock) => Promise<T> | T,
   ): Promise<T>;
 
-  /** Takes a lock, for `await using` or until `release()`. */
+  /** Acquires a lock, which is held until `release()` or the end of an `await using` block. */
   acquire(name: string, options?: LockOptions): Promise<Lock>;
 
-  /** Takes several locks together or not at all. The order of the names cannot cause a deadlock. */
+  /** Acquires multiple locks atomically. The order of the names cannot cause a deadlock. */
   acquireAll(names: Iterable<string | Claim>, options?: AcquireOptions): Promise<Lock>;
 
   /**
@@ -194,48 +205,53 @@ export class Client {
     work: (lock: Lock) => unknown,
   ): Promise<boolean>;
 
-  /** Returns the holder with this name, by default `OARLOCK_AS`. Sends nothing yet. */
+  /** Returns a handle for the named holder, by default `OARLOCK_AS`. Sends no request. */
   holder(name?: string): NamedHolder;
 
-  /** Returns who holds a lock and who waits. `stale` takes the answer of any node. */
+  /**
+   * Returns the holders and waiters of a lock. With `stale`, any node responds from its local
+   * state, which may be out of date.
+   */
   inspect(name: string, options?: { stale?: boolean }): Promise<LockState>;
 
-  /** Yields the locks whose names begin with `prefix`. */
+  /** Yields the locks whose names start with `prefix`. */
   list(prefix?: string): AsyncGenerator<LockState, void, undefined>;
 
   /**
-   * Takes a lock from the holder with this token, or from all, and returns their tokens. The lock
-   * then stays closed for `lockDelay`, or for what remained of the lease.
+   * Revokes the lease with fencing token `token`, or all leases, and returns their tokens. The lock
+   * then stays unavailable for `lockDelay`, by default for the remaining TTL of the lease.
    */
   forceRelease(
     name: string,
     options: { reason: string; token?: number; all?: boolean; lockDelay?: number },
   ): Promise<number[]>;
 
-  /** Returns what a node knows of the cluster, from one that serves if there is any. */
+  /** Returns the cluster status as one node reports it, preferring a node that is ready. */
   status(): Promise<ClusterState>;
 }
 
 /**
- * A holder whose locks outlive this process. Each client with this name and the same access token
- * or certificate is this holder. Its locks end when it releases them, or when no client has used
- * the name for its TTL.
+ * A named holder, whose locks outlive this process. All clients with the same holder name and the
+ * same access token or certificate act as one holder. Its locks are held until they are released,
+ * or until no client has used the name for the holder's TTL.
  */
 export interface NamedHolder {
   readonly name: string;
   /**
-   * Takes a lock for the holder. Nothing renews it in the background. A repeat returns the same
-   * token, and its options replace the earlier ones.
+   * Acquires a lock for the holder. The lock is not renewed in the background. If the holder
+   * already has the lock, the call returns the same token, and its options replace the earlier
+   * ones.
    */
   acquire(lock: string, options: HolderLockOptions): Promise<Grant>;
   /**
-   * Renews all locks of the holder, and returns what it has. `ttl` replaces its TTL. Throws
-   * `NotHeld` if the holder has ended, or does not hold `lock`.
+   * Renews all locks of the holder, and returns its state. `ttl` sets a new TTL. Throws `NotHeld`
+   * if the holder no longer exists or does not hold `lock`.
    */
   renew(options?: { lock?: string | undefined; ttl?: number | undefined }): Promise<HolderState>;
   /**
-   * Releases one lock of the holder, or all, leaves their queues, and returns their names. May be
-   * repeated. Programs that still work under these locks lose them.
+   * Releases one lock of the holder or all of them, cancels its waits for them, and returns their
+   * names. Programs that are still working under these locks lose them. Calling it twice is
+   * harmless.
    */
   release(lock?: string): Promise<string[]>;
 }
@@ -244,11 +260,11 @@ export interface NamedHolder {
 export interface Grant {
   lock: string;
   token: number;
-  /** What is frozen, if the holder holds a freeze instead of a lock. */
+  /** The frozen name or prefix, if this is a freeze instead of a lock. */
   freeze?: string;
 }
 
-/** What a named holder has, as the HTTP API writes it. The times are `null` if it has no TTL. */
+/** The leases and queue positions of a named holder. The times are `null` if it has no TTL. */
 export interface HolderState {
   ttl_ms: number | null;
   remaining_ms: number | null;
@@ -256,63 +272,67 @@ export interface HolderState {
   waiting: { lock: string; position: number }[];
 }
 
-/** A lock that is held, or several that were taken together. */
+/** One held lock, or multiple locks that were acquired atomically. */
 export interface Lock {
-  /** Fires when the lock is lost, with the `LockLost` as its reason. A release does not fire it. */
+  /**
+   * Aborted when the lock is lost, with the `LockLost` as its reason. A release does not abort it.
+   */
   readonly signal: AbortSignal;
-  /** The fencing token. Send it along with each write, and let the resource refuse smaller ones. */
+  /**
+   * The fencing token. Send it with every write, and have the resource reject tokens smaller than
+   * the largest it has seen.
+   */
   readonly token: number;
   /** The fencing token of each lock, by name. */
   readonly tokens: Readonly<Record<string, number>>;
-  /** The right to renew and release the lock: a secret. */
+  /** The lease id. Treat it as a secret: anyone who has it can renew or release the lock. */
   readonly leaseId: string;
   /** Whether the lock was lost. */
   readonly lost: boolean;
-  /** Who waited for the lock when it was last renewed, so that a program can give way. */
+  /** The waiters as of the last renewal. A program can use it to yield the lock. */
   readonly wanted: Wanted | null;
-  /** Returns for how many seconds the lock may still be trusted, without another renewal. */
+  /** Returns the number of seconds for which the lock is safe to use without a renewal. */
   remaining(): number;
   /**
-   * Throws `LockLost` if the lock was lost. Call it before each step that must not happen twice.
+   * Throws `LockLost` if the lock was lost. Call it before each step that must not run concurrently
+   * with another holder.
    */
   raiseIfLost(): void;
-  /**
-   * Gives the lock back, or throws `LockLost` if it was lost before. A second call does nothing.
-   */
+  /** Releases the lock. Throws `LockLost` if it had already been lost. Later calls do nothing. */
   release(): Promise<void>;
   /** Releases the lock at the end of an `await using` block. */
   [Symbol.asyncDispose](): Promise<void>;
 }
 
-/** Any error of this package about a cluster or a lock. */
+/** Base class of all errors about a cluster or a lock. */
 export class OarlockError extends Error {}
-/** A setting or variable cannot be used, or would give the access token away. */
+/** A setting or environment variable is invalid, or would expose the access token. */
 export class SettingsError extends OarlockError {}
-/** No node could answer in time. Nothing was done. */
+/** No node responded in time. The request was not applied. */
 export class Unreachable extends OarlockError {}
-/** The answer was lost: the request may have taken effect, or not. */
+/** The response was lost. The request may or may not have been applied. */
 export class UnknownOutcome extends OarlockError {}
-/** The lock was held and is not held any more, though it was not released. */
+/** The lock is no longer held, although this program did not release it. */
 export class LockLost extends OarlockError {}
 
-/** The cluster said no, and nothing changed. */
+/** The cluster rejected the request. Nothing changed. */
 export class Refused extends OarlockError {
   constructor(message: string, problem?: Problem);
-  /** The answer of the cluster. */
+  /** The body of the error response. */
   readonly problem: Problem;
-  /** The stable code of the problem, such as `forbidden`. */
+  /** The stable error code, such as `forbidden`. */
   readonly type: string;
-  /** Who holds the lock, as far as the cluster says: an owner, or the name of a holder. */
+  /** The current holders of the lock, by owner or holder name, if the response lists them. */
   readonly owners: string[];
 }
-/** Another client holds the lock or waits for it first, or a freeze keeps new clients out. */
+/** Another client holds the lock or is ahead in the queue, or a freeze blocks the lock. */
 export class LockHeld extends Refused {}
-/** A named holder does not hold the lock that it should hold, or does not exist any more. */
+/** A named holder does not hold the expected lock, or no longer exists. */
 export class NotHeld extends Refused {}
-/** The lock was not free within `wait`. The place in the queue is given up. */
+/** The lock did not become available within `wait`. The request has left the queue. */
 export class WaitTimeout extends LockHeld {}
 
-/** The fields of a refusal, as the HTTP API writes them. */
+/** The body of an error response of the HTTP API. */
 export interface Problem {
   type?: string;
   title?: string;
@@ -321,12 +341,12 @@ export interface Problem {
   outcome?: "not_done" | "unknown";
   lock?: string | null;
   holders?: Holder[] | null;
-  /** What keeps new clients out, if the type is `frozen`. */
+  /** The freezes that block the lock, if the type is `frozen`. */
   freezes?: Freeze[];
   [field: string]: unknown;
 }
 
-/** A holder of a lock, as others see it. `metadata["oarlock.as"]` is its name, if it has one. */
+/** A holder of a lock. For a named holder, `metadata["oarlock.as"]` contains its name. */
 export interface Holder {
   owner: string;
   mode: string;
@@ -346,19 +366,19 @@ export interface Waiter {
   metadata: Record<string, string>;
 }
 
-/** Who waits for a lock that this program holds. */
+/** The waiters for a lock that this program holds. */
 export interface Wanted {
-  /** How many requests wait. */
+  /** The number of waiting requests. */
   waiting: number;
-  /** The first of them. */
+  /** The waiter at the head of the queue. */
   first: Waiter;
-  /** The newest build among them, if any has a build. */
+  /** The highest build number among the waiters, if any has one. */
   newestBuild: number | null;
 }
 
-/** A freeze, which keeps new clients out of the locks that it covers. */
+/** A freeze, which blocks new grants of the locks that it covers. */
 export interface Freeze {
-  /** A lock, or with a slash at its end everything below it. */
+  /** A lock name or, with a trailing slash, a prefix. */
   name: string;
   owner: string;
   reason?: string;
@@ -366,12 +386,12 @@ export interface Freeze {
   since: string;
   /** `null` if it lasts until it is lifted. */
   ends_in_ms: number | null;
-  /** What stays open. */
+  /** The names that the freeze does not block. */
   except: string[];
   metadata: Record<string, string>;
 }
 
-/** The state of a lock, as the HTTP API writes it. */
+/** The state of a lock, as the HTTP API returns it. */
 export interface LockState {
   lock: string;
   held: boolean;
@@ -381,9 +401,9 @@ export interface LockState {
   queue_length: number;
   last_token: number | null;
   token_ceiling: number;
-  /** The freezes that cover the lock. `list` leaves them out, and `newest_build`. */
+  /** The freezes that cover the lock. `list` omits `freezes` and `newest_build`. */
   freezes?: Freeze[];
-  /** The newest build that was granted the lock lately. */
+  /** The highest build number that was recently granted the lock. */
   newest_build?: number;
 }
 
@@ -395,7 +415,9 @@ export interface Member {
   voter: boolean;
 }
 
-/** What a node knows of its cluster. `ready` and a `leader_id` mean that it serves. */
+/**
+ * The cluster status as one node reports it. The node serves if `ready` and `leader_id` are set.
+ */
 export interface ClusterState {
   cluster_id: string | null;
   node_id: number;
@@ -406,27 +428,27 @@ export interface ClusterState {
 }
 
 /**
- * The newest token of each lock that a service has seen. Take the names from the program, not from
- * requests.
+ * Tracks the highest fencing token that a service has seen for each lock. Entries are never
+ * evicted, so lock names must come from the program and not from requests.
  */
 export interface Fences {
-  /** Returns the newest token of a lock, if one was ever shown. */
+  /** Returns the highest token seen for a lock, if any. */
   newest(lock: string): number | undefined;
   /**
-   * Accepts the newest token of a lock and greater ones, which it remembers, and throws
-   * `TokenRefused` for others.
+   * Accepts and records a token that is at least as high as any seen for the lock. Throws
+   * `TokenRefused` otherwise.
    */
   check(lock: string, token: string | number | undefined): Promise<number>;
 }
 
 export const Fences: {
-  /** Keeps the tokens in memory. A restart of the service forgets them. */
+  /** Stores the tokens in memory. They are lost when the service restarts. */
   inMemory(): Fences;
-  /** Keeps the tokens in a file, which belongs to one process. */
+  /** Stores the tokens in a file, which only one process may use. */
   inFile(path: string): Promise<Fences>;
 };
 
-/** Why a request may not act under a lock. */
+/** The fencing token of a request was rejected. */
 export class TokenRefused extends OarlockError {
   constructor(
     lock: string,
@@ -436,24 +458,24 @@ export class TokenRefused extends OarlockError {
   );
   readonly lock: string;
   readonly flaw: "missing" | "malformed" | "stale" | "not-remembered";
-  /** The newest token of the lock that is known here. */
+  /** The highest token that this guard has seen for the lock. */
   readonly newest: number | undefined;
 }
 
-/** What a guarded handler needs to see of a request. */
+/** The part of a request that `fenced` uses. */
 export interface FencedRequest {
   headers: Readonly<Record<string, string | string[] | undefined>>;
 }
 
-/** What a guarded handler needs of a response. */
+/** The part of a response that `fenced` uses. */
 export interface FencedResponse {
   writeHead(status: number, headers: Record<string, string>): unknown;
   end(body: string): unknown;
 }
 
 /**
- * Returns a handler for `node:http`, Express and others of their form that passes on requests whose
- * header `Oarlock-Token` has the newest token of the lock, and answers all others.
+ * Wraps a handler for `node:http`, Express or a compatible framework. The wrapper rejects requests
+ * without a current token for the lock in the header `Oarlock-Token`.
  */
 export function fenced<
   Q extends FencedRequest = any,

@@ -1,4 +1,4 @@
-// What the package exports. Its types stand in index.d.ts.
+// The exports of the package. Their types and documentation are in index.d.ts.
 
 export { Client } from "./client.js";
 export {

@@ -1,18 +1,18 @@
-// A lock that is held, as the program sees it.
+// The `Lock` object that a program receives. Its members are documented in index.d.ts.
 
 import { release } from "./locking.js";
 
-/** @typedef {import("./holding.js").Holding} Holding */
+/** @typedef {import("./renewal.js").HeldLeases} HeldLeases */
 
 export class Lock {
-  /** @type {Holding} */
+  /** @type {HeldLeases} */
   #holding;
   /** @type {Promise<void> | undefined} */
   #ending;
   #timeout;
 
   /**
-   * @param {Holding} holding
+   * @param {HeldLeases} holding
    * @param {number} timeout
    */
   constructor(holding, timeout) {
@@ -57,7 +57,7 @@ export class Lock {
 
   async release() {
     if (this.#ending !== undefined) {
-      // The first call has its result.
+      // Only the first call reports an error.
       return await this.#ending.catch(() => {});
     }
     this.#ending = release(this.#holding, this.#timeout);

@@ -1,46 +1,47 @@
-// Taking and giving back locks.
+// Acquires and releases locks.
 //
-// A caller that gives up leaves the queue by the lease id that comes with each place: a closed
-// connection alone would keep the place for a while.
+// After a disconnect, the cluster retains a waiter for a grace period. A caller that gives up
+// therefore leaves the queue explicitly, by releasing the lease id from its `queued` event.
 
 import { sleep } from "./clock.js";
 import { LockHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout } from "./errors.js";
-import { Holding, leasesOf } from "./holding.js";
-import { isOfOneCopy } from "./nodes.js";
-import { identified } from "./requests.js";
+import { HeldLeases, leasesOf } from "./renewal.js";
+import { isInconclusive } from "./nodes.js";
+import { withRequestId } from "./requests.js";
 import { warn } from "./warn.js";
 
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./nodes.js").Result} Result */
 /** @typedef {import("./requests.js").Request} Request */
-/** @typedef {import("./requests.js").Wish} Wish */
+/** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
 /**
- * How long the cluster keeps the place of a waiter that it does not hear: longer than a silent node
- * stays unnoticed, and than it takes to reach another.
+ * How long the cluster retains a disconnected waiter. It must exceed the time to detect a hung node
+ * (`timeouts.streamIdle`) and to reach another one.
  */
 const GRACE = 20_000;
-/** Longest wait of one request, in milliseconds. A longer one is asked for again. */
-export const WAIT_ONCE_MOST = 3_600_000;
-/** For how long a call that was given up waits until nothing of it is left behind. */
-const CLEANUP_MOST = 3_000;
+/** The longest wait that one request can specify, in milliseconds. */
+export const REQUEST_WAIT_MAX = 3_600_000;
+/** How long an aborted acquire waits for its cleanup. */
+const CLEANUP_MAX = 3_000;
 /**
- * How long a lost lock may take to be given back. It may live, though its holder must not trust it.
+ * Timeout for the release of a lost lock. The lease may still exist in the cluster, and releasing
+ * it frees the lock sooner.
  */
-const LOST_RELEASE_MOST = 1_000;
-/** Answers to a repeated request that say that its first place, or its grant, is gone. */
-const PLACE_LOST = ["lease-gone", "lease-unknown"];
+const LOST_RELEASE_MAX = 1_000;
+/** Error codes with which a retry reports that its queue entry or its grant no longer exists. */
+const LEASE_ENDED = ["lease-gone", "lease-unknown"];
 
-/** One request for locks, which its caller may give up at any time. */
-class Asking {
+/** One acquire request, which the caller may abort at any time. */
+class Acquisition {
   #isKnown;
   #known = () => {};
   #nodes;
   #timeout;
-  #wish;
+  #spec;
 
   /**
-   * Lease ids by the names of the locks, as far as a node told them.
+   * The lease ids from the `queued` events, by lock name.
    * @type {Map<string, string>}
    */
   #places = new Map();
@@ -48,24 +49,24 @@ class Asking {
 
   /**
    * @param {Nodes} nodes
-   * @param {Wish} wish
+   * @param {AcquireSpec} spec
    * @param {number} wait
    * @param {number} timeout
-   * @param {(event: any) => void} hear
+   * @param {(event: any) => void} listener
    */
-  constructor(nodes, wish, wait, timeout, hear) {
+  constructor(nodes, spec, wait, timeout, listener) {
     this.#nodes = nodes;
-    this.#wish = wish;
+    this.#spec = spec;
     this.#timeout = timeout;
     /**
-     * Settles when there is something to give back, or nothing any more.
+     * Resolves once cleanup can proceed: all lease ids are known, or the request has finished.
      * @type {Promise<void>}
      */
     this.#isKnown = new Promise((resolve) => {
       this.#known = () => resolve(undefined);
     });
-    this.granted = this.#take(wait, hear);
-    /** Whether it ended without a grant, and left nothing behind. */
+    this.granted = this.#take(wait, listener);
+    /** Whether the request has finished without a grant. */
     this.hasFailed = false;
     this.granted.then(this.#known, () => {
       this.hasFailed = true;
@@ -73,31 +74,31 @@ class Asking {
     });
   }
 
-  /** Leaves nothing behind: neither a place in a queue nor a lock that was granted meanwhile. */
+  /** Leaves the queues, and releases the locks if they were granted in the meantime. */
   async undo() {
     await Promise.race([this.#isKnown, sleep(this.#timeout, { ref: false })]);
     this.#stop.abort();
     const ids = new Set(this.#places.values());
-    // The end of a wait that was stopped is an error, and its places are known.
+    // An aborted wait rejects. Its lease ids are already in `ids`.
     const holding = await this.granted.catch(() => undefined);
     holding?.leases.forEach((lease) => ids.add(lease.id));
-    await giveBack(this.#nodes, ids, this.#timeout);
+    await releaseLeases(this.#nodes, ids, this.#timeout);
   }
 
   /**
    * @param {number} wait
-   * @param {(event: any) => void} hear
+   * @param {(event: any) => void} listener
    */
-  async #take(wait, hear) {
-    const request = identified(this.#wish);
-    const answer = wait > 0
-      ? await this.#queue(request, wait, hear)
-      : await askOnce(this.#nodes, request, this.#timeout);
-    const holding = new Holding(this.#nodes, leasesOf(answer), this.#wish);
+  async #take(wait, listener) {
+    const request = withRequestId(this.#spec);
+    const reply = wait > 0
+      ? await this.#queue(request, wait, listener)
+      : await tryAcquire(this.#nodes, request, this.#timeout);
+    const holding = new HeldLeases(this.#nodes, leasesOf(reply), this.#spec);
     try {
       await holding.confirm();
     } catch (error) {
-      await cleanUp(giveBack(this.#nodes, holding.leases.map(({ id }) => id), this.#timeout));
+      await cleanUp(releaseLeases(this.#nodes, holding.leases.map(({ id }) => id), this.#timeout));
       throw error;
     }
     return holding;
@@ -106,17 +107,17 @@ class Asking {
   /**
    * @param {Request} request
    * @param {number} wait
-   * @param {(event: any) => void} hear
+   * @param {(event: any) => void} listener
    */
-  #queue(request, wait, hear) {
+  #queue(request, wait, listener) {
     const note = (/** @type {any} */ event) => {
       if (event.lease_id) {
         this.#places.set(event.lock, event.lease_id);
       }
-      if (this.#places.size === this.#wish.locks.length) {
+      if (this.#places.size === this.#spec.locks.length) {
         this.#known();
       }
-      hear(event);
+      listener(event);
     };
     const limit = wait + this.#timeout;
     return this.#nodes.follow(withWait(request, wait), limit, note, this.#stop.signal);
@@ -124,26 +125,28 @@ class Asking {
 }
 
 /**
- * Asks without a wait. Makes a refusal final whose copies may still be on their way: a slow node
- * could send one to the leader when the lock is free again, for a client that has given up. The
- * cluster remembers the id of a request that waited, however briefly, and answers all copies
- * alike.
+ * Sends an acquire that does not wait.
+ *
+ * The cluster does not record an immediate rejection for deduplication. If the request was hedged,
+ * a delayed copy could therefore acquire the lock after this call has reported a failure. To make
+ * the rejection final, the request is sent once more with a wait of 1 ms. The cluster records that
+ * outcome and returns it for all copies.
  * @param {Nodes} nodes
  * @param {Request} request
  * @param {number} timeout
  * @returns {Promise<Result>}
  */
-export async function askOnce(nodes, request, timeout) {
+export async function tryAcquire(nodes, request, timeout) {
   const tally = { sends: 0 };
   try {
-    return await nodes.ask(request, timeout, { tally });
+    return await nodes.send(request, timeout, { tally });
   } catch (error) {
     if (!(error instanceof LockHeld) || tally.sends < 2) {
       throw error;
     }
     const again = { ...request, body: { ...request.body, wait_ms: 1 } };
-    return await nodes.ask(again, timeout).catch((failure) => {
-      throw failure instanceof Refused && !isOfOneCopy(failure) ? error : new UnknownOutcome(
+    return await nodes.send(again, timeout).catch((failure) => {
+      throw failure instanceof Refused && !isInconclusive(failure) ? error : new UnknownOutcome(
         `the lock was held, and a node that is silent may still take it: ${failure.message}`,
       );
     });
@@ -151,7 +154,7 @@ export async function askOnce(nodes, request, timeout) {
 }
 
 /**
- * Returns a request for locks that stands in their queues for so many milliseconds.
+ * Returns a copy of an acquire that waits for up to `wait` milliseconds.
  * @param {Request} request
  * @param {number} wait
  */
@@ -161,17 +164,17 @@ export function withWait(request, wait) {
 }
 
 /**
- * Returns whether a request lost its place in the queue, and the program did not give it up.
+ * Returns whether the request lost its queue entry for a reason other than a release.
  * @param {unknown} error
  * @returns {error is Refused}
  */
-export function mayAskAnew(error) {
-  const isLost = error instanceof Refused && PLACE_LOST.includes(error.type);
+export function mayRequeue(error) {
+  const isLost = error instanceof Refused && LEASE_ENDED.includes(error.type);
   return isLost && error.problem.how !== "released";
 }
 
 /**
- * Returns the place that an event of the cluster reports.
+ * Converts a `queued` event to a `Place`.
  * @param {any} event
  * @returns {import("./index.js").Place}
  */
@@ -185,68 +188,68 @@ export function placeOf(event) {
 }
 
 /**
- * Takes the locks, or waits for them as long as the wish says.
+ * Acquires the locks, waiting for up to `spec.wait` milliseconds.
  * @param {Nodes} nodes
- * @param {Wish} wish
+ * @param {AcquireSpec} spec
  * @param {number} timeout
  * @param {AbortSignal | undefined} signal
  * @param {(event: any) => unknown} onQueued
  */
-export async function acquire(nodes, wish, timeout, signal, onQueued) {
+export async function acquire(nodes, spec, timeout, signal, onQueued) {
   signal?.throwIfAborted();
-  const ends = performance.now() + (wish.wait || timeout);
-  for (let wait = wish.wait;; wait = wish.wait && Math.max(ends - performance.now(), 1)) {
+  const ends = performance.now() + (spec.wait || timeout);
+  for (let wait = spec.wait;; wait = spec.wait && Math.max(ends - performance.now(), 1)) {
     try {
-      const once = Math.min(wait, WAIT_ONCE_MOST);
-      return await patiently(nodes, wish, once, timeout, signal, onQueued);
+      const requestWait = Math.min(wait, REQUEST_WAIT_MAX);
+      return await acquireOnce(nodes, spec, requestWait, timeout, signal, onQueued);
     } catch (error) {
-      if (error instanceof WaitTimeout && wait > WAIT_ONCE_MOST) {
+      if (error instanceof WaitTimeout && wait > REQUEST_WAIT_MAX) {
         continue;
       }
-      if (!mayAskAnew(error)) {
+      if (!mayRequeue(error)) {
         throw error;
       }
       if (performance.now() >= ends) {
         throw new WaitTimeout(
-          `${wish.names}: the place in the queue was lost; try again`,
+          `${spec.names}: the place in the queue was lost; try again`,
           error.problem,
         );
       }
-      warn(`${wish.names}: the place in the queue was lost; asking anew`);
+      warn(`${spec.names}: the place in the queue was lost; asking anew`);
     }
   }
 }
 
 /**
- * Sends one request, and takes it back if the program gives it up or its function throws.
+ * Sends one request, and undoes it if the signal is aborted or `onQueued` throws.
  * @param {Nodes} nodes
- * @param {Wish} wish
+ * @param {AcquireSpec} spec
  * @param {number} wait
  * @param {number} timeout
  * @param {AbortSignal | undefined} signal
  * @param {(event: any) => unknown} onQueued May return a promise.
  */
-async function patiently(nodes, wish, wait, timeout, signal, onQueued) {
+async function acquireOnce(nodes, spec, wait, timeout, signal, onQueued) {
   /** @type {(reason: unknown) => void} */
   let giveUp = () => {};
   const givenUp = new Promise((_, reject) => {
     giveUp = reject;
   });
   const stop = () => giveUp(signal?.reason);
-  const asking = new Asking(nodes, wish, wait, timeout, (event) => {
+  const acquisition = new Acquisition(nodes, spec, wait, timeout, (event) => {
     new Promise((resolve) => resolve(onQueued(event))).catch(giveUp);
   });
   signal?.addEventListener("abort", stop, { once: true });
   try {
-    await Promise.race([asking.granted, givenUp]);
+    await Promise.race([acquisition.granted, givenUp]);
     signal?.throwIfAborted();
-    const holding = await asking.granted;
-    holding.keep();
+    const holding = await acquisition.granted;
+    holding.keepAlive();
     return holding;
   } catch (error) {
-    // Without a known outcome the request may still stand in the queues.
-    if (!asking.hasFailed || error instanceof UnknownOutcome) {
-      await cleanUp(asking.undo());
+    // After an unknown outcome, the request may still be queued.
+    if (!acquisition.hasFailed || error instanceof UnknownOutcome) {
+      await cleanUp(acquisition.undo());
     }
     throw error;
   } finally {
@@ -255,24 +258,24 @@ async function patiently(nodes, wish, wait, timeout, signal, onQueued) {
 }
 
 /**
- * Gives the locks back, or says that they were lost before.
+ * Releases the locks. Throws `LockLost` if they had already been lost.
  *
- * Without an answer they stay closed until their TTL ends: that is a warning, and no error, because
- * the work under the locks is done.
- * @param {Holding} holding
+ * If no node responds, the locks stay held until their TTL expires. That is only a warning, because
+ * the work under the locks has completed.
+ * @param {HeldLeases} holding
  * @param {number} timeout
  */
 export async function release(holding, timeout) {
   const ids = holding.leases.map((lease) => lease.id);
   const left = holding.remaining();
   if (!holding.release()) {
-    await cleanUp(giveBack(holding.nodes, ids, LOST_RELEASE_MOST));
+    await cleanUp(releaseLeases(holding.nodes, ids, LOST_RELEASE_MAX));
     throw holding.signal.reason;
   }
   try {
-    await giveBack(holding.nodes, ids, Math.min(timeout, Math.max(left, LOST_RELEASE_MOST)));
+    await releaseLeases(holding.nodes, ids, Math.min(timeout, Math.max(left, LOST_RELEASE_MAX)));
   } catch (error) {
-    if (error instanceof Refused && PLACE_LOST.includes(error.type)) {
+    if (error instanceof Refused && LEASE_ENDED.includes(error.type)) {
       throw holding.lose(error.message);
     }
     if (!(error instanceof OarlockError)) {
@@ -283,14 +286,14 @@ export async function release(holding, timeout) {
 }
 
 /**
- * Releases leases that are held, and leaves the queues of those that wait.
+ * Releases leases. For a lease that is still queued, this cancels the wait.
  * @param {Nodes} nodes
  * @param {Iterable<string>} ids
  * @param {number} limit
  */
-async function giveBack(nodes, ids, limit) {
+async function releaseLeases(nodes, ids, limit) {
   const calls = Array.from(ids, (id) => {
-    return nodes.ask({ method: "DELETE", path: `/v1/leases/${id}`, expects: "released" }, limit);
+    return nodes.send({ method: "DELETE", path: `/v1/leases/${id}`, expects: "released" }, limit);
   });
   const ended = await Promise.allSettled(calls);
   const failed = ended.find((call) => call.status === "rejected");
@@ -300,16 +303,16 @@ async function giveBack(nodes, ids, limit) {
 }
 
 /**
- * Waits a moment for work that leaves nothing behind. It goes on if it takes longer.
+ * Waits briefly for a cleanup, which continues in the background if it takes longer.
  * @param {Promise<void>} work
  */
 async function cleanUp(work) {
   const done = new AbortController();
   const finished = work.catch((error) => {
-    // After a refusal there is nothing that could end.
+    // A rejection means that the lease had already ended.
     if (!(error instanceof Refused)) {
       warn(`a lock may stay closed until its TTL ends: ${error.message}`);
     }
   }).finally(() => done.abort());
-  await Promise.race([finished, sleep(CLEANUP_MOST, { signal: done.signal })]);
+  await Promise.race([finished, sleep(CLEANUP_MAX, { signal: done.signal })]);
 }

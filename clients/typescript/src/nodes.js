@@ -1,185 +1,191 @@
-// The nodes of a cluster: finds one that answers, and repeats what was lost.
+// Sends requests to a cluster, with retries, failover and hedging.
 //
-// A request goes to one node. If that node is silent for a while, the next one is asked as well,
-// and the first answer counts: a hung node delays a call by that while only, and a slow cluster
-// still answers. This is safe because every request that changes something is repeatable, or is
-// sent once.
+// A request first goes to one node. If that node does not respond within the hedging delay, the
+// request is also sent to the next node, and the first response wins. A hung node thus costs only
+// the hedging delay, and a cluster that is merely slow can still complete the first attempt.
+// Duplicates are safe because only idempotent requests are hedged or retried after an ambiguous
+// failure. An attempt has one of three results:
 //
-//     answered   return it, or throw what the cluster refused
-//     missed     certainly not done: ask the next node
-//     doubt      perhaps done: ask the next node; without an answer the outcome is unknown
+//     response      return the reply, or throw the rejection
+//     not applied   try the next node; throw `Unreachable` at the deadline
+//     ambiguous     try the next node; throw `UnknownOutcome` at the deadline
 //
-// A certificate that no node accepts ends the call: it would be refused again.
+// If every node rejects the client certificate, the call fails early, since retries cannot help.
 
-import { Attempt, Failed, pace, Uncertified } from "./attempt.js";
+import { Attempt, AttemptError, CertificateRejectedError, timeouts } from "./attempt.js";
 import { clock } from "./clock.js";
 import { Connections } from "./connection.js";
-import { Refused, SettingsError, uncertified, UnknownOutcome, Unreachable } from "./errors.js";
-import { Keeper } from "./keeper.js";
-import { sendMany } from "./many.js";
-import { Room } from "./room.js";
+import { certificateError, Refused, SettingsError, UnknownOutcome, Unreachable } from "./errors.js";
+import { KeepAliveScheduler } from "./keepalive.js";
+import { runPipelined } from "./pipeline.js";
+import { Limiter } from "./limiter.js";
 
-/** @typedef {import("./attempt.js").Answer} Answer */
+/** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./requests.js").Request} Request */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 /** @typedef {import("./settings.js").Settings} Settings */
 
 /**
- * @typedef {Answer & { firstSentAt: number }} Result An answer, and when the first node was asked.
+ * @typedef {Reply & { firstSentAt: number }} Result A reply, and the start of the first attempt.
  */
 
-/** The time for an answer grows so much with each silent node, to spare a cluster that is slow. */
-const PATIENCE_GROWTH = 1.5;
+/** The hedging delay grows by this factor per unresponsive node, to spare a slow cluster. */
+const HEDGE_DELAY_GROWTH = 1.5;
 /**
- * Proxies and nodes of earlier releases know no connections for many calls. They are asked again after
- * so many milliseconds.
+ * Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
+ * client waits this many milliseconds before it tries again.
  */
-const MANY_PAUSE = 60_000;
-/** First and longest pause in milliseconds after all nodes failed; half of it is random. */
-const PAUSE_LEAST = 50;
-const PAUSE_MOST = 1_000;
-/** The pause of a try that is too late. The call ends first. */
-const PAUSE_BEYOND = 3_600_000;
+const PIPELINE_RETRY_AFTER = 60_000;
+/** Bounds of the exponential backoff after all nodes have failed. Jitter halves it at most. */
+const BACKOFF_MIN = 50;
+const BACKOFF_MAX = 1_000;
+/** A backoff that outlasts the call. It suppresses a retry that would start too late. */
+const BACKOFF_NEVER = 3_600_000;
 
-/** The nodes that the settings name, and the connections to them. */
+/** The configured nodes of one cluster, and the connections to them. */
 export class Nodes {
   #connections;
   #endpoints;
   #first;
-  /** When connections for many calls are tried again. */
-  #manyFrom = 0;
-  #room = new Room();
-  #roomOfRenewals = new Room();
+  /** The time before which no pipelined connection is attempted. */
+  #pipelineRetryAt = 0;
+  #limiter = new Limiter();
+  #renewalLimiter = new Limiter();
 
   /** @param {Settings} settings */
   constructor(settings) {
     this.#connections = new Connections(settings);
     this.#endpoints = settings.endpoints;
-    /** Index of the node that is asked first: the last one that gave no reason for doubt. */
+    /** Index of the node to try first. It advances when that node fails. */
     this.#first = 0;
-    this.keeper = new Keeper((...renewals) => this.askMany(...renewals));
+    this.scheduler = new KeepAliveScheduler((...renewals) => this.sendPipelined(...renewals));
   }
 
   /**
-   * Returns the answer to a request, within so many milliseconds.
+   * Sends a request with retries, and returns the reply within `limit` milliseconds.
    * @param {Request} request
    * @param {number} limit
    * @param {object} how
-   * @param {number} [how.patience] After so long the next node is asked, too.
+   * @param {number} [how.hedgeDelay] The time after which the request also goes to the next node.
    * @param {boolean} [how.isBackground] Does not keep the process alive.
-   * @param {boolean} [how.isRenewal] Other calls do not hold it up.
-   * @param {{ sends: number }} [how.tally] Learns how often the request was sent, also if the call
-   *   fails.
+   * @param {boolean} [how.isRenewal] Uses a separate concurrency limit.
+   * @param {{ sends: number }} [how.tally] Receives the number of sends, even if the call fails.
    * @returns {Promise<Result>}
    */
-  async ask(request, limit, how = {}) {
+  async send(request, limit, how = {}) {
     const ends = performance.now() + limit;
-    const room = how.isRenewal ? this.#roomOfRenewals : this.#room;
-    // Nodes are no slower for a call that waits here, so the patience with them begins later.
-    if (!await room.enter(limit, how.isBackground ?? false)) {
+    const limiter = how.isRenewal ? this.#renewalLimiter : this.#limiter;
+    // Time spent waiting for a slot does not count towards the hedging delay.
+    if (!await limiter.acquire(limit, how.isBackground ?? false)) {
       throw unreachable("too many calls of this program are under way");
     }
     try {
-      return await this.#ask(request, ends, how);
+      return await this.#sendWithRetries(request, ends, how);
     } finally {
-      room.leave();
+      limiter.release();
     }
   }
 
   /**
    * @param {Request} request
    * @param {number} ends
-   * @param {NonNullable<Parameters<Nodes["ask"]>[2]>} how
+   * @param {NonNullable<Parameters<Nodes["send"]>[2]>} how
    * @returns {Promise<Result>}
    */
-  async #ask(request, ends, { patience = pace.patience, isBackground = false, isRenewal, tally }) {
-    // Even the latest try of a renewal may save the lock.
-    const search = new Search(this, request, isBackground, isRenewal ? Infinity : ends);
+  async #sendWithRetries(
+    request,
+    ends,
+    { hedgeDelay = timeouts.hedgeDelay, isBackground = false, isRenewal, tally },
+  ) {
+    // A renewal is retried until the very end: even a last-moment one can save the lock.
+    const state = new RetryState(this, request, isBackground, isRenewal ? Infinity : ends);
     /** @type {Set<Attempt>} */
     const running = new Set();
     try {
       for (let left; (left = ends - performance.now()) > 0;) {
-        const newest = search.next().ask(left);
+        const newest = state.next().start(left);
         running.add(newest);
-        const movesOn = request.isOnce ? ends : performance.now() + newest.pause + patience;
+        const hedgeAt = request.isAtMostOnce
+          ? ends
+          : performance.now() + newest.backoff + hedgeDelay;
         while (running.has(newest)) {
-          const wait = Math.min(movesOn, ends) - performance.now();
+          const wait = Math.min(hedgeAt, ends) - performance.now();
           const ended = await firstOf(running, wait, isBackground);
           if (ended === undefined) {
             this.avoid(newest);
-            patience *= PATIENCE_GROWTH;
+            hedgeDelay *= HEDGE_DELAY_GROWTH;
             break;
           }
           running.delete(ended);
-          const answer = search.judge(ended);
-          if (answer !== undefined) {
-            return answer;
+          const reply = state.evaluate(ended);
+          if (reply !== undefined) {
+            return reply;
           }
         }
       }
     } finally {
       running.forEach((attempt) => attempt.cancel());
       if (tally !== undefined) {
-        tally.sends = search.sends;
+        tally.sends = state.sends;
       }
     }
-    throw search.failure();
+    throw state.failure();
   }
 
   /**
-   * Sends requests over one connection, and passes the number and answer of each on. Leaves out those
-   * that are refused, and those that no node answers: they may do better alone.
+   * Pipelines requests over one connection, and passes each index and reply to `listener`. Requests
+   * that are rejected or get no response are skipped; the caller retries them individually.
    * @param {readonly Request[]} requests
-   * @param {number} patience
-   * @param {(index: number, answer: Answer) => void} hear
+   * @param {number} hedgeDelay
+   * @param {(index: number, reply: Reply) => void} listener
    */
-  async askMany(requests, patience, hear) {
-    if (performance.now() < this.#manyFrom) {
+  async sendPipelined(requests, hedgeDelay, listener) {
+    if (performance.now() < this.#pipelineRetryAt) {
       return;
     }
-    let [answered, strange] = [0, 0];
-    this.#connections.access.look();
+    let [completed, unsupported] = [0, 0];
+    this.#connections.credentials.reloadIfDue();
     for (const endpoint of this.inOrder()) {
       let address = "";
-      const note = (/** @type {Answer | undefined} */ answer) => {
-        answered += 1;
-        if (answer !== undefined) {
-          hear(answered - 1, answer);
+      const note = (/** @type {Reply | undefined} */ reply) => {
+        completed += 1;
+        if (reply !== undefined) {
+          listener(completed - 1, reply);
         }
       };
-      const left = requests.slice(answered);
+      const left = requests.slice(completed);
       try {
-        return await sendMany(this.#connections, endpoint, left, patience, note, (found) => {
+        return await runPipelined(this.#connections, endpoint, left, hedgeDelay, note, (found) => {
           address = found;
         });
       } catch (error) {
-        if (error instanceof Failed && error.isForeign) {
-          strange += 1;
+        if (error instanceof AttemptError && error.isForeign) {
+          unsupported += 1;
         } else {
           this.avoid({ endpoint, address });
         }
       }
     }
-    if (strange === this.#endpoints.length) {
-      this.#manyFrom = performance.now() + MANY_PAUSE;
+    if (unsupported === this.#endpoints.length) {
+      this.#pipelineRetryAt = performance.now() + PIPELINE_RETRY_AFTER;
     }
   }
 
   /**
-   * Waits for the answer over a stream of events, and moves on from nodes that go silent.
+   * Sends a waiting acquire as an event stream, and fails over when the stream goes idle.
    * @param {Request} request
    * @param {number} limit
-   * @param {(event: any) => void} hear Gets each place in a queue.
-   * @param {AbortSignal} signal Ends the wait. The caller knows whether something is left behind.
+   * @param {(event: any) => void} listener Receives each `queued` event.
+   * @param {AbortSignal} signal Aborts the wait. The caller is responsible for any cleanup.
    * @returns {Promise<Result>}
    */
-  async follow(request, limit, hear, signal) {
+  async follow(request, limit, listener, signal) {
     const ends = performance.now() + limit;
-    const search = new Search(this, request, false, ends);
-    let patience = pace.patience;
+    const state = new RetryState(this, request, false, ends);
+    let hedgeDelay = timeouts.hedgeDelay;
     for (let left = limit; left > 0; left = ends - performance.now()) {
-      const first = Math.min(patience, pace.silence);
-      const attempt = search.next().listen(hear, first, search.sendsUntil);
+      const first = Math.min(hedgeDelay, timeouts.streamIdle);
+      const attempt = state.next().listen(listener, first, state.sendsUntil);
       const stop = () => attempt.cancel();
       signal.addEventListener("abort", stop, { once: true });
       const ended = await firstOf(new Set([attempt]), left, false);
@@ -189,36 +195,38 @@ export class Nodes {
       if (ended === undefined) {
         break;
       }
-      const answer = search.judge(ended);
-      if (answer !== undefined) {
-        return answer;
+      const reply = state.evaluate(ended);
+      if (reply !== undefined) {
+        return reply;
       }
-      patience *= attempt.isHeard ? 1 : PATIENCE_GROWTH;
+      hedgeDelay *= attempt.hasResponse ? 1 : HEDGE_DELAY_GROWTH;
     }
-    throw search.failure();
+    throw state.failure();
   }
 
   /**
-   * Asks all nodes once, side by side, and returns what those that answer say.
+   * Sends a request to all nodes concurrently, and returns the bodies of the replies that arrive.
    * @param {Request} request
    * @param {number} limit
    */
   async each(request, limit) {
     const attempts = this.#endpoints.map((endpoint) => this.attempt(request, endpoint, 0, false));
-    const ended = await Promise.all(attempts.map((attempt) => attempt.ask(limit).ended));
-    const refused = ended.find(({ error }) => error !== undefined && !(error instanceof Failed));
-    if (refused !== undefined) {
-      throw refused.error;
+    const ended = await Promise.all(attempts.map((attempt) => attempt.start(limit).ended));
+    const rejected = ended.find(({ error }) =>
+      error !== undefined && !(error instanceof AttemptError)
+    );
+    if (rejected !== undefined) {
+      throw rejected.error;
     }
-    const answers = ended.flatMap(({ answer }) => answer === undefined ? [] : [answer.data]);
-    if (answers.length === 0) {
-      throw unreachable(/** @type {Failed} */ (ended[0]?.error).message);
+    const replies = ended.flatMap(({ reply }) => reply === undefined ? [] : [reply.data]);
+    if (replies.length === 0) {
+      throw unreachable(/** @type {AttemptError} */ (ended[0]?.error).message);
     }
-    return answers;
+    return replies;
   }
 
   /**
-   * Lets later calls begin with another node, and later tries with another address.
+   * Makes later calls start at another node, and later attempts use another address.
    * @param {{ endpoint: Endpoint, address: string }} failed
    */
   avoid({ endpoint, address }) {
@@ -228,25 +236,25 @@ export class Nodes {
     this.#connections.avoid(endpoint, address);
   }
 
-  /** Returns the nodes in the order in which a call tries them. */
+  /** Returns the endpoints in the order in which a call tries them. */
   inOrder() {
     return [...this.#endpoints.slice(this.#first), ...this.#endpoints.slice(0, this.#first)];
   }
 
   /**
-   * Returns a try that has not begun.
+   * Creates an attempt without starting it.
    * @param {Request} request
    * @param {Endpoint} endpoint
-   * @param {number} pause
+   * @param {number} backoff
    * @param {boolean} isBackground
    */
-  attempt(request, endpoint, pause, isBackground) {
-    return new Attempt(this.#connections, request, endpoint, pause, isBackground);
+  attempt(request, endpoint, backoff, isBackground) {
+    return new Attempt(this.#connections, request, endpoint, backoff, isBackground);
   }
 }
 
 /**
- * Returns the first try that ends within so many milliseconds.
+ * Returns the first attempt that finishes within `span` milliseconds, if any.
  * @param {Set<Attempt>} running
  * @param {number} span
  * @param {boolean} isBackground
@@ -267,8 +275,8 @@ function firstOf(running, span, isBackground) {
   });
 }
 
-/** One call on its way through the nodes, and what is known of its outcome. */
-class Search {
+/** Tracks the attempts of one call, and whether any of them may have been applied. */
+class RetryState {
   /** @type {Attempt[]} */
   #attempts = [];
   #endpoints;
@@ -277,9 +285,9 @@ class Search {
   #isBackground;
   #nodes;
   #request;
-  #uncertified;
+  #certificateError;
   /**
-   * Why each node that failed gave no answer.
+   * The error message of each node that failed.
    * @type {Map<Endpoint, string>}
    */
   #reasons = new Map();
@@ -296,85 +304,89 @@ class Search {
     this.#isBackground = isBackground;
     this.#endpoints = nodes.inOrder();
     this.#firstSentAt = clock.now();
-    this.#uncertified = "";
+    this.#certificateError = "";
     this.#foreign = 0;
-    const lastTry = Math.min(pace.lastTry, (ends - performance.now()) / 2);
-    /** A later try would be cut off, and turn a certain refusal into an unknown outcome. */
-    this.sendsUntil = request.method === "GET" ? Infinity : ends - lastTry;
+    const lastAttempt = Math.min(timeouts.lastAttempt, (ends - performance.now()) / 2);
+    /**
+     * No attempt starts after this time. The deadline would interrupt it, and turn a definite
+     * failure into an unknown outcome.
+     */
+    this.sendsUntil = request.method === "GET" ? Infinity : ends - lastAttempt;
   }
 
-  /** Returns the next try. After each round of all nodes it begins with a pause. */
+  /** Creates the next attempt. Each new round through the nodes starts with a backoff. */
   next() {
     const count = this.#endpoints.length;
-    const [round, place] = [
+    const [round, index] = [
       Math.floor(this.#attempts.length / count),
       this.#attempts.length % count,
     ];
-    const longest = Math.min(PAUSE_LEAST * 2 ** Math.min(round, 10), PAUSE_MOST);
-    let pause = round > 0 && place === 0 ? longest * (0.5 + Math.random() / 2) : 0;
-    const isTooLate = performance.now() + pause > this.sendsUntil;
-    if (isTooLate && this.#attempts.length > 0 && !this.#inDoubt) {
-      pause = PAUSE_BEYOND;
+    const longest = Math.min(BACKOFF_MIN * 2 ** Math.min(round, 10), BACKOFF_MAX);
+    let backoff = round > 0 && index === 0 ? longest * (0.5 + Math.random() / 2) : 0;
+    const isTooLate = performance.now() + backoff > this.sendsUntil;
+    if (isTooLate && this.#attempts.length > 0 && !this.#isAmbiguous) {
+      backoff = BACKOFF_NEVER;
     }
-    const endpoint = /** @type {Endpoint} */ (this.#endpoints[place]);
-    const attempt = this.#nodes.attempt(this.#request, endpoint, pause, this.#isBackground);
+    const endpoint = /** @type {Endpoint} */ (this.#endpoints[index]);
+    const attempt = this.#nodes.attempt(this.#request, endpoint, backoff, this.#isBackground);
     this.#attempts.push(attempt);
     return attempt;
   }
 
   /**
-   * Returns the answer that a try brought, or nothing if another try may do better.
+   * Returns the reply of a finished attempt, or `undefined` to retry. Throws a final error.
    * @param {Attempt} ended
    * @returns {Result | undefined}
    */
-  judge(ended) {
-    const { answer, error, endpoint } = ended;
-    if (answer !== undefined) {
-      return { ...answer, firstSentAt: this.#firstSentAt };
+  evaluate(ended) {
+    const { reply, error, endpoint } = ended;
+    if (reply !== undefined) {
+      return { ...reply, firstSentAt: this.#firstSentAt };
     }
-    if (!(error instanceof Failed)) {
-      const saysLittle = error instanceof SettingsError || isOfOneCopy(error);
-      throw saysLittle && this.#inDoubt ? this.failure(error.message) : error;
+    if (!(error instanceof AttemptError)) {
+      const inconclusive = error instanceof SettingsError || isInconclusive(error);
+      throw inconclusive && this.#isAmbiguous ? this.failure(error.message) : error;
     }
     this.#nodes.avoid(ended);
-    // The end of the call says less than what the node answered before.
+    // An earlier error from this node is more informative than a timeout.
     if (!error.isLate || !this.#reasons.has(endpoint)) {
       this.#reasons.set(endpoint, error.message);
     }
     this.#foreign = error.isForeign ? this.#foreign + 1 : 0;
-    if (error instanceof Uncertified) {
-      this.#uncertified = error.message;
+    if (error instanceof CertificateRejectedError) {
+      this.#certificateError = error.message;
     }
-    if (this.#inDoubt && this.#request.isOnce) {
+    if (this.#isAmbiguous && this.#request.isAtMostOnce) {
       throw this.failure();
     }
     const isRound = this.#attempts.length >= this.#endpoints.length;
-    if (this.#foreign >= this.#endpoints.length && !this.#inDoubt) {
+    if (this.#foreign >= this.#endpoints.length && !this.#isAmbiguous) {
       throw new Unreachable(`${error.message}; check the endpoints`);
     }
-    // Nodes learn of authorities one after the other: one that took the request accepts it.
-    const isAccepted = this.#attempts.some((attempt) => attempt.isHeard || attempt.inDoubt);
-    if (this.#uncertified !== "" && isRound && !isAccepted) {
-      throw uncertified(this.#uncertified);
+    // A new CA reaches the nodes one at a time. If any node received the request, it accepts the
+    // certificate, and a retry can succeed.
+    const isAccepted = this.#attempts.some((attempt) => attempt.hasResponse || attempt.isAmbiguous);
+    if (this.#certificateError !== "" && isRound && !isAccepted) {
+      throw certificateError(this.#certificateError);
     }
     return undefined;
   }
 
-  /** How often the request was sent. */
+  /** The number of times that the request was sent. */
   get sends() {
     return this.#attempts.reduce((sum, attempt) => sum + attempt.sends, 0);
   }
 
-  get #inDoubt() {
-    return this.#request.method !== "GET" && this.#attempts.some((attempt) => attempt.inDoubt);
+  get #isAmbiguous() {
+    return this.#request.method !== "GET" && this.#attempts.some((attempt) => attempt.isAmbiguous);
   }
 
   /**
-   * Returns the error for a call that no node answered.
+   * Returns the error for a call that got no definite response.
    * @param {string} [why]
    */
   failure(why = [...this.#reasons.values()].join("; ") || "no node answered") {
-    if (this.#inDoubt) {
+    if (this.#isAmbiguous) {
       return new UnknownOutcome(
         `the answer was lost, and the request may have taken effect (${why}); look at the lock ` +
           "before you act on either",
@@ -385,11 +397,11 @@ class Search {
 }
 
 /**
- * Returns whether a refusal says nothing of other copies of the request: room is judged for each.
+ * Returns whether a rejection applies only to this copy of the request, as a 429 does.
  * @param {unknown} error
  * @returns {error is Refused}
  */
-export function isOfOneCopy(error) {
+export function isInconclusive(error) {
   if (!(error instanceof Refused)) return false;
   return Number(error.problem.status) === 429 || error.problem.outcome === "unknown";
 }

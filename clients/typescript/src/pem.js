@@ -1,21 +1,22 @@
-// Certificates and keys in PEM as people save them.
+// Normalizes PEM certificates and keys.
 //
-// Editors, secrets in JSON and variables of CI systems change the line ends, also into the two
-// characters `\n`. OpenSSL then finds nothing in the text. No error says what a text holds.
+// Editors, JSON secrets and CI variables alter line endings, sometimes into the two characters
+// `\n`. OpenSSL then finds no PEM section. Error messages never include the content, which may be a
+// key.
 
 import { X509Certificate } from "node:crypto";
 import { createSecureContext } from "node:tls";
 
 import { SettingsError } from "./errors.js";
 
-/** How a text begins; a setting that names a file may hold the text itself. */
+/** The start of a PEM section. It distinguishes inline PEM from a file path in a setting. */
 export const MARKER = "-----BEGIN ";
 const SECTION = /-----BEGIN ([^-]+)-----([^]*?)-----END \1-----/g;
 
-/** @typedef {{ shown: string, text: string }} Source A text, and the place where it was found. */
+/** @typedef {{ shown: string, text: string }} Source PEM content, and its name for messages. */
 
 /**
- * Returns the sections of the text, written as OpenSSL reads them.
+ * Extracts the PEM sections of the text, and reformats them for OpenSSL.
  * @param {string} text
  */
 export function cleanPem(text) {
@@ -27,7 +28,7 @@ export function cleanPem(text) {
 }
 
 /**
- * Returns what connections need to know of certificates.
+ * Builds the TLS context from a CA and an optional client certificate.
  * @param {Source} ca
  * @param {Source} [cert]
  * @param {Source} [key]
@@ -48,7 +49,7 @@ export function secureContext(ca, cert, key) {
     );
   }
   const [certificates, keys] = [cleanPem(cert.text), cleanPem(key.text)];
-  // Node would go on without a certificate.
+  // Node would silently continue without a certificate.
   if (certificates.length === 0 || keys.length === 0) {
     throw new SettingsError(`${files} are no certificate and key in PEM`);
   }

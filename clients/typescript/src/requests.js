@@ -1,44 +1,47 @@
-// What is asked of a cluster, as values. Arguments are checked here, before anything is sent.
+// Builds the requests of the HTTP API, and validates arguments before anything is sent.
 
 import { randomUUID } from "node:crypto";
 
-import { whoFields } from "./who.js";
+import { identityFields } from "./identity.js";
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
-/** @typedef {import("./who.js").Who} Who */
+/** @typedef {import("./identity.js").Identity} Identity */
 
 /**
- * @typedef {object} Request One call of the HTTP API.
+ * @typedef {object} Request One request of the HTTP API.
  * @property {string} method
  * @property {string} path
- * @property {string} expects The field by which an answer is known to come from oarlock.
+ * @property {string} expects A field of every successful response. It identifies an oarlock node.
  * @property {Record<string, unknown>} [body]
- * @property {boolean} [isOnce] Whether a second time could have a second effect.
+ * @property {boolean} [isAtMostOnce] The request is not idempotent, and must not be sent twice.
  */
 
 /**
- * @typedef {object} Wish Locks that a client wants, and on which terms. Durations are milliseconds.
- * @property {string} names For messages.
- * @property {string[]} locks Their names.
- * @property {Who} who
+ * @typedef {object} AcquireSpec The validated arguments of an acquire. Durations are in milliseconds.
+ * @property {string} names The names of the locks, formatted for messages.
+ * @property {string[]} locks
+ * @property {Identity} identity
  * @property {number} ttl
  * @property {number} wait
  * @property {number | undefined} maxHold
- * @property {Request & { body: Record<string, unknown> }} request Without a request id.
+ * @property {Request & { body: Record<string, unknown> }} request Has no request id yet.
  */
 
-const TTL = { least: 0.1, most: 86_400 };
-/** A shorter TTL counts as this one: renewals need time, and a busy machine answers after 50 ms. */
-const TTL_KEPT_LEAST = 0.5;
-const HOLDER_TTL_MOST = 366 * 86_400;
-const LOCK_DELAY_MOST = 3_600;
-const LOCKS_MOST = 64;
-const MAX_HOLD = { least: 1, most: 366 * 86_400 };
-const MIN_HOLD_MOST = MAX_HOLD.most;
+const TTL = { min: 0.1, max: 86_400 };
+/**
+ * Shorter TTLs are raised to this value. A renewal needs time, and a busy host can take 50 ms to
+ * respond.
+ */
+const RENEWED_TTL_MIN = 0.5;
+const HOLDER_TTL_MAX = 366 * 86_400;
+const LOCK_DELAY_MAX = 3_600;
+const LOCKS_MAX = 64;
+const MAX_HOLD = { min: 1, max: 366 * 86_400 };
+const MIN_HOLD_MAX = MAX_HOLD.max;
 /** A job that runs once per tick closes its lock for a part of it. The rest allows for drift. */
-const TICK = { least: 1, closedPart: 0.9 };
-const PRIORITY_MOST = 9;
+const TICK = { min: 1, closedPart: 0.9 };
+const PRIORITY_MAX = 9;
 
 const CLAIM_FIELDS = ["shared", "permits", "limit", "lockDelay"];
 const ACQUIRE_FIELDS = ["ttl", "wait", "held", "owner", "metadata", "terms", "signal", "onWait"];
@@ -54,7 +57,7 @@ const TERMS = [
 ];
 
 /**
- * Throws if an object has other fields, which are spelling mistakes.
+ * Throws if an object has unknown fields, which are probably misspelled.
  * @param {unknown} given
  * @param {readonly string[]} known
  * @param {string} what
@@ -70,18 +73,18 @@ export function checkFields(given, known, what) {
 }
 
 /**
- * Returns a duration in milliseconds, or says why it is none.
+ * Converts seconds to milliseconds. Throws if the value has the wrong type or is out of range.
  * @param {unknown} value Seconds.
  * @param {string} what
- * @param {number} least
- * @param {number} most
+ * @param {number} min
+ * @param {number} max
  */
-export function milliseconds(value, what, least, most) {
+export function milliseconds(value, what, min, max) {
   if (typeof value !== "number") {
     throw new TypeError(`${what} is a number of seconds, not ${shown(value)}`);
   }
-  if (!(value >= least && value <= most)) {
-    const bounds = most === Infinity ? `at least ${least}` : `${least} to ${most}`;
+  if (!(value >= min && value <= max)) {
+    const bounds = max === Infinity ? `at least ${min}` : `${min} to ${max}`;
     throw new RangeError(`${what} is ${bounds} seconds, not ${value}`);
   }
   return Math.round(value * 1000);
@@ -123,30 +126,30 @@ export function holderName(name) {
 }
 
 /**
- * Returns the TTL of a holder in milliseconds. With `Infinity`, which JSON writes as null, it never
- * expires.
+ * Validates the TTL of a named holder and converts it to milliseconds. `Infinity`, which JSON
+ * encodes as null, means no expiry.
  * @param {unknown} ttl
  */
 function holderTtl(ttl) {
-  return ttl === Infinity ? Infinity : milliseconds(ttl, "ttl", TTL.least, HOLDER_TTL_MOST);
+  return ttl === Infinity ? Infinity : milliseconds(ttl, "ttl", TTL.min, HOLDER_TTL_MAX);
 }
 
 /**
  * @param {unknown} value
  * @param {string} what
  */
-function count(value, what, least = 1) {
+function count(value, what, min = 1) {
   if (value !== undefined && !Number.isSafeInteger(value)) {
     throw new TypeError(`${what} is a whole number, not ${shown(value)}`);
   }
-  if (value !== undefined && /** @type {number} */ (value) < least) {
-    throw new RangeError(`${what} is at least ${least}, not ${value}`);
+  if (value !== undefined && /** @type {number} */ (value) < min) {
+    throw new RangeError(`${what} is at least ${min}, not ${value}`);
   }
   return /** @type {number | undefined} */ (value);
 }
 
 /**
- * Returns the fields that the API has for a claim.
+ * Validates a claim, and returns its fields of the request body.
  * @param {Omit<Claim, "name">} claim
  */
 function claimFields({ shared = false, permits, limit, lockDelay }) {
@@ -175,18 +178,18 @@ function claimFields({ shared = false, permits, limit, lockDelay }) {
 function lockDelayField(delay) {
   return delay === undefined
     ? {}
-    : { lock_delay_ms: milliseconds(delay, "lockDelay", 0, LOCK_DELAY_MOST) };
+    : { lock_delay_ms: milliseconds(delay, "lockDelay", 0, LOCK_DELAY_MAX) };
 }
 
 /**
- * Returns the fields that the API has for the terms of a deployment.
+ * Validates the `terms` option, and returns its fields of the request body.
  * @param {import("./index.js").Terms} terms
  */
-function termFields(terms) {
+function optionFields(terms) {
   checkFields(terms, TERMS, "terms");
   const { build, priority, maxHold, minHold, any, under, override } = terms;
-  if (priority !== undefined && priority > PRIORITY_MOST) {
-    throw new RangeError(`priority is at most ${PRIORITY_MOST}, not ${priority}`);
+  if (priority !== undefined && priority > PRIORITY_MAX) {
+    throw new RangeError(`priority is at most ${PRIORITY_MAX}, not ${priority}`);
   }
   if (any !== undefined && typeof any !== "boolean" && typeof any !== "number") {
     throw new TypeError(`any is true, false or a number of locks, not ${shown(any)}`);
@@ -199,10 +202,10 @@ function termFields(terms) {
     priority: count(priority, "priority", 0),
     max_hold_ms: maxHold === undefined
       ? undefined
-      : milliseconds(maxHold, "maxHold", MAX_HOLD.least, MAX_HOLD.most),
+      : milliseconds(maxHold, "maxHold", MAX_HOLD.min, MAX_HOLD.max),
     min_hold_ms: minHold === undefined
       ? undefined
-      : milliseconds(minHold, "minHold", 0, MIN_HOLD_MOST),
+      : milliseconds(minHold, "minHold", 0, MIN_HOLD_MAX),
     any: any ? true : undefined,
     count: typeof any === "number" ? count(any, "any") : undefined,
     under: under === undefined ? undefined : text(under, "under"),
@@ -212,28 +215,28 @@ function termFields(terms) {
 }
 
 /**
- * Returns who asks. An option wins over its variable.
+ * Returns the identity for a request. Options take precedence over the environment.
  * @param {AcquireOptions} options
- * @param {Who} usual
- * @returns {Who}
+ * @param {Identity} defaults
+ * @returns {Identity}
  */
-function whoOf({ owner, as, held = false }, usual) {
-  const name = as === undefined ? usual.as : as === false ? undefined : holderName(as);
+function identityOf({ owner, as, held = false }, defaults) {
+  const name = as === undefined ? defaults.as : as === false ? undefined : holderName(as);
   if (typeof held !== "boolean") {
     throw new TypeError(`held is true or false, not ${shown(held)}`);
   }
   if (held && name === undefined) {
     throw new RangeError("held needs the name of a holder: pass as, or set OARLOCK_AS");
   }
-  const shownOwner = owner === undefined ? usual.owner : text(owner, "owner");
-  return { ...usual, owner: shownOwner, as: name, held, isInherited: as === undefined };
+  const shownOwner = owner === undefined ? defaults.owner : text(owner, "owner");
+  return { ...defaults, owner: shownOwner, as: name, held, isInherited: as === undefined };
 }
 
 /**
  * @param {AcquireOptions} options
- * @param {Who} usual
+ * @param {Identity} defaults
  */
-function acquireFields(options, usual) {
+function acquireFields(options, defaults) {
   const { ttl = 30, wait = 0, metadata = {}, terms = {}, signal, onWait } = options;
   if (typeof metadata !== "object" || metadata === null) {
     throw new TypeError(`metadata is an object of texts, not ${shown(metadata)}`);
@@ -247,20 +250,20 @@ function acquireFields(options, usual) {
   if (onWait !== undefined && typeof onWait !== "function") {
     throw new TypeError("onWait is a function");
   }
-  const asked = termFields(terms);
+  const asked = optionFields(terms);
   const { reason } = terms;
-  const lives = usual.isKept
+  const lives = defaults.isPersistent
     ? holderTtl(options.ttl)
-    : Math.max(milliseconds(ttl, "ttl", TTL.least, TTL.most), TTL_KEPT_LEAST * 1000);
-  const who = whoOf(options, usual);
+    : Math.max(milliseconds(ttl, "ttl", TTL.min, TTL.max), RENEWED_TTL_MIN * 1000);
+  const identity = identityOf(options, defaults);
   return {
-    who,
+    identity,
     ttl: lives,
     wait: milliseconds(wait, "wait", 0, Infinity),
     maxHold: /** @type {number | undefined} */ (asked.max_hold_ms),
     body: {
       ...asked,
-      ...whoFields(who, {
+      ...identityFields(identity, {
         ...metadata,
         ...(reason === undefined ? {} : { reason: text(reason, "reason") }),
       }),
@@ -270,16 +273,16 @@ function acquireFields(options, usual) {
 }
 
 /**
- * Checks the name and terms of one lock.
+ * Validates the arguments for acquiring one lock.
  * @param {string} name
  * @param {import("./index.js").LockOptions} options
- * @param {Who} [usual] Who asks, unless the options say otherwise.
- * @returns {Wish}
+ * @param {Identity} [defaults] The default identity, which the options override.
+ * @returns {AcquireSpec}
  */
-export function wishOfOne(name, options, usual = {}) {
-  const known = [...ACQUIRE_FIELDS, ...CLAIM_FIELDS, ...(usual.isKept ? [] : ["as"])];
+export function singleLockSpec(name, options, defaults = {}) {
+  const known = [...ACQUIRE_FIELDS, ...CLAIM_FIELDS, ...(defaults.isPersistent ? [] : ["as"])];
   checkFields(options, known, "the options of a lock");
-  const { body, ...rest } = acquireFields(options, usual);
+  const { body, ...rest } = acquireFields(options, defaults);
   const request = {
     method: "POST",
     path: lockPath(lockName(name)),
@@ -290,7 +293,7 @@ export function wishOfOne(name, options, usual = {}) {
 }
 
 /**
- * Returns what several locks are asked for by, as a list that can be read again.
+ * Copies the names or claims into an array, because an iterable may be readable only once.
  * @param {Iterable<string | Claim>} names
  */
 export function claimsOf(names) {
@@ -301,23 +304,23 @@ export function claimsOf(names) {
 }
 
 /**
- * Checks the names and terms of several locks.
+ * Validates the arguments for acquiring multiple locks.
  * @param {(string | Claim)[]} names
  * @param {AcquireOptions} options
- * @param {Who} usual Who asks, unless the options say otherwise.
- * @returns {Wish}
+ * @param {Identity} defaults The default identity, which the options override.
+ * @returns {AcquireSpec}
  */
-export function wishOfSeveral(names, options, usual) {
+export function multiLockSpec(names, options, defaults) {
   checkFields(options, [...ACQUIRE_FIELDS, "as"], "the options of several locks");
   const locks = names.map((one) => {
     const claim = typeof one === "string" ? { name: one } : one;
     checkFields(claim, ["name", ...CLAIM_FIELDS], "the fields of a claim");
     return { name: lockName(claim.name), ...claimFields(claim) };
   });
-  if (locks.length < 1 || locks.length > LOCKS_MOST) {
-    throw new RangeError(`1 to ${LOCKS_MOST} locks are taken together, not ${locks.length}`);
+  if (locks.length < 1 || locks.length > LOCKS_MAX) {
+    throw new RangeError(`1 to ${LOCKS_MAX} locks are taken together, not ${locks.length}`);
   }
-  const { body, ...rest } = acquireFields(options, usual);
+  const { body, ...rest } = acquireFields(options, defaults);
   const request = {
     method: "POST",
     path: "/v1/locks",
@@ -338,16 +341,16 @@ export function oncePer(every, options = {}) {
   checkFields(options, ["ttl", "owner", "metadata", "terms", "signal"], "the options of once");
   const { terms = {} } = options;
   checkFields(terms, TERMS.filter((name) => name !== "minHold"), "the terms of once");
-  const minHold = milliseconds(every, "every", TICK.least, MIN_HOLD_MOST) * TICK.closedPart / 1000;
+  const minHold = milliseconds(every, "every", TICK.min, MIN_HOLD_MAX) * TICK.closedPart / 1000;
   return { ...options, as: false, terms: { ...terms, minHold } };
 }
 
 /**
- * Returns the request of a wish under a new id, whose repeats have one effect. Bytes that Node keeps
- * for later ids would be the same in a copy of this process.
- * @param {Wish} wish
+ * Returns the acquire request with a new request id, which makes its retries idempotent. The
+ * entropy cache is disabled, because a clone of this process would produce the same ids from it.
+ * @param {AcquireSpec} spec
  */
-export function identified({ request }) {
+export function withRequestId({ request }) {
   return {
     ...request,
     body: { ...request.body, request_id: randomUUID({ disableEntropyCache: true }) },
@@ -355,7 +358,7 @@ export function identified({ request }) {
 }
 
 /**
- * Returns the request for what a named holder has.
+ * Builds the request for the state of a named holder.
  * @param {string} as
  * @returns {Request}
  */
@@ -364,7 +367,7 @@ export function holderState(as) {
 }
 
 /**
- * Returns the request that renews a holder.
+ * Builds the request that renews a named holder.
  * @param {string} as
  * @param {{ lock?: string | undefined, ttl?: number | undefined }} options
  * @returns {Request}
@@ -373,25 +376,31 @@ export function holderRenewal(as, options) {
   checkFields(options, ["lock", "ttl"], "the options of a renewal");
   const lock = options.lock === undefined ? undefined : lockName(options.lock);
   const body = { as, lock, ttl_ms: options.ttl === undefined ? undefined : holderTtl(options.ttl) };
-  // A late copy could undo a newer TTL.
-  const isOnce = options.ttl !== undefined;
-  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body, isOnce };
+  // A delayed duplicate could overwrite a TTL that was set later.
+  const isAtMostOnce = options.ttl !== undefined;
+  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body, isAtMostOnce };
 }
 
 /**
- * Returns the request that releases one lock of a holder, or all of them.
+ * Builds the request that releases one lock of a named holder, or all of them.
  * @param {string} as
  * @param {string | undefined} lock
  * @returns {Request}
  */
 export function holderRelease(as, lock) {
   const body = { as, lock: lock === undefined ? undefined : lockName(lock) };
-  // A late copy could end a lock that the next job took under the same name.
-  return { method: "POST", path: "/v1/holders/release", expects: "released", body, isOnce: true };
+  // A delayed duplicate could release a lock that the next job acquired under the same name.
+  return {
+    method: "POST",
+    path: "/v1/holders/release",
+    expects: "released",
+    body,
+    isAtMostOnce: true,
+  };
 }
 
 /**
- * Returns the path of a lock. The slash separates the parts of a name.
+ * Returns the URL path of a lock. Slashes in the name are not escaped.
  * @param {string} name
  */
 function lockPath(name) {
@@ -399,7 +408,7 @@ function lockPath(name) {
 }
 
 /**
- * Returns the request for the state of a lock.
+ * Builds the request for the state of a lock.
  * @param {string} name
  * @param {{ stale?: boolean }} options
  * @returns {Request}
@@ -411,7 +420,7 @@ export function inspection(name, options) {
 }
 
 /**
- * Returns the request for a page of the locks whose names begin with `prefix`.
+ * Builds the request for one page of the locks whose names start with `prefix`.
  * @param {string} prefix
  * @param {string | null} cursor
  * @returns {Request}
@@ -422,7 +431,7 @@ export function page(prefix, cursor) {
 }
 
 /**
- * Returns the request that takes a lock from its holders.
+ * Builds a force-release request.
  * @param {string} name
  * @param {{ reason: string, token?: number, all?: boolean, lockDelay?: number }} options
  * @returns {Request}
@@ -440,12 +449,12 @@ export function forceRelease(name, options) {
     ...lockDelayField(options.lockDelay),
   });
   const path = `${lockPath(lockName(name))}?${query}`;
-  // A second time could take the lock from a holder that came in between.
-  return { method: "DELETE", path, expects: "released", isOnce: token === undefined };
+  // Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
+  return { method: "DELETE", path, expects: "released", isAtMostOnce: token === undefined };
 }
 
 /**
- * Returns a query. The cluster reads a plus as a plus, so a space is not written as one.
+ * Encodes a query string. Spaces become `%20`, because the server does not decode `+`.
  * @param {Record<string, string | number | undefined>} fields
  */
 function encoded(fields) {

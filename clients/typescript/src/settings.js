@@ -1,7 +1,7 @@
-// Where the cluster is and who asks: options first, then the variables of the command line.
+// Reads endpoints and credentials from options, or else from the CLI's environment variables.
 //
-// Editors, shells and CI systems add byte order marks, line ends, spaces and quotes that their
-// users do not see. They are removed here, as the command line removes them.
+// Editors, shells and CI systems add invisible byte order marks, line endings, spaces and quotes.
+// They are stripped here in the same way as in the CLI.
 
 import { readFileSync } from "node:fs";
 import { BlockList, isIP } from "node:net";
@@ -19,22 +19,22 @@ const FALSE = ["", "n", "no", "f", "false", "off", "0"];
 /** @typedef {Readonly<Record<string, string | undefined>>} Variables */
 
 /**
- * @typedef {object} Source What settings are read from. The files may change while a program runs.
+ * @typedef {object} Source The inputs of `Settings`. The files may change while a program runs.
  * @property {readonly Endpoint[]} endpoints
- * @property {string} token A text with the access token, unless a file has it.
- * @property {string} tokenName What the program or its user calls the place of the token.
+ * @property {string} token A string that contains the access token. Ignored with `tokenFile`.
+ * @property {string} tokenName The option, variable or file that supplied the token.
  * @property {string | undefined} tokenFile
- * @property {string | undefined} ca A file, or the text itself.
+ * @property {string | undefined} ca A file path, or inline PEM.
  * @property {string | undefined} cert
  * @property {string | undefined} key
  * @property {boolean} insecure
- * @property {string} switch What `OARLOCK_INSECURE` says.
+ * @property {string} switch The value of `OARLOCK_INSECURE`.
  */
 
 /**
- * @typedef {object} Settings All that connections depend on, as it was at one moment.
+ * @typedef {object} Settings A snapshot of the endpoints and credentials that connections use.
  * @property {Source} source
- * @property {ReadonlyMap<string, Buffer>} contents What the files held, by their names.
+ * @property {ReadonlyMap<string, Buffer>} contents The contents of the files, by path.
  * @property {readonly Endpoint[]} endpoints
  * @property {string | undefined} token
  * @property {boolean} insecure
@@ -45,10 +45,10 @@ const loopback = new BlockList();
 loopback.addSubnet("127.0.0.0", 8, "ipv4");
 loopback.addAddress("::1", "ipv6");
 
-/** In an object, so that tests can put a machine of their own far away. */
+/** In an object so that tests can make a local server count as remote. */
 export const addresses = {
   /**
-   * Returns whether an address is of this machine.
+   * Returns whether an address is a loopback address.
    * @param {string} address An IP address.
    */
   isLoopback(address) {
@@ -59,7 +59,7 @@ export const addresses = {
 };
 
 /**
- * Returns whether an unencrypted connection to another machine would give the access token away.
+ * Returns whether a connection to another host would expose the access token in plaintext.
  * @param {Settings} settings
  */
 export function wouldLeak(settings) {
@@ -67,7 +67,7 @@ export function wouldLeak(settings) {
 }
 
 /**
- * Returns the value that a person meant: no marks, spaces, line ends or quotes around it.
+ * Strips byte order marks, whitespace and one pair of quotes from around a value.
  * @param {string} text
  */
 export function clean(text) {
@@ -78,7 +78,7 @@ export function clean(text) {
 }
 
 /**
- * Returns the settings that the options and variables describe, or says what is wrong.
+ * Loads and validates the settings from options and environment variables.
  * @param {ClientOptions} options
  * @param {Variables} variables
  * @returns {Settings}
@@ -115,14 +115,14 @@ export function readSettings(options, variables) {
 }
 
 /**
- * Returns the settings for these contents of the files, or says what is wrong.
+ * Builds and validates the settings for the given file contents.
  * @param {Source} source
  * @param {ReadonlyMap<string, Buffer>} contents
  * @returns {Settings}
  */
 export function settingsOf(source, contents) {
   const { endpoints, tokenFile, ca, cert, key, insecure } = source;
-  // CI systems keep certificates in variables, so the text of one may stand in place of the path.
+  // CI systems store certificates in variables, so a setting may contain inline PEM.
   const text = (/** @type {string} */ given) => ({
     shown: given.includes(MARKER) ? "the text" : given,
     text: plain(contents.get(given) ?? Buffer.from(given)),
@@ -173,7 +173,7 @@ function endpointTexts(given) {
       throw new TypeError(`an endpoint is a text such as "host:7400", not ${JSON.stringify(one)}`);
     }
   }
-  // A list may be quoted as a whole, and so may its entries.
+  // The whole list may be quoted, and so may each entry.
   const parts = all.flatMap((one) => one.split(/[,\s]/));
   const texts = parts.map((part) => part.replace(/^["']+|["']+$/g, "")).filter(Boolean);
   if (texts.length === 0) {
@@ -187,7 +187,7 @@ function endpointTexts(given) {
  * @returns {Endpoint}
  */
 function endpoint(text) {
-  // A user name and a password may stand before the host.
+  // Keep a user name and password out of the error message.
   const visible = text.slice(text.lastIndexOf("@") + 1);
   const address = text.replace(/^https?:\/\//i, "").replace(/\/+$/, "");
   const [, bracketed, plain, digits] = /^(?:\[([^[\]]+)\]|([^:[\]]+)):(\d+)$/.exec(address) ?? [];
@@ -234,10 +234,10 @@ function tokenSource(given, variables) {
  */
 function accessToken(text, name) {
   if (clean(text) === "") {
-    // Also an empty file is no error: the cluster may have no tokens yet.
+    // An empty file is not an error: the cluster may not have any tokens yet.
     return undefined;
   }
-  // A file may have other lines and quotes of any kind around the token.
+  // A file may contain other lines, and any kind of quotes around the token.
   const [token, ...others] = new Set(text.match(ACCESS_TOKEN) ?? [clean(text)]);
   if (token === undefined || others.length > 0 || !/^[!-~]+$/.test(token)) {
     throw new SettingsError(`${name} is not one access token: that is one word, \`oarkey1-…\``);
@@ -260,11 +260,11 @@ function read(path) {
 }
 
 /**
- * Returns the plain characters of a file.
+ * Decodes ASCII content from UTF-8 or UTF-16.
  * @param {Buffer} data
  */
 function plain(data) {
   const isWide = data.length >= 2 && ["fffe", "feff"].includes(data.toString("hex", 0, 2));
-  // UTF-16 puts a zero byte beside each plain character.
+  // UTF-16 pads each ASCII character with a zero byte.
   return data.toString(isWide ? "latin1" : "utf8", isWide ? 2 : 0).replaceAll("\0", "");
 }

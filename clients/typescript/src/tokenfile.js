@@ -1,6 +1,6 @@
-// The file in which a service keeps the newest tokens: a JSON object of lock names and numbers.
+// Stores the highest fencing tokens as a JSON object that maps lock names to numbers.
 //
-// Each write replaces the whole file, so that a crash leaves the old tokens or the new ones.
+// Each write replaces the file atomically, so a crash leaves either the old or the new tokens.
 
 import { spawn } from "node:child_process";
 import { createHash } from "node:crypto";
@@ -19,7 +19,7 @@ export class TokenFile {
   }
 
   /**
-   * Opens a file for this process alone, where the system can promise that.
+   * Opens a token file, and locks it against other processes where the platform allows that.
    * @param {string} path
    */
   static async open(path) {
@@ -29,7 +29,7 @@ export class TokenFile {
     return new TokenFile(whole);
   }
 
-  /** Returns the tokens that the file has. */
+  /** Reads the tokens. A missing file has none. */
   async read() {
     let text;
     try {
@@ -44,7 +44,7 @@ export class TokenFile {
   }
 
   /**
-   * Returns after the tokens are on disk.
+   * Replaces the file atomically, and resolves after fsync.
    * @param {Map<string, number>} newest
    */
   async write(newest) {
@@ -69,7 +69,7 @@ function tokensOf(text, path) {
       return new Map(found);
     }
   } catch {
-    // Says below what is wrong.
+    // Fall through to the error below.
   }
   throw new Error(`${path} does not hold tokens: repair it, or restore it from a backup`);
 }
@@ -90,16 +90,16 @@ async function synced(path, flags, text) {
 }
 
 /**
- * Locks a file beside the tokens, as the guards for Go and Rust do. It shows processes in other
- * containers with the same volume. The program `flock` takes the lock for the open file that it
- * inherits, because Node cannot; where it is missing, those containers are not seen.
+ * Locks the file `PATH.lock`, as the Go and Rust guards do. This detects processes in other
+ * containers that mount the same volume. Node has no `flock`, so the `flock` program locks an
+ * inherited descriptor. If that program is missing, other containers are not detected.
  * @param {string} path
  */
 async function lock(path) {
   if (process.platform !== "linux") {
     return;
   }
-  // Stays open until the process ends, and so does the lock.
+  // The descriptor, and with it the lock, stays open until the process exits.
   const file = openSync(`${path}.lock`, "a");
   const locking = spawn("flock", ["-n", "3"], { stdio: ["ignore", "ignore", "ignore", file] });
   const [status] = await once(locking, "exit").catch(() => []);
@@ -119,8 +119,8 @@ function inUse(path, cause) {
 }
 
 /**
- * Fails if another process of this machine has the file: the process listens under a name of its
- * own, which Linux and Windows take back when it ends.
+ * Fails if another process on this host uses the file. The process listens on a socket name that is
+ * derived from the path, and which Linux and Windows free when the process exits.
  * @param {string} path
  */
 async function claim(path) {
@@ -131,7 +131,7 @@ async function claim(path) {
   const name = `oarlock-fence-${createHash("sha256").update(path).digest("hex")}`;
   const server = createServer((socket) => socket.destroy());
   server.unref();
-  // `exclusive`: the workers of a cluster of Node share other listeners.
+  // Without `exclusive`, the workers of `node:cluster` would share the listener.
   server.listen({ path: prefix + name, exclusive: true });
   try {
     await once(server, "listening");

@@ -1,6 +1,6 @@
 /**
- * Tells of trouble that is no error of a call. Node prints it to standard error, unless the program
- * listens to `warning` events of the process.
+ * Reports a problem that does not fail any call. Node prints it to standard error, unless the
+ * program listens to the `warning` event of the process.
  * @param {string} text
  */
 export function warn(text) {

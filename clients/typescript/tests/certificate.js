@@ -1,4 +1,4 @@
-// Certificates and their keys, made for tests, and used nowhere else.
+// Certificates and keys that were generated for these tests, and are used nowhere else.
 
 export const CERTIFICATE = `\
 -----BEGIN CERTIFICATE-----

@@ -1,5 +1,5 @@
-// A real cluster on free loopback ports, for the tests that need one: `oarlock dev`. `OARLOCK_BIN`
-// names the program.
+// Starts a real cluster (`oarlock dev`) on free loopback ports for the tests that need one.
+// `OARLOCK_BIN` is the path of the binary.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -18,10 +18,10 @@ export const needsCluster = { skip: BINARY ? false : "OARLOCK_BIN names no progr
  * Starts a cluster, and returns the endpoints of its nodes. It stops after the tests of the file.
  */
 export async function startCluster() {
-  // On a busy machine a cluster may give up before its nodes are ready.
+  // On a busy host, the cluster may time out before its nodes are ready.
   for (let left = BINARY ? 3 : 0; left > 0; left--) {
     const base = await freeBase();
-    // A build with faults inside serves only where this is set.
+    // A binary built with fault injection refuses to start without this variable.
     const env = { ...process.env, OARLOCK_PROOF: "1" };
     const options = { env, stdio: ["ignore", "pipe", "inherit"] };
     const dev = spawn(BINARY, ["dev", "--port-base", String(base)], options);
@@ -40,7 +40,7 @@ export async function startCluster() {
   return "";
 }
 
-/** Returns the first of free ports, below those that the kernel gives to connections. */
+/** Returns the base of a free port range, below the kernel's ephemeral ports. */
 async function freeBase() {
   for (let number = 0; number < 200; number++) {
     const base = 10_000 + (process.pid * 30 + number * 37) % 4_900;

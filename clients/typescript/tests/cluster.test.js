@@ -1,4 +1,4 @@
-// The client and real nodes.
+// Tests against a real cluster.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -14,7 +14,7 @@ const endpoints = await startCluster();
 const client = new Client(endpoints ? { endpoints } : {});
 const fresh = () => `test/${randomUUID()}`;
 
-test("a lock keeps others out until it is released", needsCluster, async () => {
+test("lock excludes others until released", needsCluster, async () => {
   const name = fresh();
   const metadata = { job: "1482" };
   const token = await client.lock(name, { owner: "me", metadata }, async (lock) => {
@@ -31,7 +31,7 @@ test("a lock keeps others out until it is released", needsCluster, async () => {
 });
 
 test(
-  "a waiter gets the lock in its turn, and one that gives up leaves the queue",
+  "waiter gets the lock and an aborted waiter leaves the queue",
   needsCluster,
   async () => {
     const name = fresh();
@@ -56,7 +56,7 @@ test(
   },
 );
 
-test("several locks are taken together, and shared ones with others", needsCluster, async () => {
+test("multi-lock acquire supports mixed modes", needsCluster, async () => {
   const [one, two] = [fresh(), fresh()];
   await client.locks([one, { name: two, shared: true }], async (lock) => {
     assert.deepEqual(Object.keys(lock.tokens), [one, two]);
@@ -67,7 +67,7 @@ test("several locks are taken together, and shared ones with others", needsClust
   await client.lock(one, () => {});
 });
 
-test("permits are given as long as there are some", needsCluster, async () => {
+test("permits enforce their limit", needsCluster, async () => {
   const name = fresh();
   await client.lock(name, { permits: 2, limit: 3 }, async () => {
     await client.lock(name, { limit: 3 }, () => {});
@@ -76,7 +76,7 @@ test("permits are given as long as there are some", needsCluster, async () => {
   });
 });
 
-test("names of all kinds are the same for all calls", needsCluster, async () => {
+test("special characters in names round-trip", needsCluster, async () => {
   const name = `${fresh()}/größe 100%?#&+`;
   await client.lock(name, async (lock) => {
     const found = [];
@@ -93,17 +93,17 @@ test("names of all kinds are the same for all calls", needsCluster, async () => 
   });
 });
 
-test("the state of the cluster comes from a node that serves", needsCluster, async () => {
+test("status comes from a ready node", needsCluster, async () => {
   const state = await client.status();
   assert.deepEqual([state.ready, state.members.length], [true, 3]);
 });
 
-test("a lock keeps no process alive, and outlives it by its TTL alone", needsCluster, async () => {
+test("lock does not keep the process alive and expires after it exits", needsCluster, async () => {
   const name = fresh();
   const program = `
     import { Client } from "oarlock";
     const lock = await new Client().acquire(process.argv[1], { ttl: 2 });
-    // Until a renewal is under way, and then nothing that counts.
+    // Wait until a renewal is due. After that, nothing may keep the process alive.
     setTimeout(() => console.log(lock.lost), 700);
   `;
   const child = spawn(process.execPath, ["--input-type=module", "-e", program, name], {

@@ -1,4 +1,4 @@
-// Terms of deployments, with real nodes.
+// Deployment options against a real cluster.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -7,22 +7,22 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, LockHeld, LockLost, Refused } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { eventually, patiently } from "./mock-node.js";
+import { eventually, withEscalation } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const client = new Client(endpoints ? { endpoints } : {});
 const fresh = () => `test/${randomUUID()}`;
 const nothing = () => {};
 
-test("a freeze keeps new clients out, but for those who may pass", needsCluster, async () => {
+test("freeze blocks requests that do not bypass it", needsCluster, async () => {
   const name = fresh();
   const freeze = { name, owner: "anna", reason: "migration", for_ms: 600_000 };
-  const answer = await fetch(`http://${endpoints.split(",")[0]}/v1/freezes`, {
+  const response = await fetch(`http://${endpoints.split(",")[0]}/v1/freezes`, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(freeze),
   });
-  const { lease_id: under } = await answer.json();
+  const { lease_id: under } = await response.json();
   await assert.rejects(client.acquire(name), (error) => {
     const [found] = error.problem.freezes;
     assert.deepEqual([error.type, found.owner, found.reason], ["frozen", "anna", "migration"]);
@@ -33,7 +33,7 @@ test("a freeze keeps new clients out, but for those who may pass", needsCluster,
   await client.lock(name, { terms: { override: "a test" } }, nothing);
 });
 
-test("no older build follows a newer one", needsCluster, async () => {
+test("older build is rejected after a newer one", needsCluster, async () => {
   const name = fresh();
   await client.lock(name, { terms: { build: 7 } }, nothing);
   await assert.rejects(client.acquire(name, { wait: 60, terms: { build: 6 } }), (error) => {
@@ -44,7 +44,7 @@ test("no older build follows a newer one", needsCluster, async () => {
   await client.lock(name, { terms: { build: 6, override: "a test" } }, nothing);
 });
 
-test("one of several locks is taken, the first that is free", needsCluster, async () => {
+test("any acquires the first free lock", needsCluster, async () => {
   const names = [fresh(), fresh()];
   const terms = { any: true };
   const [one, two] = [
@@ -55,14 +55,14 @@ test("one of several locks is taken, the first that is free", needsCluster, asyn
   const next = await client.acquireAll(names, { terms, wait: 60, onWait: () => two.release() });
   assert.deepEqual(next.tokens, { [names[1]]: next.token });
   await Promise.all([one.release(), next.release()]);
-  // A wait that is given up leaves all queues.
+  // An aborted wait leaves all queues.
   const held = await client.acquireAll(names);
   const stop = new AbortController();
   const places = new Set();
   const onWait = ({ lock }) => places.add(lock).size === 2 && stop.abort();
   const left = client.acquireAll(names, { terms, wait: 60, signal: stop.signal, onWait });
   await assert.rejects(left, { name: "AbortError" });
-  // On a slow machine it leaves a little later, but never as late as its grace of 20 s.
+  // On a slow host it leaves a little later, but well before its grace period of 20 s ends.
   const ends = performance.now() + 15_000;
   for (const name of names) {
     while ((await client.inspect(name)).queue_length > 0) {
@@ -73,8 +73,8 @@ test("one of several locks is taken, the first that is free", needsCluster, asyn
   await held.release();
 });
 
-test("a holder learns who waits", needsCluster, async () => {
-  await patiently([9, 60], async (ttl) => {
+test("holder sees its waiters", needsCluster, async () => {
+  await withEscalation([9, 60], async (ttl) => {
     const [name, stop] = [fresh(), new AbortController()];
     await client.lock(name, { ttl }, async (lock) => {
       const terms = { build: 8, reason: "a fix" };
@@ -89,7 +89,7 @@ test("a holder learns who waits", needsCluster, async () => {
   });
 });
 
-test("a lock ends with its longest hold, before another client has it", needsCluster, async () => {
+test("maxHold reports the loss before the next grant", needsCluster, async () => {
   const name = fresh();
   const lock = await client.acquire(name, { terms: { maxHold: 2 } });
   await client.lock(name, { wait: 60 }, () => {
@@ -98,13 +98,13 @@ test("a lock ends with its longest hold, before another client has it", needsClu
   await assert.rejects(lock.release(), LockLost);
 });
 
-test("a shortest hold outlives the release", needsCluster, async () => {
+test("minHold outlasts the release", needsCluster, async () => {
   const name = fresh();
   await client.lock(name, { terms: { minHold: 3600 } }, nothing);
   await assert.rejects(client.acquire(name), LockHeld);
 });
 
-test("a greater priority goes first", needsCluster, async () => {
+test("higher priority is served first", needsCluster, async () => {
   const [name, order] = [fresh(), []];
   const first = await client.acquire(name);
   const waiters = [];
@@ -122,7 +122,7 @@ test("a greater priority goes first", needsCluster, async () => {
   assert.deepEqual(order, [5, 0]);
 });
 
-test("any two of a pool are taken together or not at all", needsCluster, async () => {
+test("any two of a pool are acquired atomically", needsCluster, async () => {
   const [pool, terms] = [["pool/1", "pool/2", "pool/3"], { any: 2 }];
   await client.locks(pool, { terms }, async (two) => {
     assert.equal(Object.keys(two.tokens).length, 2);

@@ -1,4 +1,4 @@
-// The guard for HTTP services.
+// The fencing guard for HTTP services.
 
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
@@ -17,7 +17,7 @@ function folder(t) {
   return path;
 }
 
-test("the newest token and greater ones are accepted", async () => {
+test("equal or higher token is accepted", async () => {
   const fences = Fences.inMemory();
   assert.equal(fences.newest("a"), undefined);
   assert.deepEqual([await fences.check("a", "7"), await fences.check("a", 7)], [7, 7]);
@@ -31,7 +31,7 @@ test("the newest token and greater ones are accepted", async () => {
   assert.equal(await fences.check("b", 1), 1, "each lock has tokens of its own");
 });
 
-test("what is no token changes nothing", async () => {
+test("invalid token is rejected without effect", async () => {
   const fences = Fences.inMemory();
   const wrong = ["0", "-1", "1.5", "1e3", "0x10", "7,8", "seven", String(2 ** 53), "9".repeat(400)];
   for (const token of wrong) {
@@ -44,7 +44,7 @@ test("what is no token changes nothing", async () => {
   assert.equal(await fences.check("a", 2 ** 53 - 1), 2 ** 53 - 1);
 });
 
-test("a service answers requests of a former holder itself", async (t) => {
+test("fenced handler rejects stale tokens", async (t) => {
   const written = [];
   const handler = fenced("ledger", Fences.inMemory(), (request, response) => {
     written.push(request.headers["oarlock-token"]);
@@ -54,9 +54,9 @@ test("a service answers requests of a former holder itself", async (t) => {
   t.after(() => server.close());
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
   const ask = async (headers) => {
-    const answer = await fetch(`http://127.0.0.1:${server.address().port}`, { headers });
-    const text = await answer.text();
-    return [answer.status, answer.status === 200 ? text : JSON.parse(text)];
+    const response = await fetch(`http://127.0.0.1:${server.address().port}`, { headers });
+    const text = await response.text();
+    return [response.status, response.status === 200 ? text : JSON.parse(text)];
   };
   assert.deepEqual(await ask({ "Oarlock-Token": "42" }), [200, "written"]);
   assert.deepEqual(await ask({ "Oarlock-Token": "41" }), [409, {
@@ -75,7 +75,7 @@ test("a service answers requests of a former holder itself", async (t) => {
   assert.deepEqual(written, ["42"]);
 });
 
-test("a guard passes on what Express gives to a handler", async () => {
+test("fenced handler forwards the arguments of Express", async () => {
   const guard = fenced("a", Fences.inMemory(), (_request, _response, next) => next());
   let isNext = false;
   await guard({ headers: { "oarlock-token": "1" } }, {}, () => {
@@ -84,7 +84,7 @@ test("a guard passes on what Express gives to a handler", async () => {
   assert.ok(isNext);
 });
 
-test("an error of a handler goes to Express, which may ignore promises", async () => {
+test("handler error is passed to next in Express", async () => {
   const failures = [() => {
     throw new RangeError("of the program");
   }, () => Promise.reject(new RangeError("of the program"))];
@@ -94,12 +94,12 @@ test("an error of a handler goes to Express, which may ignore promises", async (
     const told = [];
     await guard(request, {}, (error) => told.push(error));
     assert.ok(told.length === 1 && told[0] instanceof RangeError);
-    // Without Express it belongs to the caller, as without the guard.
+    // Without Express, the error propagates to the caller, as it would without the guard.
     await assert.rejects(guard(request, {}), RangeError);
   }
 });
 
-test("a file keeps the tokens, and belongs to one process", async (t) => {
+test("token file is persistent and exclusive to one process", async (t) => {
   const path = join(folder(t), "tokens.json");
   const fences = await Fences.inFile(path);
   await Promise.all([3, 9, 5].map((token) => fences.check("a", token).catch(() => {})));
@@ -123,10 +123,10 @@ test("a file keeps the tokens, and belongs to one process", async (t) => {
 
 const hasFlock = process.platform === "linux" && !spawnSync("flock", ["--help"]).error;
 
-test("a file that a process of another container has is refused", {
+test("token file locked by another container is rejected", {
   skip: hasFlock ? false : "this system has no program `flock`",
 }, async (t) => {
-  // The locks of files are all that such a process shares with this one.
+  // A process in another container shares only file locks with this one.
   const path = join(folder(t), "tokens.json");
   const other = spawn("flock", [`${path}.lock`, "cat"]);
   other.stdin.write("locked");
@@ -139,7 +139,7 @@ test("a file that a process of another container has is refused", {
   assert.equal(spawnSync("flock", ["-n", `${free}.lock`, "true"]).status, 1);
 });
 
-test("a token that cannot be kept is not accepted", async (t) => {
+test("token is rejected if it cannot be stored", async (t) => {
   const path = join(folder(t), "tokens.json");
   writeFileSync(path, "no tokens");
   await assert.rejects(Fences.inFile(path), /does not hold tokens/);

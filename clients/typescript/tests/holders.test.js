@@ -1,10 +1,10 @@
-// Holders with a name: what the client sends, and pipelines against a real cluster.
+// Named holders: the requests that the client sends, and pipelines against a real cluster.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";
 
-import { repeat } from "../src/holder.js";
+import { resend } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
 import { CUT, events, eventually, healthy, lease, problem, start } from "./mock-node.js";
@@ -20,7 +20,7 @@ function pipeline() {
   return { client, name, holder: client.holder(`run ${name}`) };
 }
 
-/** Returns a client that was made while these variables were set. */
+/** Returns a client that was created with these environment variables. */
 function clientWith(variables, endpoints) {
   Object.assign(process.env, variables);
   const client = new Client({ endpoints, timeout: 60 });
@@ -28,33 +28,33 @@ function clientWith(variables, endpoints) {
   return client;
 }
 
-/** Grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`. */
-function withHolder(heard) {
+/** Grants every lock, and reports a holder that holds `a`, waits for `b` and freezes `c`. */
+function withHolder(received) {
   const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
-  return heard.method === "GET" ? { status: 200, body } : healthy(heard);
+  return received.method === "GET" ? { status: 200, body } : healthy(received);
 }
 
-test("an inherited name counts only for locks of its holder", async (t) => {
+test("inherited name applies only to locks of its holder", async (t) => {
   const node = await start(t, withHolder);
   for (const lock of "abcd") {
     await clientWith({ OARLOCK_AS: "run 7" }, node.endpoint).lock(lock, nothing);
   }
-  const names = node.asked("POST", "/locks/").map(({ body }) => body.as);
+  const names = node.requests("POST", "/locks/").map(({ body }) => body.as);
   assert.deepEqual(names, ["run 7", "run 7", undefined, undefined]);
 });
 
-test("with a fixed token the default owner leaves the name to the node", async (t) => {
+test("default owner omits the user with a fixed token", async (t) => {
   const node = await start(t);
   await clientWith({ OARLOCK_ACCESS_TOKEN: "oarkey1-a" }, node.endpoint).lock("a", nothing);
-  assert.match(node.heard[0].body.owner, /^@.+:\d+$/);
+  assert.match(node.received[0].body.owner, /^@.+:\d+$/);
 });
 
-test("an option wins over its variable", async (t) => {
+test("option overrides its environment variable", async (t) => {
   const node = await start(t, withHolder);
   const sent = async (OARLOCK_AS, OARLOCK_OWNER, options) => {
     const client = clientWith({ OARLOCK_AS, OARLOCK_OWNER }, node.endpoint);
     await client.lock("a", options, nothing);
-    const fields = Object.entries(node.asked("POST", "/locks/a").at(-1).body);
+    const fields = Object.entries(node.requests("POST", "/locks/a").at(-1).body);
     return Object.fromEntries(fields.filter(([name]) => /^(as|inside|held|owner)$/.test(name)));
   };
   const inside = { as: "run 7", inside: true };
@@ -66,7 +66,7 @@ test("an option wins over its variable", async (t) => {
   assert.deepEqual(Object.keys(await sent("", "", {})), ["owner"]);
 });
 
-test("bad calls of a holder are refused before anything is sent", async (t) => {
+test("invalid holder arguments are rejected locally", async (t) => {
   const node = await start(t);
   const client = new Client({ endpoints: node.endpoint });
   const holder = client.holder("b");
@@ -78,31 +78,34 @@ test("bad calls of a holder are refused before anything is sent", async (t) => {
   await assert.rejects(holder.acquire("a", { ttl: 60, as: false }), /no `as`/);
   await assert.rejects(holder.renew({ ttl: 0 }), /ttl/);
   await assert.rejects(holder.release(""), /empty/);
-  assert.deepEqual(node.heard, []);
+  assert.deepEqual(node.received, []);
 });
 
-test("a wait of hours is repeated before it ends", async (t) => {
-  const usual = repeat.after;
-  repeat.after = 200;
-  t.after(() => repeat.after = usual);
-  const node = await start(t, () => node.heard[2] ? events([["granted", lease()]]) : QUEUED);
+test("long wait of a named holder is resent before it times out", async (t) => {
+  const defaults = resend.after;
+  resend.after = 200;
+  t.after(() => resend.after = defaults);
+  const node = await start(t, () => node.received[2] ? events([["granted", lease()]]) : QUEUED);
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   const grant = await holder.acquire("a", { ttl: Infinity, wait: Infinity });
   assert.deepEqual(grant, { lock: "a", token: 7 });
-  for (const { body } of node.heard) {
+  for (const { body } of node.received) {
     assert.deepEqual([body.wait_ms, body.ttl_ms], [3_600_000, null]);
   }
-  assert.equal(new Set(node.heard.map(({ body }) => body.request_id)).size, node.heard.length);
+  assert.equal(
+    new Set(node.received.map(({ body }) => body.request_id)).size,
+    node.received.length,
+  );
 });
 
-test("an acquire of a holder that is given up releases nothing", async (t) => {
+test("aborted named acquire releases nothing", async (t) => {
   const node = await start(t, () => QUEUED);
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   const stop = new AbortController();
   const onWait = () => stop.abort(new Error("given up"));
   const options = { ttl: 60, wait: 60, signal: stop.signal, onWait };
   await assert.rejects(holder.acquire("a", options), /given up/);
-  assert.deepEqual(node.asked("DELETE", ""), []);
+  assert.deepEqual(node.requests("DELETE", ""), []);
 });
 
 test("a release and a new TTL are sent once", async (t) => {
@@ -110,10 +113,10 @@ test("a release and a new TTL are sent once", async (t) => {
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   await assert.rejects(holder.release(), { name: "UnknownOutcome" });
   await assert.rejects(holder.renew({ ttl: 60 }), { name: "UnknownOutcome" });
-  assert.equal(node.heard.length, 2);
+  assert.equal(node.received.length, 2);
 });
 
-test("a refusal names holders", async (t) => {
+test("rejection lists holder names", async (t) => {
   const named = ["b", "ben"].map((owner) => ({ owner, metadata: { "oarlock.as": "b" } }));
   const holders = [...named, { owner: "c" }];
   const node = await start(t, () => problem("not-held", 409, { holders }));
@@ -121,7 +124,7 @@ test("a refusal names holders", async (t) => {
   await assert.rejects(refused, { name: "NotHeld", owners: ["b", "b (ben)", "c"] });
 });
 
-test("jobs go on under one lock, and the last releases it", needsCluster, async () => {
+test("jobs share a lock until the last releases it", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   const grant = await holder.acquire(name, { ttl: 900, wait: 60 });
   assert.deepEqual(await holder.acquire(name, { ttl: Infinity }), grant);
@@ -134,7 +137,7 @@ test("jobs go on under one lock, and the last releases it", needsCluster, async 
   await client.lock(name, nothing);
 });
 
-test("an inherited name joins its holder, and shares no other lock", needsCluster, async () => {
+test("inherited name joins only locks of its holder", needsCluster, async () => {
   const { name, holder } = pipeline();
   const client = clientWith({ OARLOCK_AS: holder.name }, endpoints);
   await client.lock(name, () => assert.rejects(client.acquire(name), { name: "LockHeld" }));
@@ -143,7 +146,7 @@ test("an inherited name joins its holder, and shares no other lock", needsCluste
   assert.equal(await client.locks(names, (locks) => locks.tokens[name]), token);
 });
 
-test("a later job learns that the holder has expired", needsCluster, async () => {
+test("later job detects an expired holder", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   await holder.acquire(name, { ttl: 900 });
   await holder.renew({ ttl: 0.1 });
@@ -154,7 +157,7 @@ test("a later job learns that the holder has expired", needsCluster, async () =>
   });
 });
 
-test("a release by name ends the work under the lock", needsCluster, async () => {
+test("release by name revokes joined leases", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   const lock = await client.acquire(name, { as: holder.name, ttl: 15 });
   await holder.release(name);

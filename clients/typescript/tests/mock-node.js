@@ -1,4 +1,4 @@
-// Servers on free loopback ports that stand in for nodes, with faults that a test asks for.
+// Mock nodes on free loopback ports, with responses and faults that each test scripts.
 
 import assert from "node:assert/strict";
 import dns from "node:dns";
@@ -9,62 +9,63 @@ import { syncBuiltinESMExports } from "node:module";
 import { connect, createServer as createSocketServer, isIP } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { pace } from "../src/attempt.js";
+import { timeouts } from "../src/attempt.js";
 
-// Losses are what many tests are about.
+// Many tests lose locks on purpose. Suppress the warnings.
 process.removeAllListeners("warning");
 
-/** Conditions come true within so many milliseconds, on slow machines too. */
-const PATIENCE = 60_000;
+/** Timeout in milliseconds for conditions in tests. It is generous, for slow hosts. */
+const TEST_TIMEOUT = 60_000;
 
-const usual = { ...pace };
+const defaults = { ...timeouts };
 const realLookup = dns.lookup;
 
 /** Waits until the condition holds, and returns what it returned. */
 export async function eventually(what, condition) {
-  for (const ends = performance.now() + PATIENCE; performance.now() < ends;) {
+  for (const ends = performance.now() + TEST_TIMEOUT; performance.now() < ends;) {
     const found = condition();
     if (found) {
       return found;
     }
     await sleep(5);
   }
-  assert.fail(`waited in vain: ${what}`);
+  assert.fail(`timed out waiting until: ${what}`);
 }
 
 /**
- * Runs a test that depends on time, and again with more of it where the machine was slow.
+ * Runs a test with a short duration, and retries with longer ones. A busy host can miss any short
+ * deadline, but a real bug also fails with the longest duration.
  * @param {number[]} spans From the shortest to the longest.
  */
-export async function patiently([span, ...longer], run) {
+export async function withEscalation([span, ...longer], run) {
   try {
     await run(span);
   } catch (error) {
     if (longer.length === 0) {
       throw error;
     }
-    await patiently(longer, run);
+    await withEscalation(longer, run);
   }
 }
 
-/** Shortens times of the client for one test. */
-export function hurry(test, times) {
-  Object.assign(pace, times);
-  test.after(() => Object.assign(pace, usual));
+/** Overrides timeouts of the client for one test. */
+export function overrideTimeouts(test, times) {
+  Object.assign(timeouts, times);
+  test.after(() => Object.assign(timeouts, defaults));
 }
 
-/** Reads the request and says nothing, as a node that was suspended. */
+/** Reads the request and never responds, like a paused node. */
 export const HANG = { then: "hang" };
-/** Closes the connection without an answer. */
+/** Closes the connection without a response. */
 export const CUT = { then: "cut" };
 
-/** Returns a refusal. */
+/** Returns an error response. */
 export function problem(type, status, more = {}) {
   const body = { type, title: type, status, detail: type, outcome: "not_done", ...more };
   return { status, body, type: "application/problem+json" };
 }
 
-/** Returns a stream of events: pairs of a name and data. */
+/** Returns a response with server-sent events, given as pairs of type and data. */
 export function events(sequence, then = "go on") {
   const frames = sequence.map(([kind, data]) =>
     `event: ${kind}\ndata: ${JSON.stringify(data)}\n\n`
@@ -72,7 +73,7 @@ export function events(sequence, then = "go on") {
   return { status: 200, body: frames.join("") || ": ping\n\n", type: "text/event-stream", then };
 }
 
-/** Returns the answer to an acquire that is granted. */
+/** Returns the body of a granted acquire. */
 export function lease(ttl_ms = 30_000, more = {}) {
   return {
     lease_id: "1e".repeat(16),
@@ -84,22 +85,25 @@ export function lease(ttl_ms = 30_000, more = {}) {
   };
 }
 
-/** Grants every lock at once. */
-export function healthy(heard) {
-  return { status: 200, body: heard.method === "DELETE" ? { released: true } : lease(heard.ttl) };
+/** Grants every lock immediately. */
+export function healthy(received) {
+  return {
+    status: 200,
+    body: received.method === "DELETE" ? { released: true } : lease(received.ttl),
+  };
 }
 
-/** The TTL that the last request for a lock asked for, at any node. */
+/** The TTL of the most recent acquire at any mock node. */
 let ttl = 30_000;
 
 /**
- * Starts a node that answers as `node.answer` says, which may be replaced at any time. It stops
- * after the test.
+ * Starts a node that responds through `node.handler`, which a test may replace at any time. The
+ * node stops after the test.
  */
-export async function start(test, answer = healthy, { host, port, secure } = {}) {
-  const node = { answer, heard: [], connections: 0, endpoint: "" };
-  node.asked = (method, part) => {
-    return node.heard.filter((it) => it.method === method && it.path.includes(part));
+export async function start(test, handler = healthy, { host, port, secure } = {}) {
+  const node = { handler, received: [], connections: 0, endpoint: "" };
+  node.requests = (method, part) => {
+    return node.received.filter((it) => it.method === method && it.path.includes(part));
   };
   const serve = async (request, response) => {
     let text = "";
@@ -109,9 +113,9 @@ export async function start(test, answer = healthy, { host, port, secure } = {})
     const body = text === "" ? {} : JSON.parse(text);
     ttl = body.ttl_ms ?? ttl;
     const { method, url: path, headers } = request;
-    const heard = { method, path, headers, body, ttl, at: performance.now() };
-    node.heard.push(heard);
-    const reply = await node.answer(heard);
+    const received = { method, path, headers, body, ttl, at: performance.now() };
+    node.received.push(received);
+    const reply = await node.handler(received);
     if (reply.status !== undefined) {
       response.writeHead(reply.status, { "Content-Type": reply.type ?? "application/json" });
       response.write(typeof reply.body === "string" ? reply.body : JSON.stringify(reply.body));
@@ -136,19 +140,19 @@ export async function start(test, answer = healthy, { host, port, secure } = {})
 }
 
 /**
- * Starts nodes to which one name leads, and returns them after the endpoint.
- * @param {((heard: any) => any)[]} answers
+ * Starts one node per handler. Returns an endpoint that resolves to all of them, and the nodes.
+ * @param {((received: any) => any)[]} handlers
  */
-export async function named(test, answers, options = {}) {
+export async function named(test, handlers, options = {}) {
   const nodes = [];
-  for (const answer of answers) {
+  for (const handler of handlers) {
     const port = Number(nodes[0]?.endpoint.split(":")[1] ?? 0);
     nodes.push(
-      await start(test, answer, { ...options, host: `127.0.8.${nodes.length + 1}`, port }),
+      await start(test, handler, { ...options, host: `127.0.8.${nodes.length + 1}`, port }),
     );
   }
   const found = nodes.map(({ endpoint }) => ({ address: endpoint.split(":")[0], family: 4 }));
-  // A server looks up its own address, too: that of a test that `patiently` runs again.
+  // A server also resolves its own address when `withEscalation` reruns the test.
   const lookup = test.mock.method(dns, "lookup", (name, ...rest) => {
     return isIP(name) ? realLookup(name, ...rest) : rest.at(-1)(null, found);
   });
@@ -160,8 +164,8 @@ export async function named(test, answers, options = {}) {
   return [`nodes.test:${nodes[0].endpoint.split(":")[1]}`, ...nodes];
 }
 
-/** Starts a server that answers each connection with these bytes. */
-export async function saying(test, bytes) {
+/** Starts a server that responds to each connection with these bytes. */
+export async function rawServer(test, bytes) {
   const server = createSocketServer((socket) => {
     socket.on("error", () => {});
     socket.once("data", () => socket.end(bytes));
@@ -171,11 +175,11 @@ export async function saying(test, bytes) {
 }
 
 /**
- * Returns an endpoint that refuses connections: the local side of a connection, whose port no other
- * test can get meanwhile.
+ * Returns an endpoint that refuses connections. It is the local end of a connection, so no other
+ * test can bind its port.
  */
 export async function refusing(test) {
-  const [host, port] = (await saying(test, "")).split(":");
+  const [host, port] = (await rawServer(test, "")).split(":");
   const socket = connect(Number(port), host);
   test.after(() => socket.destroy());
   await once(socket, "connect");

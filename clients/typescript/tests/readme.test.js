@@ -1,4 +1,4 @@
-// Runs each example of the README as a program of its own.
+// Runs each example of the README as a separate program.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -13,8 +13,8 @@ const text = readFileSync(new URL("README.md", folder), "utf8");
 const examples = Array.from(text.matchAll(/^```[jt]s\n([^]*?)^```/gm), ([, example]) => example);
 const endpoints = await startCluster();
 
-/** Returns a program that this version of Node understands: `await using` is young. */
-function understood(example) {
+/** Rewrites `await using` in an example if this version of Node does not support it. */
+function downlevel(example) {
   try {
     new Function("return async () => { await using lock = null; }");
     return example;
@@ -39,7 +39,7 @@ for (const example of examples) {
     const { stderr } = await run(process.execPath, [
       "--input-type=module",
       "-e",
-      understood(example),
+      downlevel(example),
     ], {
       cwd: folder,
       env: { ...process.env, OARLOCK_ENDPOINTS: endpoints },

@@ -1,4 +1,4 @@
-// What is read from options and variables, and what is refused before anything is sent.
+// Parsing of options and environment variables, and validation before anything is sent.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -8,10 +8,10 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 
 import { Client, SettingsError, Unreachable } from "../src/index.js";
-import { wishOfOne } from "../src/requests.js";
+import { singleLockSpec } from "../src/requests.js";
 import { clean, readSettings, wouldLeak } from "../src/settings.js";
 import { CERTIFICATE, PRIVATE_KEY } from "./certificate.js";
-import { CUT, patiently, start } from "./mock-node.js";
+import { CUT, start, withEscalation } from "./mock-node.js";
 
 const folder = mkdtempSync(join(tmpdir(), "oarlock-"));
 after(() => rmSync(folder, { recursive: true }));
@@ -32,14 +32,14 @@ function addresses(options, variables) {
   return read(options, variables).endpoints.map(({ text }) => text);
 }
 
-test("marks, spaces, line ends and quotes around a value mean nothing", () => {
+test("clean strips BOM, whitespace and quotes", () => {
   for (const text of ["a b", "\ufeffa b\r\n", " \ta b ", '"a b"', "'a b'\n", '" a b "']) {
     assert.equal(clean(text), "a b");
   }
   assert.deepEqual(['"', "\"a'", "", '""'].map(clean), ['"', "\"a'", "", ""]);
 });
 
-test("endpoints are read as people write them", () => {
+test("endpoints are parsed leniently", () => {
   const lists = ["a:1,b:2", ' "a:1" , b:2\r\n', "http://a:1/,HTTP://b:2,", '"a:1, b:2"'];
   for (const text of [...lists, "a:1\nb:2\n", "a:1 b:2", "\ufeff'a:1'\t\"b:2\"\r\n"]) {
     assert.deepEqual(addresses({}, { ENDPOINTS: text }), ["a:1", "b:2"]);
@@ -57,7 +57,7 @@ test("endpoints are read as people write them", () => {
   assert.throws(() => read({ endpoints: [7400] }), TypeError);
 });
 
-test("a variable that is set and empty counts as not set", () => {
+test("empty variable is treated as unset", () => {
   const names = ["ENDPOINTS", "ACCESS_TOKEN", "TOKEN_FILE", "CA", "CERT", "KEY", "INSECURE"];
   for (const empty of ["", " ", "\r\n", '""', "\ufeff"]) {
     const variables = Object.fromEntries(names.map((name) => [name, empty]));
@@ -65,7 +65,7 @@ test("a variable that is set and empty counts as not set", () => {
   }
 });
 
-test("the token comes from the option, the file or the variable", () => {
+test("token sources have the documented precedence", () => {
   const both = { TOKEN_FILE: ` '${file("\ufeffof-file\r\n")}' `, ACCESS_TOKEN: "of-variable" };
   assert.equal(read({ token: " given\n" }, both).token, "given");
   assert.equal(read({}, both).token, "of-file");
@@ -82,7 +82,7 @@ test("the token comes from the option, the file or the variable", () => {
   }
 });
 
-test("a token is found among what editors and shells add", () => {
+test("token is extracted from surrounding text", () => {
   const token = "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef";
   const texts = [`“${token}”`, `# for CI\n${token}\n`, `export OARLOCK_ACCESS_TOKEN='${token}'`];
   for (const text of texts) {
@@ -99,7 +99,7 @@ test("a token is found among what editors and shells add", () => {
   });
 });
 
-test("files that cannot be used are named", () => {
+test("error names an unusable file", () => {
   const two = file("two words");
   assert.throws(() => read({}, { TOKEN_FILE: two }), ({ message }) => message.includes(two));
   assert.throws(() => read({ ca: "/nonexistent" }), { name: "SettingsError", message: /exist/ });
@@ -108,7 +108,7 @@ test("files that cannot be used are named", () => {
   }
 });
 
-test("certificates come whole or not at all", () => {
+test("incomplete TLS settings are rejected", () => {
   const half = [{ cert: "a" }, { key: "a" }, { cert: "a", key: "b" }, { endpoints: "https://a:1" }];
   for (const options of half) {
     assert.throws(() => read(options), SettingsError);
@@ -116,7 +116,7 @@ test("certificates come whole or not at all", () => {
   assert.throws(() => read({ ca: "" }), /leave it out/);
 });
 
-test("certificates and keys are read as people save them, and keys never quoted", () => {
+test("PEM is parsed leniently and keys are never quoted", () => {
   for (const ends of ["\n", "\r\n", "\\n", " ", ""]) {
     const [cert, key] = [CERTIFICATE, PRIVATE_KEY].map((text) => text.replaceAll("\n", ends));
     assert.ok(read({ ca: cert, cert, key }).tls, "as the text itself");
@@ -136,7 +136,7 @@ test("certificates and keys are read as people save them, and keys never quoted"
   }
 });
 
-test("`insecure` is said as the command line understands it", () => {
+test("insecure variable is parsed as in the CLI", () => {
   const said = (text) => read({ token: "a" }, { INSECURE: text }).insecure;
   assert.ok(["1", "true", "YES", "on", "t", "y"].every(said));
   assert.ok(!["", "0", "false", "No", "off", "f", "n"].some(said));
@@ -155,8 +155,8 @@ test("`insecure` is said as the command line understands it", () => {
   );
 });
 
-test("what a lock cannot be is refused before anything is sent", async (t) => {
-  // A guard that fails would send something: here, and nowhere else.
+test("invalid lock arguments are rejected locally", async (t) => {
+  // If a validation were missing, the request would go to this mock node.
   const node = await start(t, () => CUT);
   const client = new Client({ endpoints: node.endpoint, timeout: 0.1 });
   const [type, range] = [TypeError, RangeError];
@@ -199,12 +199,12 @@ test("what a lock cannot be is refused before anything is sent", async (t) => {
   }
   assert.throws(() => new Client({ timeout: 0 }), range);
   assert.throws(() => new Client({ endpoint: "a:1" }), type);
-  assert.equal(node.heard.length, 0);
+  assert.equal(node.received.length, 0);
 });
 
-test("a request says what the API needs", () => {
+test("acquire options are encoded as API fields", () => {
   const options = { limit: 5, lockDelay: 1.5, ttl: 0.1, owner: "me", metadata: { job: "1" } };
-  const { path, body } = wishOfOne("a b/ü?", options).request;
+  const { path, body } = singleLockSpec("a b/ü?", options).request;
   assert.equal(path, "/v1/locks/a%20b/%C3%BC%3F");
   assert.deepEqual(body, {
     owner: "me",
@@ -217,13 +217,13 @@ test("a request says what the API needs", () => {
   });
 });
 
-test("TLS that fails is explained", async (t) => {
-  await patiently([0.5, 5, 30], async (timeout) => {
+test("TLS handshake failure is explained", async (t) => {
+  await withEscalation([0.5, 5, 30], async (timeout) => {
     const options = { ca: CERTIFICATE, timeout };
     const plain = await start(t);
     const clear = new Client({ ...options, endpoints: plain.endpoint });
     await assert.rejects(clear.inspect("a"), /no TLS connection.*have a certificate/);
-    // Its certificate names another machine.
+    // The certificate of this server is for another host name.
     const server = createServer({ cert: CERTIFICATE, key: PRIVATE_KEY });
     t.after(() => server.close());
     await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));

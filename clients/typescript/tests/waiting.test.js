@@ -1,4 +1,4 @@
-// The queue.
+// Waiting in the queue.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -9,20 +9,20 @@ import {
   eventually,
   HANG,
   healthy,
-  hurry,
   lease,
-  patiently,
+  overrideTimeouts,
   problem,
   start,
+  withEscalation,
 } from "./mock-node.js";
 
 const PLACE = { lock: "a", lease_id: "2e".repeat(16), position: 1 };
 const BY_PROXY = { status: 503, body: "no streams", type: "text/plain" };
 
-/** Starts a node whose lock is held; `stream` answers those who wait. */
+/** Starts a node whose lock is held. `stream` handles the requests that wait. */
 async function queue(test, stream) {
-  return await start(test, (heard) => {
-    return heard.headers.accept === "text/event-stream" ? stream(heard) : healthy(heard);
+  return await start(test, (received) => {
+    return received.headers.accept === "text/event-stream" ? stream(received) : healthy(received);
   });
 }
 
@@ -30,9 +30,9 @@ function refused(type, status, more) {
   return events([["refused", problem(type, status, more).body]]);
 }
 
-test("a wait moves on under the same request id", async (t) => {
-  await patiently([300, 3_000, 20_000], async (silence) => {
-    hurry(t, { silence });
+test("wait fails over with the same request id", async (t) => {
+  await withEscalation([300, 3_000, 20_000], async (streamIdle) => {
+    overrideTimeouts(t, { streamIdle });
     const nodes = [
       await queue(t, () => events([["queued", { ...PLACE, position: 2 }]], "cut")),
       await queue(t, () => events([], "hang")),
@@ -45,109 +45,109 @@ test("a wait moves on under the same request id", async (t) => {
     const options = { wait: 60, onWait: (place) => places.push(place.position) };
     assert.equal(await client.lock("a", options, (lock) => lock.token), 7);
     assert.deepEqual([...new Set(places)], [2]);
-    const waits = nodes.flatMap((node) => node.heard).filter(({ body }) => "wait_ms" in body);
+    const waits = nodes.flatMap((node) => node.received).filter(({ body }) => "wait_ms" in body);
     const ids = new Set(waits.map(({ body }) => body.request_id));
-    assert.ok(nodes.every((node) => node.heard.length > 0));
+    assert.ok(nodes.every((node) => node.received.length > 0));
     assert.deepEqual([ids.size, waits[0].body.grace_ms], [1, 20_000]);
   });
 });
 
-test("a place that was lost is taken anew", async (t) => {
+test("dropped waiter requeues with a new request id", async (t) => {
   const replies = [refused("lease-gone", 410, { how: "abandoned" })];
   const node = await queue(t, () => replies.pop() ?? events([["granted", lease()]]));
   await new Client({ endpoints: node.endpoint }).lock("a", { wait: 60 }, () => {});
-  const waits = node.heard.filter(({ body }) => "wait_ms" in body);
+  const waits = node.received.filter(({ body }) => "wait_ms" in body);
   assert.equal(new Set(waits.map(({ body }) => body.request_id)).size, 2);
 });
 
-test("a place that was given up ends the wait", async (t) => {
+test("released waiter does not requeue", async (t) => {
   const node = await queue(t, () => refused("lease-gone", 410, { how: "released" }));
   const waiting = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
   await assert.rejects(waiting, { name: "Refused", type: "lease-gone" });
-  assert.equal(node.heard.length, 1);
+  assert.equal(node.received.length, 1);
 });
 
-test("a grant that is heard of late is renewed before it is used", async (t) => {
+test("late grant is renewed before use", async (t) => {
   const node = await queue(t, () => events([["granted", lease(1)]]));
   const lock = await new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
   assert.ok(lock.remaining() > 15);
-  assert.equal(node.asked("POST", "renew").length, 1);
+  assert.equal(node.requests("POST", "renew").length, 1);
 });
 
-test("a fresh grant after a wait needs no renewal, and its connection is used again", async (t) => {
+test("fresh grant after a wait needs no renewal or new connection", async (t) => {
   const node = await queue(t, () => events([["granted", lease()]]));
   const client = new Client({ endpoints: node.endpoint });
   for (let round = 0; round < 3; round++) {
     await client.lock("a", { wait: 60 }, () => {});
   }
-  assert.equal(node.asked("POST", "renew").length, 0);
+  assert.equal(node.requests("POST", "renew").length, 0);
   assert.ok(node.connections < 4, `${node.connections} connections for 6 requests`);
 });
 
-test("a node that does not end its stream after the grant costs nothing", async (t) => {
+test("grant is returned although the stream stays open", async (t) => {
   const node = await queue(t, () => events([["granted", lease()]], "hang"));
   const client = new Client({ endpoints: node.endpoint });
   assert.equal(await client.lock("a", { wait: 60 }, (lock) => lock.token), 7);
 });
 
-test("a node that has no room for a stream is asked for the answer alone", async (t) => {
-  await patiently([300, 3_000, 20_000], async (silence) => {
-    hurry(t, { silence });
+test("rejected stream falls back to a plain request", async (t) => {
+  await withEscalation([300, 3_000, 20_000], async (streamIdle) => {
+    overrideTimeouts(t, { streamIdle });
     const replies = [HANG];
-    const node = await start(t, (heard) => {
-      const isStream = heard.headers.accept === "text/event-stream";
-      return isStream ? problem("quota-exceeded", 429) : replies.pop() ?? healthy(heard);
+    const node = await start(t, (received) => {
+      const isStream = received.headers.accept === "text/event-stream";
+      return isStream ? problem("quota-exceeded", 429) : replies.pop() ?? healthy(received);
     });
     const lock = await new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
     assert.equal(lock.token, 7);
-    const waits = node.asked("POST", "/v1/locks/").map(({ body }) => body);
+    const waits = node.requests("POST", "/v1/locks/").map(({ body }) => body);
     assert.ok(waits.length >= 4 && waits.every((body) => body.wait_ms === 60_000));
     assert.equal(new Set(waits.map((body) => body.request_id)).size, 1);
-    node.answer = () => problem("quota-exceeded", 429);
+    node.handler = () => problem("quota-exceeded", 429);
     const refused = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60 });
     await assert.rejects(refused, { name: "Refused", type: "quota-exceeded" });
   });
 });
 
-/** Starts a node that refuses the first stream, and has one answer to all later waits. */
-async function refusesAStream(test, refusal, later) {
-  const replies = [refusal];
+/** Starts a node that rejects the first stream, and sends `later` to all further waits. */
+async function rejectsStream(test, rejection, later) {
+  const replies = [rejection];
   return await start(test, (it) => "wait_ms" in it.body ? replies.pop() ?? later : healthy(it));
 }
 
-test("a refused stream may leave the outcome open", async (t) => {
+test("ambiguous stream rejection is an unknown outcome", async (t) => {
   const cases = [
     [problem("timeout", 503, { outcome: "unknown" }), UnknownOutcome],
     [problem("quota-exceeded", 429, { outcome: "unknown" }), UnknownOutcome],
     [BY_PROXY, UnknownOutcome],
     [problem("no-leader", 503), Refused],
   ];
-  for (const [refusal, error] of cases) {
-    const node = await refusesAStream(t, refusal, problem("quota-exceeded", 429));
+  for (const [rejection, error] of cases) {
+    const node = await rejectsStream(t, rejection, problem("quota-exceeded", 429));
     const client = new Client({ endpoints: node.endpoint });
     await assert.rejects(client.acquire("a", { wait: 60 }), error);
   }
 });
 
-test("the doubt of a refused stream lasts until the deadline", async (t) => {
-  await patiently([0.5, 4, 15], async (timeout) => {
-    const node = await refusesAStream(t, BY_PROXY, problem("no-leader", 503));
+test("unknown outcome of a rejected stream lasts until the deadline", async (t) => {
+  await withEscalation([0.5, 4, 15], async (timeout) => {
+    const node = await rejectsStream(t, BY_PROXY, problem("no-leader", 503));
     const client = new Client({ endpoints: node.endpoint, timeout });
     await assert.rejects(client.acquire("a", { wait: 0.001 }), UnknownOutcome);
   });
 });
 
-test("a grant or a final refusal ends the doubt of a refused stream", async (t) => {
-  const grants = await refusesAStream(t, BY_PROXY, { status: 200, body: lease() });
+test("final response resolves the outcome of a rejected stream", async (t) => {
+  const grants = await rejectsStream(t, BY_PROXY, { status: 200, body: lease() });
   const client = new Client({ endpoints: grants.endpoint });
   assert.equal(await client.lock("a", { wait: 60 }, (lock) => lock.token), 7);
-  assert.equal(grants.heard[1].headers.accept, "application/json");
-  const refuses = await refusesAStream(t, BY_PROXY, problem("wait-timeout", 409, { lock: "a" }));
+  assert.equal(grants.received[1].headers.accept, "application/json");
+  const refuses = await rejectsStream(t, BY_PROXY, problem("wait-timeout", 409, { lock: "a" }));
   const waiting = new Client({ endpoints: refuses.endpoint }).acquire("a", { wait: 60 });
   await assert.rejects(waiting, WaitTimeout);
 });
 
-test("a wait that ran out says so and leaves nothing behind", async (t) => {
+test("wait timeout is reported without a release", async (t) => {
   const node = await queue(t, () => {
     return refused("wait-timeout", 409, { lock: "a", why: { text: "held by b" } });
   });
@@ -155,52 +155,52 @@ test("a wait that ran out says so and leaves nothing behind", async (t) => {
   await assert.rejects(waiting, (error) => {
     return error instanceof WaitTimeout && error.message.includes("held by b");
   });
-  assert.equal(node.asked("DELETE", "").length, 0);
+  assert.equal(node.requests("DELETE", "").length, 0);
 });
 
-test("a wait that is given up leaves the queue at once", async (t) => {
+test("aborted wait leaves the queue immediately", async (t) => {
   const node = await queue(t, () => events([["queued", PLACE]], "hang"));
   const stop = new AbortController();
   const reason = new Error("enough");
   const options = { wait: 60, signal: stop.signal, onWait: () => stop.abort(reason) };
   const waiting = new Client({ endpoints: node.endpoint }).acquire("a", options);
   await assert.rejects(waiting, (error) => error === reason);
-  assert.equal(node.asked("DELETE", PLACE.lease_id).length, 1);
+  assert.equal(node.requests("DELETE", PLACE.lease_id).length, 1);
 });
 
-test("a lock that is granted while its caller gives up is given back", async (t) => {
+test("grant during cancellation is released", async (t) => {
   const stop = new AbortController();
   for (const wait of [0, 60]) {
     const controller = wait === 0 ? stop : new AbortController();
-    const node = await start(t, (heard) => {
-      if (heard.method === "POST") {
+    const node = await start(t, (received) => {
+      if (received.method === "POST") {
         controller.abort();
       }
-      const isStream = heard.headers.accept === "text/event-stream";
-      return isStream ? events([["granted", lease()]]) : healthy(heard);
+      const isStream = received.headers.accept === "text/event-stream";
+      return isStream ? events([["granted", lease()]]) : healthy(received);
     });
     const client = new Client({ endpoints: node.endpoint });
-    const asking = client.acquire("a", { wait, signal: controller.signal });
-    await assert.rejects(asking, { name: "AbortError" });
-    assert.equal(node.asked("DELETE", "/v1/leases/").length, 1);
+    const acquiring = client.acquire("a", { wait, signal: controller.signal });
+    await assert.rejects(acquiring, { name: "AbortError" });
+    assert.equal(node.requests("DELETE", "/v1/leases/").length, 1);
   }
   const node = await start(t);
   const late = new Client({ endpoints: node.endpoint }).acquire("a", { signal: stop.signal });
   await assert.rejects(late, { name: "AbortError" });
-  assert.equal(node.heard.length, 0, "nothing is sent for a caller that gave up before");
+  assert.equal(node.received.length, 0, "nothing is sent for a caller that gave up before");
 });
 
-test("a caller that gives up while no node answers waits only for a moment", async (t) => {
+test("abort returns promptly when no node responds", async (t) => {
   const node = await start(t, () => HANG);
   const stop = new AbortController();
   const client = new Client({ endpoints: node.endpoint, timeout: 0.5 });
   const waiting = client.acquire("a", { wait: 60, signal: stop.signal });
-  await eventually("it is asked", () => node.heard.length > 0);
+  await eventually("it is asked", () => node.received.length > 0);
   stop.abort();
   await assert.rejects(waiting, { name: "AbortError" });
 });
 
-test("an error in onWait ends the wait, also that of a promise", async (t) => {
+test("error or rejection in onWait ends the wait", async (t) => {
   const failures = [() => {
     throw new RangeError("of the program");
   }, () => Promise.reject(new RangeError("of the program"))];
@@ -208,11 +208,11 @@ test("an error in onWait ends the wait, also that of a promise", async (t) => {
     const node = await queue(t, () => events([["queued", PLACE]], "hang"));
     const waiting = new Client({ endpoints: node.endpoint }).acquire("a", { wait: 60, onWait });
     await assert.rejects(waiting, RangeError);
-    assert.equal(node.asked("DELETE", PLACE.lease_id).length, 1);
+    assert.equal(node.requests("DELETE", PLACE.lease_id).length, 1);
   }
 });
 
-test("a wait without an end is asked for again after an hour", async (t) => {
+test("long wait is resent after an early timeout", async (t) => {
   for (const wait of [Infinity, 9_000]) {
     const replies = [
       events([["granted", lease()]]),
@@ -220,13 +220,13 @@ test("a wait without an end is asked for again after an hour", async (t) => {
     ];
     const node = await queue(t, () => replies.pop());
     assert.equal((await new Client({ endpoints: node.endpoint }).acquire("a", { wait })).token, 7);
-    const bodies = node.asked("POST", "/v1/locks/").map(({ body }) => body);
+    const bodies = node.requests("POST", "/v1/locks/").map(({ body }) => body);
     assert.deepEqual(bodies.map((body) => body.wait_ms), Array(3).fill(3_600_000));
     assert.equal(new Set(bodies.map((body) => body.request_id)).size, 3);
   }
 });
 
-test("several locks leave all their queues", async (t) => {
+test("aborted multi-lock wait leaves all queues", async (t) => {
   const places = ["a", "b"].map((lock, at) => ({ ...PLACE, lock, lease_id: `${at}e`.repeat(16) }));
   const node = await queue(t, () => events(places.map((place) => ["queued", place]), "hang"));
   const stop = new AbortController();
@@ -234,5 +234,5 @@ test("several locks leave all their queues", async (t) => {
   const client = new Client({ endpoints: node.endpoint });
   const waiting = client.acquireAll(["a", "b"], { wait: 60, signal: stop.signal, onWait });
   await assert.rejects(waiting, { name: "AbortError" });
-  assert.equal(node.asked("DELETE", "/v1/leases/").length, 2);
+  assert.equal(node.requests("DELETE", "/v1/leases/").length, 2);
 });

@@ -1,20 +1,20 @@
-// Terms of deployments: what is sent, what refusals and renewals tell, and the end of a longest hold.
+// Deployment options: the requests, the details in rejections and renewals, and `maxHold`.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { clock, sure } from "../src/clock.js";
-import { Holding } from "../src/holding.js";
+import { clock, validFor } from "../src/clock.js";
+import { HeldLeases } from "../src/renewal.js";
 import { Client, LockHeld, LockLost, Refused } from "../src/index.js";
-import { eventually, healthy, lease, patiently, problem, start } from "./mock-node.js";
+import { eventually, healthy, lease, problem, start, withEscalation } from "./mock-node.js";
 
-test("terms are sent as the API has them", async (t) => {
+test("deployment options are encoded as API fields", async (t) => {
   const node = await start(t);
   const client = new Client({ endpoints: node.endpoint });
   const names = ["build", "priority", "max_hold_ms", "min_hold_ms", "any", "under", "override"];
   const sent = async (terms) => {
     await client.lock("a", { metadata: { job: "7" }, terms }, () => {});
-    const { body } = node.asked("POST", "/locks/a").at(-1);
+    const { body } = node.requests("POST", "/locks/a").at(-1);
     const found = Object.entries(body).filter(([name]) => names.includes(name));
     return { ...Object.fromEntries(found), metadata: body.metadata };
   };
@@ -31,7 +31,7 @@ test("terms are sent as the API has them", async (t) => {
   });
 });
 
-test("terms that cannot be met are refused before anything is sent", async (t) => {
+test("invalid deployment options are rejected locally", async (t) => {
   const node = await start(t);
   const client = new Client({ endpoints: node.endpoint });
   const flaws = [
@@ -51,10 +51,10 @@ test("terms that cannot be met are refused before anything is sent", async (t) =
       return error instanceof kind;
     });
   }
-  assert.equal(node.heard.length, 0);
+  assert.equal(node.received.length, 0);
 });
 
-test("a freeze and a newer build are refusals with details", async (t) => {
+test("frozen and superseded rejections have details", async (t) => {
   const freezes = [{ name: "/", owner: "anna", reason: "migration", ends_in_ms: null }];
   const frozen = problem("frozen", 409, { lock: "a", why: { text: "frozen by anna" }, freezes });
   const node = await start(t, () => frozen);
@@ -64,39 +64,39 @@ test("a freeze and a newer build are refusals with details", async (t) => {
     assert.deepEqual([error.type, error.problem.freezes], ["frozen", freezes]);
     return error instanceof LockHeld;
   });
-  node.answer = () => problem("superseded", 412, { detail: "build 7 is newer" });
+  node.handler = () => problem("superseded", 412, { detail: "build 7 is newer" });
   await assert.rejects(client.acquire("a", { wait: 9, terms: { build: 6 } }), (error) => {
     assert.deepEqual([error.type, error.message], ["superseded", "build 7 is newer"]);
     return error instanceof Refused && !(error instanceof LockHeld);
   });
 });
 
-test("renewals tell who waits", async (t) => {
-  await patiently([3, 30], async (ttl) => {
+test("renewal reports the waiters", async (t) => {
+  await withEscalation([3, 30], async (ttl) => {
     const node = await start(t);
     await new Client({ endpoints: node.endpoint }).lock("a", { ttl }, async (lock) => {
       assert.equal(lock.wanted, null);
       const more = { waiting: 2, wanted_by: { owner: "ben" }, waiting_build: 8 };
-      node.answer = (heard) => ({ status: 200, body: lease(heard.ttl, more) });
+      node.handler = (received) => ({ status: 200, body: lease(received.ttl, more) });
       const wanted = await eventually("it is renewed", () => lock.wanted);
       assert.deepEqual(wanted, { waiting: 2, first: { owner: "ben" }, newestBuild: 8 });
-      node.answer = healthy;
+      node.handler = healthy;
       await eventually("it is renewed again", () => lock.wanted === null);
     });
   });
 });
 
-// Renewals cannot move the end of `maxHold`, so the time to stop the work is kept free before it.
-test("a longest hold leaves time to stop", async (t) => {
+// Renewals cannot extend a lease beyond `maxHold`, so the loss must be reported early enough.
+test("maxHold reserves time to stop", async (t) => {
   let now = 1_000;
   t.mock.method(clock, "now", () => now);
   const held = { name: "a", id: "1e", token: 7, until: now + 20_000, wanted: null };
-  // Nodes that let the lock end after 35 s.
-  const ask = () => Promise.resolve({ data: { remaining_ms: 25_000 }, sentAt: now });
-  const holding = new Holding({ ask }, [held], { ttl: 30_000, maxHold: 35_000 });
+  // A fake cluster in which the lease ends after 35 s.
+  const send = () => Promise.resolve({ data: { remaining_ms: 25_000 }, sentAt: now });
+  const holding = new HeldLeases({ send }, [held], { ttl: 30_000, maxHold: 35_000 });
   now += 10_000;
   await holding.confirm();
-  assert.equal(Math.round(held.until - now), Math.round(sure(25_000) - 10_000));
+  assert.equal(Math.round(held.until - now), Math.round(validFor(25_000) - 10_000));
   now = held.until;
   assert.ok(holding.signal.reason instanceof LockLost);
   assert.match(holding.signal.reason.message, /its maxHold is over/);

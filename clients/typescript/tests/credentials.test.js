@@ -1,4 +1,4 @@
-// Access tokens and certificates that are renewed while a program runs.
+// Rotation of access tokens and certificates while a program runs.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { looks } from "../src/access.js";
+import { reloadTimes } from "../src/credentials.js";
 import { Client, LockLost, Refused } from "../src/index.js";
 import { CERTIFICATE, PRIVATE_KEY, RENEWED_CERTIFICATE, RENEWED_KEY } from "./certificate.js";
 import {
@@ -16,14 +16,14 @@ import {
   healthy,
   lease,
   named,
-  patiently,
   problem,
   start,
+  withEscalation,
 } from "./mock-node.js";
 
 const PLACE = { lock: "a", lease_id: "2e".repeat(16), position: 1 };
 
-/** Returns what writes a file as a whole, as a renewal does, and returns its name. */
+/** Returns a function that atomically replaces a file in a temporary directory. */
 function folder(t) {
   const path = mkdtempSync(join(tmpdir(), "oarlock-"));
   t.after(() => rmSync(path, { recursive: true, force: true }));
@@ -34,26 +34,26 @@ function folder(t) {
   };
 }
 
-/** Starts a node that accepts some tokens, and a client with one in a file. */
+/** Starts a node that accepts the tokens in `good`, and a client with a token file. */
 async function guarded(t) {
   const write = folder(t);
   const good = new Set(["old"]);
-  const node = await start(t, (heard) => {
-    const token = heard.headers.authorization?.slice("Bearer ".length);
-    return good.has(token) ? healthy(heard) : problem("unauthenticated", 401);
+  const node = await start(t, (received) => {
+    const token = received.headers.authorization?.slice("Bearer ".length);
+    return good.has(token) ? healthy(received) : problem("unauthenticated", 401);
   });
   process.env.OARLOCK_TOKEN_FILE = write("token", "old");
   const client = new Client({ endpoints: node.endpoint });
   delete process.env.OARLOCK_TOKEN_FILE;
   const renewals = (token) => {
-    const heard = node.asked("POST", "renew");
-    return heard.filter(({ headers }) => headers.authorization === `Bearer ${token}`).length;
+    const received = node.requests("POST", "renew");
+    return received.filter(({ headers }) => headers.authorization === `Bearer ${token}`).length;
   };
   return { client, good, node, renewals, write };
 }
 
-test("a lock is kept when its token is replaced and then revoked", async (t) => {
-  await patiently([3, 30], async (ttl) => {
+test("lock survives token rotation", async (t) => {
+  await withEscalation([3, 30], async (ttl) => {
     const { client, good, renewals, write } = await guarded(t);
     await client.lock("a", { ttl }, async (lock) => {
       write("token", "new");
@@ -65,14 +65,14 @@ test("a lock is kept when its token is replaced and then revoked", async (t) => 
   });
 });
 
-test("a lock is kept when the new token comes after the old one ended", async (t) => {
-  await patiently([6, 30], async (ttl) => {
+test("lock survives revocation before the new token arrives", async (t) => {
+  await withEscalation([6, 30], async (ttl) => {
     const { client, good, renewals, write } = await guarded(t);
     await client.lock("a", { ttl }, async (lock) => {
       good.clear();
       good.add("new");
       await eventually("it is refused", () => renewals("old") > 0);
-      // As a shell does that writes the output of a command.
+      // A shell redirection truncates the file before it writes the new content.
       write("token", "");
       const count = renewals("old");
       await eventually("it is refused", () => renewals("old") > count);
@@ -83,11 +83,11 @@ test("a lock is kept when the new token comes after the old one ended", async (t
   });
 });
 
-test("a new token is used before the old one ends", async (t) => {
-  const { pause } = looks;
-  looks.pause = 100;
-  t.after(() => Object.assign(looks, { pause }));
-  await patiently([1.5, 15], async (ttl) => {
+test("new token is used before the old one expires", async (t) => {
+  const { interval } = reloadTimes;
+  reloadTimes.interval = 100;
+  t.after(() => Object.assign(reloadTimes, { interval }));
+  await withEscalation([1.5, 15], async (ttl) => {
     const { client, good, renewals, write } = await guarded(t);
     good.add("new");
     await client.lock("a", { ttl }, async () => {
@@ -97,13 +97,13 @@ test("a new token is used before the old one ends", async (t) => {
   });
 });
 
-test("a standby goes on waiting under the same request id", async (t) => {
+test("token rotation keeps the request id of a wait", async (t) => {
   const { client, node, write } = await guarded(t);
-  node.answer = (heard) => {
-    if (heard.headers.accept !== "text/event-stream") {
-      return healthy(heard);
+  node.handler = (received) => {
+    if (received.headers.accept !== "text/event-stream") {
+      return healthy(received);
     }
-    if (heard.headers.authorization === "Bearer new") {
+    if (received.headers.authorization === "Bearer new") {
       return events([["granted", lease()]]);
     }
     write("token", "new");
@@ -111,12 +111,12 @@ test("a standby goes on waiting under the same request id", async (t) => {
     return events([["queued", PLACE], ["refused", revoked.body]]);
   };
   assert.equal((await client.acquire("a", { wait: 60 })).token, 7);
-  const ids = node.asked("POST", "/locks/").map(({ body }) => body.request_id);
+  const ids = node.requests("POST", "/locks/").map(({ body }) => body.request_id);
   assert.deepEqual([ids.length, new Set(ids).size], [2, 1]);
 });
 
-test("a token that is not replaced is refused, and named at the loss", async (t) => {
-  await patiently([1.5, 15], async (ttl) => {
+test("revoked token is reported as the loss reason", async (t) => {
+  await withEscalation([1.5, 15], async (ttl) => {
     const { client, good } = await guarded(t);
     const lock = await client.acquire("a", { ttl });
     good.clear();
@@ -129,8 +129,8 @@ test("a token that is not replaced is refused, and named at the loss", async (t)
   });
 });
 
-test("a lock is kept when its certificate is renewed", async (t) => {
-  await patiently([3, 30], async (ttl) => {
+test("lock survives certificate rotation", async (t) => {
+  await withEscalation([3, 30], async (ttl) => {
     const write = folder(t);
     const secure = { cert: CERTIFICATE, key: PRIVATE_KEY, ca: CERTIFICATE, requestCert: true };
     const [endpoint, node] = await named(t, [healthy], { secure });
@@ -140,11 +140,11 @@ test("a lock is kept when its certificate is renewed", async (t) => {
       write("cert", RENEWED_CERTIFICATE);
       write("key", RENEWED_KEY);
       node.server.setSecureContext({ ...secure, ca: RENEWED_CERTIFICATE });
-      node.answer = () => CUT;
-      await eventually("its connection ends", () => node.asked("POST", "renew").length > 0);
-      node.answer = healthy;
-      const count = node.heard.length;
-      await eventually("it is renewed", () => node.heard.length > count + 3);
+      node.handler = () => CUT;
+      await eventually("its connection ends", () => node.requests("POST", "renew").length > 0);
+      node.handler = healthy;
+      const count = node.received.length;
+      await eventually("it is renewed", () => node.received.length > count + 3);
       lock.raiseIfLost();
     });
   });

@@ -1,34 +1,35 @@
-// Many requests over one connection, which a node serves side by side.
+// Pipelines many requests over one connection. The node processes them concurrently.
 
-import { Failed } from "./attempt.js";
+import { AttemptError } from "./attempt.js";
 import { clock } from "./clock.js";
 
-/** @typedef {import("./attempt.js").Answer} Answer */
+/** @typedef {import("./attempt.js").Reply} Reply */
 /** @typedef {import("./connection.js").Connections} Connections */
 /** @typedef {import("./requests.js").Request} Request */
 /** @typedef {import("./settings.js").Endpoint} Endpoint */
 
-/** Turns a connection into one for many calls. */
+/** Upgrades a connection to one that carries pipelined requests. */
 const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
 
 /**
- * Sends requests without bodies, and passes on each answer; nothing for a refusal.
+ * Sends requests without bodies, and calls `listener` with each reply in order. A rejected request
+ * is reported as `undefined`.
  *
- * Fails if the node sends nothing for so many milliseconds, or does not know such connections.
+ * Fails if the node sends nothing for `hedgeDelay` milliseconds, or does not support the upgrade.
  * @param {Connections} connections
  * @param {Endpoint} endpoint
  * @param {readonly Request[]} requests
- * @param {number} patience
- * @param {(answer: Answer | undefined) => void} hear
- * @param {(address: string) => void} goesTo
+ * @param {number} hedgeDelay
+ * @param {(reply: Reply | undefined) => void} listener
+ * @param {(address: string) => void} onAddress
  * @returns {Promise<void>}
  */
-export function sendMany(connections, endpoint, requests, patience, hear, goesTo) {
+export function runPipelined(connections, endpoint, requests, hedgeDelay, listener, onAddress) {
   return new Promise((resolve, reject) => {
-    const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, goesTo };
+    const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
     const sent = connections.send(endpoint, UPGRADE, how);
     const silent = () => sent.destroy(new Error("no answer in time"));
-    let watchdog = setTimeout(silent, patience).unref();
+    let watchdog = setTimeout(silent, hedgeDelay).unref();
     const end = (/** @type {Error | undefined} */ error) => {
       clearTimeout(watchdog);
       sent.destroy();
@@ -37,20 +38,20 @@ export function sendMany(connections, endpoint, requests, patience, hear, goesTo
     sent.on("error", end);
     sent.on("response", ({ statusCode = 0 }) => {
       const isForeign = statusCode < 500 && ![401, 403, 429].includes(statusCode);
-      end(new Failed(`${endpoint.text} takes one call at a time`, { isForeign }));
+      end(new AttemptError(`${endpoint.text} takes one call at a time`, { isForeign }));
     });
     sent.on("upgrade", (_response, socket, head) => {
       const sentAt = clock.now();
-      const answers = new Answers();
+      const replies = new PipelineParser();
       let count = 0;
       const read = (/** @type {Buffer} */ part) => {
         clearTimeout(watchdog);
-        watchdog = setTimeout(() => socket.destroy(new Error("no answer in time")), patience);
+        watchdog = setTimeout(() => socket.destroy(new Error("no answer in time")), hedgeDelay);
         watchdog.unref();
         try {
-          for (const { status, body } of answers.feed(part)) {
+          for (const { status, body } of replies.feed(part)) {
             const data = status === 200 ? JSON.parse(body) : {};
-            hear((requests[count++]?.expects ?? "") in data ? { data, sentAt } : undefined);
+            listener((requests[count++]?.expects ?? "") in data ? { data, sentAt } : undefined);
           }
         } catch (error) {
           socket.destroy(/** @type {Error} */ (error));
@@ -74,12 +75,12 @@ export function sendMany(connections, endpoint, requests, patience, hear, goesTo
   });
 }
 
-/** Puts answers together that follow each other on one connection. */
-class Answers {
+/** Incremental parser for the responses on a pipelined connection. */
+class PipelineParser {
   #rest = Buffer.alloc(0);
 
   /**
-   * Returns the answers that are complete now.
+   * Consumes bytes, and returns the responses that they complete.
    * @param {Buffer} part
    */
   feed(part) {

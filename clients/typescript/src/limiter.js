@@ -1,42 +1,42 @@
-// Bounds how many calls are under way at once. Further ones would open connections that a busy
-// machine has no time for.
+// A semaphore that limits concurrent requests. Without it, a burst would open more connections than
+// a busy host can serve.
 
-/** Fewer would hold up programs that are far from the nodes. */
-export const CALLS_MOST = 100;
+/** A lower limit would throttle clients with a long round-trip time. */
+export const CALLS_MAX = 100;
 
-export class Room {
-  #free = CALLS_MOST;
+export class Limiter {
+  #free = CALLS_MAX;
   /** @type {Set<() => void>} */
   #waiting = new Set();
 
   /**
-   * Returns whether there is room within so many milliseconds.
+   * Acquires a slot, and returns whether that succeeded within `span` milliseconds.
    * @param {number} span
    * @param {boolean} isBackground Does not keep the process alive.
    * @returns {Promise<boolean>}
    */
-  enter(span, isBackground) {
+  acquire(span, isBackground) {
     if (this.#free > 0) {
       this.#free -= 1;
       return Promise.resolve(true);
     }
     return new Promise((resolve) => {
-      const enter = () => {
+      const acquire = () => {
         clearTimeout(timer);
         resolve(true);
       };
       const timer = setTimeout(() => {
-        this.#waiting.delete(enter);
+        this.#waiting.delete(acquire);
         resolve(false);
       }, Math.max(span, 0));
       if (isBackground) {
         timer.unref();
       }
-      this.#waiting.add(enter);
+      this.#waiting.add(acquire);
     });
   }
 
-  leave() {
+  release() {
     const [next] = this.#waiting;
     if (next === undefined) {
       this.#free += 1;

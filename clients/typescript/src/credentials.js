@@ -1,0 +1,84 @@
+// Reloads the access token and the certificates when their files change, so that both can be
+// rotated while a program runs.
+
+import { readFile, stat } from "node:fs/promises";
+
+import { sleep } from "./clock.js";
+import { settingsOf } from "./settings.js";
+import { warn } from "./warn.js";
+
+/** @typedef {import("./settings.js").Settings} Settings */
+
+/** Durations in milliseconds. They are in an object so that tests can shorten them. */
+export const reloadTimes = {
+  /** While requests are being sent, the files are reloaded at this interval, as on the nodes. */
+  interval: 5_000,
+  /** The longest time for which a hung file system can delay a call. */
+  waitMax: 2_000,
+};
+
+/** Holds the current settings and reloads their files. */
+export class CredentialReloader {
+  #readAt = performance.now();
+  /** The latest reload. Reloads are chained, so they never overlap. */
+  #reload = Promise.resolve();
+
+  /** @param {Settings} settings */
+  constructor(settings) {
+    this.settings = settings;
+  }
+
+  /** Starts a reload in the background if the last one is older than the reload interval. */
+  reloadIfDue() {
+    if (performance.now() - this.#readAt > reloadTimes.interval) {
+      this.#read();
+    }
+  }
+
+  /**
+   * Reloads the files, and returns whether the current settings now differ from `used`.
+   * @param {Settings} used
+   */
+  async hasChanged(used) {
+    if (this.settings === used) {
+      await Promise.race([this.#read(), sleep(reloadTimes.waitMax, { ref: false })]);
+    }
+    return this.settings !== used;
+  }
+
+  /** Reloads the files. Resolves when their current content is in effect. */
+  #read() {
+    this.#readAt = performance.now();
+    this.#reload = this.#reload.then(async () => {
+      try {
+        this.settings = await reloaded(this.settings);
+      } catch (error) {
+        const { message } = /** @type {Error} */ (error);
+        warn(`a renewed token or certificate is not used: ${message}`);
+      }
+    });
+    return this.#reload;
+  }
+}
+
+/**
+ * Returns the settings for the current content of the files, or `last` if nothing changed.
+ * @param {Settings} last
+ * @returns {Promise<Settings>}
+ */
+async function reloaded(last) {
+  const contents = new Map(last.contents);
+  for (const path of contents.keys()) {
+    // A pipe or a temporarily missing file keeps its previous content.
+    const isFile = await stat(path).then((found) => found.isFile(), () => false);
+    if (isFile) {
+      contents.set(path, await readFile(path));
+    }
+  }
+  if ([...contents].every(([path, data]) => last.contents.get(path)?.equals(data))) {
+    return last;
+  }
+  const found = settingsOf(last.source, contents);
+  // A file is briefly empty while it is being rewritten.
+  return found.token === undefined && last.token !== undefined ? last : found;
+}

@@ -1,0 +1,54 @@
+// The identity in an acquire: the owner that other clients see, and the holder name.
+//
+// Clients with the same holder name and the same access token or certificate are one holder. They
+// share its locks and do not exclude each other.
+
+import { hostname } from "node:os";
+
+/**
+ * @typedef {object} Identity
+ * @property {string | undefined} [owner]
+ * @property {string | undefined} [as] The holder name.
+ * @property {boolean} [held] Whether the request fails unless the holder already has the locks.
+ * @property {boolean} [isPersistent] Whether the lease belongs to the named holder and outlives this
+ *   process.
+ * @property {boolean} [isInherited] Whether the name comes from `OARLOCK_AS` instead of an option.
+ * @property {boolean} [hasFixedToken] Whether the access token is fixed, as opposed to reloaded
+ *   from a file. Nodes insert the token's name before the `@` of the default owner. All retries of
+ *   a request must have the same owner, so the client relies on this only if the token cannot
+ *   change.
+ */
+
+/** The metadata key under which nodes store the holder name. */
+const NAME_KEY = "oarlock.as";
+
+/**
+ * Returns the fields of the request body for an identity, including the metadata.
+ * @param {Identity} identity
+ * @param {Record<string, string>} metadata
+ */
+export function identityFields({ owner, as, held, isPersistent, hasFixedToken }, metadata) {
+  const user = process.env.USER || process.env.USERNAME || "oarlock";
+  if (as === undefined) {
+    return {
+      owner: owner ?? `${hasFixedToken ? "" : user}@${hostname()}:${process.pid}`,
+      metadata,
+    };
+  }
+  return {
+    as,
+    owner,
+    inside: isPersistent ? undefined : true,
+    held: held || undefined,
+    metadata: { host: `${user}@${hostname()}`, ...metadata },
+  };
+}
+
+/**
+ * Formats a lock holder as `owner`, or as `name (owner)` if its holder name differs.
+ * @param {import("./index.js").Holder} holder
+ */
+export function formatHolder({ owner, metadata }) {
+  const name = metadata?.[NAME_KEY] ?? owner;
+  return name === owner ? String(owner) : `${name} (${owner})`;
+}

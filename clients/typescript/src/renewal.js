@@ -1,0 +1,328 @@
+// Renews the leases of one grant, and decides when they are considered lost.
+//
+//     held ---- release --------------------------> released
+//       \----- not renewed in time, or revoked ---> lost
+//
+// Both end states are final. Every read of the state compares the deadline with the clock. A
+// program that was suspended or blocked its event loop therefore sees the loss immediately. The
+// timers and connections of renewals do not keep the process alive.
+
+import { clock, sleep, validFor } from "./clock.js";
+import { LockLost, Refused, UnknownOutcome } from "./errors.js";
+import { warn } from "./warn.js";
+
+/** @typedef {import("./nodes.js").Nodes} Nodes */
+/** @typedef {import("./nodes.js").Result} Result */
+
+/**
+ * @typedef {object} Lease
+ * @property {string} name
+ * @property {string} id
+ * @property {number} token
+ * @property {number} until The lease clock time at which it is lost, unless renewed.
+ * @property {import("./index.js").Wanted | null} wanted The waiters as of the last renewal.
+ */
+
+/**
+ * The loss is reported when this fraction of the lease still remains. That gives the program time
+ * to stop its work before another client can acquire the lock.
+ */
+const STOP_FRACTION = 1 / 3;
+/** A renewal is due after this fraction of the time until the loss would be reported. */
+const RENEW_AFTER = 1 / 2;
+/** Renewal times are rounded down to this many slots per TTL, so that they can be batched. */
+const SLOTS_PER_TTL = 30;
+/** Minimum interval between two renewals, in milliseconds. */
+const RENEW_INTERVAL_MIN = 5;
+/**
+ * A new grant with less than 90 % of its time left is renewed immediately. If that response is slow
+ * too, the lease is renewed again at the next threshold.
+ */
+const FRESH_FRACTIONS = [0.9, 0.5, 0.25];
+/** A renewal is hedged to the next node after this fraction of the TTL, within bounds in ms. */
+export const HEDGE_DELAY = { part: 1 / 10, min: 10, max: 2_000 };
+
+/** Error codes after which no renewal can succeed. */
+const FINAL = ["lease-gone", "lease-unknown"];
+
+/** User-facing text for each value of `how` in a `lease-gone` error. */
+const HOW = new Map([
+  ["forced", "it was taken away by force"],
+  ["expired", "it was not renewed in time"],
+  ["released", "it was released by its lease id or the name of its holder"],
+  ["handed-over", "it was handed over"],
+]);
+
+/**
+ * Returns when to report a lease as lost: `STOP_FRACTION` before its local deadline.
+ * @param {number} sentAt
+ * @param {number | null} remaining
+ * @param {number} waited The time in the queue, if the request was first sent at `sentAt`.
+ */
+export function heldUntil(sentAt, remaining, waited = 0) {
+  if (remaining === null) {
+    return Infinity;
+  }
+  return sentAt + Math.max(validFor(waited + remaining) - validFor(remaining) * STOP_FRACTION, 0);
+}
+
+/**
+ * Returns the leases in the response to an acquire, for one lock or many.
+ * @param {Result} reply
+ * @returns {Lease[]}
+ */
+export function leasesOf({ data, sentAt, firstSentAt }) {
+  const given = data.leases ?? [data];
+  return given.map((/** @type {any} */ lease) => ({
+    name: lease.lock,
+    id: lease.lease_id,
+    token: lease.token,
+    wanted: null,
+    // Both deadlines are safe. After a long wait, the second one is later.
+    until: Math.max(
+      heldUntil(sentAt, lease.remaining_ms),
+      heldUntil(firstSentAt, lease.remaining_ms, lease.waited_ms),
+    ),
+  }));
+}
+
+/** The leases of one grant. They are renewed together, and losing one loses all. */
+export class HeldLeases {
+  /** The maximum lifetime of a lease without a renewal, in milliseconds. */
+  #ttl;
+  /** How long before the end of `maxHold` the loss is reported; 0 without a limit. */
+  #notice = 0;
+  /** Whether the leases expire because of `maxHold`, so that renewals cannot extend them. */
+  #isCapped = false;
+
+  /** The message of the last renewal, if the cluster rejected it. */
+  #lastRejection = "";
+
+  /** Whether the grant was handed to the program. From then on, a loss is final. */
+  #isDelivered = false;
+  /** The time on the lease clock at which the next renewal is due. */
+  due = Infinity;
+
+  /** @type {"held" | "lost" | "released"} */
+  #state = "held";
+  /** Aborted when the leases are lost or released. It stops the renewals. */
+  #ended = new AbortController();
+  /** Aborted when the leases are lost. The program sees its signal. */
+  #lost = new AbortController();
+
+  /**
+   * @param {Nodes} nodes
+   * @param {Lease[]} leases
+   * @param {{ ttl: number, maxHold: number | undefined }} spec
+   */
+  constructor(nodes, leases, { ttl, maxHold }) {
+    this.nodes = nodes;
+    this.leases = leases;
+    checkOnRead(this.#lost.signal, () => this.#check());
+    this.names = leases.map((lease) => `\`${lease.name}\``).join(", ");
+    this.#ttl = Math.min(ttl, maxHold ?? ttl);
+    /** Milliseconds to wait for one node before a renewal is also sent to the next. */
+    this.hedgeDelay = Math.min(
+      Math.max(this.#ttl * HEDGE_DELAY.part, HEDGE_DELAY.min),
+      HEDGE_DELAY.max,
+    );
+    if (maxHold !== undefined) {
+      this.#notice = this.#ttl * STOP_FRACTION;
+      this.#isCapped = maxHold <= ttl;
+    }
+  }
+
+  /** The current state: `held`, `lost` or `released`. */
+  get state() {
+    this.#check();
+    return this.#state;
+  }
+
+  /** Aborted when the locks are lost. */
+  get signal() {
+    this.#check();
+    return this.#lost.signal;
+  }
+
+  /** Returns the milliseconds until the leases are considered lost, unless they are renewed. */
+  remaining() {
+    return this.state === "held" ? this.#left() : 0;
+  }
+
+  /** Reports a loss if the deadline has passed. */
+  #check() {
+    if (this.#state === "held" && this.#left() <= 0) {
+      const why = `no renewal was acknowledged in time${this.#lastRejection}`;
+      this.lose(this.#isCapped ? "its maxHold is over" : why);
+    }
+  }
+
+  #left() {
+    return Math.min(...this.leases.map((lease) => lease.until)) - clock.now();
+  }
+
+  /** Renews immediately if part of the TTL has already elapsed, as it has after a wait. */
+  async confirm() {
+    const whole = heldUntil(0, this.#ttl);
+    for (const part of FRESH_FRACTIONS) {
+      if (this.#left() < whole * part) {
+        await this.#renewAll(this.#ttl);
+      }
+    }
+  }
+
+  /** Hands the leases to the keep-alive scheduler. */
+  keepAlive() {
+    this.#isDelivered = true;
+    this.scheduleRenewal();
+    this.nodes.scheduler.keepAlive(this);
+  }
+
+  /** Stops the renewals, and returns whether the leases were still held. */
+  release() {
+    const isHeld = this.state === "held";
+    if (isHeld) {
+      this.#state = "released";
+      this.#ended.abort();
+    }
+    return isHeld;
+  }
+
+  /**
+   * Stops the renewals, and signals the loss to the program.
+   * @param {string} reason
+   */
+  lose(reason) {
+    this.#state = "lost";
+    this.#ended.abort();
+    const error = new LockLost(
+      `${this.names} was lost while in use: ${reason}; another client may hold it, so check what ` +
+        "this one wrote meanwhile",
+    );
+    this.#lost.abort(error);
+    warn(`${this.names} was lost: ${reason}`);
+    return error;
+  }
+
+  /** Schedules the next renewal. */
+  scheduleRenewal() {
+    // Add jitter, so that locks that were acquired together do not stay in lockstep.
+    const delay = Math.min(this.remaining(), this.#ttl) * RENEW_AFTER * (0.7 + Math.random() * 0.3);
+    // Near `maxHold`, the remaining time only shrinks. Halving it each time would renew ever
+    // faster, to no effect.
+    const min = this.#isCapped ? this.#ttl / 3 : RENEW_INTERVAL_MIN;
+    const now = clock.now();
+    const due = now + Math.max(delay, min);
+    this.due = Math.max(due - due % (this.#ttl / SLOTS_PER_TTL), now + min);
+    this.nodes.scheduler.checkWithin(this.due - now);
+  }
+
+  /** Renews each lease with a separate request, until it succeeds or the locks are lost. */
+  async renew() {
+    const { signal } = this.#ended;
+    try {
+      await (this.state !== "held" || this.#renewAll(this.remaining()));
+    } catch (error) {
+      if (signal.aborted) {
+        return;
+      }
+      const { message, problem } = /** @type {Refused} */ (error);
+      if (error instanceof Refused && FINAL.includes(error.type)) {
+        this.lose(HOW.get(String(problem.how)) ?? message);
+        return;
+      }
+      // The next renewal may succeed.
+      warn(`${this.names} was not renewed: ${message}`);
+    }
+    this.scheduleRenewal();
+  }
+
+  /**
+   * Builds the request that renews a lease.
+   * @param {Lease} lease
+   */
+  renewal({ id }) {
+    return { method: "POST", path: `/v1/leases/${id}/renew`, expects: "remaining_ms" };
+  }
+
+  /** @param {number} limit */
+  async #renewAll(limit) {
+    await Promise.all(this.leases.map((lease) => this.#renew(lease, limit)));
+  }
+
+  /**
+   * Applies a renewal response. A response after the deadline does not revive the lease.
+   * @param {Lease} lease
+   * @param {any} renewed
+   * @param {number} sentAt
+   */
+  extend(lease, renewed, sentAt) {
+    const { remaining_ms, waiting, wanted_by, waiting_build = null } = renewed;
+    lease.wanted = wanted_by ? { waiting, first: wanted_by, newestBuild: waiting_build } : null;
+    if (this.#isDelivered && this.state !== "held") {
+      return;
+    }
+    let until = heldUntil(sentAt, remaining_ms);
+    if (this.#notice > 0) {
+      until = Math.min(until, sentAt + validFor(remaining_ms) - this.#notice);
+      this.#isCapped = remaining_ms < this.#ttl * 0.9;
+    }
+    this.#lastRejection = "";
+    lease.until = Math.max(lease.until, until);
+  }
+
+  /**
+   * @param {Lease} lease
+   * @param {number} limit
+   */
+  async #renew(lease, limit) {
+    const { hedgeDelay } = this;
+    const isBackground = this.#isDelivered;
+    const ends = clock.now() + limit;
+    for (;;) {
+      try {
+        const how = { hedgeDelay, isBackground, isRenewal: true };
+        const left = ends - clock.now();
+        const { data, sentAt } = await this.nodes.send(this.renewal(lease), left, how);
+        this.extend(lease, data, sentAt);
+        return;
+      } catch (error) {
+        // Other rejections may clear before the deadline, for example a rate limit or an access
+        // token that is about to be rotated.
+        const isRejection = error instanceof Refused && !FINAL.includes(error.type);
+        const mayPass = error instanceof UnknownOutcome || isRejection;
+        if (isRejection) {
+          this.#lastRejection = `: ${error.message}`;
+        }
+        if (!mayPass || clock.now() >= ends || this.#ended.signal.aborted) {
+          throw error;
+        }
+        warn(`\`${lease.name}\` is not renewed yet: ${error.message}`);
+        await sleep(hedgeDelay, { signal: this.#ended.signal, ref: !isBackground });
+      }
+    }
+  }
+}
+
+/**
+ * Makes every read of a signal check the deadline first. While a program blocks the event loop, no
+ * timer can abort the signal.
+ * @param {AbortSignal} signal
+ * @param {() => void} check
+ */
+function checkOnRead(signal, check) {
+  Object.defineProperties(signal, {
+    aborted: {
+      get: () => {
+        check();
+        return Reflect.get(AbortSignal.prototype, "aborted", signal);
+      },
+    },
+    throwIfAborted: {
+      value: () => {
+        check();
+        AbortSignal.prototype.throwIfAborted.call(signal);
+      },
+    },
+  });
+}
