@@ -20,6 +20,7 @@ fn person(cluster: &Cluster, line: &str) -> Command {
 fn job(cluster: &Cluster, branch: &str, number: u64, line: &str) -> Command {
     let mut command = person(cluster, line);
     command.env("CI_PIPELINE_IID", number.to_string()).env("CI_COMMIT_REF_NAME", branch);
+    command.env("CI_PIPELINE_SOURCE", "push").env("CI_PROJECT_PATH", "acme/shop");
     command.env("CI_JOB_URL", LINK).env("CI_COMMIT_TITLE", "Fix the cart\nand more");
     command
 }
@@ -75,6 +76,7 @@ fn a_job_that_waits_is_skipped_for_a_newer_one() {
     let newer = job(&cluster, "main", 2, line).spawn().expect("it starts");
     let (code, text) = ended(older.wait_with_output());
     assert!(code == 0 && text.contains("did not run"), "{code} {text}");
+    assert!(text.contains(&format!("build 2 of {LINK} has waited")), "{text}");
     assert_eq!(ended(person(&cluster, "unlock ci/queue").output()).0, 0);
     let (code, text) = ended(newer.wait_with_output());
     assert!(code == 0 && text.starts_with("deployed\n"), "{code} {text}");
@@ -100,4 +102,34 @@ fn numbers_count_only_within_a_pipeline() {
 
     assert_eq!(ended(person(&cluster, "run ci/web --build 9000 -- true").output()).0, 0);
     assert_eq!(deploy("main", 502, ""), (80, false), "a number of unknown origin skips nothing");
+}
+
+#[test]
+fn unordered_job_neither_skips_nor_is_skipped() {
+    let cluster = Cluster::shared();
+    let deploy = |number, variable, value| {
+        let mut job = job(&cluster, "main", number, "run ci/unordered --ci -- echo deployed");
+        let (code, text) = ended(job.env(variable, value).output());
+        assert!(code == 0 && text.starts_with("deployed\n"), "{code} {text}");
+        text
+    };
+    deploy(50, "CI_PIPELINE_SOURCE", "push");
+    for number in [60, 40] {
+        assert!(
+            deploy(number, "CI_PIPELINE_SOURCE", "parent_pipeline").contains("parent_pipeline")
+        );
+        assert!(deploy(number, "CI_PROJECT_PATH", "").contains("CI_PROJECT_PATH is not set"));
+    }
+    deploy(51, "CI_PIPELINE_SOURCE", "push");
+}
+
+#[test]
+fn merge_requests_with_same_branch_name_do_not_skip_each_other() {
+    let cluster = Cluster::shared();
+    for (number, merge_request) in [(8, "13"), (7, "12")] {
+        let mut job = job(&cluster, "fix", number, "run ci/forks --ci -- echo tested");
+        job.env("CI_PIPELINE_SOURCE", "merge_request_event");
+        let (code, text) = ended(job.env("CI_MERGE_REQUEST_IID", merge_request).output());
+        assert!(code == 0 && text.starts_with("tested\n"), "{code} {text}");
+    }
 }

@@ -1,9 +1,12 @@
 //! `--ci`: completes a request from the variables of its CI job.
 //!
-//! A lock compares all build numbers that it gets, but run 3 of one workflow is not older than run 500 of another one,
-//! or of another branch. So each request names its pipeline in its metadata. While the lock remembers a number of another
-//! pipeline, a request leaves its own number out and waits its turn. A job is only skipped for a build that is known to
-//! be of its own pipeline: two pipelines that begin at the same moment may fail one job, and never drop it in silence.
+//! A lock compares all build numbers that it receives, but run 3 of one workflow is not older than
+//! run 500 of another workflow or branch. Each request therefore names its pipeline in its
+//! metadata, and is sent without a number in two cases: its number does not follow the commits
+//! (see [`job`]), or the lock stores a number of another pipeline. Such a request only queues.
+//!
+//! A job is skipped only for a build that is known to be of its own pipeline. If two pipelines
+//! start at the same moment, one job may fail, but it never reports success without running.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use oarlock_client::wire::Metadata;
 use tokio::time::timeout;
 
 use crate::cli::cluster::caller::by_variable;
-use crate::cli::cluster::job::{self, Build};
+use crate::cli::cluster::job;
 use crate::cli::flags::terms::OfTerms;
 use crate::cli::output::names::BUILD_KEY;
 use crate::cli::output::visible::in_one_line;
@@ -60,20 +63,31 @@ pub(crate) async fn complete(
         return Ok(());
     }
     let build = job.build().map_err(Failure::usage)?;
-    add("reason", build.reason.clone());
+    add("reason", build.reason);
     add(BUILD_KEY, Some(build.number.to_string()));
-    add(PIPELINE_KEY, Some(build.pipeline.clone()));
+    add(PIPELINE_KEY, build.pipeline.clone().ok());
 
     let Some(lock) = ordered else { return Ok(()) };
+    let build = match build.pipeline {
+        Ok(pipeline) => OrderedBuild { number: build.number, pipeline },
+        Err(why) => {
+            note(&in_one_line(&format!(
+                "oarlock: queuing for {lock} without a build number: {why}"
+            )));
+            return Ok(());
+        }
+    };
     let seen = SeenBuilds::read(client, lock).await;
     let Some(other) = seen.other_pipeline(&build.pipeline) else {
         terms.build = Some(build.number);
         return Ok(());
     };
     if let (Some(newer), None) = (seen.newer_than(&build), &terms.overrides) {
-        return Err(Failure::refused(format!(
+        let mut failure = Failure::refused(format!(
             "build {newer} of this pipeline was granted {lock} or waits for it, and no older one may follow"
-        )));
+        ));
+        failure.extensions.newer_build = Some(newer);
+        return Err(failure);
     }
     note(&in_one_line(&format!(
         "oarlock: {lock} goes by the build numbers of \"{other}\", so this build waits its turn and replaces none"
@@ -89,9 +103,15 @@ pub(crate) async fn is_outdated(client: &Client, lock: &str, metadata: &Metadata
     }
 }
 
-fn build_of(metadata: &Metadata) -> Option<Build> {
+/// A build whose number can be compared with the others of its pipeline.
+struct OrderedBuild {
+    number: u64,
+    pipeline: String,
+}
+
+fn build_of(metadata: &Metadata) -> Option<OrderedBuild> {
     let number = metadata.get(BUILD_KEY)?.parse().ok()?;
-    Some(Build { number, pipeline: metadata.get(PIPELINE_KEY)?.clone(), reason: None })
+    Some(OrderedBuild { number, pipeline: metadata.get(PIPELINE_KEY)?.clone() })
 }
 
 /// The builds of `--ci` that wait for a lock, hold it or held it.
@@ -99,9 +119,9 @@ fn build_of(metadata: &Metadata) -> Option<Build> {
 struct SeenBuilds {
     /// The number that the lock remembers.
     newest: Option<u64>,
-    waiting: Vec<Build>,
+    waiting: Vec<OrderedBuild>,
     /// The last grant comes first.
-    granted: Vec<Build>,
+    granted: Vec<OrderedBuild>,
 }
 
 impl SeenBuilds {
@@ -132,7 +152,7 @@ impl SeenBuilds {
     }
 
     /// Of the grants only the last one counts, as in the lock: an override lets the numbers start over.
-    fn newer_than(&self, own: &Build) -> Option<u64> {
+    fn newer_than(&self, own: &OrderedBuild) -> Option<u64> {
         let last = self.granted.iter().find(|it| it.pipeline == own.pipeline);
         let alike = self.waiting.iter().filter(|it| it.pipeline == own.pipeline).chain(last);
         alike.map(|it| it.number).max().filter(|newest| *newest > own.number)
@@ -143,8 +163,8 @@ impl SeenBuilds {
 mod tests {
     use super::*;
 
-    fn build(pipeline: &str, number: u64) -> Build {
-        Build { number, pipeline: pipeline.to_owned(), reason: None }
+    fn build(pipeline: &str, number: u64) -> OrderedBuild {
+        OrderedBuild { number, pipeline: pipeline.to_owned() }
     }
 
     #[test]

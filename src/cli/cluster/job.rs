@@ -1,6 +1,11 @@
-//! What the variables of a CI system say about the job that runs this process: link, build number and commit.
+//! Reads the link, build number and commit of a CI job from its environment variables.
 //!
-//! Reads GitHub Actions, Forgejo, Gitea, GitLab, Buildkite, Azure DevOps and Jenkins. An empty variable counts as not set.
+//! Supports GitHub Actions, Forgejo, Gitea, GitLab, Buildkite, Azure DevOps and Jenkins. An empty
+//! variable is treated as unset.
+//!
+//! A higher build number does not always mean newer code. A deployment that is triggered by a test
+//! workflow gets its number when the tests finish, so a slow test of an old commit produces the
+//! highest number. Numbers are therefore compared only for an allowlist of triggers per system.
 
 use oarlock_core::ids::Owner;
 use serde_json::Value;
@@ -23,9 +28,16 @@ struct System {
     name: &'static str,
     /// Grows with each run of a pipeline, and stays when a job of it is run again.
     number: &'static str,
-    /// Together with the branch, these name the runs whose numbers can be compared.
+    /// The variable that says what started the run.
+    trigger: &'static str,
+    /// The triggers for which the number is assigned in commit order. An empty string stands for
+    /// an unset variable.
+    ordered_triggers: &'static [&'static str],
+    /// Together with the branch, these identify the runs whose numbers can be compared.
     pipeline: &'static [&'static str],
-    branch: &'static [&'static str],
+    branch: Option<&'static str>,
+    /// The number of the pull request, where two pull requests can have the same branch name.
+    pull_request: Option<&'static str>,
     /// The variable that says that a tag is built, and what it begins with then.
     tag: Option<(&'static str, &'static str)>,
     title: Title,
@@ -43,8 +55,11 @@ const SYSTEMS: [System; 5] = [
     System {
         name: "GitHub, Forgejo, Gitea",
         number: "GITHUB_RUN_NUMBER",
+        trigger: "GITHUB_EVENT_NAME",
+        ordered_triggers: &["push", "pull_request"],
         pipeline: &["GITHUB_REPOSITORY", "GITHUB_WORKFLOW"],
-        branch: &["GITHUB_REF_NAME"],
+        branch: Some("GITHUB_REF_NAME"),
+        pull_request: None,
         tag: Some(("GITHUB_REF", "refs/tags/")),
         title: Title::InEvent("GITHUB_EVENT_PATH"),
         commit: "GITHUB_SHA",
@@ -52,8 +67,11 @@ const SYSTEMS: [System; 5] = [
     System {
         name: "GitLab",
         number: "CI_PIPELINE_IID",
+        trigger: "CI_PIPELINE_SOURCE",
+        ordered_triggers: &["push", "merge_request_event"],
         pipeline: &["CI_PROJECT_PATH"],
-        branch: &["CI_COMMIT_REF_NAME"],
+        branch: Some("CI_COMMIT_REF_NAME"),
+        pull_request: Some("CI_MERGE_REQUEST_IID"),
         tag: Some(("CI_COMMIT_TAG", "")),
         title: Title::InVariable("CI_COMMIT_TITLE"),
         commit: "CI_COMMIT_SHA",
@@ -61,8 +79,11 @@ const SYSTEMS: [System; 5] = [
     System {
         name: "Buildkite",
         number: "BUILDKITE_BUILD_NUMBER",
+        trigger: "BUILDKITE_SOURCE",
+        ordered_triggers: &["webhook"],
         pipeline: &["BUILDKITE_ORGANIZATION_SLUG", "BUILDKITE_PIPELINE_SLUG"],
-        branch: &["BUILDKITE_BRANCH"],
+        branch: Some("BUILDKITE_BRANCH"),
+        pull_request: Some("BUILDKITE_PULL_REQUEST"),
         tag: Some(("BUILDKITE_TAG", "")),
         title: Title::InVariable("BUILDKITE_MESSAGE"),
         commit: "BUILDKITE_COMMIT",
@@ -70,8 +91,11 @@ const SYSTEMS: [System; 5] = [
     System {
         name: "Azure DevOps",
         number: "BUILD_BUILDID",
+        trigger: "BUILD_REASON",
+        ordered_triggers: &["IndividualCI", "BatchedCI", "PullRequest"],
         pipeline: &["SYSTEM_TEAMPROJECT", "BUILD_DEFINITIONNAME"],
-        branch: &["BUILD_SOURCEBRANCH"],
+        branch: Some("BUILD_SOURCEBRANCH"),
+        pull_request: None,
         tag: Some(("BUILD_SOURCEBRANCH", "refs/tags/")),
         title: Title::InVariable("BUILD_SOURCEVERSIONMESSAGE"),
         commit: "BUILD_SOURCEVERSION",
@@ -80,8 +104,12 @@ const SYSTEMS: [System; 5] = [
     System {
         name: "Jenkins",
         number: "BUILD_NUMBER",
+        // Jenkins reports the cause only with the EnvInject plugin.
+        trigger: "BUILD_CAUSE",
+        ordered_triggers: &["", "SCMTRIGGER"],
         pipeline: &["JOB_NAME"],
-        branch: &[],
+        branch: None,
+        pull_request: None,
         tag: None,
         title: Title::InVariable("CHANGE_TITLE"),
         commit: "GIT_COMMIT",
@@ -92,8 +120,9 @@ const SYSTEMS: [System; 5] = [
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Build {
     pub(crate) number: u64,
-    /// Names the runs among which a greater number means newer code: `acme/shop deploy main`.
-    pub(crate) pipeline: String,
+    /// Identifies the runs among which a higher number means newer code, such as
+    /// `acme/shop deploy main`. The error says why this run cannot be compared with others.
+    pub(crate) pipeline: Result<String, String>,
     /// The title of the commit, else its id.
     pub(crate) reason: Option<String>,
 }
@@ -155,22 +184,40 @@ impl<F: Fn(&str) -> Option<String>> Job<F> {
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
-    fn pipeline(&self, system: &System) -> String {
-        let is_tag = system.tag.is_some_and(|(name, beginning)| {
-            self.get(name).is_some_and(|value| value.starts_with(beginning))
-        });
-        let mut parts: Vec<String> = system.pipeline.iter().filter_map(|it| self.get(it)).collect();
-        // Each file of a workflow has numbers of its own. Two files may have one name, and a renamed file starts over.
+    fn pipeline(&self, system: &System) -> Result<String, String> {
+        let unset = |name: &str| format!("{name} is not set");
+        let required = |name: &str| self.get(name).ok_or_else(|| unset(name));
+        let trigger = self.get(system.trigger).unwrap_or_default();
+        if !system.ordered_triggers.contains(&trigger.as_str()) {
+            return Err(first_line(&trigger, TITLE_CHARS_MAX).map_or_else(
+                || unset(system.trigger),
+                |trigger| format!("runs triggered by {trigger} are not numbered in commit order"),
+            ));
+        }
+        let mut parts =
+            system.pipeline.iter().map(|name| required(name)).collect::<Result<Vec<_>, _>>()?;
+        // Each workflow file is numbered separately. Two files may declare the same name, and a
+        // renamed file starts again at 1.
         parts.extend(self.get("GITHUB_WORKFLOW_REF").and_then(|reference| {
             Some(reference.split('@').next()?.rsplit('/').next()?.to_owned())
         }));
+        let is_tag = system.tag.is_some_and(|(name, prefix)| {
+            self.get(name).is_some_and(|value| value.starts_with(prefix))
+        });
         if is_tag {
-            // Each release has another tag, and follows the one before.
+            // Every release has a different tag, and follows the previous release.
             parts.push("(tags)".to_owned());
         } else {
-            parts.extend(system.branch.iter().filter_map(|it| self.get(it)));
+            parts.extend(system.branch.map(required).transpose()?);
         }
-        first_line(&parts.join(" "), PIPELINE_CHARS_MAX).unwrap_or_else(|| system.name.to_owned())
+        // Buildkite sets the variable to `false` outside of pull requests.
+        let pull_request = system.pull_request.and_then(|name| self.get(name)?.parse::<u64>().ok());
+        parts.extend(pull_request.map(|number| format!("#{number}")));
+        // A truncated name could be that of another branch.
+        let name = parts.join(" ");
+        first_line(&name, usize::MAX)
+            .filter(|line| line.chars().count() <= PIPELINE_CHARS_MAX)
+            .ok_or_else(|| "the name of the pipeline is too long".to_owned())
     }
 
     fn reason(&self, system: &System) -> Option<String> {
@@ -218,6 +265,7 @@ mod tests {
     /// Number, pipeline and reason in one line.
     fn build(variables: &[(&str, &str)]) -> String {
         let Build { number, pipeline, reason } = job(variables).build().expect("a build");
+        let pipeline = pipeline.unwrap_or_else(|why| format!("unordered: {why}"));
         format!("{number}|{pipeline}|{}", reason.unwrap_or_default())
     }
 
@@ -261,6 +309,7 @@ mod tests {
         std::fs::write(&event, r#"{"head_commit":{"message":"Fix the cart\n\nWhy."}}"#).unwrap();
         let github = [
             ("GITHUB_RUN_NUMBER", "41"),
+            ("GITHUB_EVENT_NAME", "push"),
             ("BUILD_NUMBER", "9"),
             ("GITHUB_REPOSITORY", "acme/shop"),
             ("GITHUB_WORKFLOW", "deploy"),
@@ -269,24 +318,76 @@ mod tests {
             ("GITHUB_EVENT_PATH", event.path().to_str().expect("UTF-8")),
         ];
         assert_eq!(build(&github), "41|acme/shop deploy main|Fix the cart");
-        let tag = [&github[..6], &[("GITHUB_REF", "refs/tags/v1")]].concat();
+        let tag = [&github[..7], &[("GITHUB_REF", "refs/tags/v1")]].concat();
         assert_eq!(build(&tag), "41|acme/shop deploy (tags)|commit 01234567");
         let file = ("GITHUB_WORKFLOW_REF", "acme/shop/.github/workflows/web.yml@refs/heads/main");
         let of_file = [&github[..], &[file]].concat();
         assert_eq!(build(&of_file), "41|acme/shop deploy web.yml main|Fix the cart");
         let gitlab = [
             ("CI_PIPELINE_IID", "7"),
+            ("CI_PIPELINE_SOURCE", "push"),
             ("CI_PROJECT_PATH", "acme/shop"),
             ("CI_COMMIT_REF_NAME", "main"),
             ("CI_COMMIT_TAG", ""),
             ("CI_COMMIT_TITLE", "\"Fix\" the \"cart\""),
         ];
         assert_eq!(build(&gitlab), "7|acme/shop main|\"Fix\" the \"cart\"");
-        let buildkite = [("BUILDKITE_BUILD_NUMBER", "8"), ("BUILDKITE_MESSAGE", "Fix")];
-        assert_eq!(build(&buildkite), "8|Buildkite|Fix");
-        let azure = [("BUILD_BUILDID", "9"), ("BUILD_SOURCEBRANCH", "refs/heads/main")];
-        assert_eq!(build(&azure), "9|refs/heads/main|");
+        let merge_request = [&gitlab[..], &[("CI_MERGE_REQUEST_IID", "12")]].concat();
+        assert!(build(&merge_request).starts_with("7|acme/shop main #12|"));
+        let buildkite = [
+            ("BUILDKITE_BUILD_NUMBER", "8"),
+            ("BUILDKITE_SOURCE", "webhook"),
+            ("BUILDKITE_ORGANIZATION_SLUG", "acme"),
+            ("BUILDKITE_PIPELINE_SLUG", "shop"),
+            ("BUILDKITE_BRANCH", "main"),
+            ("BUILDKITE_PULL_REQUEST", "false"),
+            ("BUILDKITE_MESSAGE", "Fix"),
+        ];
+        assert_eq!(build(&buildkite), "8|acme shop main|Fix");
+        let azure = [
+            ("BUILD_BUILDID", "9"),
+            ("BUILD_REASON", "IndividualCI"),
+            ("SYSTEM_TEAMPROJECT", "acme"),
+            ("BUILD_DEFINITIONNAME", "shop"),
+            ("BUILD_SOURCEBRANCH", "refs/heads/main"),
+        ];
+        assert_eq!(build(&azure), "9|acme shop refs/heads/main|");
         assert_eq!(build(&[("BUILD_NUMBER", "10"), ("JOB_NAME", "shop/main")]), "10|shop/main|");
+    }
+
+    #[test]
+    fn trigger_outside_allowlist_is_unordered() {
+        for (number, variable, trigger) in [
+            ("GITHUB_RUN_NUMBER", "GITHUB_EVENT_NAME", "workflow_run"),
+            ("GITHUB_RUN_NUMBER", "GITHUB_EVENT_NAME", "pull_request_target"),
+            ("GITHUB_RUN_NUMBER", "GITHUB_EVENT_NAME", "issue_comment"),
+            ("CI_PIPELINE_IID", "CI_PIPELINE_SOURCE", "parent_pipeline"),
+            ("CI_PIPELINE_IID", "CI_PIPELINE_SOURCE", "schedule"),
+            ("BUILDKITE_BUILD_NUMBER", "BUILDKITE_SOURCE", "trigger_job"),
+            ("BUILD_BUILDID", "BUILD_REASON", "ResourceTrigger"),
+            ("BUILD_NUMBER", "BUILD_CAUSE", "UPSTREAMTRIGGER"),
+        ] {
+            let found = build(&[(number, "7"), (variable, trigger)]);
+            assert!(found.starts_with(&format!("7|unordered: runs triggered by {trigger}")));
+        }
+    }
+
+    #[test]
+    fn incompletely_identified_pipeline_is_unordered() {
+        assert_eq!(build(&[("BUILD_NUMBER", "3")]), "3|unordered: JOB_NAME is not set|");
+        let github = [
+            ("GITHUB_RUN_NUMBER", "3"),
+            ("GITHUB_EVENT_NAME", "push"),
+            ("GITHUB_REPOSITORY", "acme/shop"),
+            ("GITHUB_WORKFLOW", "deploy"),
+            ("GITHUB_REF_NAME", "main"),
+        ];
+        for count in 1..github.len() {
+            let expected = format!("3|unordered: {} is not set|", github[count].0);
+            assert_eq!(build(&github[..count]), expected);
+        }
+        let long = "x".repeat(PIPELINE_CHARS_MAX + 1);
+        assert!(build(&[("BUILD_NUMBER", "3"), ("JOB_NAME", &long)]).contains("too long"));
     }
 
     #[test]

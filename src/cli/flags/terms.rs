@@ -13,9 +13,10 @@ use crate::cli::flags::time::{self, ms};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Deployments")]
 pub(crate) struct OfTerms {
-    /// Deploy from a CI job: take build number, link and reason from its variables, and wait up to 1h. Knows GitHub, GitLab,
-    /// Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea. Other options win. Numbers count within one pipeline and
-    /// branch; to tell those apart, the access token needs the right `inspect`
+    /// Deploy from a CI job: read build number, link and reason from its environment, and wait up
+    /// to 1h. Supports GitHub, GitLab, Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea.
+    /// Other options take precedence. Builds are ordered only for pushes, tags and pull requests,
+    /// within one pipeline and branch; for that, the access token needs the right `inspect`
     #[arg(long)]
     pub(crate) ci: bool,
     /// Why you take the lock; clients that are refused or wait see it
@@ -32,7 +33,8 @@ pub(crate) struct OfTerms {
     /// numbers, write --any=N
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
     any: Option<u64>,
-    /// Lose the lock after this long, however often it is renewed
+    /// Lose the lock after this long, however often it is renewed. For `oarlock run`, prefer
+    /// --at-most
     #[arg(long, value_name = "TIME", value_parser = time::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
     pub(crate) max_hold: Option<Duration>,
     /// Keep the lock, the permits or the shared hold taken for this long after the grant, even if you release it before
@@ -46,7 +48,7 @@ pub(crate) struct OfTerms {
     pub(crate) overrides: Option<String>,
 }
 
-/// The default of `--wait` with `--ci`. After it a request would lose its place in the queue.
+/// The default of `--wait` with `--ci`.
 pub(crate) const CI_WAIT: &str = "1h";
 
 impl OfTerms {
