@@ -13,7 +13,7 @@ spec:
     lock:
       description: The lock; or several, one a line, which are taken together. GitLab expands variables in it.
     run:
-      description: The script, at most 1 KB, for bash with -eo pipefail or else for sh. OARLOCK_TOKEN has its fencing token.
+      description: The script, for bash with -eo pipefail or else for sh. OARLOCK_TOKEN has its fencing token.
     ci:
       description: With true, `oarlock run --ci` waits for an hour, and skips the script if a newer build took its place.
       type: boolean
@@ -166,6 +166,13 @@ spec:
       # A file, because the script may have secrets in it, and every user of the machine can read command lines.
       printf '%s\n' "$OARLOCK_STEP_RUN" >"$folder/script"
       unset OARLOCK_STEP_RUN OARLOCK_STEP_TOKEN
+      set -- "$@" --
+      # A skipped step succeeds, so later steps need the output `ran`. GitHub uses the last value in the file.
+      if [ -n "${GITHUB_OUTPUT-}" ]; then
+          echo ran=false >>"$GITHUB_OUTPUT"
+          # shellcheck disable=SC2016 # The inner shell expands the variables.
+          set -- "$@" sh -c 'echo ran=true >>"$GITHUB_OUTPUT" && exec "$@"' sh
+      fi
       # With `exec`, the signal of a cancelled job reaches oarlock, and the step ends with its exit code.
-      if command -v bash >/dev/null; then exec oarlock run "$@" -- bash -eo pipefail "$folder/script"; fi
-      exec oarlock run "$@" -- sh -e "$folder/script"
+      if command -v bash >/dev/null; then exec oarlock run "$@" bash -eo pipefail "$folder/script"; fi
+      exec oarlock run "$@" sh -e "$folder/script"

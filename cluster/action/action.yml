@@ -30,10 +30,17 @@ inputs:
       own oarlock if the action's Cargo.toml names no repository.
   sha256:
     description: SHA-256 of the archive. The default is what SHA256SUMS of the release says.
+outputs:
+  ran:
+    description: >-
+      "true" if the script was started, and "false" if it was not, for example because a newer build took its place. A skipped
+      step succeeds, so later steps that depend on the script have to check this output.
+    value: ${{ steps.run.outputs.ran }}
 runs:
   using: composite
   steps:
-    - shell: sh
+    - id: run
+      shell: sh
       working-directory: ${{ inputs.working-directory }}
       env:
         OARLOCK_STEP_LOCK: ${{ inputs.lock }}

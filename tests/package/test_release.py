@@ -219,6 +219,8 @@ class GitHub(Steps, unittest.TestCase):
         self.variables |= {
             "GITHUB_ACTIONS": "true",
             "GITHUB_ACTION_PATH": str(action),
+            "GITHUB_EVENT_NAME": "push",
+            "GITHUB_OUTPUT": str(self.home / "output"),
             "GITHUB_PATH": str(self.home / "path"),
             "GITHUB_REF_NAME": "main",
             "GITHUB_REPOSITORY": "acme/shop",
@@ -243,6 +245,15 @@ class GitHub(Steps, unittest.TestCase):
         self.assertEqual(self.step(0, lock="", release=""), f"oarlock {VERSION}\n")
         self.assertTrue(Path((self.home / "path").read_text().strip(), "oarlock").is_file())
 
+    def test_output_says_whether_the_script_ran(self) -> None:
+        output = self.home / "output"
+        self.step(3, run="exit 3")
+        self.assertEqual(output.read_text().splitlines()[-1], "ran=true")
+        output.unlink()
+        self.variables["GITHUB_RUN_NUMBER"] = "6"
+        self.assertRegex(self.step(0, run="true"), "(?m)^::notice::.*did not run.*build 7")
+        self.assertEqual(output.read_text(), "ran=false\n")
+
     def test_variables_of_the_job_count_where_no_input_is_given(self) -> None:
         self.variables |= {"OARLOCK_ENDPOINTS": world().endpoint, "OARLOCK_CA": str(world().ca)}
         self.variables["OARLOCK_TOKEN_FILE"] = str(world().token_file)
@@ -261,6 +272,7 @@ class GitLab(Steps, unittest.TestCase):
             "CI_COMMIT_REF_NAME": "main",
             "CI_JOB_URL": "https://ci.invalid/acme/shop/-/jobs/1007",
             "CI_PIPELINE_IID": "7",
+            "CI_PIPELINE_SOURCE": "push",
             "CI_PROJECT_DIR": str(self.project),
             "CI_PROJECT_PATH": "acme/shop",
             "OARLOCK_CA": str(world().ca),

@@ -11,6 +11,7 @@ jobs:
       - uses: actions/checkout@v6
       # OWNER is the account that has the repository of oarlock. The action downloads the program of its own version.
       - uses: OWNER/oarlock/cluster/action@v0.2.0
+        id: deploy
         with:
           endpoints: ${{ vars.OARLOCK_ENDPOINTS }}
           # The text of pki/ca.crt.
@@ -19,3 +20,6 @@ jobs:
           lock: deploy/prod
           options: --at-most 1h
           run: ./deploy.sh
+      # A build that a newer one replaced succeeds without deploying.
+      - if: steps.deploy.outputs.ran == 'true'
+        run: ./smoke-test.sh
