@@ -25,6 +25,12 @@ const DESCRIBED: usize = 2;
 const WIDTH: usize = 100;
 const TEXT_WIDTH_MIN: usize = 40;
 
+/// The options that `oarlock run -h` shows. `--help` shows all of them.
+const COMMON_RUN_OPTIONS: [&str; 12] = [
+    "wait", "if-held", "once-per", "ttl", "shared", "as", "held", "at-most", "ci", "reason",
+    "freeze", "probe",
+];
+
 /// Other names of commands, wherever they stand.
 const ALIASES: [(&str, &[&str]); 5] = [
     ("list", &["ls", "ps"]),
@@ -107,6 +113,7 @@ pub(super) fn for_people(all: Command) -> Command {
     let [short, long] = [DESCRIBED, GROUPS.len()].map(|described| start_page(&all, described));
     with_aliases(all)
         .mut_subcommands(|command| with_short_page(command, width))
+        .mut_subcommand("run", with_common_options)
         .mut_subcommand("options", |page| page.override_help(options))
         .mut_subcommand("exit-codes", |page| page.override_help(EXIT_CODES))
         .mut_args(|option| option.hide_short_help(true))
@@ -153,6 +160,14 @@ fn with_short_page(command: Command, width: usize) -> Command {
         .mut_args(|option| with_first_sentence(option, room))
         .after_help(SHARED_OPTIONS)
         .after_long_help(below)
+}
+
+fn with_common_options(run: Command) -> Command {
+    let run = run.mut_args(|option| {
+        let is_rare = option.get_long().is_some_and(|name| !COMMON_RUN_OPTIONS.contains(&name));
+        option.hide_short_help(is_rare)
+    });
+    run.after_help(format!("More options: oarlock run --help\n{SHARED_OPTIONS}"))
 }
 
 /// The columns before the text about an option: `  -w, --wait <TIME>  `.
@@ -269,6 +284,17 @@ mod tests {
         );
         assert!(answer("oarlock help options").contains("--cert"));
         assert!(answer("oarlock help exit-codes").contains("try again"));
+    }
+
+    #[test]
+    fn short_help_of_run_shows_only_common_options() {
+        let options = |page: &str| -> Vec<String> {
+            let lines = page.lines().map(|line| line.trim_start().trim_start_matches("-w, "));
+            let names = lines.filter_map(|line| line.strip_prefix("--")?.split(' ').next());
+            names.map(str::to_owned).collect()
+        };
+        assert_eq!(options(&answer("oarlock run -h")), COMMON_RUN_OPTIONS);
+        assert!(options(&answer("oarlock run --help")).contains(&"at-least".to_owned()));
     }
 
     #[test]
