@@ -81,6 +81,9 @@ fn line(event: &StreamEvent) -> String {
     if let Some(held_ms) = event.data["held_ms"].as_u64() {
         let _ = write!(line, "  held {}", compact(held_ms));
     }
+    if let Some(ends_in_ms) = event.data["ends_in_ms"].as_u64() {
+        let _ = write!(line, "  ends in {}", compact(ends_in_ms));
+    }
     for field in ["as", "owner", "how", "reason"] {
         let text = text(field);
         if !text.is_empty() {

@@ -144,7 +144,8 @@ impl<'a> Follower<'a> {
         if event.kind == "gap" {
             return Some((None, WatchEvent::default()));
         }
-        let on = On::of(&event.kind, event.data["how"].as_str())?;
+        let is_background = event.data["background"] == true;
+        let on = On::of(&event.kind, event.data["how"].as_str(), is_background)?;
         let event: WatchEvent = serde_json::from_value(event.data.clone()).ok()?;
         let is_own = event.lock == self.own.name || event.lock.starts_with(OWN);
         (!is_own && self.notify.on.contains(&on)).then_some((Some(on), event))

@@ -102,7 +102,7 @@ enum On {
     Expired,
     /// A client passes a freeze or a newer build
     Override,
-    /// A request that waited in the background gets its lock
+    /// A request that waited in the background gets its lock, or leaves the queue without it
     Granted,
 }
 

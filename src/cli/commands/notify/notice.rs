@@ -23,7 +23,7 @@ const OLD_MS: u64 = 120_000;
 /// One report to the webhook.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Notice {
-    /// For programs: an event of `--on`, or `waiting`, `held`, `gap`, `kept-out` or `others`.
+    /// For programs: an event of `--on`, or `left-queue`, `waiting`, `held`, `gap`, `kept-out` or `others`.
     pub(super) kind: &'static str,
     pub(super) lock: String,
     pub(super) text: String,
@@ -45,15 +45,17 @@ impl Notice {
 }
 
 impl On {
-    /// The event of this type, if one of them has a notice.
-    pub(super) fn of(kind: &str, how: Option<&str>) -> Option<Self> {
+    /// The category of an event, if it has a notice.
+    pub(super) fn of(kind: &str, how: Option<&str>, is_background: bool) -> Option<Self> {
         match kind {
             "frozen" => Some(Self::Frozen),
             "thawed" => Some(Self::Thawed),
             "forced" => Some(Self::Forced),
-            "expired" | "session-expired" => Some(Self::Expired),
+            "expired" | "session-expired" | "command-expired" => Some(Self::Expired),
             "granted" if how == Some("override") => Some(Self::Override),
             "granted" if how == Some("background") => Some(Self::Granted),
+            // Without a notice, the person would keep waiting for a grant that never comes.
+            "left-queue" if is_background && how != Some("released") => Some(Self::Granted),
             _ => None,
         }
     }
@@ -122,6 +124,13 @@ fn with_details(on: On, event: &WatchEvent, details: &Details, clock: &Clock) ->
         On::Frozen => ("frozen", format!("{lock} frozen by {owner}{end}")),
         On::Thawed => ("thawed", format!("{lock} thawed{after} (frozen by {owner})")),
         On::Forced => ("forced", format!("{lock} taken from {owner}{after}")),
+        On::Expired if event.kind == "command-expired" => {
+            ("expired", format!("a command of {owner} was lost while it ran under {lock}"))
+        }
+        On::Granted if event.kind == "left-queue" => {
+            let how = part(event.how.as_deref().unwrap_or("expired"));
+            ("left-queue", format!("{owner}, you no longer wait for {lock} ({how})"))
+        }
         On::Expired if details.metadata.contains_key(MAX_HOLD_KEY) => {
             ("expired", format!("the time of {owner} with {lock} is over{after}"))
         }
@@ -286,6 +295,22 @@ mod tests {
         let text = |on| with_details(on, &event("anna (ci)", ""), &details, &berlin()).text;
         assert_eq!(text(On::Thawed), "prod/ thawed after 2 h (frozen by anna (ci)): demo");
         assert_eq!(text(On::Expired), "the time of anna (ci) with prod/ is over after 2 h: demo");
+    }
+
+    #[test]
+    fn dropped_background_request_and_lost_command_have_notices() {
+        let text = |kind: &str, how: &str, is_background| {
+            let on = On::of(kind, Some(how), is_background)?;
+            let how = Some(how.to_owned());
+            let event = WatchEvent { kind: kind.to_owned(), how, ..event("anna", "") };
+            Some(with_details(on, &event, &Details::default(), &berlin()).text)
+        };
+        let dropped = text("left-queue", "superseded", true);
+        assert_eq!(dropped.as_deref(), Some("anna, you no longer wait for prod/ (superseded)"));
+        assert_eq!(text("left-queue", "released", true), None);
+        assert_eq!(text("left-queue", "wait-timeout", false), None);
+        let lost = text("command-expired", "", false);
+        assert_eq!(lost.as_deref(), Some("a command of anna was lost while it ran under prod/"));
     }
 
     #[test]
