@@ -547,6 +547,14 @@ class Renewals(WithNodes):
                 self.assertTrue(lock.lost.wait(30))
                 raise ZeroDivisionError
 
+    def test_joined_lock_reserves_time_to_stop_before_max_hold_of_holder(self) -> None:
+        def capped(request: ReceivedRequest) -> Reply:
+            return Reply(200, lease(300_000 if "renew" in request.path else 1))
+
+        lock = Client(self.node(capped).endpoint).lock("a", holder="b", ttl=600).acquire()
+        # The 300 s that remain, minus a third of the TTL.
+        self.assertTrue(0 < lock.remaining() < 100, lock.remaining())
+
     @with_escalation(3, 12, 30)
     def test_lock_survives_a_transient_renewal_rejection(self, ttl: float) -> None:
         node = self.node()
@@ -714,7 +722,7 @@ class Waiting(WithNodes):
             )
             self.assertEqual(Client(node.endpoint).lock("a", wait=wait).acquire().token, 7)
             waits = [it.body for it in node.received if "wait_ms" in it.body]
-            self.assertEqual([it["wait_ms"] for it in waits], [3_600_000] * 3)
+            self.assertGreater(min(it["wait_ms"] for it in waits), 8_000_000)
             self.assertEqual(len({it["request_id"] for it in waits}), 3)
 
     def test_released_waiter_does_not_requeue(self) -> None:
@@ -725,6 +733,12 @@ class Waiting(WithNodes):
         self.assertEqual(rejected.exception.type, "lease-gone")
         self.assertNotIsInstance(rejected.exception, LockHeld)
         self.assertEqual(len([it for it in node.received if "wait_ms" in it.body]), 1)
+
+    def test_wait_of_years_is_one_request(self) -> None:
+        node = self.queue(lambda _: events(("granted", lease())))
+        Client(node.endpoint).lock("a", wait=math.inf).acquire()
+        waits = [it.body["wait_ms"] for it in node.received if "wait_ms" in it.body]
+        self.assertEqual(waits, [3_660 * 86_400_000])
 
     def test_late_grant_is_renewed_before_use(self) -> None:
         node = self.queue(lambda _: events(("granted", lease(ttl_ms=1))))

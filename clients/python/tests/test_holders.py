@@ -7,6 +7,7 @@ import math
 import os
 import tempfile
 import unittest
+from collections import Counter
 from unittest import mock
 
 from cluster import WithCluster
@@ -19,7 +20,7 @@ from oarlock import (
     LockLost,
     NotHeld,
     Refused,
-    UnknownOutcome,
+    Terms,
     _holders,
 )
 
@@ -30,30 +31,30 @@ class Requests(unittest.TestCase):
     """The requests that a mock node receives."""
 
     def setUp(self) -> None:
-        holder = {"leases": [lease(), {"lock": "c", "freeze": "c"}], "waiting": [{"lock": "b"}]}
-        grant = {**lease(), "released": True}
-        self.node = Node(lambda request: Reply(200, holder if request.method == "GET" else grant))
+        self.node = Node(lambda _: Reply(200, {**lease(), "released": True}))
         self.addCleanup(self.node.stop)
 
     def sent(self, variables: dict[str, str], lock: str = "a", **options) -> dict:
         with mock.patch.dict(os.environ, variables):
             with Client(self.node.endpoint).lock(lock, **options):
                 body = self.node.requests("POST", "/locks/")[-1].body
-        return {name: body[name] for name in ("as", "inside", "held", "owner") if name in body}
+        names = ("as", "inside", "inherited", "held", "owner")
+        return {name: body[name] for name in names if name in body}
 
     def test_argument_overrides_its_environment_variable(self) -> None:
         inside = {"as": "run 7", "inside": True}
         both = {"OARLOCK_AS": "run 7\r\n", "OARLOCK_OWNER": "anna"}
         self.assertEqual(self.sent({"OARLOCK_AS": "run 7"}, held=True), {**inside, "held": True})
-        self.assertEqual(self.sent(both), {**inside, "owner": "anna"})
+        self.assertEqual(self.sent(both), {**inside, "inherited": True, "owner": "anna"})
         self.assertEqual(self.sent(both, holder=False), {"owner": "anna"})
         found = self.sent(both, holder="b", owner="ben")
         self.assertEqual(found, {"as": "b", "inside": True, "owner": "ben"})
         self.assertEqual(list(self.sent({"OARLOCK_AS": "", "OARLOCK_OWNER": ""})), ["owner"])
 
-    def test_inherited_name_applies_only_to_locks_of_its_holder(self) -> None:
-        named = [lock for lock in "abcd" if "as" in self.sent({"OARLOCK_AS": "run 7"}, lock)]
-        self.assertEqual(named, ["a", "b"])
+    def test_inherited_name_is_one_request_that_lists_enclosing_leases(self) -> None:
+        self.sent({"OARLOCK_AS": "run 7", "OARLOCK_ENCLOSING_LEASES": "1e\n2e"})
+        self.assertEqual([it.method for it in self.node.received], ["POST", "DELETE"])
+        self.assertEqual(self.node.received[0].body["enclosing"], ["1e", "2e"])
 
     def test_default_owner_omits_the_user_with_a_fixed_token(self) -> None:
         self.assertRegex(self.sent({"OARLOCK_ACCESS_TOKEN": "oarkey1-a"})["owner"], r"^@.+:\d+$")
@@ -95,12 +96,15 @@ class Requests(unittest.TestCase):
             )
         self.assertEqual(self.node.requests("DELETE", ""), [])
 
-    def test_a_release_and_a_new_ttl_are_sent_once(self) -> None:
-        self.node.handler = lambda _: CUT
-        holder = Client(self.node.endpoint).holder("b")
-        self.assertRaises(UnknownOutcome, holder.release)
-        self.assertRaises(UnknownOutcome, holder.renew, ttl=60)
-        self.assertEqual(len(self.node.received), 2)
+    def test_release_and_new_ttl_are_retried_with_same_request_id(self) -> None:
+        done = Reply(200, {"released": [], "leases": []})
+        replies = iter([CUT, problem("timeout", 504, "unknown"), done] * 2)
+        self.node.handler = lambda _: next(replies)
+        holder = Client(self.node.endpoint, timeout=60).holder("b")
+        holder.release()
+        holder.renew(ttl=60)
+        ids = Counter(request.body["request_id"] for request in self.node.received)
+        self.assertEqual(list(ids.values()), [3, 3])
 
     def test_rejection_lists_holder_names(self) -> None:
         named = [{"owner": owner, "metadata": {"oarlock.as": "b"}} for owner in ("b", "ben")]
@@ -140,6 +144,21 @@ class Pipelines(WithCluster):
         grant = client.holder().acquire(self.name, 900)
         with client.locks([self.name, self.name + "/more"]) as locks:
             self.assertEqual(locks.tokens[self.name], grant["token"])
+
+    def test_inherited_name_joins_enclosing_run_but_not_parallel_job(self) -> None:
+        with mock.patch.dict(os.environ, OARLOCK_AS=self.holder.name):
+            with self.client.lock(self.name, holder=self.holder.name) as outer:
+                parallel = Client(self.endpoints, timeout=60)
+                self.assertRaises(LockHeld, parallel.lock(self.name).acquire)
+                os.environ["OARLOCK_ENCLOSING_LEASES"] = outer.lease_id
+                with Client(self.endpoints, timeout=60).lock(self.name) as nested:
+                    self.assertEqual(nested.token, outer.token)
+
+    def test_max_hold_of_holder_ends_joined_lock(self) -> None:
+        self.holder.acquire(self.name, 900, terms=Terms(max_hold=6))
+        lock = self.client.lock(self.name, holder=self.holder.name, ttl=6).acquire()
+        with self.client.lock(self.name, wait=60):
+            self.assertRaises(LockLost, lock.release)
 
     def test_later_job_detects_an_expired_holder(self) -> None:
         self.holder.acquire(self.name, 900)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 import unittest
 from collections import Counter
@@ -14,10 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from cluster import WithCluster
-from mock_node import Node, Reply, lease, problem, with_escalation
+from mock_node import CUT, Node, Reply, lease, problem, with_escalation
 
-from oarlock import AsyncClient, Client, LockHeld, Terms
+from oarlock import AsyncClient, Client, LockHeld, LockLost, Terms, _ticks
 
+#: A period so long that a test is unlikely to cross the start of the next tick.
+YEAR = 366 * 86_400
 HOSTS = 20
 TICKS = int(os.environ.get("OARLOCK_TICKS", "4"))
 TICK_SECONDS = os.environ.get("OARLOCK_TICK_SECONDS")
@@ -32,14 +35,51 @@ class Requests(unittest.TestCase):
         with mock.patch.dict(os.environ, OARLOCK_AS="all machines"):
             self.client = Client(self.node.endpoint)
 
-    def test_request_has_a_min_hold_and_no_name_or_wait(self) -> None:
+    def test_request_has_tick_and_no_name_wait_or_min_hold(self) -> None:
+        before_ms = time.time() * 1000 - 1
         self.assertTrue(self.client.once("a", 600, bool))
         body = self.node.received[0].body
-        self.assertEqual((body["min_hold_ms"], {"as", "wait_ms"} & set(body)), (540_000, set()))
+        self.assertEqual({"as", "wait_ms", "min_hold_ms"} & set(body), set())
+        self.assertEqual(body["once"]["period_ms"], 600_000)
+        self.assertTrue(before_ms <= body["once"]["started_ms"] <= time.time() * 1000 + 1)
 
-    def test_freeze_is_an_error(self) -> None:
-        self.node.handler = lambda _: problem("frozen", 409)
-        self.assertRaises(LockHeld, self.client.once, "a", 600, self.fail)
+    def test_returns_false_if_another_host_has_the_job(self) -> None:
+        for rejection in (
+            problem("tick-done", 409, tick={"owner": "b"}),
+            problem("lock-held", 409, tick={"owner": "b"}),
+            problem("lock-held", 409, in_shortest_hold=True),
+            problem("lock-held", 409, holders=[{"metadata": {"oarlock.once": "600000"}}]),
+        ):
+            self.node.handler = lambda _, rejection=rejection: rejection
+            self.assertFalse(self.client.once("a", 600, self.fail), rejection)
+
+    def test_raises_if_no_host_has_the_job(self) -> None:
+        for rejection in (
+            problem("frozen", 409),
+            problem("tick-failed", 409, tick={"owner": "b"}),
+            problem("lock-held", 409, holders=[{"owner": "a manual run"}]),
+            problem("lock-held", 409, why={"cause": "lock-delay"}),
+        ):
+            self.node.handler = lambda _, rejection=rejection: rejection
+            self.assertRaises(LockHeld, self.client.once, "a", 600, self.fail)
+
+    def test_hedged_rejection_is_made_final_for_same_tick(self) -> None:
+        replies = iter([CUT])
+        self.node.handler = lambda _: next(replies, problem("tick-done", 409))
+        self.assertFalse(self.client.once("a", 600, self.fail))
+        first, second, last = (request.body for request in self.node.received)
+        self.assertEqual((second, last), (first, {**first, "wait_ms": 1}))
+
+    def test_blocking_client_rejects_coroutines(self) -> None:
+        async def work(*_: object) -> None:
+            self.fail()
+
+        self.assertRaisesRegex(TypeError, "AsyncClient", self.client.once, "a", 600, work)
+        self.assertRaisesRegex(TypeError, "AsyncClient", self.client.lock, "a", on_lost=work)
+        self.assertEqual(self.node.received, [])
+        self.assertRaisesRegex(
+            TypeError, "did not run", self.client.once, "a", 600, lambda _: work()
+        )
 
     def test_invalid_arguments_do_not_consume_the_tick(self) -> None:
         self.assertRaises(TypeError, self.client.once, "a", 600, None)
@@ -54,8 +94,8 @@ class Ticks(WithCluster):
     def test_rejection_inside_the_work_propagates_and_consumes_the_tick(self) -> None:
         client = Client(self.endpoints, timeout=60)
         with self.assertRaises(LockHeld):
-            client.once(self.name, 3600, lambda _: client.lock(self.name).acquire())
-        self.assertFalse(client.once(self.name, 3600, self.fail))
+            client.once(self.name, YEAR, lambda _: client.lock(self.name).acquire())
+        self.assertFalse(client.once(self.name, YEAR, self.fail))
 
     def test_asyncio_awaits_the_work_under_the_lock(self) -> None:
         client, seen = AsyncClient(self.endpoints, timeout=60), []
@@ -63,26 +103,60 @@ class Ticks(WithCluster):
         async def work(_lock) -> None:
             seen.append((await client.inspect(self.name))["held"])
 
-        ran = [asyncio.run(client.once(self.name, 3600, work)) for _ in range(2)]
+        ran = [asyncio.run(client.once(self.name, YEAR, work)) for _ in range(2)]
         self.assertEqual((ran, seen), ([True, False], [True]))
+
+    def test_manual_run_is_an_error_and_does_not_count_as_a_tick(self) -> None:
+        client = Client(self.endpoints, timeout=60)
+        with client.lock(self.name):
+            self.assertRaises(LockHeld, client.once, self.name, YEAR, self.fail)
+        self.assertTrue(client.once(self.name, YEAR, bool))
+        # The lock is available for a rerun immediately.
+        with client.lock(self.name):
+            self.assertFalse(client.once(self.name, YEAR, self.fail))
+
+    def test_tick_that_lost_its_lock_is_an_error(self) -> None:
+        client = Client(self.endpoints, timeout=60)
+
+        def lose(_lock) -> None:
+            client.force_release(self.name, reason="test", all=True, lock_delay=0)
+
+        self.assertRaises(LockLost, client.once, self.name, YEAR, lose)
+        with self.assertRaises(LockHeld) as rejected:
+            client.once(self.name, YEAR, self.fail)
+        self.assertEqual(rejected.exception.type, "tick-failed")
+
+    def test_late_start_does_not_cancel_the_next_tick(self) -> None:
+        client = Client(self.endpoints, timeout=60)
+        # The cluster accepts start times within half a period of its own clock. These two are
+        # 55 % of a period apart, and the period is chosen so that a boundary lies between them.
+        now = time.time()
+        period = min(range(3000, 7000), key=lambda seconds: now % seconds)
+
+        def once_at(started: float) -> bool:
+            with mock.patch.object(_ticks, "time", mock.Mock(time=lambda: started)):
+                return client.once(self.name, period, bool)
+
+        starts = [now - 0.3 * period, now + 0.25 * period, now + 0.26 * period]
+        self.assertEqual([once_at(started) for started in starts], [True, True, False])
 
     @with_escalation(*([float(TICK_SECONDS)] if TICK_SECONDS else [1, 5, 25, 125]))
     def test_twenty_hosts_run_a_short_job_once_per_tick(self, seconds: float) -> None:
-        nodes, begins = self.endpoints.split(","), time.monotonic() + seconds
+        nodes, first = self.endpoints.split(","), (time.time() // seconds + 2) * seconds
+        skew = threading.local()
+        clock = mock.Mock(time=lambda: time.time() + skew.seconds)
 
         def host(number: int) -> list[int]:
-            """Returns the ticks in which this host ran the job. The last host is half a tick
-            late.
-            """
+            """Returns the ticks in which this host ran the job. The clocks span half a tick."""
             client = Client(nodes[number % len(nodes)], timeout=60)
-            behind = seconds / 2 * number / (HOSTS - 1)
+            skew.seconds = seconds * (number / (HOSTS - 1) - 0.5) / 2
             ran = []
             for tick in range(TICKS):
-                time.sleep(max(begins + tick * seconds + behind - time.monotonic(), 0))
+                time.sleep(max(first + tick * seconds - clock.time(), 0))
                 if client.once(self.name, seconds, lambda _: time.sleep(0.01)):
                     ran.append(tick)
             return ran
 
-        with ThreadPoolExecutor(HOSTS) as threads:
+        with mock.patch.object(_ticks, "time", clock), ThreadPoolExecutor(HOSTS) as threads:
             runs = Counter(tick for ran in threads.map(host, range(HOSTS)) for tick in ran)
         self.assertEqual({tick: runs[tick] for tick in range(TICKS) if runs[tick] != 1}, {})

@@ -16,13 +16,14 @@ from ._acquisition import Acquisition
 from ._base import BaseClient, BaseLock, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
-from ._errors import LockHeld, LockLost, OarlockError
+from ._errors import LockLost, OarlockError
 from ._event import OneShotEvent
 from ._keepalive import CHECK_INTERVAL
 from ._locking import CLEANUP_SECONDS_MAX
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
-from ._terms import Terms, once_per
+from ._terms import Terms
+from ._ticks import TickTakenError
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
@@ -120,19 +121,15 @@ class AsyncClient(BaseClient):
         terms: Terms | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> bool:
-        """Calls `work` on one of several machines, once per tick. See `Client.once`."""
+        """Calls `work` on one of multiple hosts, once per tick. See `Client.once`."""
         check_work(work)
         identity = self._identity(owner, False, False)
-        spec = _requests.acquire_spec(
-            [Claim(name)], False, ttl, 0, identity, metadata, once_per(every, terms)
-        )
+        spec = _requests.once_spec(name, every, ttl, identity, metadata, terms)
         async with contextlib.AsyncExitStack() as stack:
             try:
                 lock = await stack.enter_async_context(AsyncLock(self, spec, on_lost, None))
-            except LockHeld as rejected:
-                if rejected.type == "lock-held":
-                    return False
-                raise
+            except TickTakenError:
+                return False
             result = work(lock)
             if inspect.isawaitable(result):
                 await result

@@ -231,7 +231,8 @@ class Attempt:
             if 200 <= status < 300 and self._request.expects in data:
                 return Reply(data, sent_at)
             if status >= 400 and "type" in data and "outcome" in data:
-                if status == 408 or status >= 500:
+                is_unsupported = self._request.has_fallback and data["type"] == "not-upgraded"
+                if (status == 408 or status >= 500) and not is_unsupported:
                     ambiguous = data["outcome"] != "not_done"
                     raise AttemptError(
                         f"{self.endpoint}: {data.get('detail')}", ambiguous=ambiguous
@@ -256,7 +257,9 @@ class Attempt:
                 try:
                     return self._parse_response(response.status, body, sent_at)
                 except (AttemptError, OarlockError) as error:
-                    if response.status not in (429, 503) or time.monotonic() > sends_until:
+                    is_final = isinstance(error, Refused) and error.type == "not-upgraded"
+                    is_busy = response.status in (429, 503) and not is_final
+                    if not is_busy or time.monotonic() > sends_until:
                         raise
                     is_open = (
                         error.ambiguous

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Coroutine, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Callable, Literal, TypeVar
 
-from . import _holders, _requests
+from . import _holders, _legacy, _requests
 from ._acquisition import Acquisition, Finalizer
 from ._attempt import Reply
 from ._durations import Duration, seconds
@@ -22,6 +23,9 @@ from ._terms import Terms
 from ._types import ClusterState, Grant, Wanted
 
 T = TypeVar("T")
+
+#: The number of enclosing leases that one request can list.
+_ENCLOSING_MAX = 256
 
 
 class BaseClient:
@@ -41,6 +45,8 @@ class BaseClient:
         self._settings = read_settings(endpoints, token, ca, cert, key, insecure, os.environ)
         self._owner = clean(os.environ.get("OARLOCK_OWNER", "")) or None
         self._holder = clean(os.environ.get("OARLOCK_AS", "")) or None
+        enclosing = os.environ.get("OARLOCK_ENCLOSING_LEASES", "").split()
+        self._enclosing = tuple(enclosing[-_ENCLOSING_MAX:])
 
     def __repr__(self) -> str:
         endpoints = ",".join(map(str, self._settings.endpoints))
@@ -55,7 +61,8 @@ class BaseClient:
             owner=self._owner if owner is None else owner,
             holder=None if name is False else name,
             held=held,
-            is_inherited=holder is None and name is not None,
+            is_inherited=holder is None and name is not None and not held,
+            enclosing=self._enclosing,
             has_fixed_token=bool(self._settings.token) and not self._settings.source.token_file,
         )
 
@@ -75,7 +82,7 @@ class BaseClient:
         return Work(background, run).begin()
 
     def _send(self, request: Request) -> Work[Reply]:
-        return self._start(lambda nodes: nodes.send(request, self._timeout))
+        return self._start(lambda nodes: _legacy.send(nodes, request, self._timeout))
 
     def _acquisition(self, spec: AcquireSpec, listener: QueueListener) -> Acquisition:
         return Acquisition(engine(), self._settings, spec, self._timeout, listener)
@@ -115,9 +122,15 @@ def claims_of(names: Iterable[str | Claim]) -> list[Claim]:
 
 
 def check_work(work: object) -> None:
-    """Raises unless the work of a tick is a function: otherwise it would use up the tick."""
+    """Raises unless `work` is callable. The check precedes the acquire, which consumes the tick."""
     if not callable(work):
         raise TypeError(f"work is a function that takes the lock, not {work!r}")
+
+
+def check_blocking(function: object, what: str) -> None:
+    """Raises for a coroutine function, which the blocking API would call but never await."""
+    if inspect.iscoroutinefunction(function):
+        raise TypeError(f"{what} is a coroutine function, which Client cannot run; use AsyncClient")
 
 
 class BaseLock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import queue
 import sys
 import threading
@@ -13,16 +14,17 @@ from typing import Any, Callable, Literal, Optional, TypeVar, cast
 
 from . import _holders, _requests
 from ._acquisition import Acquisition
-from ._base import BaseClient, BaseLock, check_work, claims_of
+from ._base import BaseClient, BaseLock, check_blocking, check_work, claims_of
 from ._durations import Duration
 from ._engine import Work
-from ._errors import LockHeld, LockLost, OarlockError
+from ._errors import LockLost, OarlockError
 from ._event import OneShotEvent
 from ._keepalive import CHECK_INTERVAL
 from ._locking import CLEANUP_SECONDS_MAX
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
-from ._terms import Terms, once_per
+from ._terms import Terms
+from ._ticks import TickTakenError
 from ._types import ClusterState, Grant, HolderState, LockState, Place
 
 T = TypeVar("T")
@@ -98,7 +100,8 @@ class Client(BaseClient):
         permits, limit: use the lock as a semaphore, and acquire `permits` out of `limit` permits.
         holder: the name of a named holder. If that holder has the lock, this call joins its grant
             immediately with the same token, and the holder keeps the lock after the release. The
-            default is `OARLOCK_AS`, for locks that this holder has; `False` ignores the variable.
+            default is `OARLOCK_AS`, which joins only a lock that the holder keeps or an enclosing
+            `oarlock run` holds; `False` ignores the variable.
         held: raise `NotHeld` unless the named holder already has the lock.
         owner, metadata: describe the holder to other clients.
         lock_delay: how long the lock stays unavailable if the lease ends without a release.
@@ -147,25 +150,28 @@ class Client(BaseClient):
         terms: Terms | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> bool:
-        """Calls `work` on one of several machines, once per tick, and returns whether this one did.
+        """Calls `work` on one of multiple hosts, once per tick, and returns whether this one did.
 
-        The first caller holds the lock during `work`, and the lock stays closed for nine tenths of
-        `every`, also if `work` fails. All others return `False` at once. A freeze raises
-        `LockHeld`. `OARLOCK_AS` has no effect.
+        The first caller of a tick holds the lock during `work`. The tick is consumed even if `work`
+        raises. Other callers return `False` immediately, as do all callers while the previous tick
+        is still running. A late start or an outage does not cancel the next tick.
+
+        Raises `LockHeld` if no host does the job: the lock is frozen, reserved or in its
+        lock-delay, or the run of this tick lost it. To rerun a tick, use `lock`, which does not
+        count as one. `OARLOCK_AS` has no effect.
         """
         check_work(work)
+        check_blocking(work, "work")
         identity = self._identity(owner, False, False)
-        spec = _requests.acquire_spec(
-            [Claim(name)], False, ttl, 0, identity, metadata, once_per(every, terms)
-        )
+        spec = _requests.once_spec(name, every, ttl, identity, metadata, terms)
         with contextlib.ExitStack() as stack:
             try:
                 lock = stack.enter_context(Lock(self, spec, on_lost, None))
-            except LockHeld as rejected:
-                if rejected.type == "lock-held":
-                    return False
-                raise
-            work(lock)
+            except TickTakenError:
+                return False
+            if inspect.iscoroutine(result := work(lock)):
+                result.close()
+                raise TypeError("work returned a coroutine, which did not run; use AsyncClient")
         return True
 
     def holder(self, name: str | None = None) -> NamedHolder:
@@ -278,7 +284,7 @@ class NamedHolder:
         """Releases one lock of the holder, or all of them, and cancels its waits for them.
 
         Returns the names of the released locks. Programs that are still working under these locks
-        lose them. Calling it twice is harmless.
+        lose them. The request is retried during a failover, and calling it twice is harmless.
         """
         reply = _finish(self._client._send(_holders.release(self.name, lock)))
         return _holders.released(reply)
@@ -294,6 +300,7 @@ class Lock(BaseLock):
         on_lost: Callable[[], object] | None,
         on_wait: Callable[[Place], object] | None,
     ) -> None:
+        check_blocking(on_lost, "on_lost")
         super().__init__(wish)
         self._client = client
         self._on_lost = on_lost

@@ -87,7 +87,7 @@ def rejection(problem: Mapping[str, Any]) -> Refused:
     if kind == "lock-held":
         message = f"`{lock}`: {reason}; pass wait=SECONDS to stand in the queue"
         return LockHeld(message if reason else detail, problem)
-    if kind == "frozen":
+    if kind in ("frozen", "tick-done", "tick-failed"):
         return LockHeld(detail, problem)
     if kind == "wait-timeout":
         message = f"`{lock}` was not free in time: {reason}; wait longer, or try again later"

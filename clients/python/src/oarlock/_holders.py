@@ -16,12 +16,20 @@ from ._durations import Duration
 from ._errors import Refused
 from ._locking import QueueListener, may_requeue
 from ._nodes import Nodes
-from ._requests import REQUEST_WAIT_MAX, AcquireSpec, Request, check_name, holder_ttl, ttl_field
+from ._requests import (
+    LEGACY_WAIT_MAX,
+    AcquireSpec,
+    Request,
+    check_name,
+    holder_ttl,
+    new_request_id,
+    ttl_field,
+)
 from ._types import Grant
 
-#: A wait that exceeds the limit of one request is resent at this interval, in seconds. The new
-#: request keeps the queue position.
-_RESEND_AFTER = REQUEST_WAIT_MAX / 2
+#: A wait of more than an hour is resent at this interval, in seconds. A new request of the same
+#: holder keeps the queue position at every feature level, so no fallback is needed.
+_RESEND_AFTER = LEGACY_WAIT_MAX / 2
 
 
 async def acquire(
@@ -31,7 +39,7 @@ async def acquire(
     if spec.wait:
         reply = await _wait(nodes, spec, timeout, listener)
     else:
-        reply = await nodes.acquire(spec.request(), timeout)
+        reply = await nodes.acquire(spec.request(0, new_request_id()), timeout)
     return Grant(lock=reply.data["lock"], token=reply.data["token"])
 
 
@@ -39,8 +47,8 @@ async def _wait(nodes: Nodes, spec: AcquireSpec, timeout: float, listener: Queue
     ends = time.monotonic() + spec.wait
     while True:
         left = max(ends - time.monotonic(), 0.001)
-        wait = min(left, REQUEST_WAIT_MAX)
-        following = nodes.follow(spec.request(wait), wait + timeout, listener)
+        wait = min(left, LEGACY_WAIT_MAX)
+        following = nodes.follow(spec.request(wait, new_request_id()), wait + timeout, listener)
         try:
             return await (following if wait == left else within(_RESEND_AFTER, following))
         except DeadlineError:
@@ -53,16 +61,18 @@ async def _wait(nodes: Nodes, spec: AcquireSpec, timeout: float, listener: Queue
 def renewal(holder: str, ttl: Duration | None, lock: str | None) -> Request:
     """Builds the request that renews a named holder."""
     body = _body(holder, lock)
-    if ttl is not None:
-        body["ttl_ms"] = ttl_field(holder_ttl(ttl))
-    # A delayed duplicate could overwrite a TTL that was set later.
-    return Request("POST", "/v1/holders/renew", "leases", body, idempotent=ttl is None)
+    if ttl is None:
+        return Request("POST", "/v1/holders/renew", "leases", body)
+    # Without the id, a delayed duplicate could overwrite a TTL that was set later.
+    body.update(ttl_ms=ttl_field(holder_ttl(ttl)), request_id=new_request_id())
+    return Request("POST", "/v1/holders/renew", "leases", body, has_fallback=True)
 
 
 def release(holder: str, lock: str | None) -> Request:
     """Builds the request that releases one lock of a named holder, or all of them."""
-    # A delayed duplicate could release a lock that the next job acquired under the same name.
-    return Request("POST", "/v1/holders/release", "released", _body(holder, lock), idempotent=False)
+    # Without the id, a delayed duplicate could release a lock that the next job has acquired.
+    body = {**_body(holder, lock), "request_id": new_request_id()}
+    return Request("POST", "/v1/holders/release", "released", body, has_fallback=True)
 
 
 def released(reply: Reply) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 #: The metadata key under which nodes store the holder name.
@@ -26,8 +26,11 @@ class Identity:
     held: bool = False
     #: Whether the lease is persistent: it belongs to the named holder and outlives this process.
     is_persistent: bool = False
-    #: Whether the name comes from `OARLOCK_AS` instead of an argument.
+    #: Whether the name comes from `OARLOCK_AS` and `held` is not set. Such a request joins only a
+    #: lock that the holder keeps or that a lease in `enclosing` holds, and competes for any other.
     is_inherited: bool = False
+    #: The lease ids of the `oarlock run` commands that enclose this process.
+    enclosing: tuple[str, ...] = field(default=(), repr=False)
     #: Whether the access token is fixed, as opposed to reloaded from a file. Nodes insert the
     #: token's name before the `@` of the default owner. All retries of a request must have the same
     #: owner, so the client relies on this only if the token cannot change.
@@ -46,6 +49,8 @@ class Identity:
             "owner": self.owner,
             "inside": None if self.is_persistent else True,
             "held": self.held or None,
+            "inherited": self.is_inherited or None,
+            "enclosing": list(self.enclosing) if self.is_inherited and self.enclosing else None,
             "metadata": {"host": f"{user}@{host}", **metadata},
         }
         return {name: value for name, value in found.items() if value is not None}

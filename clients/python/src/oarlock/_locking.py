@@ -13,14 +13,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Coroutine, Iterable
-from dataclasses import replace
 from typing import Any, Callable
 
-from ._errors import LockHeld, LockLost, NotHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout
+from . import _legacy, _ticks
+from ._attempt import Reply
+from ._errors import LockHeld, LockLost, OarlockError, Refused, UnknownOutcome, WaitTimeout
 from ._log import warn
 from ._nodes import Nodes
 from ._renewal import HeldLeases, leases_of
-from ._requests import REQUEST_WAIT_MAX, AcquireSpec, Request, holder_state
+from ._requests import LEGACY_WAIT_MAX, REQUEST_WAIT_MAX, AcquireSpec, Request, new_request_id
 
 #: How long a cancelled acquire waits for its cleanup, in seconds.
 CLEANUP_SECONDS_MAX = 3.0
@@ -39,19 +40,17 @@ async def acquire(
 ) -> HeldLeases:
     """Acquires the locks, waiting for up to `spec.wait` seconds."""
     began, waits = time.monotonic(), False
-    if (
-        spec.identity.is_inherited
-        and not spec.identity.held
-        and not await _can_join(nodes, spec, timeout)
-    ):
-        spec = replace(spec, identity=replace(spec.identity, holder=None))
     while True:
         left = began + spec.wait - time.monotonic()
         wait = min(max(left, 0.001), REQUEST_WAIT_MAX) if waits else 0
         try:
             return await _acquire_once(nodes, spec, timeout, wait, listener)
+        except WaitTimeout:
+            # Below feature level 7, a longer wait ends after an hour.
+            if wait <= LEGACY_WAIT_MAX or time.monotonic() >= began + spec.wait:
+                raise
         except LockHeld:
-            if not spec.wait or (waits and left <= REQUEST_WAIT_MAX):
+            if waits or not spec.wait:
                 raise
             waits = True
         except Refused as rejected:
@@ -63,20 +62,6 @@ async def acquire(
             warn("%s: the place in the queue was lost; asking anew", spec.names)
 
 
-async def _can_join(nodes: Nodes, spec: AcquireSpec, timeout: float) -> bool:
-    """Returns whether the named holder holds or waits for one of the locks.
-
-    An inherited name applies only in that case. Otherwise all threads of the program would share
-    every lock under that name.
-    """
-    try:
-        state = (await nodes.send(holder_state(str(spec.identity.holder)), timeout)).data
-    except NotHeld:
-        return False
-    locks = {it["lock"] for it in state["leases"] + state["waiting"] if "freeze" not in it}
-    return any(claim.name in locks for claim in spec.claims)
-
-
 def may_requeue(rejected: Refused) -> bool:
     """Returns whether the request lost its queue entry for a reason other than a release."""
     return rejected.type in _LEASE_ENDED and rejected.problem.get("how") != "released"
@@ -86,7 +71,6 @@ async def _acquire_once(
     nodes: Nodes, spec: AcquireSpec, timeout: float, wait: float, listener: QueueListener
 ) -> HeldLeases:
     """Sends one acquire request, which waits in the queues for up to `wait` seconds."""
-    request = spec.request(wait)
     #: The lease ids from the `queued` events, by lock name.
     places: dict[str, str | None] = {}
     #: Set once cleanup can proceed: all lease ids are known, or the request has finished.
@@ -99,11 +83,9 @@ async def _acquire_once(
         listener(event)
 
     async def take() -> HeldLeases:
-        if wait:
-            reply = await nodes.follow(request, wait + timeout, place)
-        else:
-            reply = await nodes.acquire(request, timeout)
-        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold)
+        reply = await _send_acquire(nodes, spec, timeout, wait, place)
+        is_named = spec.identity.holder is not None
+        holding = HeldLeases(nodes, leases_of(reply), spec.ttl, spec.max_hold, is_named)
         try:
             await holding.confirm()
         except BaseException:
@@ -133,6 +115,32 @@ async def _acquire_once(
         raise
     holding.keep_alive()
     return holding
+
+
+async def _send_acquire(
+    nodes: Nodes, spec: AcquireSpec, timeout: float, wait: float, listener: QueueListener
+) -> Reply:
+    """Sends an acquire, and then its older form if the cluster does not support it."""
+
+    async def send(request: Request, is_legacy: bool) -> Reply:
+        try:
+            if wait:
+                return await nodes.follow(request, wait + timeout, listener)
+            return await nodes.acquire(request, timeout)
+        except LockHeld as rejected:
+            if spec.tick is not None:
+                _ticks.raise_if_taken(rejected, is_legacy)
+            raise
+
+    request_id = new_request_id()
+    request = spec.request(wait, request_id)
+    try:
+        return await send(request, is_legacy=False)
+    except Refused as rejected:
+        if not _legacy.needs_fallback(request, rejected):
+            raise
+    older = await _legacy.acquire_request(nodes, spec, wait, request_id, timeout)
+    return await send(older, is_legacy=True)
 
 
 async def release(holding: HeldLeases, timeout: float) -> None:

@@ -97,7 +97,7 @@ class HeldLeases:
     """The leases of one grant. They are renewed together, and losing one loses all."""
 
     def __init__(
-        self, nodes: Nodes, leases: list[Lease], ttl: float, max_hold: float | None = None
+        self, nodes: Nodes, leases: list[Lease], ttl: float, max_hold: float | None, is_named: bool
     ) -> None:
         self.leases = leases
         #: Whether the leases expire because of `max_hold`, so that renewals cannot extend them.
@@ -110,8 +110,9 @@ class HeldLeases:
         self._process = os.getpid()
         #: The maximum lifetime of a lease without a renewal, in seconds.
         self._ttl = ttl if max_hold is None else min(ttl, max_hold)
-        #: How many seconds before the end of `max_hold` the loss is reported; 0 without a limit.
-        self._notice = 0.0 if max_hold is None else self._ttl * STOP_FRACTION
+        #: How many seconds before the end of `max_hold` the loss is reported; 0 without a limit. A
+        #: lease under a holder name is also subject to the limit of the grant that it joins.
+        self._notice = self._ttl * STOP_FRACTION if is_named or max_hold is not None else 0.0
         self._state = "held"
         self._expired = False
         #: Whether the grant was handed to the program. From then on, a loss is final.

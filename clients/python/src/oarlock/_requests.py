@@ -13,14 +13,17 @@ from urllib.parse import quote, urlencode
 from ._durations import Duration, milliseconds, seconds
 from ._identity import Identity
 from ._terms import MAX_HOLD_MAX, Terms
+from ._ticks import Tick
 
 TTL_MIN, TTL_MAX = 0.1, 86_400.0
 HOLDER_TTL_MAX = 366 * 86_400.0
 #: Shorter TTLs are raised to this value. A renewal needs time, and a busy host can take 50 ms to
 #: respond.
 RENEWED_TTL_MIN = 0.5
-#: The longest wait that one request can specify. A longer wait needs multiple requests.
-REQUEST_WAIT_MAX = 3_600.0
+#: The longest wait that one request can specify: ten years.
+REQUEST_WAIT_MAX = 3_660 * 86_400.0
+#: Below feature level 7, the wait of one request ends after an hour.
+LEGACY_WAIT_MAX = 3_600.0
 LOCK_DELAY_MAX = 3_600.0
 LOCKS_MAX = 64
 
@@ -40,6 +43,9 @@ class Request:
     body: Mapping[str, Any] | None = None
     #: Whether it is safe to send the request more than once.
     idempotent: bool = True
+    #: Whether the request needs feature level 7, and has an older form in `_legacy.py`. If so,
+    #: `not-upgraded` is returned to the caller instead of being retried.
+    has_fallback: bool = False
 
     @property
     def is_write(self) -> bool:
@@ -106,6 +112,7 @@ class AcquireSpec:
     identity: Identity
     metadata: Mapping[str, str] = field(default_factory=dict)
     terms: Terms | None = None
+    tick: Tick | None = None
 
     @property
     def names(self) -> str:
@@ -119,19 +126,28 @@ class AcquireSpec:
             return None
         return seconds(self.terms.max_hold, "max_hold", 0, MAX_HOLD_MAX)
 
-    def request(self, wait: float = 0.0) -> Request:
-        """Builds an acquire request with a new request id, which makes its retries idempotent."""
+    def request(self, wait: float, request_id: str) -> Request:
+        """Builds an acquire request. The request id makes its retries idempotent."""
         body = self.identity.fields(self.metadata)
-        body.update(request_id=str(uuid.uuid4()), ttl_ms=ttl_field(self.ttl))
+        body.update(request_id=request_id, ttl_ms=ttl_field(self.ttl))
         if self.terms is not None:
             body.update(self.terms.fields())
         if wait:
             body.update(wait_ms=max(milliseconds(wait), 1), grace_ms=GRACE_MS)
+        if self.tick is not None:
+            body["once"] = self.tick.fields()
+        is_new = self.identity.is_inherited or self.tick is not None or wait > LEGACY_WAIT_MAX
         if self.is_multi:
             body["locks"] = [{"name": claim.name, **claim.fields()} for claim in self.claims]
-            return Request("POST", "/v1/locks", "leases", body)
+            return Request("POST", "/v1/locks", "leases", body, has_fallback=is_new)
         only = self.claims[0]
-        return Request("POST", lock_path(only.name), "lease_id", {**body, **only.fields()})
+        body.update(only.fields())
+        return Request("POST", lock_path(only.name), "lease_id", body, has_fallback=is_new)
+
+
+def new_request_id() -> str:
+    """Returns a random request id."""
+    return str(uuid.uuid4())
 
 
 def acquire_spec(
@@ -173,6 +189,21 @@ def acquire_spec(
         metadata={**(metadata or {}), **more},
         terms=terms,
     )
+
+
+def once_spec(
+    name: str,
+    every: Duration,
+    ttl: Duration,
+    identity: Identity,
+    metadata: Mapping[str, str] | None,
+    terms: Terms | None,
+) -> AcquireSpec:
+    """Validates the arguments of `once`, and returns an acquire for the current tick."""
+    spec = acquire_spec([Claim(name)], False, ttl, 0, identity, metadata, terms)
+    if terms is not None and terms.min_hold is not None:
+        raise ValueError("once does not accept min_hold; every decides when the job runs again")
+    return replace(spec, tick=Tick.now(every))
 
 
 def _check_identity(identity: Identity) -> None:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
 
 MAX_HOLD_MIN, MAX_HOLD_MAX = 1.0, 366 * 86_400.0
 MIN_HOLD_MAX = MAX_HOLD_MAX
-#: A job that runs once per tick closes its lock for this part of it. The rest allows for drift.
-TICK_CLOSED_PART = 0.9
-PERIOD_MIN = 1.0
 PRIORITY_MAX = 9
 
 
@@ -76,13 +73,3 @@ class Terms:
         if self.min_hold is not None:
             found["min_hold_ms"] = milliseconds(seconds(self.min_hold, "min_hold", 0, MIN_HOLD_MAX))
         return {name: value for name, value in found.items() if value is not None}
-
-
-def once_per(every: Duration, terms: Terms | None) -> Terms:
-    """Returns the terms of a job that runs once in so many seconds."""
-    if terms is not None and not isinstance(terms, Terms):
-        raise TypeError(f"terms are oarlock.Terms, not {terms!r}")
-    if terms is not None and terms.min_hold is not None:
-        raise ValueError("once sets min_hold itself, from every")
-    closed = seconds(every, "every", PERIOD_MIN, MIN_HOLD_MAX) * TICK_CLOSED_PART
-    return replace(terms or Terms(), min_hold=closed)
