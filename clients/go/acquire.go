@@ -41,9 +41,6 @@ type acquisition struct {
 // acquire acquires the locks, waiting for up to spec.wait.
 func (c *Client) acquire(ctx context.Context, spec *lockSpec) (*Lock, error) {
 	until := spec.waitsUntil()
-	if err := c.resolveInheritedName(ctx, spec); err != nil {
-		return nil, err
-	}
 	for {
 		held, err := c.runAcquisition(ctx, spec, until)
 		if err != nil {
@@ -159,7 +156,8 @@ func (a *acquisition) run() {
 			return
 		}
 		switch {
-		case rejection.Type == typeWaitTimeout && left > requestWaitMax:
+		case rejection.Type == typeWaitTimeout && left > legacyWaitMax && sinceBoot() < a.until:
+			// Below feature level 7, a longer wait ends after an hour.
 		case rejection.isEnded() && rejection.How == "released":
 			// The program cancelled the wait by releasing the lease id.
 			return
@@ -172,12 +170,21 @@ func (a *acquisition) run() {
 	}
 }
 
-// send sends one acquire request, which waits in the queues for up to wait.
+// send sends one acquire request, which waits in the queues for up to wait. It falls back to the
+// older form of the request if the cluster does not support it.
 func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
-	a.request, a.leaseIDs = a.spec.request(wait), map[string]string{}
-	ctx, cancel := context.WithTimeout(a.ctx, wait+a.client.timeout)
-	defer cancel()
-	reply, err := a.exchange(ctx, a.request, wait)
+	requestID := newUUID()
+	reply, err := a.exchange(a.spec.request(wait, requestID), wait)
+	isLegacy := a.request.needsFallback(err)
+	if isLegacy {
+		var older *request
+		if older, err = a.client.legacyAcquire(a.ctx, *a.spec, wait, requestID); err == nil {
+			reply, err = a.exchange(older, wait)
+		}
+	}
+	if a.spec.tick != nil && a.client.isTickTaken(err, isLegacy) {
+		return nil, errTickTaken
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -195,7 +202,10 @@ func (a *acquisition) send(wait time.Duration) (*heldLeases, error) {
 	return held, nil
 }
 
-func (a *acquisition) exchange(ctx context.Context, request *request, wait time.Duration) (*reply, error) {
+func (a *acquisition) exchange(request *request, wait time.Duration) (*reply, error) {
+	a.request, a.leaseIDs = request, map[string]string{}
+	ctx, cancel := context.WithTimeout(a.ctx, wait+a.client.timeout)
+	defer cancel()
 	if wait > 0 {
 		return a.client.nodes.wait(ctx, request, a.recordEvent)
 	}
@@ -210,7 +220,7 @@ func (c *Client) tryAcquire(
 	nodes := c.nodes
 	reply, err := nodes.send(ctx, request, nodes.hedgeDelay, late)
 	var rejection *Refused
-	isRejected := errors.As(err, &rejection) && (rejection.Type == typeHeld || rejection.Type == typeFrozen)
+	isRejected := errors.As(err, &rejection) && rejection.isUnavailable()
 	if !isRejected || request.sends.Load() < 2 {
 		return reply, err
 	}

@@ -39,6 +39,9 @@ type request struct {
 	// atMostOnce is true if the request is not idempotent, and must not be retried once it was
 	// sent.
 	atMostOnce bool
+	// hasFallback is true if the request needs feature level 7 and has an older form in legacy.go.
+	// "not-upgraded" is then returned to the caller instead of being retried.
+	hasFallback bool
 	// isRenewal allows retries until the very deadline: even a last-moment renewal can save a lock.
 	isRenewal bool
 	// sends counts how many times the request was sent, across all nodes.
@@ -253,7 +256,7 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 		}
 		if fields["type"] != nil && fields["outcome"] != nil && status >= 400 {
 			rejection := parseRejection(body)
-			if status == http.StatusRequestTimeout || status >= 500 {
+			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.needsFallback(rejection) {
 				return nil, &attemptError{
 					why: fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail), notApplied: rejection.Outcome == "not_done"}
 			}

@@ -37,6 +37,7 @@ func New(options Options) (*Client, error) {
 		owner:         clean(os.Getenv("OARLOCK_OWNER")),
 		holder:        clean(os.Getenv("OARLOCK_AS")),
 		isInherited:   true,
+		enclosing:     enclosingLeases(),
 		hasFixedToken: settings.token != "" && settings.tokenPath == "",
 	}
 	client.nodes = newNodes(settings, client.warn)

@@ -274,3 +274,21 @@ func TestStatusReportsTheLeader(t *testing.T) {
 		t.Fatalf("%+v %v", status, err)
 	}
 }
+
+func TestManualRunIsAnErrorForOnceAndDoesNotCountAsATick(t *testing.T) {
+	ctx, client := context.Background(), realClient(t)
+	once := func() (bool, error) {
+		return client.Once(ctx, t.Name(), 366*24*time.Hour, func(*oarlock.Lock) error { return nil })
+	}
+	manual := take(t, client)
+	if ran, err := once(); ran || !errors.Is(err, oarlock.ErrHeld) || manual.Release(ctx) != nil {
+		t.Fatal(ran, err)
+	}
+	for _, want := range []bool{true, false} {
+		if ran, err := once(); ran != want || err != nil {
+			t.Fatal(ran, err)
+		}
+	}
+	// The lock is available for a rerun immediately.
+	take(t, client)
+}

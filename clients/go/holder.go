@@ -3,16 +3,16 @@ package oarlock
 import (
 	"context"
 	"errors"
-	"net/url"
 	"sort"
 	"time"
 )
 
 const holderTTLMax = 366 * 24 * time.Hour
 
-// resendAfter is the interval at which a wait that exceeds the limit of one request is resent. The
-// new request keeps the queue position. Tests shorten it.
-var resendAfter = requestWaitMax / 2
+// resendAfter is the interval at which a wait of more than an hour is resent. A new request of the
+// same holder keeps the queue position at every feature level, so no fallback is needed. Tests
+// shorten it.
+var resendAfter = legacyWaitMax / 2
 
 // NamedHolder is a named holder, whose locks outlive this process. All clients with the same holder
 // name and the same access token or certificate act as one holder. Its locks are held until they
@@ -92,17 +92,18 @@ func (h *NamedHolder) send(ctx context.Context, spec *lockSpec) (*reply, error) 
 	if spec.wait == 0 {
 		ctx, cancel := context.WithTimeout(ctx, h.client.timeout)
 		defer cancel()
-		return h.client.tryAcquire(ctx, spec, spec.request(0), nil)
+		return h.client.tryAcquire(ctx, spec, spec.request(0, newUUID()), nil)
 	}
 	for until := spec.waitsUntil(); ; {
 		left := maxDuration(until-sinceBoot(), time.Millisecond)
 		limit := resendAfter
-		if left <= requestWaitMax {
+		if left <= legacyWaitMax {
 			limit = left + h.client.timeout
 		}
 		limited, cancel := context.WithTimeout(ctx, limit)
-		reply, err := h.client.nodes.wait(limited, spec.request(minDuration(left, requestWaitMax)), spec.report)
-		isDue := left > requestWaitMax && limited.Err() != nil
+		request := spec.request(minDuration(left, legacyWaitMax), newUUID())
+		reply, err := h.client.nodes.wait(limited, request, spec.report)
+		isDue := left > legacyWaitMax && limited.Err() != nil
 		cancel()
 		var rejection *Refused
 		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released"
@@ -141,8 +142,8 @@ func (h *NamedHolder) Renew(ctx context.Context, renewal Renewal) (*HolderState,
 }
 
 // Release releases one lock of the holder or cancels its wait for it, and reports whether there was
-// anything to release. Programs that are still working under the lock lose it. Calling it twice is
-// harmless.
+// anything to release. Programs that are still working under the lock lose it. The request is
+// retried during a failover, and calling it twice is harmless.
 func (h *NamedHolder) Release(ctx context.Context, lock string) (bool, error) {
 	claim := Claim{Name: lock}
 	if err := claim.check(); err != nil {
@@ -153,7 +154,7 @@ func (h *NamedHolder) Release(ctx context.Context, lock string) (bool, error) {
 }
 
 // ReleaseAll releases all locks of the holder, cancels its waits, and returns the names of these
-// locks. Calling it twice is harmless.
+// locks. The request is retried during a failover, and calling it twice is harmless.
 func (h *NamedHolder) ReleaseAll(ctx context.Context) ([]string, error) {
 	return h.release(ctx, map[string]any{})
 }
@@ -178,40 +179,13 @@ func (h *NamedHolder) call(ctx context.Context, verb, expects string, body map[s
 		return err
 	}
 	body["as"] = h.name
-	request := newRequest("POST", "/v1/holders/"+verb, expects, body)
-	// A delayed duplicate could overwrite a later TTL, or release a lock that the next job acquired
-	// under the same name.
-	_, setsTTL := body["ttl_ms"]
-	request.atMostOnce = setsTTL || verb == "release"
-	return h.client.call(ctx, request, into)
-}
-
-// resolveInheritedName removes the name in OARLOCK_AS from a request, unless that holder holds or
-// waits for one of the locks. Otherwise all goroutines would share every lock under that name.
-func (c *Client) resolveInheritedName(ctx context.Context, spec *lockSpec) error {
-	if spec.holder == "" || !spec.isInherited || spec.isHeld {
-		return nil
+	path := "/v1/holders/" + verb
+	if _, setsTTL := body["ttl_ms"]; setsTTL || verb == "release" {
+		// Without an id, a delayed duplicate could overwrite a later TTL, or release a lock that
+		// the next job has acquired under the same name.
+		return h.client.callWithID(ctx, path, expects, body, into)
 	}
-	var state HolderState
-	path := "/v1/holders?as=" + url.QueryEscape(spec.holder)
-	err := c.call(ctx, newRequest("GET", path, "leases", nil), &state)
-	if err != nil && !errors.Is(err, ErrNotHeld) {
-		return err
-	}
-	has := map[string]bool{}
-	for _, lease := range state.Leases {
-		has[lease.Lock] = has[lease.Lock] || lease.Freeze == ""
-	}
-	for _, place := range state.Waiting {
-		has[place.Lock] = true
-	}
-	for _, claim := range spec.claims {
-		if has[claim.Name] {
-			return nil
-		}
-	}
-	spec.holder = ""
-	return nil
+	return h.client.call(ctx, newRequest("POST", path, expects, body), into)
 }
 
 func checkHolderTTL(ttl time.Duration) error {

@@ -100,3 +100,16 @@ func TestReleaseByNameEndsAWait(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestInheritedNameJoinsEnclosingRunButNotParallelJob(t *testing.T) {
+	name := "run of " + t.Name()
+	outer := take(t, realClient(t), oarlock.As(name))
+	t.Setenv("OARLOCK_AS", name)
+	if _, err := realClient(t).Lock(context.Background(), t.Name()); !errors.Is(err, oarlock.ErrHeld) {
+		t.Fatal(err)
+	}
+	t.Setenv("OARLOCK_ENCLOSING_LEASES", outer.LeaseID())
+	if nested := take(t, realClient(t)); nested.Token() != outer.Token() {
+		t.Fatal(nested.Token(), outer.Token())
+	}
+}

@@ -5,27 +5,33 @@ import (
 	"errors"
 	"reflect"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
 
-// withHolder grants every lock, and reports a holder that holds `a`, waits for `b` and freezes `c`.
-func withHolder(request *received) responder {
-	if request.method != "GET" {
-		return healthy(request)
+func TestInheritedNameIsOneRequestThatListsEnclosingLeases(t *testing.T) {
+	t.Setenv("OARLOCK_AS", "run 7")
+	t.Setenv("OARLOCK_ENCLOSING_LEASES", "1e\n2e")
+	node := newNode(t, healthy)
+	mustLock(t, newClient(t, node.endpoint))
+	sent := node.requests("POST", "/locks/")
+	if len(node.requests("GET", "")) > 0 || len(sent) != 1 || !reflect.DeepEqual(sent[0].body["enclosing"], []any{"1e", "2e"}) {
+		t.Fatalf("sent %v", sent)
 	}
-	return sends(200, "application/json", fields{
-		"leases": []fields{{"lock": "a"}, {"lock": "c", "freeze": "c"}}, "waiting": []fields{{"lock": "b"}}})
 }
 
-func TestInheritedNameAppliesOnlyToLocksOfItsHolder(t *testing.T) {
-	t.Setenv("OARLOCK_AS", "run 7")
-	node := newNode(t, withHolder)
-	for lock, want := range map[string]any{"a": "run 7", "b": "run 7", "c": nil, "d": nil} {
-		err := newClient(t, node.endpoint).Do(ctx, lock, func(*Lock) error { return nil })
-		if err != nil || node.requests("POST", "/locks/"+lock)[0].body["as"] != want {
-			t.Fatal(lock, err)
+func TestJoinedLockReservesTimeToStopBeforeMaxHoldOfHolder(t *testing.T) {
+	node := newNode(t, func(request *received) responder {
+		if strings.Contains(request.path, "renew") {
+			return sends(200, "application/json", grant(300_000))
 		}
+		return sends(200, "application/json", grant(1))
+	})
+	// The 300 s that remain, minus a third of the TTL.
+	left := mustLock(t, newClient(t, node.endpoint), As("b"), TTL(10*time.Minute)).Remaining()
+	if left <= 0 || left >= 100*time.Second {
+		t.Fatal(left)
 	}
 }
 
@@ -42,14 +48,14 @@ func TestDefaultOwnerOmitsTheUserWithAFixedToken(t *testing.T) {
 }
 
 func TestOptionOverridesItsEnvironmentVariable(t *testing.T) {
-	node := newNode(t, withHolder)
+	node := newNode(t, healthy)
 	for _, one := range []struct {
 		as, owner string
 		options   []LockOption
 		sent      fields
 	}{
 		{"run 7", "", []LockOption{Held()}, fields{"as": "run 7", "inside": true, "held": true}},
-		{"run 7\r\n", "anna", nil, fields{"as": "run 7", "inside": true, "owner": "anna"}},
+		{"run 7\r\n", "anna", nil, fields{"as": "run 7", "inside": true, "inherited": true, "owner": "anna"}},
 		{"run 7", "anna", []LockOption{Unnamed()}, fields{"owner": "anna"}},
 		{"run 7", "anna", []LockOption{As("b"), Owner("ben")}, fields{"as": "b", "inside": true, "owner": "ben"}},
 	} {
@@ -58,7 +64,7 @@ func TestOptionOverridesItsEnvironmentVariable(t *testing.T) {
 		mustLock(t, newClient(t, node.endpoint), one.options...)
 		requests := node.requests("POST", "/v1/locks/a")
 		found := fields{}
-		for _, name := range []string{"as", "inside", "held", "owner"} {
+		for _, name := range []string{"as", "inside", "inherited", "held", "owner"} {
 			if value, ok := requests[len(requests)-1].body[name]; ok {
 				found[name] = value
 			}
@@ -123,15 +129,27 @@ func TestCancelledNamedAcquireReleasesNothing(t *testing.T) {
 	}
 }
 
-func TestReleaseAndNewTTLAreSentOnce(t *testing.T) {
-	node := newNode(t, func(*received) responder { return cut })
+func TestReleaseAndNewTTLAreRetriedWithSameRequestID(t *testing.T) {
+	var count atomic.Int32
+	node := newNode(t, func(*received) responder {
+		if count.Add(1)%3 != 0 {
+			return rejects(problem("timeout", 504).with(fields{"outcome": "unknown"}))
+		}
+		return sends(200, "application/json", fields{"released": []fields{}, "leases": []fields{}})
+	})
 	holder := newClient(t, node.endpoint).Holder("b")
-	_, err := holder.ReleaseAll(ctx)
-	wants(t, err, ErrUnknown, "lost")
-	_, err = holder.Renew(ctx, Renewal{TTL: time.Hour})
-	wants(t, err, ErrUnknown, "lost")
-	if count := len(node.requests("POST", "")); count != 2 {
-		t.Fatal(count, "requests")
+	if _, err := holder.ReleaseAll(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := holder.Renew(ctx, Renewal{TTL: time.Hour}); err != nil {
+		t.Fatal(err)
+	}
+	ids := map[any]bool{}
+	for _, request := range node.requests("POST", "") {
+		ids[request.body["request_id"]] = true
+	}
+	if len(ids) != 2 || ids[nil] {
+		t.Fatalf("want one id per call, got %v", ids)
 	}
 }
 

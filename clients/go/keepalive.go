@@ -113,6 +113,10 @@ func newHeldLeases(callerCtx context.Context, client *Client, spec *lockSpec, le
 		held.ttl = minDuration(spec.ttl, maxHold)
 		held.notice, held.isCapped = held.ttl/3, maxHold <= spec.ttl
 	}
+	if spec.holder != "" {
+		// The lease is also subject to the MaxHold of the grant that it joins.
+		held.notice = held.ttl / 3
+	}
 	held.ctx, held.cancel = withCause(callerCtx)
 	held.alive, held.stop = context.WithCancel(context.Background())
 	return held

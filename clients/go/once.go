@@ -6,13 +6,34 @@ import (
 	"time"
 )
 
-const periodMin = time.Second
+const (
+	periodMin, periodMax = time.Second, 366 * 24 * time.Hour
+	// onceKey is the metadata key with which a cluster below feature level 7 marks the lease of a
+	// scheduled run.
+	onceKey = "oarlock.once"
+)
 
-// Once calls work on one of several machines, once per tick, and reports whether this one did. The
-// first caller holds the lock during work, as with Do, and the lock stays closed for nine tenths of
-// every, also if work fails. All others return false and no error at once. A freeze is an ErrHeld.
+// errTickTaken means that another client runs or ran the job. Once does not return it.
+var errTickTaken = errors.New("oarlock: another client has this tick")
+
+// tick is one start of a scheduled job. The cluster decides which starts belong to the same tick.
+type tick struct {
+	PeriodMs int64 `json:"period_ms"`
+	// StartedMs is the Unix time of the start. It is read once, so that all retries refer to the
+	// same tick.
+	StartedMs int64 `json:"started_ms"`
+}
+
+// Once calls work on one of multiple hosts, once per tick, and reports whether this one did.
 //
-// OARLOCK_AS has no effect. Options that would let several callers work are an ErrSettings.
+// The first caller of a tick holds the lock during work, as with Do. The tick is consumed even if
+// work fails. Other callers immediately return false and no error, as do all callers while the
+// previous tick is still running. A late start or an outage does not cancel the next tick.
+//
+// The error matches ErrHeld if no host does the job: the lock is frozen, reserved or in its
+// lock-delay, or the run of this tick lost it. To rerun a tick, use Do, which does not count as one.
+//
+// OARLOCK_AS has no effect. Options that would let multiple callers run are an ErrSettings.
 func (c *Client) Once(
 	ctx context.Context, name string, every time.Duration, work func(*Lock) error, options ...LockOption,
 ) (ran bool, err error) {
@@ -20,20 +41,45 @@ func (c *Client) Once(
 		ran = true
 		return work(lock)
 	}, with(with([]LockOption{Unnamed()}, options...), oncePer(every))...)
-	var rejection *Refused
-	if !ran && errors.As(err, &rejection) && rejection.Type == typeHeld {
+	if errors.Is(err, errTickTaken) {
 		return false, nil
 	}
 	return ran, err
 }
 
-// oncePer closes the lock for most of a tick. The rest of the tick allows for drift.
+// oncePer makes a request a start of the current tick.
 func oncePer(every time.Duration) LockOption {
 	return func(s *lockSpec) {
-		s.span("the tick of Once", every, periodMin, minHoldMax)
+		s.span("the tick of Once", every, periodMin, periodMax)
 		if s.wait != 0 || s.holder != "" || s.acquireOptions.MinHoldMs != 0 || s.claims[0].Shared || s.claims[0].Limit != 0 {
 			s.err = errorf(ErrSettings, "Once takes none of Wait, As, MinHold, Shared and Permits")
 		}
-		s.acquireOptions.MinHoldMs = (every / 10 * 9).Milliseconds()
+		s.tick = &tick{PeriodMs: every.Milliseconds(), StartedMs: time.Now().UnixMilli()}
 	}
+}
+
+// isTickTaken reports whether a rejection means that another client runs or ran the job. Any other
+// rejection means that no client does, and must reach the caller.
+//
+// isLegacy is true if the request had a minimum hold time instead of a tick. Nodes that need this
+// form do not mark scheduled runs, so any holder without a name is assumed to be one.
+func (c *Client) isTickTaken(err error, isLegacy bool) bool {
+	var rejection *Refused
+	if !errors.As(err, &rejection) {
+		return false
+	}
+	if rejection.Type != typeHeld {
+		return rejection.Type == typeTickDone
+	}
+	if previous, ok := rejection.Fields["tick"].(map[string]any); ok {
+		c.warn("`%s`: this tick is skipped, because %v is still running the previous one",
+			rejection.Lock, previous["owner"])
+		return true
+	}
+	for _, holder := range rejection.Holders {
+		if _, isRun := holder.Metadata[onceKey]; isRun || isLegacy && holder.Name() == "" {
+			return true
+		}
+	}
+	return rejection.Fields["in_shortest_hold"] == true
 }

@@ -1,36 +1,68 @@
 package oarlock
 
 import (
+	"errors"
+	"reflect"
 	"testing"
 	"time"
 )
 
 func nothing(*Lock) error { return nil }
 
-func TestOnceRequestsAMinHoldAndNoNameOrWait(t *testing.T) {
-	t.Setenv("OARLOCK_AS", "all machines")
-	node := newNode(t, healthy)
+func TestOnceSendsTickAndNoNameWaitOrMinHold(t *testing.T) {
+	t.Setenv("OARLOCK_AS", "all hosts")
+	node, before := newNode(t, healthy), float64(time.Now().UnixMilli())
 	if ran, err := newClient(t, node.endpoint).Once(ctx, "a", 10*time.Minute, nothing); !ran || err != nil {
 		t.Fatal(ran, err)
 	}
 	body := node.requests("POST", "/v1/locks/a")[0].body
-	if body["min_hold_ms"] != 540_000.0 || body["as"] != nil || body["wait_ms"] != nil {
+	once, _ := body["once"].(map[string]any)
+	started, _ := once["started_ms"].(float64)
+	if once["period_ms"] != 600_000.0 || started < before || started > float64(time.Now().UnixMilli()) ||
+		body["min_hold_ms"] != nil || body["as"] != nil || body["wait_ms"] != nil {
 		t.Fatalf("sent %v", body)
 	}
 }
 
-func TestOnceSkipsOnlyWhenItsOwnLockIsHeld(t *testing.T) {
-	node := newNode(t, healthy)
-	client := newClient(t, node.endpoint)
-	_, err := client.Once(ctx, "a", time.Hour, func(*Lock) error { return &Refused{Type: typeHeld} })
-	wants(t, err, ErrHeld, typeHeld)
-	node.set(func(*received) responder { return rejects(heldByB) })
-	if ran, err := client.Once(ctx, "a", time.Hour, nothing); ran || err != nil {
+func TestOnceSkipsOnlyIfAnotherHostHasTheJob(t *testing.T) {
+	held, run := problem(typeHeld, 409), fields{"tick": fields{"owner": "b"}}
+	for _, one := range []struct {
+		problem fields
+		want    error
+	}{
+		{problem(typeTickDone, 409).with(run), nil},
+		{held.with(run), nil},
+		{held.with(fields{"in_shortest_hold": true}), nil},
+		{held.with(fields{"holders": []fields{{"metadata": fields{onceKey: "3600000"}}}}), nil},
+		{problem(typeFrozen, 409), ErrHeld},
+		{problem(typeTickFailed, 409).with(run), ErrHeld},
+		{heldByB, ErrHeld},
+		{held.with(fields{"why": fields{"cause": "lock-delay"}}), ErrHeld},
+	} {
+		rejection := rejects(one.problem)
+		client := newClient(t, newNode(t, func(*received) responder { return rejection }).endpoint)
+		if ran, err := client.Once(ctx, "a", time.Hour, nothing); ran || !errors.Is(err, one.want) {
+			t.Error(one.problem, ran, err)
+		}
+	}
+}
+
+func TestOnceReturnsRejectionFromInsideTheWork(t *testing.T) {
+	client := newClient(t, newNode(t, healthy).endpoint)
+	_, err := client.Once(ctx, "a", time.Hour, func(*Lock) error { return &Refused{Type: typeTickDone} })
+	wants(t, err, ErrHeld, typeTickDone)
+}
+
+func TestOnceMakesHedgedRejectionFinalForSameTick(t *testing.T) {
+	broken := newNode(t, func(*received) responder { return cut })
+	good := newNode(t, func(*received) responder { return rejects(problem(typeTickDone, 409)) })
+	if ran, err := newClient(t, broken.endpoint, good.endpoint).Once(ctx, "a", time.Hour, nothing); ran || err != nil {
 		t.Fatal(ran, err)
 	}
-	node.set(func(*received) responder { return rejects(problem(typeFrozen, 409)) })
-	_, err = client.Once(ctx, "a", time.Hour, nothing)
-	wants(t, err, ErrHeld, typeFrozen)
+	sent := good.requests("POST", "/locks/")
+	if len(sent) != 2 || sent[1].body["wait_ms"] != 1.0 || !reflect.DeepEqual(sent[0].body["once"], sent[1].body["once"]) {
+		t.Fatalf("sent %v", sent)
+	}
 }
 
 func TestOnceRejectsOptionsThatAllowMultipleRuns(t *testing.T) {

@@ -3,6 +3,7 @@ package oarlock
 import (
 	"fmt"
 	"os"
+	"strings"
 	"unicode/utf8"
 )
 
@@ -18,10 +19,23 @@ type requester struct {
 	isPersistent bool
 	// isInherited is true if the name comes from OARLOCK_AS instead of an option.
 	isInherited bool
+	// enclosing has the lease ids of the `oarlock run` commands that enclose this process.
+	enclosing []string
 	// hasFixedToken is true if the access token is fixed, as opposed to reloaded from a file. Nodes
 	// insert the token's name before the "@" of the default owner. All retries of a request must
 	// have the same owner, so the client relies on this only if the token cannot change.
 	hasFixedToken bool
+}
+
+// inheritsName reports whether the request is marked as inherited. Such a request joins only a lock
+// that the holder keeps or that an enclosing lease holds, and competes for any other.
+func (r requester) inheritsName() bool { return r.holder != "" && r.isInherited && !r.isHeld }
+
+// enclosingLeases returns the lease ids in OARLOCK_ENCLOSING_LEASES, as many as a request can list.
+func enclosingLeases() []string {
+	const countMax = 256
+	ids := strings.Fields(os.Getenv("OARLOCK_ENCLOSING_LEASES"))
+	return ids[len(ids)-min(len(ids), countMax):]
 }
 
 // Owner describes the holder to other clients. The default is OARLOCK_OWNER, the holder name, or
@@ -38,7 +52,8 @@ func Owner(owner string) LockOption {
 // As acquires the lock under a holder name. If that holder has the lock, the call joins its grant
 // immediately with the same token, and the holder keeps the lock after the release. Clients with
 // the same name and the same access token or certificate do not exclude each other. The default is
-// OARLOCK_AS, for locks that this holder has.
+// OARLOCK_AS, which joins only a lock that the holder keeps or an enclosing
+// `oarlock run` holds.
 func As(holder string) LockOption {
 	return func(s *lockSpec) {
 		if err := checkHolder(holder); err != nil {
@@ -66,29 +81,35 @@ func checkHolder(name string) error {
 
 // requesterFields is the JSON form of a requester.
 type requesterFields struct {
-	Owner    string            `json:"owner,omitempty"`
-	As       string            `json:"as,omitempty"`
-	Inside   bool              `json:"inside,omitempty"`
-	Held     bool              `json:"held,omitempty"`
-	Metadata map[string]string `json:"metadata"`
+	Owner     string            `json:"owner,omitempty"`
+	As        string            `json:"as,omitempty"`
+	Inside    bool              `json:"inside,omitempty"`
+	Held      bool              `json:"held,omitempty"`
+	Inherited bool              `json:"inherited,omitempty"`
+	Enclosing []string          `json:"enclosing,omitempty"`
+	Metadata  map[string]string `json:"metadata"`
 }
 
-func (w requester) fields(metadata map[string]string) requesterFields {
+func (r requester) fields(metadata map[string]string) requesterFields {
 	user, host := userAndHost()
-	if w.holder == "" {
-		if w.hasFixedToken {
+	if r.holder == "" {
+		if r.hasFixedToken {
 			user = ""
 		}
-		if w.owner == "" {
-			w.owner = fmt.Sprintf("%s@%s:%d", user, host, os.Getpid())
+		if r.owner == "" {
+			r.owner = fmt.Sprintf("%s@%s:%d", user, host, os.Getpid())
 		}
-		return requesterFields{Owner: w.owner, Metadata: metadata}
+		return requesterFields{Owner: r.owner, Metadata: metadata}
 	}
 	all := map[string]string{"host": user + "@" + host}
 	for key, value := range metadata {
 		all[key] = value
 	}
-	return requesterFields{Owner: w.owner, As: w.holder, Inside: !w.isPersistent, Held: w.isHeld, Metadata: all}
+	named := requesterFields{Owner: r.owner, As: r.holder, Inside: !r.isPersistent, Held: r.isHeld, Metadata: all}
+	if r.inheritsName() {
+		named.Inherited, named.Enclosing = true, r.enclosing
+	}
+	return named
 }
 
 func userAndHost() (user, host string) {

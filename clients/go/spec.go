@@ -16,7 +16,7 @@ const (
 	ttlMax         = 24 * time.Hour
 	lockDelayMax   = time.Hour
 	claimsMax      = 64
-	requestWaitMax = time.Hour
+	requestWaitMax = 3660 * 24 * time.Hour
 	shortestWaitMs = 1
 
 	// renewedTTLMin replaces shorter TTLs. A renewal needs time, and a busy host can take 50 ms to
@@ -98,7 +98,9 @@ type lockSpec struct {
 	requester
 	metadata       map[string]string
 	acquireOptions acquireOptions
-	onWait         func(Place)
+	// tick is set for a start of Once.
+	tick   *tick
+	onWait func(Place)
 	// err reports an option with an invalid value.
 	err error
 }
@@ -179,31 +181,37 @@ type acquireBody struct {
 	WaitMs    int64         `json:"wait_ms,omitempty"`
 	GraceMs   int64         `json:"grace_ms,omitempty"`
 	Locks     []claimFields `json:"locks,omitempty"`
+	Once      *tick         `json:"once,omitempty"`
 	requesterFields
 	*claimFields
 	acquireOptions
 }
 
-// request builds an acquire request with a new request id, which makes its retries idempotent.
-func (s *lockSpec) request(wait time.Duration) *request {
+// request builds an acquire request. The request id makes its retries idempotent.
+func (s *lockSpec) request(wait time.Duration, requestID string) *request {
 	body := acquireBody{
-		requesterFields: s.requester.fields(s.metadata), RequestID: newUUID(), TTLMs: ttlField(s.ttl), acquireOptions: s.acquireOptions,
+		requesterFields: s.requester.fields(s.metadata), RequestID: requestID, Once: s.tick,
+		TTLMs: ttlField(s.ttl), acquireOptions: s.acquireOptions,
 	}
 	if wait > 0 {
 		body.WaitMs = int64(maxDuration(wait, shortestWaitMs*time.Millisecond) / time.Millisecond)
 		body.GraceMs = grace.Milliseconds()
 	}
-	if !s.isMulti {
+	path, expects := "/v1/locks", "leases"
+	if s.isMulti {
+		for i := range s.claims {
+			fields := s.claims[i].fields()
+			fields.Name = s.claims[i].Name
+			body.Locks = append(body.Locks, fields)
+		}
+	} else {
 		fields := s.claims[0].fields()
 		body.claimFields = &fields
-		return newRequest("POST", lockPath(s.claims[0].Name), "lease_id", body)
+		path, expects = lockPath(s.claims[0].Name), "lease_id"
 	}
-	for i := range s.claims {
-		fields := s.claims[i].fields()
-		fields.Name = s.claims[i].Name
-		body.Locks = append(body.Locks, fields)
-	}
-	return newRequest("POST", "/v1/locks", "leases", body)
+	request := newRequest("POST", path, expects, body)
+	request.hasFallback = s.inheritsName() || s.tick != nil || wait > legacyWaitMax
+	return request
 }
 
 // withShortestWait returns a copy of an acquire that waits for 1 ms. The cluster records the
@@ -213,7 +221,9 @@ func (r *request) withShortestWait() *request {
 	// newRequest encoded this body, so decoding cannot fail.
 	_ = json.Unmarshal(r.body, &body)
 	body["wait_ms"] = shortestWaitMs
-	return newRequest(r.method, r.path, r.expects, body)
+	shortest := newRequest(r.method, r.path, r.expects, body)
+	shortest.hasFallback = r.hasFallback
+	return shortest
 }
 
 // newUUID returns a random UUID.

@@ -84,7 +84,7 @@ func (t *attempt) listen(
 	if kind != "text/event-stream" {
 		reply, err := t.readResponse(response)
 		isBusy := response.StatusCode == http.StatusTooManyRequests || response.StatusCode == http.StatusServiceUnavailable
-		if isBusy && !retryState.isTooLate(0) {
+		if isBusy && !t.request.needsFallback(err) && !retryState.isTooLate(0) {
 			t.recordAmbiguity(err)
 			// Nodes limit streams separately from plain requests. A plain request has no heartbeat
 			// to show that the node is alive, so it is periodically retried at the next node. That

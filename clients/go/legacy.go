@@ -1,0 +1,86 @@
+package oarlock
+
+import (
+	"context"
+	"errors"
+	"net/url"
+	"time"
+)
+
+// This file has the fallbacks for clusters below feature level 7.
+//
+// The client does not probe versions. It sends the current form of a request, and an older cluster
+// rejects it without applying anything: an old node with "bad-request", and a new node in a cluster
+// with old members with "not-upgraded". The client then sends the older form, and reports its
+// result. A request that is really invalid is rejected in both forms.
+
+// legacyWaitMax is the time after which the wait of one request ends below feature level 7.
+const legacyWaitMax = time.Hour
+
+// needsFallback reports whether the cluster may have rejected the request only because it is too
+// old.
+func (r *request) needsFallback(err error) bool {
+	var rejection *Refused
+	return r.hasFallback && errors.As(err, &rejection) &&
+		(rejection.Type == typeBadRequest || rejection.Type == typeNotUpgraded)
+}
+
+// legacyAcquire builds the older form of an acquire. It keeps the request id, because a new node
+// may have applied a hedged copy of the current form.
+func (c *Client) legacyAcquire(
+	ctx context.Context, spec lockSpec, wait time.Duration, requestID string,
+) (*request, error) {
+	if spec.inheritsName() {
+		canJoin, err := c.canJoin(ctx, &spec)
+		if err != nil {
+			return nil, err
+		}
+		if spec.isInherited = false; !canJoin {
+			spec.holder = ""
+		}
+	}
+	if spec.tick != nil {
+		// A minimum hold time blocks the other starts. The last 10 % of the period allow for a
+		// timer that fires early.
+		spec.acquireOptions.MinHoldMs, spec.tick = spec.tick.PeriodMs*9/10, nil
+	}
+	return spec.request(minDuration(wait, legacyWaitMax), requestID), nil
+}
+
+// canJoin reports whether the named holder holds or waits for one of the locks. An inherited name
+// may be sent only in that case. Otherwise all goroutines would share every lock under that name.
+func (c *Client) canJoin(ctx context.Context, spec *lockSpec) (bool, error) {
+	var state HolderState
+	path := "/v1/holders?as=" + url.QueryEscape(spec.holder)
+	err := c.call(ctx, newRequest("GET", path, "leases", nil), &state)
+	if err != nil && !errors.Is(err, ErrNotHeld) {
+		return false, err
+	}
+	has := map[string]bool{}
+	for _, lease := range state.Leases {
+		has[lease.Lock] = has[lease.Lock] || lease.Freeze == ""
+	}
+	for _, waiting := range state.Waiting {
+		has[waiting.Lock] = true
+	}
+	for _, claim := range spec.claims {
+		if has[claim.Name] {
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// callWithID sends the renewal or release of a named holder with a request id, which makes it safe
+// to retry. An older cluster does not accept the id. Without it, the request is sent at most once.
+func (c *Client) callWithID(ctx context.Context, path, expects string, body map[string]any, into any) error {
+	older := newRequest("POST", path, expects, body)
+	older.atMostOnce = true
+	body["request_id"] = newUUID()
+	current := newRequest("POST", path, expects, body)
+	current.hasFallback = true
+	if err := c.call(ctx, current, into); !current.needsFallback(err) {
+		return err
+	}
+	return c.call(ctx, older, into)
+}

@@ -1,0 +1,108 @@
+package oarlock
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+)
+
+// withOldNodes runs a test for both ways in which a cluster below feature level 7 rejects new
+// fields. start returns a node that passes all other requests to handler.
+func withOldNodes(t *testing.T, test func(t *testing.T, start func(handler func(*received) responder) *node)) {
+	for kind, status := range map[string]int{typeBadRequest: 400, typeNotUpgraded: 503} {
+		unsupported := rejects(problem(kind, status))
+		t.Run(kind, func(t *testing.T) {
+			test(t, func(handler func(*received) responder) *node {
+				return newNode(t, func(request *received) responder {
+					body := request.body
+					waitMs, _ := body["wait_ms"].(float64)
+					hasNewID := strings.Contains(request.path, "/holders/") && body["request_id"] != nil
+					hasNewField := body["once"] != nil || body["inherited"] != nil || body["enclosing"] != nil
+					if hasNewID || hasNewField || waitMs > 3_600_000 {
+						return unsupported
+					}
+					return handler(request)
+				})
+			})
+		})
+	}
+}
+
+func TestLegacyOnceUsesMinHoldWithSameRequestID(t *testing.T) {
+	withOldNodes(t, func(t *testing.T, start func(func(*received) responder) *node) {
+		node := start(healthy)
+		if ran, err := newClient(t, node.endpoint).Once(ctx, "a", 10*time.Minute, nothing); !ran || err != nil {
+			t.Fatal(ran, err)
+		}
+		sent := node.requests("POST", "/locks/")
+		if len(sent) != 2 || sent[1].body["min_hold_ms"] != 540_000.0 || len(requestIDs(node)) != 1 {
+			t.Fatalf("sent %v", sent)
+		}
+	})
+}
+
+func TestLegacyOnceSkipsOnlyForUnnamedHolderOrMinHold(t *testing.T) {
+	withOldNodes(t, func(t *testing.T, start func(func(*received) responder) *node) {
+		for _, one := range []struct {
+			details fields
+			want    error
+		}{
+			{fields{"holders": []fields{{"owner": "b"}}}, nil},
+			{fields{"in_shortest_hold": true}, nil},
+			{fields{"holders": []fields{{"metadata": fields{nameKey: "anna"}}}}, ErrHeld},
+			{fields{"why": fields{"cause": "lock-delay"}}, ErrHeld},
+		} {
+			held := rejects(problem(typeHeld, 409).with(one.details))
+			client := newClient(t, start(func(*received) responder { return held }).endpoint)
+			if ran, err := client.Once(ctx, "a", time.Hour, nothing); ran || !errors.Is(err, one.want) {
+				t.Error(one.details, ran, err)
+			}
+		}
+	})
+}
+
+func TestLegacyInheritedNameIsSentOnlyForLocksOfItsHolder(t *testing.T) {
+	t.Setenv("OARLOCK_AS", "run 7")
+	t.Setenv("OARLOCK_ENCLOSING_LEASES", "1e")
+	holder := fields{"leases": []fields{{"lock": "a"}, {"lock": "c", "freeze": "c"}}, "waiting": []fields{{"lock": "b"}}}
+	withOldNodes(t, func(t *testing.T, start func(func(*received) responder) *node) {
+		node := start(func(request *received) responder {
+			if request.method == "GET" {
+				return sends(200, "application/json", holder)
+			}
+			return healthy(request)
+		})
+		for lock, want := range map[string]any{"a": "run 7", "b": "run 7", "c": nil, "d": nil} {
+			err := newClient(t, node.endpoint).Do(ctx, lock, nothing, Wait(time.Minute))
+			if err != nil || node.requests("POST", "/locks/"+lock)[1].body["as"] != want {
+				t.Fatal(lock, err)
+			}
+		}
+	})
+}
+
+func TestLegacyWaitIsShortenedToAnHour(t *testing.T) {
+	withOldNodes(t, func(t *testing.T, start func(func(*received) responder) *node) {
+		node := start(healthy)
+		mustLock(t, newClient(t, node.endpoint), Wait(Forever))
+		sent := node.requests("POST", "/locks/")
+		if len(sent) != 2 || sent[1].body["wait_ms"] != 3_600_000.0 || len(requestIDs(node)) != 1 {
+			t.Fatalf("sent %v", sent)
+		}
+	})
+}
+
+func TestLegacyReleaseAndNewTTLAreSentOnce(t *testing.T) {
+	withOldNodes(t, func(t *testing.T, start func(func(*received) responder) *node) {
+		node := start(func(*received) responder { return cut })
+		holder := newClient(t, node.endpoint).Holder("b")
+		_, err := holder.ReleaseAll(ctx)
+		wants(t, err, ErrUnknown, "lost")
+		_, err = holder.Renew(ctx, Renewal{TTL: time.Hour})
+		wants(t, err, ErrUnknown, "lost")
+		if count := len(node.requests("POST", "")); count != 4 {
+			t.Fatal(count, "requests instead of two of each form")
+		}
+	})
+}
