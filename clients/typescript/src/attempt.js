@@ -254,7 +254,8 @@ export class Attempt {
         return this.#parse(response, body, sentAt);
       } catch (error) {
         const isBusy = response.statusCode === 429 || response.statusCode === 503;
-        if (!isBusy || performance.now() > sendsUntil) {
+        const isFinal = error instanceof Refused && error.type === "not-upgraded";
+        if (!isBusy || isFinal || performance.now() > sendsUntil) {
           throw error;
         }
         this.#isEarlierAmbiguous ||= !wasNotApplied(error);
@@ -356,7 +357,8 @@ export class Attempt {
         return { data, sentAt };
       }
       if (status >= 400 && "type" in data && "outcome" in data) {
-        if (status === 408 || status >= 500) {
+        const isUnsupported = this.#request.hasFallback && data.type === "not-upgraded";
+        if ((status === 408 || status >= 500) && !isUnsupported) {
           const isDone = data.outcome === "not_done" ? false : undefined;
           throw new AttemptError(`${this.endpoint.text}: ${data.detail}`, { isDone });
         }

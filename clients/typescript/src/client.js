@@ -1,6 +1,5 @@
 // The `Client` class. Its methods are documented in index.d.ts.
 
-import { LockHeld, NotHeld } from "./errors.js";
 import { NamedHolder } from "./holder.js";
 import { Lock } from "./lock.js";
 import { acquire, placeOf } from "./locking.js";
@@ -10,15 +9,15 @@ import {
   claimsOf,
   forceRelease,
   holderName,
-  holderState,
   inspection,
   milliseconds,
   multiLockSpec,
-  oncePer,
+  onceSpec,
   page,
   singleLockSpec,
 } from "./requests.js";
 import { clean, readSettings } from "./settings.js";
+import { TickTakenError } from "./ticks.js";
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
@@ -30,6 +29,8 @@ import { clean, readSettings } from "./settings.js";
 const OPTIONS = ["endpoints", "token", "ca", "cert", "key", "insecure", "timeout"];
 /** Timeout of a status request. A node responds from local state, so a slow one is down. */
 const STATUS_TIMEOUT = 3_000;
+/** The number of enclosing leases that one request can list. */
+const ENCLOSING_MAX = 256;
 
 export class Client {
   #nodes;
@@ -46,6 +47,7 @@ export class Client {
     this.#identity = {
       owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
       as: clean(process.env.OARLOCK_AS ?? "") || undefined,
+      enclosing: process.env.OARLOCK_ENCLOSING_LEASES?.match(/\S+/g)?.slice(-ENCLOSING_MAX) ?? [],
       hasFixedToken: settings.token !== undefined && settings.source.tokenFile === undefined,
     };
   }
@@ -79,7 +81,7 @@ export class Client {
    * @param {LockOptions} [options]
    */
   async acquire(name, options = {}) {
-    return await this.#acquire((identity) => singleLockSpec(name, options, identity), options);
+    return await this.#acquire(singleLockSpec(name, options, this.#identity), options);
   }
 
   /**
@@ -88,7 +90,7 @@ export class Client {
    */
   async acquireAll(names, options = {}) {
     const claims = claimsOf(names);
-    return await this.#acquire((identity) => multiLockSpec(claims, options, identity), options);
+    return await this.#acquire(multiLockSpec(claims, options, this.#identity), options);
   }
 
   /**
@@ -98,12 +100,12 @@ export class Client {
    * @param {(lock: Lock) => unknown} [work]
    */
   async once(name, every, options, work) {
-    const [given, run] = workOf(options, work);
+    const [given = {}, run] = workOf(options, work);
     let lock;
     try {
-      lock = await this.acquire(name, oncePer(every, given));
+      lock = await this.#acquire(onceSpec(name, every, given, this.#identity), given);
     } catch (error) {
-      if (error instanceof LockHeld && error.type === "lock-held") {
+      if (error instanceof TickTakenError) {
         return false;
       }
       throw error;
@@ -162,34 +164,10 @@ export class Client {
   }
 
   /**
-   * Returns whether the named holder holds or waits for one of the locks. An inherited name applies
-   * only in that case. Otherwise all tasks of the program would share every lock under that name.
-   * @param {string} as
-   * @param {string[]} locks
-   */
-  async #canJoin(as, locks) {
-    try {
-      const { data } = await this.#nodes.send(holderState(as), this.#timeout);
-      return [...data.leases, ...data.waiting].some((it) => !it.freeze && locks.includes(it.lock));
-    } catch (error) {
-      if (error instanceof NotHeld) {
-        return false;
-      }
-      throw error;
-    }
-  }
-
-  /**
-   * @param {(defaults: import("./identity.js").Identity) => AcquireSpec} specOf
+   * @param {AcquireSpec} spec
    * @param {AcquireOptions} options
    */
-  async #acquire(specOf, options) {
-    let spec = specOf(this.#identity);
-    const { as, held, isInherited } = spec.identity;
-    if (as !== undefined && isInherited && !held && !await this.#canJoin(as, spec.locks)) {
-      spec = specOf({ ...this.#identity, as: undefined });
-    }
-    const { signal, onWait } = options;
+  async #acquire(spec, { signal, onWait }) {
     const holding = await acquire(this.#nodes, spec, this.#timeout, signal, (event) => {
       return onWait?.(placeOf(event));
     });

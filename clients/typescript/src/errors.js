@@ -80,6 +80,9 @@ export function rejectionError(problem) {
     const hint = `\`${lock}\`: ${why?.text}; pass wait (seconds) to stand in the queue`;
     return new LockHeld(why?.text ? hint : detail, problem);
   }
+  if (type === "tick-done" || type === "tick-failed") {
+    return new LockHeld(detail, problem);
+  }
   if (type === "wait-timeout") {
     const hint = `\`${lock}\` was not free in time: ${why?.text}; wait longer, or try again later`;
     return new WaitTimeout(why?.text ? hint : detail, problem);

@@ -4,17 +4,19 @@
 // returns the existing lease if the holder already has the lock, so undoing it could release a lock
 // that another job relies on.
 
-import { mayRequeue, placeOf, REQUEST_WAIT_MAX, tryAcquire, withWait } from "./locking.js";
+import { LEGACY_WAIT_MAX, sendByName } from "./legacy.js";
+import { mayRequeue, placeOf, tryAcquire, withWait } from "./locking.js";
 import { holderRelease, holderRenewal, singleLockSpec, withRequestId } from "./requests.js";
 
 /** @typedef {import("./nodes.js").Nodes} Nodes */
 /** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
 /**
- * A wait that exceeds the limit of one request is resent after this many milliseconds. The new
- * request keeps the queue position. The value is in an object so that tests can shorten it.
+ * A wait of more than an hour is resent after this many milliseconds. A new request of the same
+ * holder keeps the queue position at every feature level, so no fallback is needed. The value is in
+ * an object so that tests can shorten it.
  */
-export const resend = { after: REQUEST_WAIT_MAX / 2 };
+export const resend = { after: LEGACY_WAIT_MAX / 2 };
 
 export class NamedHolder {
   #nodes;
@@ -55,12 +57,12 @@ export class NamedHolder {
    * @returns {Promise<import("./index.js").HolderState>}
    */
   async renew(options = {}) {
-    return (await this.#nodes.send(holderRenewal(this.name, options), this.#timeout)).data;
+    return (await sendByName(this.#nodes, holderRenewal(this.name, options), this.#timeout)).data;
   }
 
   /** @param {string} [lock] */
   async release(lock) {
-    const { data } = await this.#nodes.send(holderRelease(this.name, lock), this.#timeout);
+    const { data } = await sendByName(this.#nodes, holderRelease(this.name, lock), this.#timeout);
     /** @type {import("./index.js").Grant[]} */
     const ended = data.released;
     return [...new Set(ended.filter((one) => !one.freeze).map((one) => one.lock))].sort();
@@ -73,7 +75,7 @@ export class NamedHolder {
   async #wait(spec, { signal, onWait }) {
     for (const ends = performance.now() + spec.wait;;) {
       const left = Math.max(ends - performance.now(), 1);
-      const wait = Math.min(left, REQUEST_WAIT_MAX);
+      const wait = Math.min(left, LEGACY_WAIT_MAX);
       const stop = new AbortController();
       const giveUp = () => stop.abort(signal?.reason);
       const listener = (/** @type {any} */ event) => {

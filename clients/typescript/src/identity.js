@@ -10,9 +10,12 @@ import { hostname } from "node:os";
  * @property {string | undefined} [owner]
  * @property {string | undefined} [as] The holder name.
  * @property {boolean} [held] Whether the request fails unless the holder already has the locks.
- * @property {boolean} [isPersistent] Whether the lease belongs to the named holder and outlives this
- *   process.
- * @property {boolean} [isInherited] Whether the name comes from `OARLOCK_AS` instead of an option.
+ * @property {boolean} [isPersistent] Whether the lease belongs to the named holder and outlives
+ *   this process.
+ * @property {boolean} [isInherited] Whether the name comes from `OARLOCK_AS` and `held` is not set.
+ *   Such a request joins only a lock that the holder keeps or that a lease in `enclosing` holds,
+ *   and competes for any other.
+ * @property {string[]} [enclosing] The lease ids of the enclosing `oarlock run` commands.
  * @property {boolean} [hasFixedToken] Whether the access token is fixed, as opposed to reloaded
  *   from a file. Nodes insert the token's name before the `@` of the default owner. All retries of
  *   a request must have the same owner, so the client relies on this only if the token cannot
@@ -20,14 +23,15 @@ import { hostname } from "node:os";
  */
 
 /** The metadata key under which nodes store the holder name. */
-const NAME_KEY = "oarlock.as";
+export const NAME_KEY = "oarlock.as";
 
 /**
  * Returns the fields of the request body for an identity, including the metadata.
  * @param {Identity} identity
  * @param {Record<string, string>} metadata
  */
-export function identityFields({ owner, as, held, isPersistent, hasFixedToken }, metadata) {
+export function identityFields(identity, metadata) {
+  const { owner, as, held, isPersistent, isInherited, enclosing, hasFixedToken } = identity;
   const user = process.env.USER || process.env.USERNAME || "oarlock";
   if (as === undefined) {
     return {
@@ -40,6 +44,8 @@ export function identityFields({ owner, as, held, isPersistent, hasFixedToken },
     owner,
     inside: isPersistent ? undefined : true,
     held: held || undefined,
+    inherited: isInherited || undefined,
+    enclosing: isInherited && enclosing?.length ? enclosing : undefined,
     metadata: { host: `${user}@${hostname()}`, ...metadata },
   };
 }

@@ -61,13 +61,14 @@ export interface AcquireOptions {
   /**
    * The name of a named holder. If that holder has the lock, the call joins its grant immediately
    * with the same token, and the holder keeps the lock after the release. The default is
-   * `OARLOCK_AS`, for locks that this holder has; `false` ignores the variable.
+   * `OARLOCK_AS`, which joins only a lock that the holder keeps or an enclosing `oarlock run`
+   * holds; `false` ignores the variable.
    */
   as?: string | false | undefined;
   /** Throws `NotHeld` unless the named holder already has the lock. */
   held?: boolean | undefined;
   /**
-   * Describes the holder to other clients. Defaults to `OARLOCK_OWNER`, `as` or `user@host:pid`.
+   * The holder that other clients see. Defaults to `OARLOCK_OWNER`, `as` or `user@host:pid`.
    */
   owner?: string | undefined;
   /** Key-value pairs that other clients see with the owner. */
@@ -192,9 +193,14 @@ export class Client {
   acquireAll(names: Iterable<string | Claim>, options?: AcquireOptions): Promise<Lock>;
 
   /**
-   * Calls `work` on one of several machines, once per tick, and returns whether this one did. The
-   * first caller holds the lock during `work`, and the lock stays closed for nine tenths of `every`,
-   * also if `work` fails. All others return `false` at once. A freeze throws `LockHeld`.
+   * Calls `work` on one of multiple hosts, once per tick, and returns whether this one did.
+   *
+   * The first caller of a tick holds the lock during `work`. The tick is consumed even if `work`
+   * fails. Other callers return `false` immediately, as do all callers while the previous tick is
+   * still running. A late start or an outage does not cancel the next tick.
+   *
+   * Throws `LockHeld` if no host does the job: the lock is frozen, reserved or in its lock-delay,
+   * or the run of this tick lost it. To rerun a tick, use `lock`, which does not count as one.
    * `OARLOCK_AS` has no effect.
    */
   once(name: string, every: number, work: (lock: Lock) => unknown): Promise<boolean>;
@@ -250,8 +256,8 @@ export interface NamedHolder {
   renew(options?: { lock?: string | undefined; ttl?: number | undefined }): Promise<HolderState>;
   /**
    * Releases one lock of the holder or all of them, cancels its waits for them, and returns their
-   * names. Programs that are still working under these locks lose them. Calling it twice is
-   * harmless.
+   * names. Programs that are still working under these locks lose them. The request is retried
+   * during a failover, and calling it twice is harmless.
    */
   release(lock?: string): Promise<string[]>;
 }

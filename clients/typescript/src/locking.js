@@ -5,9 +5,11 @@
 
 import { sleep } from "./clock.js";
 import { LockHeld, OarlockError, Refused, UnknownOutcome, WaitTimeout } from "./errors.js";
-import { HeldLeases, leasesOf } from "./renewal.js";
+import { LEGACY_WAIT_MAX, legacyAcquire, needsFallback } from "./legacy.js";
 import { isInconclusive } from "./nodes.js";
+import { HeldLeases, leasesOf } from "./renewal.js";
 import { withRequestId } from "./requests.js";
+import { throwIfTickTaken } from "./ticks.js";
 import { warn } from "./warn.js";
 
 /** @typedef {import("./nodes.js").Nodes} Nodes */
@@ -20,8 +22,8 @@ import { warn } from "./warn.js";
  * (`timeouts.streamIdle`) and to reach another one.
  */
 const GRACE = 20_000;
-/** The longest wait that one request can specify, in milliseconds. */
-export const REQUEST_WAIT_MAX = 3_600_000;
+/** The longest wait that one request can specify, in milliseconds: ten years. */
+const REQUEST_WAIT_MAX = 3_660 * 86_400_000;
 /** How long an aborted acquire waits for its cleanup. */
 const CLEANUP_MAX = 3_000;
 /**
@@ -90,10 +92,7 @@ class Acquisition {
    * @param {(event: any) => void} listener
    */
   async #take(wait, listener) {
-    const request = withRequestId(this.#spec);
-    const reply = wait > 0
-      ? await this.#queue(request, wait, listener)
-      : await tryAcquire(this.#nodes, request, this.#timeout);
+    const reply = await this.#sendWithFallback(wait, listener);
     const holding = new HeldLeases(this.#nodes, leasesOf(reply), this.#spec);
     try {
       await holding.confirm();
@@ -102,6 +101,37 @@ class Acquisition {
       throw error;
     }
     return holding;
+  }
+
+  /**
+   * Sends the request, and then its older form if the cluster does not support it.
+   * @param {number} wait
+   * @param {(event: any) => void} listener
+   */
+  async #sendWithFallback(wait, listener) {
+    const send = (/** @type {Request} */ request, /** @type {boolean} */ isLegacy) => {
+      const sending = wait > 0
+        ? this.#queue(request, wait, listener)
+        : tryAcquire(this.#nodes, request, this.#timeout);
+      return sending.catch((error) => {
+        if (this.#spec.tick !== undefined) {
+          throwIfTickTaken(error, isLegacy);
+        }
+        throw error;
+      });
+    };
+    const plain = withRequestId(this.#spec);
+    const request = wait > 0 ? withWait(plain, wait) : plain;
+    try {
+      return await send(request, false);
+    } catch (error) {
+      if (!needsFallback(request, error)) {
+        throw error;
+      }
+    }
+    const older = await legacyAcquire(this.#nodes, this.#spec, request, this.#timeout);
+    this.#stop.signal.throwIfAborted();
+    return await send(older, true);
   }
 
   /**
@@ -120,7 +150,7 @@ class Acquisition {
       listener(event);
     };
     const limit = wait + this.#timeout;
-    return this.#nodes.follow(withWait(request, wait), limit, note, this.#stop.signal);
+    return this.#nodes.follow(request, limit, note, this.#stop.signal);
   }
 }
 
@@ -160,7 +190,7 @@ export async function tryAcquire(nodes, request, timeout) {
  */
 export function withWait(request, wait) {
   const body = { ...request.body, wait_ms: Math.max(Math.round(wait), 1), grace_ms: GRACE };
-  return { ...request, body };
+  return { ...request, body, hasFallback: request.hasFallback || wait > LEGACY_WAIT_MAX };
 }
 
 /**
@@ -203,7 +233,8 @@ export async function acquire(nodes, spec, timeout, signal, onQueued) {
       const requestWait = Math.min(wait, REQUEST_WAIT_MAX);
       return await acquireOnce(nodes, spec, requestWait, timeout, signal, onQueued);
     } catch (error) {
-      if (error instanceof WaitTimeout && wait > REQUEST_WAIT_MAX) {
+      // Below feature level 7, a longer wait ends after an hour.
+      if (error instanceof WaitTimeout && wait > LEGACY_WAIT_MAX && performance.now() < ends) {
         continue;
       }
       if (!mayRequeue(error)) {

@@ -41,6 +41,8 @@ const BACKOFF_MIN = 50;
 const BACKOFF_MAX = 1_000;
 /** A backoff that outlasts the call. It suppresses a retry that would start too late. */
 const BACKOFF_NEVER = 3_600_000;
+/** The longest delay of one timer, almost 25 days. Node fires a longer timer immediately. */
+const TIMER_MAX = 2 ** 31 - 1;
 
 /** The configured nodes of one cluster, and the connections to them. */
 export class Nodes {
@@ -262,10 +264,17 @@ export class Nodes {
  */
 function firstOf(running, span, isBackground) {
   return new Promise((resolve) => {
-    const timer = setTimeout(() => resolve(undefined), Math.max(span, 0));
-    if (isBackground) {
-      timer.unref();
-    }
+    /** @type {NodeJS.Timeout} */
+    let timer;
+    const arm = (/** @type {number} */ left) => {
+      timer = left > TIMER_MAX
+        ? setTimeout(() => arm(left - TIMER_MAX), TIMER_MAX)
+        : setTimeout(() => resolve(undefined), Math.max(left, 0));
+      if (isBackground) {
+        timer.unref();
+      }
+    };
+    arm(span);
     for (const attempt of running) {
       attempt.ended.then(() => {
         clearTimeout(timer);

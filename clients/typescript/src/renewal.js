@@ -113,9 +113,9 @@ export class HeldLeases {
   /**
    * @param {Nodes} nodes
    * @param {Lease[]} leases
-   * @param {{ ttl: number, maxHold: number | undefined }} spec
+   * @param {Pick<import("./requests.js").AcquireSpec, "ttl" | "maxHold" | "identity">} spec
    */
-  constructor(nodes, leases, { ttl, maxHold }) {
+  constructor(nodes, leases, { ttl, maxHold, identity }) {
     this.nodes = nodes;
     this.leases = leases;
     checkOnRead(this.#lost.signal, () => this.#check());
@@ -126,10 +126,11 @@ export class HeldLeases {
       Math.max(this.#ttl * HEDGE_DELAY.part, HEDGE_DELAY.min),
       HEDGE_DELAY.max,
     );
-    if (maxHold !== undefined) {
+    // A lease under a holder name is also subject to the `maxHold` of the grant that it joins.
+    if (maxHold !== undefined || identity.as !== undefined) {
       this.#notice = this.#ttl * STOP_FRACTION;
-      this.#isCapped = maxHold <= ttl;
     }
+    this.#isCapped = maxHold !== undefined && maxHold <= ttl;
   }
 
   /** The current state: `held`, `lost` or `released`. */

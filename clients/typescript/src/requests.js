@@ -15,13 +15,17 @@ import { identityFields } from "./identity.js";
  * @property {string} expects A field of every successful response. It identifies an oarlock node.
  * @property {Record<string, unknown>} [body]
  * @property {boolean} [isAtMostOnce] The request is not idempotent, and must not be sent twice.
+ * @property {boolean} [hasFallback] The request needs feature level 7, and has an older form in
+ *   legacy.js. `not-upgraded` is then thrown to the caller instead of being retried.
  */
 
 /**
- * @typedef {object} AcquireSpec The validated arguments of an acquire. Durations are in milliseconds.
+ * @typedef {object} AcquireSpec The validated arguments of an acquire, in milliseconds.
  * @property {string} names The names of the locks, formatted for messages.
  * @property {string[]} locks
  * @property {Identity} identity
+ * @property {Record<string, string>} metadata
+ * @property {{ period_ms: number, started_ms: number }} [tick] Set for a start of `once`.
  * @property {number} ttl
  * @property {number} wait
  * @property {number | undefined} maxHold
@@ -39,8 +43,7 @@ const LOCK_DELAY_MAX = 3_600;
 const LOCKS_MAX = 64;
 const MAX_HOLD = { min: 1, max: 366 * 86_400 };
 const MIN_HOLD_MAX = MAX_HOLD.max;
-/** A job that runs once per tick closes its lock for a part of it. The rest allows for drift. */
-const TICK = { min: 1, closedPart: 0.9 };
+const PERIOD = { min: 1, max: 366 * 86_400 };
 const PRIORITY_MAX = 9;
 
 const CLAIM_FIELDS = ["shared", "permits", "limit", "lockDelay"];
@@ -229,7 +232,8 @@ function identityOf({ owner, as, held = false }, defaults) {
     throw new RangeError("held needs the name of a holder: pass as, or set OARLOCK_AS");
   }
   const shownOwner = owner === undefined ? defaults.owner : text(owner, "owner");
-  return { ...defaults, owner: shownOwner, as: name, held, isInherited: as === undefined };
+  const isInherited = as === undefined && name !== undefined && !held && !defaults.isPersistent;
+  return { ...defaults, owner: shownOwner, as: name, held, isInherited };
 }
 
 /**
@@ -250,25 +254,23 @@ function acquireFields(options, defaults) {
   if (onWait !== undefined && typeof onWait !== "function") {
     throw new TypeError("onWait is a function");
   }
-  const asked = optionFields(terms);
+  const fields = optionFields(terms);
   const { reason } = terms;
-  const lives = defaults.isPersistent
+  const ttlMs = defaults.isPersistent
     ? holderTtl(options.ttl)
     : Math.max(milliseconds(ttl, "ttl", TTL.min, TTL.max), RENEWED_TTL_MIN * 1000);
   const identity = identityOf(options, defaults);
+  const allMetadata = {
+    ...metadata,
+    ...(reason === undefined ? {} : { reason: text(reason, "reason") }),
+  };
   return {
     identity,
-    ttl: lives,
+    metadata: allMetadata,
+    ttl: ttlMs,
     wait: milliseconds(wait, "wait", 0, Infinity),
-    maxHold: /** @type {number | undefined} */ (asked.max_hold_ms),
-    body: {
-      ...asked,
-      ...identityFields(identity, {
-        ...metadata,
-        ...(reason === undefined ? {} : { reason: text(reason, "reason") }),
-      }),
-      ttl_ms: lives,
-    },
+    maxHold: /** @type {number | undefined} */ (fields.max_hold_ms),
+    body: { ...fields, ...identityFields(identity, allMetadata), ttl_ms: ttlMs },
   };
 }
 
@@ -332,29 +334,39 @@ export function multiLockSpec(names, options, defaults) {
 }
 
 /**
- * Returns the options of a lock for a job that runs once in so many seconds.
+ * Validates the arguments of `once`, and returns an acquire for the current tick. The start time is
+ * read once, so that all retries refer to the same tick.
+ * @param {string} name
  * @param {number} every
  * @param {import("./index.js").OnceOptions} options
- * @returns {AcquireOptions}
+ * @param {Identity} defaults
+ * @returns {AcquireSpec}
  */
-export function oncePer(every, options = {}) {
+export function onceSpec(name, every, options, defaults) {
   checkFields(options, ["ttl", "owner", "metadata", "terms", "signal"], "the options of once");
   const { terms = {} } = options;
-  checkFields(terms, TERMS.filter((name) => name !== "minHold"), "the terms of once");
-  const minHold = milliseconds(every, "every", TICK.min, MIN_HOLD_MAX) * TICK.closedPart / 1000;
-  return { ...options, as: false, terms: { ...terms, minHold } };
+  checkFields(terms, TERMS.filter((term) => term !== "minHold"), "the terms of once");
+  const period = milliseconds(every, "every", PERIOD.min, PERIOD.max);
+  const spec = singleLockSpec(name, { ...options, as: false }, defaults);
+  return { ...spec, tick: { period_ms: period, started_ms: Date.now() } };
 }
 
 /**
- * Returns the acquire request with a new request id, which makes its retries idempotent. The
- * entropy cache is disabled, because a clone of this process would produce the same ids from it.
+ * Returns the acquire request with a new request id, which makes its retries idempotent.
  * @param {AcquireSpec} spec
+ * @returns {Request}
  */
-export function withRequestId({ request }) {
+export function withRequestId({ request, identity, tick }) {
   return {
     ...request,
-    body: { ...request.body, request_id: randomUUID({ disableEntropyCache: true }) },
+    body: { ...request.body, once: tick, request_id: newRequestId() },
+    hasFallback: Boolean(identity.isInherited) || tick !== undefined,
   };
+}
+
+/** Bypasses the entropy cache, from which a clone of this process would produce the same ids. */
+function newRequestId() {
+  return randomUUID({ disableEntropyCache: true });
 }
 
 /**
@@ -375,10 +387,13 @@ export function holderState(as) {
 export function holderRenewal(as, options) {
   checkFields(options, ["lock", "ttl"], "the options of a renewal");
   const lock = options.lock === undefined ? undefined : lockName(options.lock);
-  const body = { as, lock, ttl_ms: options.ttl === undefined ? undefined : holderTtl(options.ttl) };
-  // A delayed duplicate could overwrite a TTL that was set later.
-  const isAtMostOnce = options.ttl !== undefined;
-  return { method: "POST", path: "/v1/holders/renew", expects: "leases", body, isAtMostOnce };
+  const request = { method: "POST", path: "/v1/holders/renew", expects: "leases" };
+  if (options.ttl === undefined) {
+    return { ...request, body: { as, lock } };
+  }
+  // Without the id, a delayed duplicate could overwrite a TTL that was set later.
+  const body = { as, lock, ttl_ms: holderTtl(options.ttl), request_id: newRequestId() };
+  return { ...request, body, hasFallback: true };
 }
 
 /**
@@ -388,15 +403,10 @@ export function holderRenewal(as, options) {
  * @returns {Request}
  */
 export function holderRelease(as, lock) {
-  const body = { as, lock: lock === undefined ? undefined : lockName(lock) };
-  // A delayed duplicate could release a lock that the next job acquired under the same name.
-  return {
-    method: "POST",
-    path: "/v1/holders/release",
-    expects: "released",
-    body,
-    isAtMostOnce: true,
-  };
+  const request = { method: "POST", path: "/v1/holders/release", expects: "released" };
+  const name = lock === undefined ? undefined : lockName(lock);
+  // Without the id, a delayed duplicate could release a lock that the next job has acquired.
+  return { ...request, body: { as, lock: name, request_id: newRequestId() }, hasFallback: true };
 }
 
 /**

@@ -115,3 +115,12 @@ test("lock does not keep the process alive and expires after it exits", needsClu
   assert.equal(code, 0);
   await client.lock(name, { wait: 60 }, () => {});
 });
+
+test("manual run is an error for once and does not count as a tick", needsCluster, async () => {
+  const name = fresh();
+  const once = () => client.once(name, 366 * 86_400, () => {});
+  await client.lock(name, () => assert.rejects(once(), LockHeld));
+  assert.deepEqual([await once(), await once()], [true, false]);
+  // The lock is available for a rerun immediately.
+  await client.lock(name, () => {});
+});

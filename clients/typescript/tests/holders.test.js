@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { resend } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { CUT, events, eventually, healthy, lease, problem, start } from "./mock-node.js";
+import { CUT, events, eventually, lease, problem, start } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
@@ -28,19 +28,20 @@ function clientWith(variables, endpoints) {
   return client;
 }
 
-/** Grants every lock, and reports a holder that holds `a`, waits for `b` and freezes `c`. */
-function withHolder(received) {
-  const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
-  return received.method === "GET" ? { status: 200, body } : healthy(received);
-}
+test("inherited name is one request that lists the enclosing leases", async (t) => {
+  const node = await start(t);
+  const variables = { OARLOCK_AS: "run 7", OARLOCK_ENCLOSING_LEASES: "1e\n2e" };
+  await clientWith(variables, node.endpoint).lock("a", nothing);
+  assert.deepEqual(node.received.map(({ method }) => method), ["POST", "DELETE"]);
+  assert.deepEqual(node.received[0].body.enclosing, ["1e", "2e"]);
+});
 
-test("inherited name applies only to locks of its holder", async (t) => {
-  const node = await start(t, withHolder);
-  for (const lock of "abcd") {
-    await clientWith({ OARLOCK_AS: "run 7" }, node.endpoint).lock(lock, nothing);
-  }
-  const names = node.requests("POST", "/locks/").map(({ body }) => body.as);
-  assert.deepEqual(names, ["run 7", "run 7", undefined, undefined]);
+test("joined lock reserves time to stop before the maxHold of its holder", async (t) => {
+  const capped = ({ path }) => ({ status: 200, body: lease(path.includes("renew") ? 300_000 : 1) });
+  const client = new Client({ endpoints: (await start(t, capped)).endpoint });
+  // The 300 s that remain, minus a third of the TTL.
+  const left = (await client.acquire("a", { as: "b", ttl: 600 })).remaining();
+  assert.ok(left > 0 && left < 100, String(left));
 });
 
 test("default owner omits the user with a fixed token", async (t) => {
@@ -50,16 +51,22 @@ test("default owner omits the user with a fixed token", async (t) => {
 });
 
 test("option overrides its environment variable", async (t) => {
-  const node = await start(t, withHolder);
+  const node = await start(t);
   const sent = async (OARLOCK_AS, OARLOCK_OWNER, options) => {
     const client = clientWith({ OARLOCK_AS, OARLOCK_OWNER }, node.endpoint);
     await client.lock("a", options, nothing);
     const fields = Object.entries(node.requests("POST", "/locks/a").at(-1).body);
-    return Object.fromEntries(fields.filter(([name]) => /^(as|inside|held|owner)$/.test(name)));
+    return Object.fromEntries(
+      fields.filter(([name]) => /^(as|inside|inherited|held|owner)$/.test(name)),
+    );
   };
   const inside = { as: "run 7", inside: true };
   assert.deepEqual(await sent("run 7", "", { held: true }), { ...inside, held: true });
-  assert.deepEqual(await sent("run 7\r\n", "anna", {}), { ...inside, owner: "anna" });
+  assert.deepEqual(await sent("run 7\r\n", "anna", {}), {
+    ...inside,
+    inherited: true,
+    owner: "anna",
+  });
   assert.deepEqual(await sent("run 7", "anna", { as: false }), { owner: "anna" });
   const ben = { as: "b", owner: "ben" };
   assert.deepEqual(await sent("run 7", "anna", ben), { ...ben, inside: true });
@@ -108,12 +115,15 @@ test("aborted named acquire releases nothing", async (t) => {
   assert.deepEqual(node.requests("DELETE", ""), []);
 });
 
-test("a release and a new TTL are sent once", async (t) => {
-  const node = await start(t, () => CUT);
-  const holder = new Client({ endpoints: node.endpoint }).holder("b");
-  await assert.rejects(holder.release(), { name: "UnknownOutcome" });
-  await assert.rejects(holder.renew({ ttl: 60 }), { name: "UnknownOutcome" });
-  assert.equal(node.received.length, 2);
+test("release and new TTL are retried with the same request id", async (t) => {
+  const done = { status: 200, body: { released: [], leases: [] } };
+  const replies = [CUT, problem("timeout", 504, { outcome: "unknown" }), done];
+  const node = await start(t, () => replies[(node.received.length - 1) % 3]);
+  const holder = new Client({ endpoints: node.endpoint, timeout: 60 }).holder("b");
+  await holder.release();
+  await holder.renew({ ttl: 60 });
+  const ids = node.received.map(({ body }) => body.request_id);
+  assert.deepEqual(ids.map((id) => ids.indexOf(id)), [0, 0, 0, 3, 3, 3]);
 });
 
 test("rejection lists holder names", async (t) => {
@@ -146,6 +156,16 @@ test("inherited name joins only locks of its holder", needsCluster, async () => 
   assert.equal(await client.locks(names, (locks) => locks.tokens[name]), token);
 });
 
+test("inherited name joins an enclosing run but not a parallel job", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  await client.lock(name, { as: holder.name }, async (outer) => {
+    const parallel = { OARLOCK_AS: holder.name };
+    await assert.rejects(clientWith(parallel, endpoints).acquire(name), { name: "LockHeld" });
+    const nested = clientWith({ ...parallel, OARLOCK_ENCLOSING_LEASES: outer.leaseId }, endpoints);
+    assert.equal(await nested.lock(name, (lock) => lock.token), outer.token);
+  });
+});
+
 test("later job detects an expired holder", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   await holder.acquire(name, { ttl: 900 });
@@ -165,7 +185,7 @@ test("release by name revokes joined leases", needsCluster, async () => {
   await assert.rejects(lock.release(), LockLost);
 });
 
-test("a release by name ends a wait", needsCluster, async () => {
+test("release by name ends a wait", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   await client.lock(name, async () => {
     const options = { ttl: 900, wait: 60, onWait: () => holder.release() };

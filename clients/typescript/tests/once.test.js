@@ -4,29 +4,52 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Client, LockHeld } from "../src/index.js";
-import { problem, start } from "./mock-node.js";
+import { CUT, problem, start } from "./mock-node.js";
 
 const nothing = () => {};
 
-test("once requests a min hold and no name or wait", async (t) => {
+test("once sends a tick and no name, wait or min hold", async (t) => {
   const node = await start(t);
-  process.env.OARLOCK_AS = "all machines";
+  process.env.OARLOCK_AS = "all hosts";
   const client = new Client({ endpoints: node.endpoint });
   delete process.env.OARLOCK_AS;
+  const before = Date.now();
   assert.equal(await client.once("a", 600, { owner: "b" }, nothing), true);
-  const { min_hold_ms, as, wait_ms, owner } = node.received[0].body;
-  assert.deepEqual([min_hold_ms, as, wait_ms, owner], [540_000, undefined, undefined, "b"]);
+  const { once, min_hold_ms, as, wait_ms, owner } = node.received[0].body;
+  assert.deepEqual([min_hold_ms, as, wait_ms], [undefined, undefined, undefined]);
+  assert.deepEqual([once.period_ms, owner], [600_000, "b"]);
+  assert.ok(once.started_ms >= before && once.started_ms <= Date.now());
 });
 
-test("once skips only when its own lock is held", async (t) => {
-  const node = await start(t);
-  const client = new Client({ endpoints: node.endpoint });
-  const inner = new LockHeld("inside the work", { type: "lock-held" });
+test("once skips only if another host has the job", async (t) => {
+  const once = async (type, fields) => {
+    const node = await start(t, () => problem(type, 409, fields));
+    return await new Client({ endpoints: node.endpoint }).once("a", 600, assert.fail);
+  };
+  const tick = { owner: "b" };
+  assert.equal(await once("tick-done", { tick }), false);
+  assert.equal(await once("lock-held", { tick }), false);
+  assert.equal(await once("lock-held", { in_shortest_hold: true }), false);
+  assert.equal(await once("lock-held", { holders: [{ metadata: { "oarlock.once": "" } }] }), false);
+
+  await assert.rejects(once("frozen"), LockHeld);
+  await assert.rejects(once("tick-failed", { tick }), LockHeld);
+  await assert.rejects(once("lock-held", { holders: [{ owner: "a manual run" }] }), LockHeld);
+  await assert.rejects(once("lock-held", { why: { cause: "lock-delay" } }), LockHeld);
+});
+
+test("once propagates a rejection from inside the work", async (t) => {
+  const client = new Client({ endpoints: (await start(t)).endpoint });
+  const inner = new LockHeld("inside the work", { type: "tick-done" });
   await assert.rejects(client.once("a", 600, () => Promise.reject(inner)), inner);
-  node.handler = () => problem("lock-held", 409);
-  assert.equal(await client.once("a", 600, assert.fail), false);
-  node.handler = () => problem("frozen", 409);
-  await assert.rejects(client.once("a", 600, assert.fail), { type: "frozen" });
+});
+
+test("once makes a hedged rejection final for the same tick", async (t) => {
+  const replies = [CUT];
+  const node = await start(t, () => replies.pop() ?? problem("tick-done", 409));
+  assert.equal(await new Client({ endpoints: node.endpoint }).once("a", 600, assert.fail), false);
+  const [first, ...later] = node.received.map(({ body }) => body);
+  assert.deepEqual(later, [first, { ...first, wait_ms: 1 }]);
 });
 
 test("invalid arguments of once do not consume the tick", async (t) => {

@@ -97,7 +97,7 @@ test("locks with equal TTL share few renewal times", () => {
   const nodes = { scheduler: { checkWithin() {} } };
   const moments = Array.from({ length: 300 }, () => {
     const held = { name: "a", id: "1e", token: 7, until: heldUntil(clock.now(), TTL * 1_000) };
-    const holding = new HeldLeases(nodes, [held], { ttl: TTL * 1_000 });
+    const holding = new HeldLeases(nodes, [held], { ttl: TTL * 1_000, identity: {} });
     holding.scheduleRenewal();
     return Math.round(holding.due);
   });

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, Refused, UnknownOutcome, WaitTimeout } from "../src/index.js";
 import {
@@ -212,6 +213,17 @@ test("error or rejection in onWait ends the wait", async (t) => {
   }
 });
 
+// It also exceeds the longest delay of a timer in Node.
+test("wait of years is one request", async (t) => {
+  const node = await queue(t, async () => {
+    await sleep(20);
+    return events([["granted", lease()]]);
+  });
+  await new Client({ endpoints: node.endpoint }).acquire("a", { wait: Infinity });
+  const waits = node.requests("POST", "/v1/locks/").map(({ body }) => body.wait_ms);
+  assert.deepEqual(waits, [3_660 * 86_400_000]);
+});
+
 test("long wait is resent after an early timeout", async (t) => {
   for (const wait of [Infinity, 9_000]) {
     const replies = [
@@ -221,7 +233,7 @@ test("long wait is resent after an early timeout", async (t) => {
     const node = await queue(t, () => replies.pop());
     assert.equal((await new Client({ endpoints: node.endpoint }).acquire("a", { wait })).token, 7);
     const bodies = node.requests("POST", "/v1/locks/").map(({ body }) => body);
-    assert.deepEqual(bodies.map((body) => body.wait_ms), Array(3).fill(3_600_000));
+    assert.ok(bodies.every((body) => body.wait_ms > 8_000_000));
     assert.equal(new Set(bodies.map((body) => body.request_id)).size, 3);
   }
 });

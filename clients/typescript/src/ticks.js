@@ -1,0 +1,42 @@
+// Ticks: the scheduled starts of a job that runs on only one of multiple hosts.
+//
+// The client reports the period and its start time, and the cluster decides which starts belong to
+// the same tick.
+
+import { LockHeld } from "./errors.js";
+import { NAME_KEY } from "./identity.js";
+import { warn } from "./warn.js";
+
+/** The metadata key with which a cluster below feature level 7 marks a scheduled run. */
+const ONCE_KEY = "oarlock.once";
+
+/** Another client runs or ran the job. `once` returns `false` instead of throwing this. */
+export class TickTakenError extends Error {}
+
+/**
+ * Throws `TickTakenError` if an error means that another client runs or ran the job. Any other
+ * rejection means that no client does, and must reach the caller.
+ * @param {unknown} error
+ * @param {boolean} isLegacy The request had a minimum hold time instead of a tick. Nodes that need
+ *   this form do not mark scheduled runs, so any holder without a name is assumed to be one.
+ */
+export function throwIfTickTaken(error, isLegacy) {
+  if (!(error instanceof LockHeld)) {
+    return;
+  }
+  if (error.type === "lock-held") {
+    const { lock, holders, in_shortest_hold, tick } = error.problem;
+    const isRunning = holders?.some(({ metadata = {} }) => {
+      return ONCE_KEY in metadata || (isLegacy && !(NAME_KEY in metadata));
+    });
+    if (tick) {
+      const { owner } = /** @type {{ owner: string }} */ (tick);
+      warn(`\`${lock}\`: this tick is skipped, because ${owner} is still running the previous one`);
+    } else if (!isRunning && !in_shortest_hold) {
+      return;
+    }
+  } else if (error.type !== "tick-done") {
+    return;
+  }
+  throw new TickTakenError(error.message);
+}

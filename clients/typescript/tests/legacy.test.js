@@ -1,0 +1,76 @@
+// The fallbacks for clusters below feature level 7.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Client, LockHeld, UnknownOutcome } from "../src/index.js";
+import { CUT, healthy, problem, start } from "./mock-node.js";
+
+const nothing = () => {};
+
+// An old node, and a current node in a cluster that still has old members.
+for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 503)]) {
+  const { type } = unsupported.body;
+
+  /** Starts a node that rejects new fields, and passes all other requests to `handler`. */
+  const oldNode = (t, handler = healthy) =>
+    start(t, (received) => {
+      const { path, body } = received;
+      const hasNewId = path.includes("/holders/") && "request_id" in body;
+      const hasNewField = ["once", "inherited", "enclosing"].some((name) => name in body);
+      return hasNewId || hasNewField || body.wait_ms > 3_600_000 ? unsupported : handler(received);
+    });
+  const acquires = (node) => node.requests("POST", "/locks/").map(({ body }) => body);
+
+  test(`${type}: once falls back to a min hold with the same request id`, async (t) => {
+    const node = await oldNode(t);
+    assert.equal(await new Client({ endpoints: node.endpoint }).once("a", 600, nothing), true);
+    const [current, older] = acquires(node);
+    assert.deepEqual([older.min_hold_ms, older.request_id], [540_000, current.request_id]);
+  });
+
+  test(`${type}: once skips only for an unnamed holder or a min hold`, async (t) => {
+    const once = async (fields) => {
+      const node = await oldNode(t, () => problem("lock-held", 409, fields));
+      return await new Client({ endpoints: node.endpoint }).once("a", 600, assert.fail);
+    };
+    assert.equal(await once({ holders: [{ owner: "b" }] }), false);
+    assert.equal(await once({ in_shortest_hold: true }), false);
+    await assert.rejects(once({ holders: [{ metadata: { "oarlock.as": "anna" } }] }), LockHeld);
+    await assert.rejects(once({ why: { cause: "lock-delay" } }), LockHeld);
+  });
+
+  test(`${type}: inherited name is sent only for locks of its holder`, async (t) => {
+    const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
+    const node = await oldNode(
+      t,
+      (it) => it.method === "GET" ? { status: 200, body } : healthy(it),
+    );
+    Object.assign(process.env, { OARLOCK_AS: "run 7", OARLOCK_ENCLOSING_LEASES: "1e" });
+    const client = new Client({ endpoints: node.endpoint });
+    delete process.env.OARLOCK_AS;
+    delete process.env.OARLOCK_ENCLOSING_LEASES;
+    for (const lock of "abcd") {
+      await client.lock(lock, { wait: 60 }, nothing);
+      const { as, inside, owner } = acquires(node).at(-1);
+      const expected = "ab".includes(lock) ? ["run 7", true, false] : [undefined, undefined, true];
+      assert.deepEqual([as, inside, owner !== undefined], expected);
+    }
+  });
+
+  test(`${type}: long wait is shortened to an hour`, async (t) => {
+    const node = await oldNode(t);
+    await new Client({ endpoints: node.endpoint }).lock("a", { wait: Infinity }, nothing);
+    const [current, older] = acquires(node);
+    assert.deepEqual(older, { ...current, wait_ms: 3_600_000 });
+  });
+
+  test(`${type}: release and new TTL without an id are sent once`, async (t) => {
+    const node = await oldNode(t, () => CUT);
+    const holder = new Client({ endpoints: node.endpoint }).holder("b");
+    await assert.rejects(holder.release(), UnknownOutcome);
+    await assert.rejects(holder.renew({ ttl: 60 }), UnknownOutcome);
+    const hasIds = node.received.map(({ body }) => "request_id" in body);
+    assert.deepEqual(hasIds, [true, false, true, false]);
+  });
+}
