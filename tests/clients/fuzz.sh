@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Fuzzes the native API of a three-node cluster from its own description (/openapi.json).
+# Fuzzes the HTTP API of a three-node cluster, based on its OpenAPI document (/openapi.json).
 #
-#     tests/clients/fuzz.sh [examples per call] [seed]
+#     tests/clients/fuzz.sh [examples per operation] [seed]
 #
-# Fails on server errors, on statuses, content types and bodies that the description does not know,
-# and on bad input that is not refused. Nothing is skipped: what is missing is installed into the
-# target directory, and when that cannot be done the run fails. OARLOCK_BIN names a program that is
-# built already.
+# Fails on server errors, on statuses, content types and bodies that the document does not describe,
+# and on invalid input that is accepted. Missing tools are installed into the target directory; if
+# that fails, the run fails instead of being skipped. OARLOCK_BIN is the path of a prebuilt binary.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -51,7 +50,8 @@ for attempt in $(seq 300); do
     sleep 0.1
 done
 
-# With the first token, every call needs one. The fuzzer would soon create it, and then meet nothing but refusals.
+# Once the first access token exists, every request needs one. Create it here, or the fuzzer would
+# create it and then get only 401 responses.
 OARLOCK_ACCESS_TOKEN=$("$oarlock" tokens init --endpoint "$url" 2>/dev/null)
 export OARLOCK_ACCESS_TOKEN
 

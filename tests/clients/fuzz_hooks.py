@@ -1,5 +1,8 @@
-"""Steers the fuzzer towards what is interesting: waits stay short, and about half of the calls meet
-locks, leases and sessions that exist. Values that the description refuses are left as they are."""
+"""Steers the fuzzer: waits stay short, and about half of the requests refer to existing locks,
+leases and sessions.
+
+Values that violate the OpenAPI document are left unchanged.
+"""
 
 import re
 import zlib
@@ -15,7 +18,7 @@ seen = {"lease": [], "session": []}
 
 
 def chosen(text, among):
-    """One of the known values for about half of the texts, always the same for the same text."""
+    """Deterministically replaces about half of all strings with one of the known values."""
     roll = zlib.crc32(text.encode("utf-8", "surrogatepass"))
     return among[roll // 2 % len(among)] if roll % 2 and among else text
 
@@ -45,16 +48,18 @@ def map_body(context, body):
         if isinstance(id, str) and ID.fullmatch(id):
             body[field + "_id"] = chosen(id, seen[field])
     if context.operation.path == "/v1/freezes" and (for_ms := body.get("for_ms", 0)) != 0:
-        # A long one would keep all later calls from their locks.
+        # A long freeze would block the locks for all later requests.
         is_valid = for_ms is None or (type(for_ms) is int and for_ms > FREEZE_MS_MIN)
         body["for_ms"] = FREEZE_MS_MIN if is_valid else for_ms
     if context.operation.method.upper() == "POST" and "/locks" in context.operation.path:
-        coherent(body)
+        drop_conflicts(body)
     return body
 
 
-def coherent(body):
-    """Drops what is valid by itself but refused beside the rest, so that more calls are granted."""
+def drop_conflicts(body):
+    """Drops fields that are valid alone but conflict with others, so that more requests are
+    granted.
+    """
     ttl_ms = body.get("ttl_ms")
     is_lasting = isinstance(ttl_ms, int) and 100 <= ttl_ms <= 86_400_000
     if is_lasting and isinstance(body.get("session_id"), str):

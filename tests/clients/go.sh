@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Checks the Go client and the programs that test it, and runs the tests of the client. OARLOCK_BIN names the program
-# `oarlock`; without it, tests that need a cluster are skipped.
+# Lints the Go client and its test programs, and runs the client's tests. OARLOCK_BIN is the path of
+# the binary; without it, tests that need a cluster are skipped.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-# A client reads these variables, and the tests choose others.
+# The client reads these variables, which would override the settings of the tests.
 for name in "${!OARLOCK_@}"; do
     if [ "$name" != OARLOCK_BIN ]; then
         unset "$name"
     fi
 done
-# Both modules need nothing from elsewhere.
+# The modules have no dependencies.
 export GOPROXY=off GOTOOLCHAIN=local
 
 for module in clients/go tests/clients/conformance/go jepsen/hold/go; do

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the programs in docs/recipes/hold against a cluster. OARLOCK_BIN names the program `oarlock`. Missing languages
-# are installed from Debian.
+# Runs the programs in docs/recipes/hold against a cluster. OARLOCK_BIN is the path of the binary.
+# Missing languages are installed from Debian.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

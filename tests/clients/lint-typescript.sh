@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks the format and the lints of the TypeScript client and of the programs that test it, and the types of the client.
-# Missing tools are installed into the target directory, and the compiler from Debian.
+# Checks the format and lints of the TypeScript client and its test programs, and type-checks the
+# client. Missing tools are installed into the target directory, and the compiler from Debian.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -15,7 +15,8 @@ if [ "$(cat "$tools/versions" 2>/dev/null)" != "$deno" ]; then
     rm -rf "$tools"
     python3 -m venv "$tools"
     "$tools/bin/pip" install --quiet --disable-pip-version-check "deno==$deno"
-    # Debian has the types of Node in the package of Node itself, which may be older than the installed one.
+    # Debian ships Node's type declarations in the nodejs package, which may be older than the
+    # installed Node. Extract the package instead of installing it.
     [ -n "$(apt-cache madison nodejs)" ] || apt-get update -qq
     version=$(apt-cache madison nodejs | awk 'NR == 1 { print $3 }')
     (cd "$tools" && apt-get download -qq "nodejs=$version" 2>/dev/null && dpkg-deb -x nodejs_*.deb debian)

@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
-# Runs lock clients for Redis, unmodified and pinned, against three nodes, and compares the nodes' replies with
-# those of a real Redis.
+# Runs unmodified, pinned Redis lock clients against three nodes, and compares the replies of the
+# nodes with those of a real Redis.
 #
 #     tests/clients/redis.sh [quick | client…]
 #
-# Nothing is skipped: what is missing is installed, Debian's packages into the system and all else into the target
-# directory. OARLOCK_REDIS=host:port[,host:port…] names other servers to test, which lose all their keys; `redis`
-# stands for a real Redis, which passes as well. OARLOCK_BIN names a program that is built already.
+# Nothing is skipped. Missing Debian packages are installed into the system, and everything else
+# into the target directory. OARLOCK_REDIS=host:port[,host:port…] selects other servers, all of
+# whose keys are deleted; the value `redis` starts a real Redis, which also passes. OARLOCK_BIN is
+# the path of a prebuilt binary.
 #
-# `kills` kills leaders of its own cluster; OARLOCK_REDIS_KILLS=n makes it the long form: one every ten seconds.
+# The client `kills` kills the leaders of its own cluster. OARLOCK_REDIS_KILLS=n selects the long
+# run, with one kill every ten seconds.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-# The packages of each client in Python, where the name of a client tells its tests.
+# The packages of each Python client. The name without the version selects the test file.
 declare -A python=(
     [redis-8.2.1]='redis==8.2.1'
     [redis-7.1.0]='redis==7.1.0'
@@ -50,11 +52,11 @@ fail() {
     exit 1
 }
 
-# Installs packages of Debian, each given as name=version.
+# Installs Debian packages, each given as name=version.
 debian() {
     local package found missing=()
     for package in "$@"; do
-        # Packages that others name are known before they are installed, without a version.
+        # dpkg also lists packages that are referenced but not installed, with an empty version.
         [ -n "$(dpkg-query -W -f '${Version}' "${package%=*}" 2>/dev/null)" ] || missing+=("${package%=*}")
     done
     if [ ${#missing[@]} -gt 0 ]; then
@@ -67,7 +69,7 @@ debian() {
     done
 }
 
-# Installs packages of Python into a folder of the tools, unless they are there.
+# Installs Python packages into a subdirectory of the tools, unless they are already there.
 pip() {
     local folder=$tools/$1
     shift
@@ -135,7 +137,7 @@ stop() {
 }
 trap stop EXIT
 
-answers() {
+wait_for() {
     for _ in $(seq 300); do
         "$@" >/dev/null 2>&1 && return
         kill -0 "${started[-1]}" 2>/dev/null || break
@@ -145,12 +147,12 @@ answers() {
     fail "the server did not come up"
 }
 
-# Debian's tools contain the server, which goes by the name that it is called.
+# redis-check-rdb from Debian's redis-tools is the server binary, and selects its mode by its name.
 real_redis() {
     ln -sf "$(command -v redis-check-rdb)" "$work/redis-server"
     "$work/redis-server" --bind 127.0.0.1 --port "$1" --save '' --dir "$work" >"$work/redis-$1.log" 2>&1 &
     started+=($!)
-    answers grep -q 'Ready to accept connections' "$work/redis-$1.log"
+    wait_for grep -q 'Ready to accept connections' "$work/redis-$1.log"
 }
 
 real_redis $((port + 30))
@@ -163,7 +165,7 @@ case ${OARLOCK_REDIS-} in
         "$OARLOCK_BIN" dev --port-base "$port" >"$work/oarlock.log" 2>&1 &
         started+=($!)
         for node in 0 10 20; do
-            answers curl -fsS "http://127.0.0.1:$((port + node))/readyz"
+            wait_for curl -fsS "http://127.0.0.1:$((port + node))/readyz"
         done
         OARLOCK_REDIS=127.0.0.1:$((port + 2)),127.0.0.1:$((port + 12)),127.0.0.1:$((port + 22))
         ;;

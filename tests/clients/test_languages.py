@@ -1,4 +1,6 @@
-"""The programs in docs/recipes/hold, with a `deploy` that lasts until its standard input ends."""
+"""Tests the programs in docs/recipes/hold, with a `deploy` that runs until its standard input
+closes.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,11 @@ PROGRAMS = Path(__file__).parents[2] / "docs/recipes/hold"
 
 @dataclass(frozen=True)
 class Language:
-    """How to build and run the program of one language."""
+    """The commands that build and run the program of one language."""
 
     name: str
     file: str
-    #: The statement that ends the `deploy` of the program, and what the test appends to it.
+    #: The last statement of the program's `deploy`, and the code that the test appends to it.
     prints: str
     waits: str
     build: str
@@ -54,21 +56,21 @@ LANGUAGES = [
 
 
 class Programs(WithCluster):
-    """Each test runs all languages at the same time, each with a lock of its own."""
+    """Each test runs all languages concurrently, each with a separate lock."""
 
     @classmethod
     def setUpClass(cls) -> None:
-        folder = tempfile.TemporaryDirectory()
-        cls.addClassCleanup(folder.cleanup)
-        cls.folder = Path(folder.name)
+        directory = tempfile.TemporaryDirectory()
+        cls.addClassCleanup(directory.cleanup)
+        cls.directory = Path(directory.name)
         assert {path.name for path in PROGRAMS.iterdir()} == {it.file for it in LANGUAGES}
         for language in LANGUAGES:
             code = (PROGRAMS / language.file).read_text().replace("deploy/prod", language.name)
             assert code.count(language.prints) == 1, language.name
             code = code.replace(language.prints, language.prints + language.waits)
-            (cls.folder / language.file).write_text(code)
+            (cls.directory / language.file).write_text(code)
             if language.build:
-                subprocess.run([*language.build.split(), language.file], cwd=cls.folder, check=True)
+                subprocess.run([*language.build.split(), language.file], cwd=cls.directory, check=True)
 
     def setUp(self) -> None:
         super().setUp()
@@ -76,12 +78,12 @@ class Programs(WithCluster):
         self.node = self.endpoints.split(",")[0]
 
     def start(self, endpoint: str) -> dict[str, subprocess.Popen[str]]:
-        """Starts all programs, and returns them by the names of their locks."""
+        """Starts all programs, and returns them by lock name."""
         programs = {}
         for language in LANGUAGES:
             program = subprocess.Popen(
                 language.run.split(),
-                cwd=self.folder,
+                cwd=self.directory,
                 env={**os.environ, "NODE": f"http://{endpoint}"},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -93,10 +95,10 @@ class Programs(WithCluster):
             programs[language.name] = program
         return programs
 
-    def saying(self, lines: str, then: str) -> str:
-        """Starts a node that answers a hold with these lines, and returns its endpoint."""
+    def mock_stream(self, lines: str, then: str) -> str:
+        """Starts a mock node that responds to a hold with these lines, and returns its endpoint."""
         stream = Reply(200, lines, "text/plain", then)
-        node = Node(lambda heard: stream if heard.method == "GET" else Reply(200, {}))
+        node = Node(lambda request: stream if request.method == "GET" else Reply(200, {}))
         self.addCleanup(node.stop)
         return node.endpoint
 
@@ -105,7 +107,7 @@ class Programs(WithCluster):
         self.assertRegex(line, r"^deploying with token \d+$")
         return int(line.split()[-1])
 
-    def test_a_program_waits_for_its_turn_excludes_others_and_releases_at_once(self) -> None:
+    def test_program_waits_excludes_others_and_releases_immediately(self) -> None:
         first = self.client.locks([language.name for language in LANGUAGES]).acquire()
         programs = self.start(self.node)
         eventually("all wait", lambda: all(self.client.inspect(it)["waiters"] for it in programs))
@@ -119,21 +121,21 @@ class Programs(WithCluster):
                 self.assertEqual(program.returncode, 0)
                 self.assertFalse(self.client.inspect(name)["held"])
 
-    def test_a_program_stops_after_a_force_release_and_when_its_node_is_silent(self) -> None:
+    def test_program_stops_after_a_force_release_or_a_hung_node(self) -> None:
         forced = self.start(self.node)
-        unheard = self.start(self.saying("granted\ntoken 7\nlease 1e\n", "hang"))
+        hung = self.start(self.mock_stream("granted\ntoken 7\nlease 1e\n", "hang"))
         for name, program in forced.items():
             self.client.force_release(
                 name, reason="a test", token=self.token(program), lock_delay=0
             )
-        for programs, last in (forced, "lost forced a test"), (unheard, ""):
+        for programs, last in (forced, "lost forced a test"), (hung, ""):
             for name, program in programs.items():
                 with self.subTest(name, last=last):
                     self.assertEqual(program.wait(TEST_TIMEOUT), 1)
                     self.assertIn(f"the lock is lost: {last}", program.stdout.read())
 
-    def test_a_program_that_is_refused_does_no_work(self) -> None:
-        programs = self.start(self.saying("queued 1\nrefused wait-timeout too late\n", "go on"))
+    def test_rejected_program_does_no_work(self) -> None:
+        programs = self.start(self.mock_stream("queued 1\nrefused wait-timeout too late\n", "go on"))
         for name, program in programs.items():
             with self.subTest(name):
                 output, _ = program.communicate(timeout=TEST_TIMEOUT)

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Runs clients of Tracker against three nodes: scripts with curl and jq, and a stock gRPC client without a proto
-# file.
+# Runs Tracker clients against three nodes: scripts with curl and jq, and a stock gRPC client
+# without a proto file.
 #
 #     tests/clients/tracker.sh
 #
-# OARLOCK_BIN names a program that is built already. What is missing is installed into the target directory.
+# OARLOCK_BIN is the path of a prebuilt binary. Missing packages are installed into the target
+# directory.
 set -euo pipefail
 exec </dev/null
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

@@ -1,4 +1,6 @@
-"""Tests the suite: what it judges, and that it notices mistakes that are planted into the Python client."""
+"""Tests the suite itself: the checker, and the detection of bugs that are injected into the Python
+client.
+"""
 
 from __future__ import annotations
 
@@ -8,86 +10,89 @@ import unittest
 from pathlib import Path
 from types import SimpleNamespace
 
-from suite.client import Event, Lock, Terms
-from suite.clock import Pulse
-from suite.failure import Failed
-from suite.judge import judge
+from suite.checker import check_history
+from suite.client import Event, Lock, LockOptions
+from suite.clock import StallMonitor
+from suite.failure import ConformanceError
 
-#: The scenario that is there for each mistake, and what the suite says of the client.
-MISTAKES = {
-    "trust-from-answer": ("answers come late, and then no more", "two clients believed in one lock at once"),
-    "new-request-id": ("the answer to a request for a lock is lost", "refused held"),
-    "one-endpoint": ("one endpoint leads nowhere", "refused unreachable"),
+#: For each bug, the scenario that detects it and a part of the expected report.
+BUGS = {
+    "deadline-from-response": ("responses are delayed and then stop", "two clients held one lock concurrently"),
+    "new-request-id": ("the response to an acquire is lost", "refused held"),
+    "one-endpoint": ("one endpoint is unreachable", "refused unreachable"),
 }
 
 
-def believed(token: int, since: int, *ends: str, terms: Terms | None = None, **client: object) -> Lock:
-    """Returns a lock of a client that said these things."""
+def reported(token: int, since: int, *ends: str, options: LockOptions | None = None, **client: object) -> Lock:
+    """Returns a lock for which a client reported a grant, followed by the events in `ends`."""
     state = SimpleNamespace(**{"killed_at": None, "stops": [], **client})
-    lock = Lock(state, "l1", ("a",), terms or Terms())
+    lock = Lock(state, "l1", ("a",), options or LockOptions())
     for line in (f"held {token} {since}", *ends):
         kind, *rest = line.split()
-        lock.answers.append(Event(kind, tuple(rest)))
+        lock.events.append(Event(kind, tuple(rest)))
     return lock
 
 
-class Judgement(unittest.TestCase):
-    """What clients may believe."""
+class Checker(unittest.TestCase):
+    """The histories that the checker accepts and rejects."""
 
-    def refuses(self, text: str, *locks: Lock) -> None:
-        with self.assertRaisesRegex(Failed, text):
-            judge(locks, Pulse())
+    def assert_rejects(self, text: str, *locks: Lock) -> None:
+        with self.assertRaisesRegex(ConformanceError, text):
+            check_history(locks, StallMonitor())
 
-    def test_one_belief_follows_the_other(self) -> None:
-        judge([believed(2, 20, "released 30"), believed(1, 10, "released 20")], Pulse())
-        self.refuses("at once", believed(1, 10, "released 21"), believed(2, 20, "released 30"))
-        self.refuses("at once", believed(1, 10), believed(2, 20))
+    def test_overlapping_holds_are_rejected(self) -> None:
+        check_history([reported(2, 20, "released 30"), reported(1, 10, "released 20")], StallMonitor())
+        self.assert_rejects("concurrently", reported(1, 10, "released 21"), reported(2, 20, "released 30"))
+        self.assert_rejects("concurrently", reported(1, 10), reported(2, 20))
 
-    def test_a_loss_ends_a_belief_before_the_release_does(self) -> None:
-        judge([believed(1, 10, "lost 20 late", "gone 50"), believed(2, 20)], Pulse())
+    def test_reported_loss_ends_the_hold(self) -> None:
+        check_history([reported(1, 10, "lost 20 late", "gone 50"), reported(2, 20)], StallMonitor())
 
-    def test_a_process_that_is_killed_or_stopped_believes_nothing(self) -> None:
-        judge([believed(1, 10, killed_at=15), believed(2, 20)], Pulse())
-        judge([believed(1, 10, "lost 40 late", stops=[15]), believed(2, 20)], Pulse())
+    def test_kill_or_pause_ends_the_hold(self) -> None:
+        check_history([reported(1, 10, killed_at=15), reported(2, 20)], StallMonitor())
+        check_history([reported(1, 10, "lost 40 late", stops=[15]), reported(2, 20)], StallMonitor())
 
-    def test_tokens_grow(self) -> None:
-        self.refuses("have to grow", believed(2, 10, "released 20"), believed(1, 20))
-        self.refuses("have to grow", believed(2, 10, "released 20"), believed(2, 20))
+    def test_non_increasing_tokens_are_rejected(self) -> None:
+        self.assert_rejects("have to grow", reported(2, 10, "released 20"), reported(1, 20))
+        self.assert_rejects("have to grow", reported(2, 10, "released 20"), reported(2, 20))
 
-    def test_shared_holders_and_permits_hold_together(self) -> None:
-        shared, two = Terms(shared=True), Terms(permits=2, limit=4)
-        judge([believed(1, 10, terms=shared), believed(2, 20, terms=shared)], Pulse())
-        judge([believed(1, 10, terms=two), believed(2, 20, terms=two)], Pulse())
-        self.refuses("at once", believed(1, 10, terms=shared), believed(2, 20))
-        self.refuses("at once", *(believed(at, at, terms=two) for at in (1, 2, 3)))
+    def test_shared_holders_and_permits_may_overlap(self) -> None:
+        shared, two = LockOptions(shared=True), LockOptions(permits=2, limit=4)
+        check_history([reported(1, 10, options=shared), reported(2, 20, options=shared)], StallMonitor())
+        check_history([reported(1, 10, options=two), reported(2, 20, options=two)], StallMonitor())
+        self.assert_rejects("concurrently", reported(1, 10, options=shared), reported(2, 20))
+        self.assert_rejects("concurrently", *(reported(at, at, options=two) for at in (1, 2, 3)))
 
 
-class PlantedMistakes(unittest.TestCase):
-    """Each mistake fails the scenario that is there for it, and the client without mistakes passes all."""
+class InjectedBugs(unittest.TestCase):
+    """Each injected bug fails its scenario, and the unmodified client passes."""
 
-    def notices(self, *mistakes: str) -> None:
-        """Plays the scenarios for these mistakes to clients that make them, and to one that makes none."""
+    def assert_detects(self, *bugs: str) -> None:
+        """Runs the scenarios for these bugs against clients that have them, and against the
+        unmodified client.
+        """
         command = [sys.executable, str(Path(__file__).with_name("run")), "quick", "python"]
-        command += [f"python:{mistake}" for mistake in mistakes]
-        for mistake in mistakes:
-            command += ["--only", MISTAKES[mistake][0]]
+        command += [f"python:{bug}" for bug in bugs]
+        for bug in bugs:
+            command += ["--only", BUGS[bug][0]]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         output = done.stdout + done.stderr
         self.assertEqual(done.returncode, 1, output)
         self.assertNotIn("\npython: ", output)
-        for mistake in mistakes:
-            title, says = MISTAKES[mistake]
-            with self.subTest(mistake=mistake):
+        for bug in bugs:
+            title, says = BUGS[bug]
+            with self.subTest(bug=bug):
                 _, _, after = output.partition(f" s  {title}: ")
-                _, _, report = after.partition(f"\npython:{mistake}: ")
+                _, _, report = after.partition(f"\npython:{bug}: ")
                 self.assertIn(says, report.partition("\n  the drivers")[0], output)
 
-    def test_trust_from_the_answer_on_and_new_request_ids_are_noticed(self) -> None:
-        self.notices("trust-from-answer", "new-request-id")
+    def test_late_deadline_and_new_request_ids_are_detected(self) -> None:
+        self.assert_detects("deadline-from-response", "new-request-id")
 
-    def test_a_client_that_knows_one_endpoint_is_noticed(self) -> None:
-        # Takes a minute: one that reaches no node may be slow, so the suite gives it more time twice.
-        self.notices("one-endpoint")
+    def test_missing_failover_is_detected(self) -> None:
+        # This takes a minute. An unreachable cluster looks like a slow host, so the suite retries
+        # twice.
+        self.assert_detects("one-endpoint")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""A headless chromium, driven over the pipe of its DevTools protocol: no port, no package."""
+"""Drives a headless Chromium through a pipe with the DevTools protocol. It needs no port and no
+package.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 KEYS = {
     "Enter": (13, "\r"),
     "Escape": (27, ""),
@@ -25,9 +27,9 @@ KEYS = {
 
 
 class Browser:
-    """One tab of a browser with a profile of its own, which knows no host but this machine.
+    """One tab of a browser with a private profile, which can reach only loopback.
 
-    The names lead to this machine, too.
+    The host names in `names` also resolve to loopback.
     """
 
     def __init__(self, *names: str) -> None:
@@ -49,11 +51,11 @@ class Browser:
             "--no-first-run",
         ]
         if os.getuid() == 0:
-            # The sandbox refuses root, which containers of CI are.
+            # Chromium's sandbox does not run as root, which is the user in CI containers.
             options.append("--no-sandbox")
-        # The browser reads commands from descriptor 3 and writes answers to 4.
+        # The browser reads commands from descriptor 3 and writes responses to descriptor 4.
         pipe = f'exec chromium "$@" 3<&{to_read} 4>&{to_write}'
-        # Only the shell knows descriptors of more than one digit.
+        # Use bash, because sh cannot redirect descriptors with more than one digit.
         self.process = subprocess.Popen(
             ["bash", "-c", pipe, "chromium", *options],
             pass_fds=(to_read, to_write),
@@ -82,7 +84,7 @@ class Browser:
         shutil.rmtree(self.profile, ignore_errors=True)
 
     def command(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Sends a command and returns its result. Notes what the page logs in between."""
+        """Sends a command and returns its result. Records what the page logs in the meantime."""
         self._count += 1
         message: dict[str, Any] = {"id": self._count, "method": method, "params": parameters}
         if self._session:
@@ -91,14 +93,14 @@ class Browser:
         while data:
             data = data[os.write(self._out, data) :]
         while True:
-            answer = self._receive()
-            if answer.get("id") == self._count:
-                if "error" in answer:
-                    raise RuntimeError(f"{method}: {answer['error']}")
-                result: dict[str, Any] = answer["result"]
+            response = self._receive()
+            if response.get("id") == self._count:
+                if "error" in response:
+                    raise RuntimeError(f"{method}: {response['error']}")
+                result: dict[str, Any] = response["result"]
                 return result
-            if answer.get("method") in ("Log.entryAdded", "Runtime.exceptionThrown"):
-                self.logged.append(json.dumps(answer["params"]))
+            if response.get("method") in ("Log.entryAdded", "Runtime.exceptionThrown"):
+                self.logged.append(json.dumps(response["params"]))
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._rest:
@@ -111,21 +113,22 @@ class Browser:
         return message
 
     def evaluate(self, expression: str) -> Any:
-        answer = self.command(
+        response = self.command(
             "Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True
         )
-        if "exceptionDetails" in answer:
-            raise RuntimeError(f"{expression}: {answer['exceptionDetails']}")
-        return answer["result"].get("value")
+        if "exceptionDetails" in response:
+            raise RuntimeError(f"{expression}: {response['exceptionDetails']}")
+        return response["result"].get("value")
 
     def until(self, expression: str) -> float:
         """Waits until the expression is true, and returns the seconds that it took."""
         start = time.monotonic()
-        # An element would come back as an empty object.
+        # Convert to a boolean in the browser, because an element would be serialized as an empty
+        # object.
         while not self.evaluate(f"Boolean({expression})"):
-            if time.monotonic() > start + PATIENCE_S:
+            if time.monotonic() > start + TIMEOUT_S:
                 text = self.evaluate("document.body.innerText")
-                raise AssertionError(f"waited in vain: {expression}\n{text}\n{self.logged}")
+                raise AssertionError(f"timed out waiting: {expression}\n{text}\n{self.logged}")
             time.sleep(0.02)
         return time.monotonic() - start
 
@@ -147,13 +150,15 @@ class Browser:
         self.command("Emulation.setEmulatedMedia", features=[feature])
 
     def click(self, selector: str) -> None:
-        """Clicks where the element is, so that one that is covered or hidden gets no click."""
+        """Clicks at the position of an element, so that a covered or hidden element gets no
+        click.
+        """
         with self.pressed(selector):
             pass
 
     @contextmanager
     def pressed(self, selector: str) -> Iterator[None]:
-        """Keeps the mouse button down where the element was at the beginning."""
+        """Holds the mouse button down at the initial position of an element."""
         self.until(f"document.querySelector({json.dumps(selector)})?.getClientRects().length > 0")
         x, y = self.evaluate(
             f"(() => {{ const element = document.querySelector({json.dumps(selector)});"
@@ -167,7 +172,7 @@ class Browser:
         self.command("Input.dispatchMouseEvent", type="mouseReleased", **mouse)
 
     def write(self, text: str) -> None:
-        """Writes where the focus is."""
+        """Types text into the focused element."""
         self.command("Input.insertText", text=text)
 
     def press(self, key: str) -> None:
@@ -177,10 +182,10 @@ class Browser:
         self.command("Input.dispatchKeyEvent", type="keyUp", **common)
 
     def tree(self) -> list[tuple[str, str]]:
-        """The role and the name of all that a screen reader tells."""
+        """Returns the role and the name of every node that a screen reader announces."""
         nodes = self.command("Accessibility.getFullAXTree")["nodes"]
-        told = [node for node in nodes if not node["ignored"]]
-        return [(it["role"]["value"], it.get("name", {}).get("value", "")) for it in told]
+        seen = [node for node in nodes if not node["ignored"]]
+        return [(it["role"]["value"], it.get("name", {}).get("value", "")) for it in seen]
 
     def picture(self, path: Path) -> None:
         picture = self.command("Page.captureScreenshot", captureBeyondViewport=False)

@@ -1,7 +1,8 @@
-"""Contrast by WCAG 2.2 at level AA, from the styles that the browser computed."""
+"""Checks contrast according to WCAG 2.2 level AA, from the browser's computed styles."""
 
-# An expression for all that is too faint: text below 4.5 to 1 in any size, and bars and the edges of fields below 3 to 1.
-FAINT = """(() => {
+# An expression that lists all elements with too little contrast: below 4.5:1 for text of any size,
+# and below 3:1 for bars and the borders of fields.
+LOW_CONTRAST = """(() => {
   const pen = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
   // Paints colours over each other, and returns the relative luminance of the result.
   const luminance = (colours) => {

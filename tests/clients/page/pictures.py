@@ -1,7 +1,9 @@
-"""Draws the page in a real browser, in front of a real cluster: pictures.py PROGRAM FOLDER [PORT]
+"""Takes screenshots of the web UI with a real browser and cluster: pictures.py PROGRAM FOLDER
+[PORT]
 
-It plays a team's afternoon in half a minute, and the browser stretches these seconds to hours. All pictures go into FOLDER.
-Those of the manual also go into docs/images, with fewer colours. Needs chromium and pngquant; the font is Inter if installed.
+It simulates a team's afternoon in half a minute, and stretches these seconds to hours in the
+browser. All screenshots are written to FOLDER. Those for the manual are also written to
+docs/images, with fewer colours. Requires chromium and pngquant. The font is Inter, if installed.
 """
 
 from __future__ import annotations
@@ -21,13 +23,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from browser import PATIENCE_S, Browser
+from browser import TIMEOUT_S, Browser
 
 MANUAL = {"page": "page", "lock": "page-lock", "phone": "page-phone", "no-majority": "page-no-majority"}
 IMAGES = Path(__file__).resolve().parents[3] / "docs/images"
 HOUR_MS = 3_600_000
-# Moves the times in all answers that the page reads: each `[real, shown]` is one moment, and those between two follow evenly.
-# Grants from before the first one are left out.
+# Rewrites the timestamps in all responses that the web UI reads. Each `[real, shown]` maps one
+# time, and times between two marks are interpolated. Grants before the first mark are dropped.
 STRETCH = """((marks) => {
   const at = (time) => {
     const next = marks.findIndex(([real]) => real > time);
@@ -58,8 +60,8 @@ def job(project: str, number: int) -> str:
     return f"https://github.com/acme/{project}/actions/runs/{number}"
 
 
-class Studio:
-    """A cluster, and a browser that draws its page."""
+class Screenshots:
+    """A cluster, and a browser that takes screenshots of its web UI."""
 
     def __init__(self, port: int, folder: Path, browser: Browser) -> None:
         self.node = self.page = f"http://127.0.0.1:{port}"
@@ -70,12 +72,14 @@ class Studio:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.node + path, data, method=method)
         with urllib.request.urlopen(request, timeout=60) as response:
-            answer: dict[str, Any] = json.load(response)
-        return answer
+            result: dict[str, Any] = json.load(response)
+        return result
 
     def find_leader(self) -> None:
-        """Waits for the cluster, and turns to its leader, which knows most about the members."""
-        deadline = time.monotonic() + PATIENCE_S
+        """Waits for the cluster, and switches to its leader, which has the status of all
+        members.
+        """
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             try:
                 cluster = self.call("GET", "/v1/cluster")
@@ -88,8 +92,8 @@ class Studio:
             time.sleep(0.2)
         sys.exit("the cluster did not start")
 
-    def ask(self, lock: str, name: str, reason: str = "", **fields: object) -> None:
-        """Takes a lock under a name, or a place in its queue."""
+    def acquire(self, lock: str, name: str, reason: str = "", **fields: object) -> None:
+        """Acquires a lock under a holder name, or joins its queue."""
         metadata = {"reason": reason} if reason else {}
         body = {"as": name, "ttl_ms": 900_000, "background": True, "metadata": metadata, **fields}
         self.call("POST", f"/v1/locks/{quote(lock)}", body)
@@ -98,13 +102,13 @@ class Studio:
         self.call("POST", "/v1/holders/release", {"as": name})
 
     def draw(self, name: str, until: str, fragment: str = "", size: tuple[int, int] = (1280, 800)) -> None:
-        """Draws the page once it has an element that `until` selects."""
+        """Takes a screenshot once an element matches the selector `until`."""
         self.browser.resize(*size)
         self.browser.open("about:blank")
         self.browser.open(f"{self.page}/{fragment}")
         self.browser.until(f"document.querySelector({json.dumps(until)})")
-        answered = "performance.getEntriesByType('resource').some((it) => it.name.includes('history?prefix'))"
-        self.browser.until(f"{answered} && !document.querySelector('#may').hidden")
+        has_history = "performance.getEntriesByType('resource').some((it) => it.name.includes('history?prefix'))"
+        self.browser.until(f"{has_history} && !document.querySelector('#may').hidden")
         self.browser.until("document.querySelector('#status').textContent !== 'Not live'")
         if name != "no-majority":
             self.browser.until("document.querySelector('#status.live')")
@@ -112,34 +116,34 @@ class Studio:
         self.browser.picture(self.folder / f"{name}.png")
 
 
-def five_locks(studio: Studio) -> None:
-    studio.ask("prod/web", job("shop", 4081), "version 1.38")
-    studio.ask("stage/web", "ben", "demo for the board", ttl_ms=None, max_hold_ms=3 * HOUR_MS)
-    studio.ask("nightly/report", "cron on runner-7")
-    studio.ask("leader/billing", "billing-2", "active instance")
-    studio.ask("test/browsers", "e2e 40", mode="permits", permits=1, limit=4)
-    studio.draw("five-locks", "#rows tr:nth-child(5)")
+def five_locks(screenshots: Screenshots) -> None:
+    screenshots.acquire("prod/web", job("shop", 4081), "version 1.38")
+    screenshots.acquire("stage/web", "ben", "demo for the board", ttl_ms=None, max_hold_ms=3 * HOUR_MS)
+    screenshots.acquire("nightly/report", "cron on runner-7")
+    screenshots.acquire("leader/billing", "billing-2", "active instance")
+    screenshots.acquire("test/browsers", "e2e 40", mode="permits", permits=1, limit=4)
+    screenshots.draw("five-locks", "#rows tr:nth-child(5)")
     for name in (job("shop", 4081), "ben", "cron on runner-7", "billing-2", "e2e 40"):
-        studio.release(name)
+        screenshots.release(name)
 
 
-def deployments(studio: Studio, lock: str, project: str, end: float) -> None:
-    """Jobs come and go, and some wait for each other."""
-    chance = random.Random(lock)
-    number = chance.randrange(1_000, 4_000)
+def deployments(screenshots: Screenshots, lock: str, project: str, end: float) -> None:
+    """Simulates a series of deployment jobs, some of which wait for each other."""
+    rng = random.Random(lock)
+    number = rng.randrange(1_000, 4_000)
     for version in range(30, 42):
-        time.sleep(chance.uniform(0.4, 2.0))
+        time.sleep(rng.uniform(0.4, 2.0))
         if time.time() > end - 2:
             return
-        jobs = [job(project, number + 2 * version + it) for it in range(chance.choice([1, 1, 2]))]
+        jobs = [job(project, number + 2 * version + it) for it in range(rng.choice([1, 1, 2]))]
         for name in jobs:
-            studio.ask(lock, name, f"version 1.{version}")
+            screenshots.acquire(lock, name, f"version 1.{version}")
         for name in jobs:
-            time.sleep(chance.uniform(0.6, 1.4))
-            studio.release(name)
+            time.sleep(rng.uniform(0.6, 1.4))
+            screenshots.release(name)
 
 
-def afternoon(studio: Studio) -> None:
+def afternoon(screenshots: Screenshots) -> None:
     marks: list[tuple[float, int]] = []
 
     def minutes_ago(minutes: int) -> None:
@@ -155,71 +159,71 @@ def afternoon(studio: Studio) -> None:
         "test/browsers": "e2e",
     }
     with ThreadPoolExecutor() as pool:
-        played = [pool.submit(deployments, studio, *it, time.time() + 18) for it in projects.items()]
+        played = [pool.submit(deployments, screenshots, *it, time.time() + 18) for it in projects.items()]
         time.sleep(11)
-        studio.ask("stage/web", "ben", "demo for the board", ttl_ms=None, max_hold_ms=3 * HOUR_MS)
+        screenshots.acquire("stage/web", "ben", "demo for the board", ttl_ms=None, max_hold_ms=3 * HOUR_MS)
         for it in played:
             it.result()
     minutes_ago(34)
-    studio.ask("stage/api", job("api", 5120), "load test of build 500")
+    screenshots.acquire("stage/api", job("api", 5120), "load test of build 500")
     minutes_ago(30)
     for number in range(1, 8):
-        studio.ask("stage/api", job("api", 5120 + number), f"build {500 + number}")
+        screenshots.acquire("stage/api", job("api", 5120 + number), f"build {500 + number}")
     minutes_ago(16)
-    studio.ask("prod/web", job("shop", 4127), "version 1.42")
+    screenshots.acquire("prod/web", job("shop", 4127), "version 1.42")
     minutes_ago(13)
     freeze = {"name": "prod/", "owner": "anna", "reason": "database migration", "except": ["prod/status"]}
-    studio.call("POST", "/v1/freezes", {**freeze, "for_ms": 2 * HOUR_MS})
+    screenshots.call("POST", "/v1/freezes", {**freeze, "for_ms": 2 * HOUR_MS})
     minutes_ago(10)
-    studio.ask("prod/web", job("shop", 4131), "version 1.43")
-    studio.ask("prod/web", "cleo", "hotfix INC-42")
+    screenshots.acquire("prod/web", job("shop", 4131), "version 1.43")
+    screenshots.acquire("prod/web", "cleo", "hotfix INC-42")
     for number in (41, 42, 43):
-        studio.ask("test/browsers", f"e2e {number}", mode="permits", permits=1, limit=4)
-    studio.ask("nightly/report", "cron", "sales report", owner="cron@runner-7:4711")
+        screenshots.acquire("test/browsers", f"e2e {number}", mode="permits", permits=1, limit=4)
+    screenshots.acquire("nightly/report", "cron", "sales report", owner="cron@runner-7:4711")
     minutes_ago(4)
     minutes_ago(0)
     moments = [[real * 1_000, (marks[-1][0] - 60 * minutes) * 1_000] for real, minutes in marks]
-    studio.browser.command("Page.addScriptToEvaluateOnNewDocument", source=f"{STRETCH}({moments})")
+    screenshots.browser.command("Page.addScriptToEvaluateOnNewDocument", source=f"{STRETCH}({moments})")
     day = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) + timedelta(days=3)
     once = {"from": day.isoformat(), "until": (day + timedelta(hours=4)).isoformat()}
-    studio.call("POST", "/v1/freezes", {"name": "prod/", "owner": "anna", "reason": "winter sale", **once})
+    screenshots.call("POST", "/v1/freezes", {"name": "prod/", "owner": "anna", "reason": "winter sale", **once})
     weekly = {"every": f"{day + timedelta(days=2):%a} 18:00 to 23:00".lower(), "zone": "Europe/Berlin"}
-    studio.call("POST", "/v1/freezes", {"name": "stage/", "as": "freezes.toml", "reason": "backup", **weekly})
+    screenshots.call("POST", "/v1/freezes", {"name": "stage/", "as": "freezes.toml", "reason": "backup", **weekly})
 
 
-def draw_all(studio: Studio, nodes: list[int]) -> None:
-    # It is afternoon in the browser. The sign of these zones is reversed.
+def draw_all(screenshots: Screenshots, nodes: list[int]) -> None:
+    # Choose a time zone in which it is afternoon. The sign of the Etc/GMT zones is inverted.
     behind = (datetime.now(UTC).hour - 15 + 14) % 24 - 14
-    studio.browser.command("Emulation.setTimezoneOverride", timezoneId=f"Etc/GMT{behind:+}")
-    studio.browser.command("Emulation.setScrollbarsHidden", hidden=True)
-    studio.draw("empty", "#empty code")
-    five_locks(studio)
-    afternoon(studio)
-    studio.draw("page", "#rows .bar.frozen", size=(1280, 765))
-    studio.draw("phone", "#freezes li", size=(390, 770))
-    studio.browser.prefer("dark")
-    studio.draw("dark", "#rows .bar.frozen")
-    studio.draw("lock", "#history li", "#lock=stage/api")
-    studio.browser.prefer("light")
-    studio.draw("phone-lock", "#history li", "#lock=prod/web", (390, 1100))
-    here = studio.call("GET", "/v1/cluster")["node_id"]
+    screenshots.browser.command("Emulation.setTimezoneOverride", timezoneId=f"Etc/GMT{behind:+}")
+    screenshots.browser.command("Emulation.setScrollbarsHidden", hidden=True)
+    screenshots.draw("empty", "#empty code")
+    five_locks(screenshots)
+    afternoon(screenshots)
+    screenshots.draw("page", "#rows .bar.frozen", size=(1280, 765))
+    screenshots.draw("phone", "#freezes li", size=(390, 770))
+    screenshots.browser.prefer("dark")
+    screenshots.draw("dark", "#rows .bar.frozen")
+    screenshots.draw("lock", "#history li", "#lock=stage/api")
+    screenshots.browser.prefer("light")
+    screenshots.draw("phone-lock", "#history li", "#lock=prod/web", (390, 1100))
+    here = screenshots.call("GET", "/v1/cluster")["node_id"]
     others = [pid for node_id, pid in enumerate(nodes, 1) if node_id != here]
     try:
         for pid in others:
             os.kill(pid, signal.SIGSTOP)
-        studio.draw("no-majority", "#outage b", size=(1280, 470))
+        screenshots.draw("no-majority", "#outage b", size=(1280, 470))
     finally:
         for pid in others:
             os.kill(pid, signal.SIGCONT)
-    studio.find_leader()
-    studio.call("POST", "/v1/freezes/lift", {"name": "prod/", "reason": "done"})
-    studio.draw("busy-day", "#rows .bar.frozen")
+    screenshots.find_leader()
+    screenshots.call("POST", "/v1/freezes/lift", {"name": "prod/", "reason": "done"})
+    screenshots.draw("busy-day", "#rows .bar.frozen")
     for first in range(0, 2_000, 50):
-        session = studio.call("POST", "/v1/sessions", {"owner": "importer", "ttl_ms": 600_000})
+        session = screenshots.call("POST", "/v1/sessions", {"owner": "importer", "ttl_ms": 600_000})
         locks = [{"name": f"customers/{number:04}"} for number in range(first, first + 50)]
-        studio.call("POST", "/v1/locks", {"session_id": session["session_id"], "locks": locks})
-    studio.ask("customers/1987", "invoice run")
-    studio.draw("2000-locks", "#pages:not([hidden])")
+        screenshots.call("POST", "/v1/locks", {"session_id": session["session_id"], "locks": locks})
+    screenshots.acquire("customers/1987", "invoice run")
+    screenshots.draw("2000-locks", "#pages:not([hidden])")
 
 
 def main(program: str, folder: str, port: str = "7600") -> None:
@@ -227,10 +231,10 @@ def main(program: str, folder: str, port: str = "7600") -> None:
     cluster = subprocess.Popen([program, "dev", "--port-base", port], stdout=subprocess.DEVNULL)
     browser = Browser()
     try:
-        studio = Studio(int(port), Path(folder), browser)
-        studio.find_leader()
+        screenshots = Screenshots(int(port), Path(folder), browser)
+        screenshots.find_leader()
         children = Path(f"/proc/{cluster.pid}/task").glob("*/children")
-        draw_all(studio, sorted(int(pid) for it in children for pid in it.read_text().split()))
+        draw_all(screenshots, sorted(int(pid) for it in children for pid in it.read_text().split()))
     finally:
         browser.close()
         cluster.terminate()

@@ -1,6 +1,7 @@
-"""What a page of another site can do to a node through the browser of its reader: nothing.
+"""Tests that a page from another origin cannot use a visitor's browser to access a node.
 
-OARLOCK_NODE is the address of a node of a new cluster with all surfaces, and OARLOCK_REDIS its port for Redis.
+OARLOCK_NODE is the address of a node in a new cluster with all protocols enabled, and OARLOCK_REDIS
+is its Redis address.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from browser import Browser
 
 NODE = os.environ["OARLOCK_NODE"]
 REDIS = os.environ["OARLOCK_REDIS"]
-# Its owner lets it lead to the reader's machine.
+# A foreign host name that resolves to loopback, as in DNS rebinding.
 NAME = "page.example"
 ID = "0123456789abcdef0123456789abcdef"
 HOLD = f"/v1/hold/held?owner=page&request_id={ID}"
-# Those of other lock systems. The description of the API names all others.
-SURFACES = [
+# The paths of the compatibility protocols. The OpenAPI document lists all others.
+COMPATIBILITY_PATHS = [
     "/lockgate/a/acquire",
     "/lockgate/a/renew-lease",
     "/lockgate/a/release",
@@ -44,7 +45,7 @@ SURFACES = [
     "/terraform-unlock/a",
     "/none",
 ]
-# Sends requests as pages can, and tells their status where the browser lets the page read it.
+# Sends requests with `fetch`, and returns their status, or 0 if the browser hides it from the page.
 SEND = """(async (node, calls) => {
   const status = async ([method, path, mode]) => {
     const body = method === 'GET' ? undefined : '{"owner":"page","ttl_ms":600000}';
@@ -53,7 +54,7 @@ SEND = """(async (node, calls) => {
   };
   return Promise.all(calls.map(status));
 })"""
-# Some requests that are no fetch.
+# Sends requests without `fetch`: an image, an event stream, a WebSocket and a form.
 OTHERS = """(async (node, hold) => {
   const ends = (it) => new Promise((done) => { it.onload = it.onerror = it.onclose = done; });
   const image = new Image();
@@ -72,7 +73,7 @@ OTHERS = """(async (node, hold) => {
 
 
 class Foreign(BaseHTTPRequestHandler):
-    """A page of another site."""
+    """Serves the page of the other origin."""
 
     def do_GET(self) -> None:
         self.send_response(200)
@@ -85,8 +86,8 @@ class Foreign(BaseHTTPRequestHandler):
         pass
 
 
-def ask(path: str, body: bytes | None = None, token: str = "") -> tuple[int, str]:
-    """A request of a program."""
+def send_direct(path: str, body: bytes | None = None, token: str = "") -> tuple[int, str]:
+    """Sends a request directly, without the browser."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     request = urllib.request.Request(f"http://{NODE}{path}", body, headers)
     try:
@@ -96,9 +97,9 @@ def ask(path: str, body: bytes | None = None, token: str = "") -> tuple[int, str
         return error.code, error.read().decode()
 
 
-def answers(token: str) -> Counter[tuple[str, str]]:
-    """How often the node gave each status on each route."""
-    text = ask("/metrics", token=token)[1]
+def status_counts(token: str) -> Counter[tuple[str, str]]:
+    """Returns the node's request counters, by route and status."""
+    text = send_direct("/metrics", token=token)[1]
     line = r'^oarlock_http_requests_total\{route="(.*?)",status="(\d+)"\} (\d+)'
     found = re.findall(line, text, re.MULTILINE)
     return Counter({(route, status): int(count) for route, status, count in found})
@@ -113,43 +114,44 @@ class ForeignPages(unittest.TestCase):
         self.addCleanup(server.shutdown)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self.port = server.server_port
-        paths = json.loads(ask("/openapi.json")[1])["paths"]
+        paths = json.loads(send_direct("/openapi.json")[1])["paths"]
         native = [path.replace("{name}", "a").replace("{id}", ID) for path in paths]
-        self.paths = [path.replace("{file}", "main.js") for path in native] + SURFACES
+        self.paths = [path.replace("{file}", "main.js") for path in native] + COMPATIBILITY_PATHS
 
     def send(self, calls: list[tuple[str, str, str]], node: str) -> list[int]:
         statuses = self.browser.evaluate(f"{SEND}({json.dumps(node)}, {json.dumps(calls)})")
         self.assertEqual(len(statuses), len(calls))
         return list(statuses)
 
-    def refuses_pages_of_other_sites(self, token: str) -> None:
-        # The page of the node may still load parts of itself.
+    def assert_rejects_foreign_origins(self, token: str) -> None:
+        # Navigate away first, because the node's web UI may still be loading its resources.
         self.browser.open(f"http://127.0.0.1:{self.port}/")
-        before = answers(token)
+        before = status_counts(token)
         ways = [("GET", "no-cors"), ("POST", "no-cors"), ("DELETE", "cors"), ("GET", "cors")]
         calls = [(method, path, mode) for path in self.paths for method, mode in ways]
-        # Another host, and another port of the same one.
+        # Another host, and another port of the same host.
         for host in (NAME, "127.0.0.1"):
             self.browser.open(f"http://{host}:{self.port}/")
             self.assertEqual(set(self.send(calls, f"http://{NODE}")), {0}, "it reads nothing")
             self.browser.evaluate(f"{OTHERS}({json.dumps(f'http://{NODE}')}, {json.dumps(HOLD)})")
-        told = answers(token) - before
+        seen = status_counts(token) - before
         own = {("/metrics", "200")}
-        self.assertEqual({it for it in told if it[1] != "403"} - own, set())
-        self.assertGreaterEqual(sum(told.values()), 2 * len(calls))
+        self.assertEqual({it for it in seen if it[1] != "403"} - own, set())
+        self.assertGreaterEqual(sum(seen.values()), 2 * len(calls))
 
-    def test_a_page_of_another_site_reads_and_changes_nothing(self) -> None:
-        self.refuses_pages_of_other_sites("")
+    def test_foreign_origin_cannot_read_or_write(self) -> None:
+        self.assert_rejects_foreign_origins("")
         script = "fetch('http://%s', { method: 'POST', mode: 'no-cors', body: 'SET a b\\r\\n' }).catch(() => 0)"
         self.browser.evaluate(script % REDIS)
 
-        # The browser takes it for a page of the node, whose address its name has now.
+        # DNS rebinding: the foreign name now resolves to the node, so the browser sees the same
+        # origin.
         self.browser.open(f"http://{NAME}:{NODE.split(':')[1]}/")
         calls = [(method, path, "cors") for path in self.paths for method in ("GET", "POST", "DELETE")]
         self.assertEqual(set(self.send(calls, "")), {403})
         self.assertIn("api_names", self.browser.evaluate("document.body.innerText"))
 
-        # Users follow links of other pages, which take no lock.
+        # Following a link from another site may open the web UI, but must not acquire a lock.
         self.browser.open(f"http://{NAME}:{self.port}/")
         self.browser.evaluate(f"void (location = 'http://{NODE}{HOLD}')")
         self.browser.until("document.body?.innerText.includes('it would take a lock')")
@@ -157,11 +159,11 @@ class ForeignPages(unittest.TestCase):
         self.browser.evaluate(f"void (location = 'http://{NODE}/')")
         self.browser.until("document.querySelector('#status.live')")
 
-        self.assertEqual(json.loads(ask("/v1/locks")[1])["locks"], [])
-        self.assertEqual(ask("/terraform/a")[0], 204, "no state was written")
+        self.assertEqual(json.loads(send_direct("/v1/locks")[1])["locks"], [])
+        self.assertEqual(send_direct("/terraform/a")[0], 204, "no state was written")
 
-        token = json.loads(ask("/v1/tokens/init", b'{"name":"admin"}')[1])["access_token"]
-        self.refuses_pages_of_other_sites(token)
+        token = json.loads(send_direct("/v1/tokens/init", b'{"name":"admin"}')[1])["access_token"]
+        self.assert_rejects_foreign_origins(token)
         self.browser.open(f"http://{NAME}:{NODE.split(':')[1]}/")
         self.assertEqual(self.send([("GET", "/v1/locks", "cors")], ""), [401])
 

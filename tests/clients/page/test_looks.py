@@ -1,4 +1,4 @@
-"""The page for a screen reader, for weak eyes and on a phone, with every kind of lock on it."""
+"""Accessibility, contrast and small screens, with every kind of lock in the web UI."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import unittest
 from datetime import UTC, datetime, timedelta
 from urllib.parse import quote
 
-from contrast import FAINT
+from contrast import LOW_CONTRAST
 from test_page import JOB, Page, call, freeze, reserve, row, take, wait
 
 WORD = "AVeryLongWordWithoutASpace" * 4
@@ -33,14 +33,14 @@ class Looks(Page):
         call("POST", "/v1/freezes", {"name": LONG, "owner": WORD, "reason": WORD, **times})
 
     def open_all(self, lock: str) -> None:
-        """Opens a lock and all that folds."""
+        """Opens the details of a lock, and expands all collapsed sections."""
         self.open(f"#lock={quote(lock, safe='')}")
         self.browser.until(f"{row('stage/free')} && document.querySelector('#history li')")
         self.shows("#plans", "1 planned")
         self.shows("#cluster", "node")
         self.browser.evaluate("for (const it of document.querySelectorAll('details')) it.open = true")
 
-    def test_a_screen_reader_finds_roles_and_names(self) -> None:
+    def test_accessibility_tree_has_roles_and_names(self) -> None:
         self.open_all("prod/web")
         tree = self.browser.tree()
         for expected in [
@@ -74,10 +74,10 @@ class Looks(Page):
         self.assertIn(("textbox", "Your name"), [(role, name.strip()) for role, name in dialog])
         self.assertEqual([role for role, name in tree + dialog if role in CONTROLS and not name], [])
 
-    def test_texts_bars_and_fields_have_the_contrast_of_wcag_aa(self) -> None:
+    def test_contrast_meets_wcag_aa(self) -> None:
         self.addCleanup(self.browser.prefer, "")
         self.open_all("stage/closed")
-        # The open lock takes the room of a column.
+        # The details of the lock need the width of an additional column.
         self.browser.resize(1600, 900)
         self.addCleanup(self.browser.resize, 1280, 900)
         self.browser.evaluate("for (const it of document.querySelectorAll('dialog')) it.show()")
@@ -86,11 +86,11 @@ class Looks(Page):
         )
         for scheme in ("light", "dark"):
             self.browser.prefer(scheme)
-            self.assertEqual(self.browser.evaluate(FAINT), [], scheme)
+            self.assertEqual(self.browser.evaluate(LOW_CONTRAST), [], scheme)
         self.browser.evaluate("document.querySelector('#why').style.color = '#444'")
-        self.assertNotEqual(self.browser.evaluate(FAINT), [], "the check notices a faint text")
+        self.assertNotEqual(self.browser.evaluate(LOW_CONTRAST), [], "the check notices a faint text")
 
-    def test_long_names_and_links_scroll_nothing_sideways(self) -> None:
+    def test_long_names_cause_no_horizontal_scrolling(self) -> None:
         self.addCleanup(self.browser.resize, 1280, 900)
         scrolled = (
             "[document.documentElement, ...document.querySelectorAll('#lock, dialog[open]')]"
@@ -106,7 +106,7 @@ class Looks(Page):
             self.assertEqual(self.browser.evaluate(wide), [], width)
             self.browser.press("Escape")
 
-    def test_a_phone_has_two_lines_for_a_lock(self) -> None:
+    def test_lock_row_has_two_lines_on_a_phone(self) -> None:
         self.addCleanup(self.browser.resize, 1280, 900)
         self.browser.resize(390, 844)
         self.open("#find=web")

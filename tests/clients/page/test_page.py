@@ -1,4 +1,4 @@
-"""The page for browsers, as users see it: OARLOCK_NODE is the address of a node of a new cluster."""
+"""Tests the web UI as users see it. OARLOCK_NODE is the address of a node in a new cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from urllib.parse import quote
 
 from browser import Browser
-from contrast import FAINT
+from contrast import LOW_CONTRAST
 
 NODE = f"http://{os.environ['OARLOCK_NODE']}"
 JOB = "https://github.com/acme/shop/actions/runs/9823412345"
@@ -26,8 +26,8 @@ def call(method: str, path: str, body: object = None, token: str = "") -> dict[s
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     request = urllib.request.Request(NODE + path, data, headers, method=method)
     with urllib.request.urlopen(request, timeout=60) as response:
-        answer: dict[str, Any] = json.load(response)
-    return answer
+        result: dict[str, Any] = json.load(response)
+    return result
 
 
 def take(lock: str, owner: str, **fields: object) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def take(lock: str, owner: str, **fields: object) -> dict[str, Any]:
 
 
 def reserve(lock: str, name: str, **fields: object) -> dict[str, Any]:
-    """Takes a lock or a place in its queue, as `oarlock lock --background` does."""
+    """Acquires a lock or joins its queue, as `oarlock lock --background` does."""
     body = {"as": name, "ttl_ms": None, "background": True, **fields}
     return call("POST", f"/v1/locks/{quote(lock)}", body)
 
@@ -47,7 +47,7 @@ def freeze(name: str, **fields: object) -> dict[str, Any]:
 
 
 def wait(lock: str, owner: str) -> None:
-    """Leaves a place in the queue behind, which the connection need not keep."""
+    """Queues a waiter whose grace period outlasts the test, and disconnects."""
     request = urllib.request.Request(
         f"{NODE}/v1/locks/{quote(lock)}",
         json.dumps({"owner": owner, "ttl_ms": 600_000, "wait_ms": 600_000, "grace_ms": 300_000}).encode(),
@@ -58,7 +58,7 @@ def wait(lock: str, owner: str) -> None:
 
 
 def row(lock: str) -> str:
-    """An expression for the texts of a lock by the classes of its cells, or undefined."""
+    """Returns an expression for the cell texts of a lock's row by CSS class, or undefined."""
     return (
         "[...document.querySelectorAll('#rows tr')].map((row) => Object.fromEntries([...row.cells]"
         ".map((cell) => [cell.className, (cell.className === 'lock' ? cell.textContent : cell.innerText)"
@@ -85,12 +85,14 @@ class Page(unittest.TestCase):
         self.browser.until(f"{element}?.checkVisibility() && {matches}")
 
     def settle(self) -> None:
-        """Waits for all answers that move the open lock, so that a click hits its button."""
+        """Waits for all responses that shift the layout of the details, so that a click hits its
+        button.
+        """
         for selector in ("#freezes li", "#numbers li", "#may span", "#cluster summary"):
             self.shows(selector, ".")
 
     def enter(self, fields: dict[str, str]) -> None:
-        """Sets fields of the open dialog by their ids, sends it, and waits until it has closed."""
+        """Fills in the open dialog by field id, submits it, and waits until it has closed."""
         for field, value in fields.items():
             element = f"document.getElementById('{field}')"
             self.assertTrue(self.browser.evaluate(f"{element}.checkVisibility()"), field)
@@ -106,11 +108,11 @@ class Page(unittest.TestCase):
 
 
 class Locks(Page):
-    def test_a_lock_appears_waits_and_changes_hands_within_a_second(self) -> None:
+    def test_lock_changes_appear_within_a_second(self) -> None:
         self.open("#prefix=live/")
         self.browser.until("document.querySelector('#status.live')")
         times = []
-        # The machine may be busy for a moment: one of several rounds has to be quick, and all have to come.
+        # The host may stall briefly. All updates must arrive, but only one round has to be fast.
         for turn in range(4):
             lock = f"live/{turn}"
             lease = take(lock, "ann")
@@ -122,7 +124,7 @@ class Locks(Page):
             times[-1].append(self.browser.until(f"{row(lock)}.what === 'bob'"))
         self.assertLess(min(max(round) for round in times), 1.0, times)
 
-    def test_a_row_says_who_holds_a_lock_why_and_until_when(self) -> None:
+    def test_row_shows_holder_reason_and_expiry(self) -> None:
         reserve("who/named", "run 17", owner="job 2", ttl_ms=600_000)
         reserve("who/named", "anna")
         reserve("who/person", "ben", max_hold_ms=28_800_000, metadata={"reason": "demo"})
@@ -144,7 +146,7 @@ class Locks(Page):
             self.assertRegex(self.browser.evaluate(row(f"who/{lock}"))[column], f"^{pattern}$")
         self.shows("#numbers", r"5 held\s+1 waiting.*longest wait: anna for who/named")
 
-    def test_a_lock_that_a_failed_job_keeps_says_how_to_release_it(self) -> None:
+    def test_lock_kept_after_a_failure_shows_release_advice(self) -> None:
         program = [os.environ["OARLOCK_BIN"], "--endpoint", os.environ["OARLOCK_NODE"]]
         failing = ["run", "failed", "--on-failure", "keep", "--", "false"]
         self.assertEqual(subprocess.run(program + failing, check=False).returncode, 1)
@@ -153,10 +155,10 @@ class Locks(Page):
         self.browser.until(row("failed"))
         self.assertEqual(self.browser.evaluate(row("failed"))["state"], "kept")
 
-    def test_a_forced_release_asks_for_the_reason(self) -> None:
+    def test_force_release_requires_a_reason(self) -> None:
         token = take("stuck", "runner 7")["token"]
         self.open("#lock=stuck")
-        # The list moves what is below.
+        # Wait for the list, because it shifts the elements below it.
         self.browser.until(row("stuck"))
         self.browser.click("#holders button")
         self.browser.until("document.querySelector('#force[open]')")
@@ -169,7 +171,7 @@ class Locks(Page):
         grant = call("GET", f"/v1/history?token={token}")
         self.assertEqual(grant["reason"], "runner 7 & its <b>disk</b> died")
         self.browser.until("!document.querySelector('#force[open]')")
-        # It stays closed for the rest of the lease, until an operator opens it.
+        # The lock stays in lock-delay for the rest of the lease, until an operator ends the delay.
         self.shows("#why", "^Closed until .* Taken from runner 7: runner 7 & its")
         self.browser.until(f"{row('stuck')}.state === 'closed'")
         self.browser.click("#open-lock")
@@ -178,7 +180,7 @@ class Locks(Page):
         self.shows("#why", "^Free")
         self.shows("#advice", "Reserve it now:\\s+oarlock lock stuck --for 1h")
 
-    def test_names_and_metadata_stay_text(self) -> None:
+    def test_names_and_metadata_are_escaped(self) -> None:
         take(HOSTILE, HOSTILE, metadata={HOSTILE: HOSTILE, "reason": HOSTILE})
         wait(HOSTILE, HOSTILE)
         freeze(HOSTILE, owner=HOSTILE, reason=HOSTILE)
@@ -197,7 +199,7 @@ class Locks(Page):
         self.assertEqual(shlex.split(command), ["oarlock", "lock", HOSTILE, "--for", "1h", "--wait"])
         self.enter({"lift-reason": "done"})
 
-    def test_only_harmless_addresses_of_the_web_become_links(self) -> None:
+    def test_only_safe_urls_become_links(self) -> None:
         texts = [
             "javascript:window.hurt=1",
             "data:text/html,x",
@@ -219,20 +221,20 @@ class Locks(Page):
             ],
         )
 
-    def test_a_click_counts_while_an_answer_comes(self) -> None:
+    def test_click_survives_a_concurrent_update(self) -> None:
         take("busy", "ann")
         self.open("#lock=busy")
         self.browser.until(row("busy"))
-        answers = "performance.getEntriesByType('resource').filter((it) => it.name.includes('/v1/locks/busy?')).length"
+        responses = "performance.getEntriesByType('resource').filter((it) => it.name.includes('/v1/locks/busy?')).length"
         with self.browser.pressed("#holders button"):
-            before = self.browser.evaluate(answers)
+            before = self.browser.evaluate(responses)
             wait("busy", "bob")
-            self.browser.until(f"{answers} > {before}")
-            # What the answer changes is shown by then.
+            self.browser.until(f"{responses} > {before}")
+            # After two frames, the update from the response has been rendered.
             self.browser.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
         self.browser.until("document.querySelector('#force[open]')")
 
-    def test_among_many_locks_a_queue_comes_first_and_a_search_finds_the_others(self) -> None:
+    def test_contended_locks_sort_first_and_search_filters(self) -> None:
         for first in range(0, 2_000, 50):
             session = call("POST", "/v1/sessions", {"owner": "importer", "ttl_ms": 600_000})
             locks = [{"name": f"work/{number:04}"} for number in range(first, first + 50)]
@@ -254,7 +256,7 @@ class Locks(Page):
         self.browser.write(" nothing")
         self.shows("#empty", "No lock begins with work/ and has “worker 117 nothing”")
 
-    def test_the_keyboard_is_enough(self) -> None:
+    def test_all_actions_work_by_keyboard(self) -> None:
         take("keys/one", "ann")
         self.open()
         self.browser.until(row("keys/one"))
@@ -280,7 +282,7 @@ class Locks(Page):
         self.browser.until("document.querySelector('#lock').hidden")
         self.browser.until("document.activeElement.matches('#rows a')")
 
-    def test_members_have_a_role_and_a_lag(self) -> None:
+    def test_members_show_role_and_lag(self) -> None:
         self.open()
         self.shows("#cluster summary", "3 of 3 nodes")
         self.browser.click("#cluster summary")
@@ -292,7 +294,7 @@ class Locks(Page):
         self.assertEqual(sorted(role for role, _ in members), ["follower", "follower", "leader"])
         self.assertTrue(all(lag.isdigit() for _, lag in members), members)
 
-    def test_a_freeze_is_made_changed_and_lifted(self) -> None:
+    def test_freeze_is_created_changed_and_lifted(self) -> None:
         for lock in ("prod/web", "prod/status"):
             take(lock, "ci")
         self.open("#prefix=prod/&lock=prod/api")
@@ -317,7 +319,7 @@ class Locks(Page):
         self.browser.click("#freezes [aria-label^=Change]")
         self.enter({"change-reason": "it takes longer", "change-hours": ""})
         self.shows("#freezes", "until it is lifted.*it takes longer")
-        # New answers move the button, so a click at its former place could miss it.
+        # New responses move the button, so a click at its previous position could miss it.
         self.browser.until("document.querySelector('#lifts button')?.checkVisibility()")
         self.browser.evaluate("document.querySelector('#lifts button').click()")
         self.browser.until("document.getElementById('lift-reason').checkVisibility()")
@@ -325,7 +327,7 @@ class Locks(Page):
         self.browser.until("document.querySelector('#freezes').hidden")
         self.assertEqual(call("GET", "/v1/freezes?prefix=prod/")["freezes"], [])
 
-    def test_a_freeze_is_planned_and_its_plan_removed(self) -> None:
+    def test_scheduled_freeze_is_created_and_removed(self) -> None:
         self.browser.command("Emulation.setTimezoneOverride", timezoneId="Asia/Tokyo")
         self.addCleanup(self.browser.command, "Emulation.setTimezoneOverride", timezoneId="")
         day = datetime.now(UTC) + timedelta(days=3)
@@ -344,7 +346,7 @@ class Locks(Page):
         self.enter({})
         self.shows("#plans", "1 planned freeze .*every .*, Asia/Tokyo")
 
-    def test_spans_dates_and_links_read_as_people_write_them(self) -> None:
+    def test_durations_dates_and_links_are_formatted(self) -> None:
         self.open()
         eve, minute = "+new Date(2026, 11, 24, 18)", 60_000
         for expression, text in [
@@ -377,7 +379,7 @@ class AccessTokens(Page):
         self.assertNotIn("payroll", self.browser.evaluate(everything))
 
     def look_at_all(self, secret: str) -> None:
-        """Leaves the hidden names in as many places as there are."""
+        """Displays the restricted names in as many parts of the web UI as possible."""
         self.use(secret)
         self.browser.evaluate("location.hash = 'find=payroll&lock=payroll/run'")
         self.shows("#why", "payroll-owner")
@@ -388,7 +390,7 @@ class AccessTokens(Page):
         self.browser.click("#times .bar.hold")
         self.shows("#times .about", "payroll-owner")
 
-    def test_the_page_asks_for_a_token_and_shows_what_that_allows_and_no_more(self) -> None:
+    def test_token_is_required_and_limits_what_is_shown(self) -> None:
         self.open()
         self.shows("#empty", "No lock is held.*oarlock run demo")
         self.assertFalse(self.browser.evaluate("document.querySelector('#times').checkVisibility()"))
@@ -411,7 +413,8 @@ class AccessTokens(Page):
         places = "location.href + document.cookie + JSON.stringify(localStorage)"
         self.assertNotIn(secret, self.browser.evaluate(places))
 
-        # A right over some names shows their locks, and the page says that there may be others.
+        # A permission for a prefix shows only those locks, and the web UI says that there may be
+        # others.
         self.use(narrow["access_token"])
         self.assert_nothing_hidden()
         self.shows("#may", "Take locks below ci/.*needs the right force.*only below ci/")
@@ -434,9 +437,9 @@ class AccessTokens(Page):
 
 
 class Outage(Page):
-    """OARLOCK_OTHERS has the process ids of the two other nodes."""
+    """OARLOCK_OTHERS contains the process ids of the two other nodes."""
 
-    def test_a_band_says_that_nothing_is_granted_and_the_freezes_stay(self) -> None:
+    def test_quorum_loss_shows_a_banner_and_keeps_freezes(self) -> None:
         take("prod/web", "ann")
         freeze("prod/")
         self.open()
@@ -455,7 +458,7 @@ class Outage(Page):
         self.assertIn(("alert", ""), self.browser.tree())
         for scheme in ("light", "dark"):
             self.browser.prefer(scheme)
-            self.assertEqual(self.browser.evaluate(FAINT), [], scheme)
+            self.assertEqual(self.browser.evaluate(LOW_CONTRAST), [], scheme)
 
 
 if __name__ == "__main__":

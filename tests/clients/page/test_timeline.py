@@ -1,4 +1,4 @@
-"""The time line of the page: who held, who waited, what was frozen."""
+"""The timeline in the web UI: holders, waiters and freezes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ MINUTE = 60_000
 
 class Timeline(Page):
     def spans(self, expression: str) -> Any:
-        """Evaluates an expression with the functions of spans.js as `it`."""
+        """Evaluates an expression with the module spans.js bound to `it`."""
         return self.browser.evaluate(f"import('/page/spans.js').then((it) => {expression})")
 
-    def test_ten_thousand_grants_are_drawn_within_a_second(self) -> None:
+    def test_ten_thousand_grants_render_within_a_second(self) -> None:
         names = [{"name": f"busy/{number:02}"} for number in range(LOCKS)]
         for turn in range(ROUNDS):
             session = call("POST", "/v1/sessions", {"owner": f"worker {turn}", "ttl_ms": 60_000})
@@ -30,7 +30,7 @@ class Timeline(Page):
         self.assertEqual(len(known), LOCKS * ROUNDS)
 
         def fastest(prefix: str, tracks: int) -> float:
-            """Returns the shortest of five times, because the machine may be busy for a moment."""
+            """Returns the shortest of five measurements, because the host may stall briefly."""
             drawn = f"document.querySelectorAll('#times .track').length === {tracks}"
             times = []
             for _ in range(5):
@@ -38,7 +38,7 @@ class Timeline(Page):
                 times.append(self.browser.until(drawn))
             return min(times)
 
-        # On a slow machine the page of a single lock takes long as well.
+        # On a slow host even the timeline of a single lock is slow, so scale the limit.
         self.assertLess(fastest("busy/", 10), max(1.0, 5 * fastest("busy/00", 1)))
         self.open("#prefix=busy/")
         self.browser.until("document.querySelectorAll('#times .track').length === 10")
@@ -47,7 +47,7 @@ class Timeline(Page):
         self.browser.click("#more-past")
         self.browser.until("document.querySelectorAll('#times .track').length === 30")
 
-    def test_bars_tell_who_held_and_waited_by_mouse_and_keyboard(self) -> None:
+    def test_bars_show_details_by_mouse_and_keyboard(self) -> None:
         lease = take(f"team/{HOSTILE}", HOSTILE, metadata={HOSTILE: HOSTILE})
         wait(f"team/{HOSTILE}", "bob")
         frozen = {"name": "team/", "owner": "eve", "reason": HOSTILE, "for_ms": 600_000}
@@ -59,25 +59,25 @@ class Timeline(Page):
         self.browser.click("#times .bar.hold")
         self.assertIn("hold", self.browser.evaluate("document.activeElement.className"), "no freeze covers it")
         self.browser.until(f"{about}?.includes({json.dumps(f'{HOSTILE}: {HOSTILE}')})")
-        told = set()
+        seen = set()
         for _ in range(3):
-            told.add(self.browser.evaluate("document.activeElement.className.split(' ')[1]"))
+            seen.add(self.browser.evaluate("document.activeElement.className.split(' ')[1]"))
             self.assertEqual(
                 self.browser.evaluate("document.activeElement.getAttribute('aria-label')")[:5],
                 self.browser.evaluate(about)[:5],
             )
             self.browser.press("ArrowLeft")
-        self.assertIn("hold", told)
+        self.assertIn("hold", seen)
         self.browser.press("Escape")
         self.browser.until("!document.querySelector('#times .about')")
-        # The grant that ended is there beside the next one.
+        # The released grant is shown next to the following one.
         call("POST", "/v1/freezes/lift", {"name": "team/", "reason": "done"})
         call("DELETE", f"/v1/leases/{lease['lease_id']}")
         self.open(f"#lock={quote(f'team/{HOSTILE}', safe='')}")
         facts = "document.querySelector('#lock-times .facts')?.textContent"
         self.browser.until(f"{facts}?.includes('usual hold')")
 
-    def test_a_lock_that_a_freeze_leaves_open_is_not_drawn_as_frozen(self) -> None:
+    def test_lock_exempt_from_a_freeze_is_not_drawn_as_frozen(self) -> None:
         for lock in ("open/a", "open/b"):
             take(lock, "ann")
         freeze("open/", **{"except": ["open/b"]})
@@ -88,7 +88,7 @@ class Timeline(Page):
         self.open("#prefix=open/")
         self.browser.until(f"{drawn}.join() === '1,0'")
 
-    def test_the_arithmetic(self) -> None:
+    def test_timeline_helper_functions(self) -> None:
         self.open()
         self.assertIsNone(self.spans("it.median([])"))
         self.assertEqual(self.spans("it.median([10, 9, 1])"), 9)
@@ -105,7 +105,7 @@ class Timeline(Page):
             self.spans("it.ticks(30 * 60000, 200 * 60000, 3, 30 * 60000).map((at) => at / 60000)"),
             [30, 90, 150],
         )
-        # What never waited, or from a node that did not say, has no bar for a wait.
+        # A grant without a wait, or from a node that does not report waits, has no wait bar.
         held = "{ lock: 'a', until: '2026-01-01T00:00:00Z', held_ms: 5, owner: 'ann' }"
         lock = self.spans(f"it.gathered([it.spanOf({held}, 0)], [], 0)[0]")
         self.assertEqual((len(lock["holds"]), lock["waits"]), (1, []))

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# redis-cli: the steps of published guides, each a process of its own, judged by their exact output.
+# redis-cli: runs the steps of published guides, each as a separate process, and checks their exact
+# output.
 set -euo pipefail
 
 address=${OARLOCK_REDIS%%,*}
@@ -11,7 +12,7 @@ return redis.call("del", KEYS[1])'
 extend='if redis.call("get", KEYS[1]) ~= ARGV[1] then return 0 end
 return redis.call("expire", KEYS[1], ARGV[2])'
 
-# The first argument is a pattern for all that redis-cli prints but the last end of line.
+# The first argument is a pattern for the whole output of redis-cli, without the final newline.
 prints() {
     local expected=$1 found
     shift
@@ -49,7 +50,7 @@ prints '' -3 SET "$key" other NX
 prints 1 -3 DEL "$key"
 prints 0 DEL "$key"
 
-# Without a terminal it measures for a second, and prints smallest, largest, mean and count.
+# Without a terminal, it measures for one second and prints minimum, maximum, mean and count.
 prints '[0-9]* [0-9]* [0-9]*.[0-9][0-9] [1-9]*' --latency
 
 locks=5000

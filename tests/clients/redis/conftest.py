@@ -1,4 +1,4 @@
-"""What the tests of Python clients share. `OARLOCK_REDIS` names the servers, as `host:port,…`."""
+"""Shared fixtures for the Python clients. `OARLOCK_REDIS` lists the servers as `host:port,…`."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from collections.abc import Callable
 
 import pytest
 
-#: Each node of the cluster, or one server.
+#: All nodes of the cluster, or a single server.
 ADDRESSES = [
     (host, int(port))
     for host, port in (each.rsplit(":", 1) for each in os.environ["OARLOCK_REDIS"].split(","))
 ]
 HOST, PORT = ADDRESSES[0]
 
-#: Conditions come true within so many seconds, on slow machines too.
-PATIENCE = 20.0
+#: Timeout in seconds for conditions in tests. It is generous, for slow hosts.
+TEST_TIMEOUT = 20.0
 
 
 def eventually(condition: Callable[[], object]) -> None:
-    ends = time.monotonic() + PATIENCE
+    ends = time.monotonic() + TEST_TIMEOUT
     while not condition():
-        assert time.monotonic() < ends, "waited in vain"
+        assert time.monotonic() < ends, "timed out waiting"
         time.sleep(0.005)
 
 
 @pytest.fixture
 def name() -> str:
-    """A lock of this test alone."""
+    """A lock name that is unique to this test."""
     return f"lock:{uuid.uuid4()}"

@@ -1,4 +1,4 @@
-# ruby-redis: the kind of exclusive lease that GitLab takes.
+# ruby-redis: an exclusive lease like the one that GitLab uses.
 
 require "minitest/autorun"
 require "redis"
@@ -57,7 +57,7 @@ class LeaseTest < Minitest::Test
     refute @first.renew
   end
 
-  def test_a_renewal_sets_the_whole_time_again
+  def test_renewal_restores_the_full_ttl
     assert @first.obtain
     @redis.expire(@key, 10)
     assert @first.renew
@@ -72,7 +72,7 @@ class LeaseTest < Minitest::Test
     refute @first.exists?
   end
 
-  def test_a_pipeline_keeps_the_order
+  def test_pipeline_preserves_command_order
     replies = @redis.pipelined do |pipeline|
       pipeline.set(@key, "a", nx: true, ex: 60)
       pipeline.set(@key, "b", nx: true, ex: 60)

@@ -34,10 +34,10 @@ int main(int count, char **arguments)
     connection = redisConnectWithTimeout(arguments[1], atoi(arguments[2]), patience);
     expect("it connects", connection != NULL && !connection->err);
     reply = redisCommand(connection, "SET %s me NX PX 60000", name);
-    expect("a free lock is given", reply != NULL && reply->type == REDIS_REPLY_STATUS && !strcmp(reply->str, "OK"));
+    expect("a free lock is granted", reply != NULL && reply->type == REDIS_REPLY_STATUS && !strcmp(reply->str, "OK"));
     reply = redisCommand(connection, "SET %s other NX PX 60000", name);
-    expect("a held lock is refused", reply != NULL && reply->type == REDIS_REPLY_NIL);
-    expect("a stranger cannot release it", release(name, "other") == 0);
+    expect("a held lock is rejected", reply != NULL && reply->type == REDIS_REPLY_NIL);
+    expect("a non-owner cannot release it", release(name, "other") == 0);
     expect("its owner releases it", release(name, "me") == 1);
     puts("hiredis: all as expected");
     return 0;

@@ -1,4 +1,4 @@
-// node-redis: calls that start together go out in one write, and each gets its own answer.
+// node-redis: concurrent commands are sent in one write, and each gets its own reply.
 "use strict";
 
 const assert = require("node:assert/strict");

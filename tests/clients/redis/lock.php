@@ -29,7 +29,7 @@ function expect(string $what, bool $holds): void
     }
 }
 
-/** `Redis::funnel`, with so many jobs at once, and `Redis::throttle`, with so many in a time. */
+/** `Redis::funnel` limits concurrent jobs, and `Redis::throttle` limits jobs per interval. */
 function use_limits(PhpRedisConnection $redis, string $name): void
 {
     $places = array_map(fn () => new ConcurrencyLimiter($redis, "$name:funnel", 100, 60), range(1, 3));
@@ -50,11 +50,11 @@ function use_limits(PhpRedisConnection $redis, string $name): void
 
 $first = Cache::lock($name, 60);
 $second = Cache::lock($name, 60);
-expect('a free lock is given', $first->get());
-expect('a held lock is refused', !$second->get());
+expect('a free lock is granted', $first->get());
+expect('a held lock is rejected', !$second->get());
 expect('the value is the owner', $redis->get("laravel:$name") === $first->owner());
 expect('the lock expires', $redis->ttl("laravel:$name") > 50);
-expect('a stranger cannot release', !$second->release());
+expect('a non-owner cannot release', !$second->release());
 try {
     $second->block(1);
     expect('a blocked call ends without the lock', false);
@@ -62,7 +62,7 @@ try {
 }
 expect('another process releases with the owner', Cache::restoreLock($name, $first->owner())->release());
 expect('a released lock is not released again', !$first->release());
-expect('a free lock is given to a blocking call', $second->block(1));
+expect('a free lock is granted to a blocking call', $second->block(1));
 $first->forceRelease();
 expect('a forced release frees the lock', $first->get());
 expect('the former owner cannot release', !$second->release());

@@ -9,8 +9,8 @@ my ($server) = split /,/, $ENV{OARLOCK_REDIS};
 my $redis = Redis->new(server => $server);
 my $name  = join '', map { sprintf '%x', rand 16 } 1 .. 32;
 
-is $redis->set($name, 'me', 'NX', 'EX', 60), 'OK', 'a free lock is given';
-is $redis->set($name, 'other', 'NX', 'EX', 60), undef, 'a held lock is refused';
+is $redis->set($name, 'me', 'NX', 'EX', 60), 'OK', 'a free lock is granted';
+is $redis->set($name, 'other', 'NX', 'EX', 60), undef, 'a held lock is rejected';
 $redis->watch($name);
 is $redis->get($name), 'me', 'its value is the owner';
 $redis->multi;

@@ -27,8 +27,8 @@ foreach (['phpredis' => $phpredis, 'Predis' => new Predis\Client("tcp://$host:$p
     $name = bin2hex(random_bytes(16));
     $lock = fn () => new Lock(new Key($name), new RedisStore($redis), 60);
     [$first, $second, $third] = [$lock(), $lock(), $lock()];
-    expect("$client: a free lock is given", $first->acquire());
-    expect("$client: a held lock is refused", !$second->acquire() && !$second->acquireRead());
+    expect("$client: a free lock is granted", $first->acquire());
+    expect("$client: a held lock is rejected", !$second->acquire() && !$second->acquireRead());
     $first->refresh(100);
     expect("$client: a renewed lock is held", $first->isAcquired() && $first->getRemainingLifetime() > 90);
     $first->release();

@@ -1,4 +1,4 @@
-"""aioredlock, with one address. It loads its scripts at the first connection."""
+"""aioredlock with a single address. It loads its scripts on the first connection."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def test_only_one_client_holds_a_lock(name: str) -> None:
         assert 50 < restored.lock_timeout <= 60
         await second.unlock(restored)
         assert not await lock.is_locked()
-        # A release of what is free succeeds.
+        # Releasing a free lock succeeds.
         await first.unlock(lock)
 
     with_two_managers(body)
 
 
-def test_a_context_holds_the_lock_and_renews_it(name: str) -> None:
+def test_context_manager_holds_and_renews_the_lock(name: str) -> None:
     async def body(first: Aioredlock, second: Aioredlock) -> None:
         async with await first.lock(name) as lock:
             assert await first.get_active_locks() == [lock]
@@ -52,7 +52,7 @@ def test_a_context_holds_the_lock_and_renews_it(name: str) -> None:
     with_two_managers(body)
 
 
-def test_an_expired_lock_is_free(name: str) -> None:
+def test_expired_lock_is_free(name: str) -> None:
     async def body(first: Aioredlock, second: Aioredlock) -> None:
         lost = await first.lock(name, lock_timeout=0.2)
         while await second.is_locked(name):

@@ -1,4 +1,6 @@
-"""dramatiq: rate limits over transactions with WATCH, and barriers whose waiters sleep at a list."""
+"""dramatiq: rate limits based on transactions with WATCH, and barriers whose waiters block on a
+list.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ def backend(node: int) -> RedisBackend:
     return RedisBackend(client=redis.Redis(host, port))
 
 
-def test_so_many_work_at_once_and_in_the_end_none(name: str) -> None:
+def test_concurrency_limit_is_enforced_and_returns_to_zero(name: str) -> None:
     limiters = [ConcurrentRateLimiter(backend(node), name, limit=3) for node in range(6)]
     taken = [limiter._acquire() for limiter in limiters]
     assert taken == [True] * 3 + [False] * 3
@@ -23,18 +25,18 @@ def test_so_many_work_at_once_and_in_the_end_none(name: str) -> None:
         limiter._release()
 
     def take_turns(limiter: ConcurrentRateLimiter) -> int:
-        turns = 0
-        while turns < 10:
+        acquisitions = 0
+        while acquisitions < 10:
             with limiter.acquire(raise_on_failure=False) as acquired:
-                turns += acquired
-        return turns
+                acquisitions += acquired
+        return acquisitions
 
     with ThreadPoolExecutor() as threads:
         assert sum(threads.map(take_turns, limiters)) == 60
     assert int(backend(0).client.get(name)) == 0
 
 
-def test_a_barrier_opens_for_all_who_wait(name: str) -> None:
+def test_barrier_releases_all_waiters(name: str) -> None:
     barriers = [Barrier(backend(node), name, ttl=60_000) for node in range(3)]
     assert barriers[0].create(parties=len(barriers))
     with ThreadPoolExecutor() as threads:

@@ -1,4 +1,4 @@
-"""huey: locks of tasks in fields of a hash."""
+"""huey: task locks in the fields of a hash."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from huey import RedisHuey
 from huey.exceptions import TaskLockedException
 
 
-def test_a_task_runs_alone(name: str) -> None:
+def test_task_lock_is_exclusive(name: str) -> None:
     huey = RedisHuey(name, host=HOST, port=PORT)
     with huey.lock_task("import"):
         assert huey.is_locked("import")

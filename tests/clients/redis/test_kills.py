@@ -1,4 +1,6 @@
-"""The leader is killed again and again while clients of redis-py take turns at a resource, count and pass on items."""
+"""Repeatedly kills the leader while redis-py clients contend for a lock, increment counters and use
+a queue.
+"""
 
 from __future__ import annotations
 
@@ -21,24 +23,25 @@ from redis.backoff import NoBackoff
 from redis.exceptions import BusyLoadingError, LockError, RedisError
 from redis.retry import Retry
 
-#: The long form kills at this pace, the short one as soon as all clients work.
+#: The seconds between kills in the long run. The short run kills as soon as the clients make
+#: progress.
 KILL_EVERY = 10.0
 KILLS = int(os.environ.get("OARLOCK_REDIS_KILLS", "0"))
 CLIENTS = 16
-BOOKKEEPERS = 6
-#: A lock is lost after so many seconds, and no call may take longer.
+WRITERS = 6
+#: The TTL of the lock in seconds, and the timeout of each command.
 TIMEOUT = 8.0
 
 
 class Cluster:
-    """Three nodes, each a process that this test kills and starts again."""
+    """Three node processes, which the test kills and restarts."""
 
     def __init__(self, directory: Path, port: int) -> None:
         self.ports = {node: port + 10 * (node - 1) for node in (1, 2, 3)}
         self._directory = directory
         self._processes = {node: self._start(node) for node in self.ports}
         for node in self.ports:
-            eventually(lambda node=node: self._ask(node, "/readyz"))
+            eventually(lambda node=node: self._get(node, "/readyz"))
 
     def _start(self, node: int) -> subprocess.Popen[bytes]:
         members = ", ".join(
@@ -57,19 +60,19 @@ class Cluster:
                 [os.environ["OARLOCK_BIN"], "serve", "--config", config], stderr=log
             )
 
-    def _ask(self, node: int, path: str) -> bytes | None:
+    def _get(self, node: int, path: str) -> bytes | None:
         try:
             with urllib.request.urlopen(
                 f"http://127.0.0.1:{self.ports[node]}{path}", timeout=TIMEOUT
-            ) as answer:
-                return answer.read()
+            ) as response:
+                return response.read()
         except OSError:
             return None
 
     def leader(self) -> int:
         for node in itertools.cycle(self.ports):
-            answer = self._ask(node, "/v1/cluster")
-            leader = answer and json.loads(answer)["leader_id"]
+            response = self._get(node, "/v1/cluster")
+            leader = response and json.loads(response)["leader_id"]
             if leader:
                 return leader
         raise AssertionError
@@ -80,7 +83,7 @@ class Cluster:
 
     def restart(self, node: int) -> None:
         self._processes[node] = self._start(node)
-        eventually(lambda: self._ask(node, "/readyz"))
+        eventually(lambda: self._get(node, "/readyz"))
 
     def stop(self) -> None:
         for node in self.ports:
@@ -88,24 +91,26 @@ class Cluster:
 
 
 class Resource:
-    """Notices two holders at once, and a token that does not grow."""
+    """Detects concurrent holders and non-increasing fencing tokens."""
 
     def __init__(self) -> None:
         self._alone = threading.Lock()
         self._last_token = 0
-        self.turns = 0
+        self.acquisitions = 0
 
     def use(self, token: int) -> None:
         assert self._alone.acquire(blocking=False), "two clients hold the lock"
         assert token > self._last_token, f"token {token} after {self._last_token}"
         self._last_token = token
         time.sleep(0.001)
-        self.turns += 1
+        self.acquisitions += 1
         self._alone.release()
 
 
 class Client:
-    """Takes turns until it is told to stop. It goes to the next node when a call fails."""
+    """Repeatedly acquires the lock and uses the resource, moving to the next node for each
+    attempt.
+    """
 
     def __init__(self, ports: list[int], number: int) -> None:
         connect = [
@@ -113,17 +118,17 @@ class Client:
             for port in ports
         ]
         self._nodes = itertools.cycle(connect[number % 3 :] + connect[: number % 3])
-        self.turns = 0
+        self.acquisitions = 0
         self.slowest = 0.0
 
     def run(self, resource: Resource, stop: threading.Event) -> None:
         while not stop.is_set():
             try:
-                self._take_a_turn(next(self._nodes), resource)
+                self._use_once(next(self._nodes), resource)
             except (RedisError, LockError) as error:
                 assert not isinstance(error, redis.TimeoutError), "a call hangs"
 
-    def _take_a_turn(self, node: redis.Redis, resource: Resource) -> None:
+    def _use_once(self, node: redis.Redis, resource: Resource) -> None:
         lock = node.lock("resource", timeout=TIMEOUT, sleep=0.02, blocking_timeout=1)
         began = time.monotonic()
         if not lock.acquire():
@@ -133,31 +138,33 @@ class Client:
         self.slowest = max(self.slowest, took)
         if took < TIMEOUT / 2:
             resource.use(token)
-            self.turns += 1
+            self.acquisitions += 1
         lock.release()
 
 
-class Books:
-    """What was changed for certain, and what perhaps: its answer was lost, or was `the outcome is unknown`."""
+class Ledger:
+    """The writes that were acknowledged, and those whose reply was lost or was `the outcome is
+    unknown`.
+    """
 
     def __init__(self) -> None:
-        self.certain: Counter[str] = Counter()
-        self.perhaps: Counter[str] = Counter()
+        self.acknowledged: Counter[str] = Counter()
+        self.ambiguous: Counter[str] = Counter()
         self.taken: list[bytes] = []
 
 
-class Bookkeeper:
-    """Changes counters and a list in several ways, and notes each change in books of its own."""
+class Writer:
+    """Modifies counters and a list in different ways, and records each write in its own ledger."""
 
     WAYS = ("incr", "script", "transaction", "push", "pop")
 
     def __init__(self, ports: list[int], number: int) -> None:
-        # The client must not repeat a call: the first one may be done.
+        # Disable retries: the first attempt may have been applied.
         settings = {"socket_timeout": TIMEOUT, "retry": Retry(NoBackoff(), 0)}
         nodes = [redis.Redis("127.0.0.1", port, **settings) for port in ports]
         self._nodes = itertools.cycle(nodes[number % 3 :] + nodes[: number % 3])
         self._number = number
-        self.books = Books()
+        self.ledger = Ledger()
 
     def run(self, stop: threading.Event) -> None:
         node = next(self._nodes)
@@ -168,12 +175,12 @@ class Bookkeeper:
             entry = item if way == "push" else way
             try:
                 self._change(node, way, item)
-                self.books.certain[entry] += 1
+                self.ledger.acknowledged[entry] += 1
             except BusyLoadingError:
                 node = next(self._nodes)
             except RedisError as error:
                 assert isinstance(error, redis.ConnectionError) or "outcome is unknown" in str(error)
-                self.books.perhaps[entry] += 1
+                self.ledger.ambiguous[entry] += 1
                 node = next(self._nodes)
 
     def _change(self, node: redis.Redis, way: str, item: str) -> None:
@@ -186,24 +193,24 @@ class Bookkeeper:
         elif way == "push":
             node.rpush("items", item)
         elif taken := node.blpop(["items"], timeout=1):
-            self.books.taken.append(taken[1])
+            self.ledger.taken.append(taken[1])
 
 
-def check(all_books: list[Books], node: redis.Redis) -> None:
-    """No change is lost, and none is done twice."""
-    certain = sum((books.certain for books in all_books), Counter())
-    perhaps = sum((books.perhaps for books in all_books), Counter())
+def check(ledgers: list[Ledger], node: redis.Redis) -> None:
+    """Checks that no write was lost or applied twice."""
+    acknowledged = sum((ledger.acknowledged for ledger in ledgers), Counter())
+    ambiguous = sum((ledger.ambiguous for ledger in ledgers), Counter())
     for counter in ("incr", "script", "transaction"):
         count = int(node.get(counter) or 0)
-        assert certain[counter] <= count <= certain[counter] + perhaps[counter], counter
+        assert acknowledged[counter] <= count <= acknowledged[counter] + ambiguous[counter], counter
     assert node.get("transaction") == node.hget("fields", "n"), "half a transaction"
-    found = [item.decode() for books in all_books for item in books.taken]
+    found = [item.decode() for ledger in ledgers for item in ledger.taken]
     found += [item.decode() for item in node.lrange("items", 0, -1)]
     assert len(found) == len(set(found)), "an item was taken twice"
-    pushed = {item for item in certain if "-" in item}
-    assert set(found) <= pushed | set(perhaps)
-    assert len(pushed - set(found)) <= perhaps["pop"], "items are lost"
-    print(f"{certain.total()} changes, and {perhaps.total()} of unknown outcome")
+    pushed = {item for item in acknowledged if "-" in item}
+    assert set(found) <= pushed | set(ambiguous)
+    assert len(pushed - set(found)) <= ambiguous["pop"], "items are lost"
+    print(f"{acknowledged.total()} changes, and {ambiguous.total()} of unknown outcome")
 
 
 @pytest.fixture
@@ -213,39 +220,40 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.stop()
 
 
-def test_no_two_clients_hold_a_lock_while_leaders_are_killed(cluster: Cluster) -> None:
+def test_mutual_exclusion_survives_leader_kills(cluster: Cluster) -> None:
     resource, stop = Resource(), threading.Event()
     ports = [port + 2 for port in cluster.ports.values()]
     clients = [Client(ports, number) for number in range(CLIENTS)]
-    bookkeepers = [Bookkeeper(ports, number) for number in range(BOOKKEEPERS)]
+    writers = [Writer(ports, number) for number in range(WRITERS)]
 
     def one_failed() -> bool:
         return any(run.done() for run in runs)
 
-    def all_go_on() -> None:
-        before = resource.turns
-        eventually(lambda: resource.turns > before + CLIENTS or one_failed())
+    def wait_for_progress() -> None:
+        before = resource.acquisitions
+        eventually(lambda: resource.acquisitions > before + CLIENTS or one_failed())
 
-    with ThreadPoolExecutor(CLIENTS + BOOKKEEPERS) as threads:
+    with ThreadPoolExecutor(CLIENTS + WRITERS) as threads:
         runs = [threads.submit(client.run, resource, stop) for client in clients]
-        runs += [threads.submit(bookkeeper.run, stop) for bookkeeper in bookkeepers]
+        runs += [threads.submit(writer.run, stop) for writer in writers]
         try:
             for _ in range(KILLS or 2):
-                all_go_on()
+                wait_for_progress()
                 if KILLS:
                     time.sleep(KILL_EVERY)
                 leader = cluster.leader()
                 cluster.kill(leader)
-                all_go_on()
+                wait_for_progress()
                 cluster.restart(leader)
-            all_go_on()
-            # Clients that poll get the lock in no order, so no number of turns includes them all.
+            wait_for_progress()
+            # Polling clients get the lock in no particular order, so wait for each of them
+            # explicitly.
             for client in clients:
-                eventually(lambda client=client: client.turns or one_failed())
+                eventually(lambda client=client: client.acquisitions or one_failed())
         finally:
             stop.set()
         for run in runs:
             run.result()
-    check([bookkeeper.books for bookkeeper in bookkeepers], redis.Redis("127.0.0.1", ports[0]))
+    check([writer.ledger for writer in writers], redis.Redis("127.0.0.1", ports[0]))
     slowest = max(client.slowest for client in clients)
-    print(f"{resource.turns} turns, the slowest way to a lock took {slowest:.2f} s")
+    print(f"{resource.acquisitions} turns, the slowest way to a lock took {slowest:.2f} s")

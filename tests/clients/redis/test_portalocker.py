@@ -1,4 +1,6 @@
-"""portalocker: a lock is held by the only subscriber of a channel, so all its clients need the same node."""
+"""portalocker: the only subscriber of a channel holds the lock, so all clients must use the same
+node.
+"""
 
 from __future__ import annotations
 

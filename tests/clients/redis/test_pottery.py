@@ -1,4 +1,4 @@
-"""pottery: `Redlock`, its asyncio twin and the decorator, with one address."""
+"""pottery: `Redlock`, its asyncio variant and the decorator, with a single address."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_only_one_client_holds_a_lock(name: str) -> None:
     assert second.acquire(blocking=False)
 
 
-def test_a_lock_is_extended_three_times(name: str) -> None:
+def test_lock_can_be_extended_three_times(name: str) -> None:
     lock = Redlock(key=name, masters=MASTERS, auto_release_time=60)
     assert lock.acquire()
     for _ in range(3):
@@ -48,7 +48,7 @@ def test_a_lock_is_extended_three_times(name: str) -> None:
     lock.release()
 
 
-def test_an_expired_lock_is_free(name: str) -> None:
+def test_expired_lock_is_free(name: str) -> None:
     first = Redlock(key=name, masters=MASTERS, auto_release_time=0.2)
     assert first.acquire()
     with Redlock(key=name, masters=MASTERS) as second:
@@ -68,7 +68,7 @@ def test_the_decorator_holds_the_lock_during_the_call(name: str) -> None:
         guarded(1)
 
 
-def test_asyncio_has_the_same_lock(name: str) -> None:
+def test_asyncio_lock_behaves_the_same(name: str) -> None:
     async def run() -> None:
         masters = {AsyncRedis(host=HOST, port=PORT)}
         first, second = (AIORedlock(key=name, masters=masters) for _ in range(2))

@@ -1,4 +1,4 @@
-"""python-redis-lock: waiters sleep at a list until the holder pushes to it."""
+"""python-redis-lock: waiters block on a list until the holder pushes to it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def client() -> redis.StrictRedis:
     return redis.StrictRedis(HOST, PORT)
 
 
-def test_a_waiter_sleeps_until_the_release(client: redis.StrictRedis, name: str) -> None:
+def test_waiter_blocks_until_the_release(client: redis.StrictRedis, name: str) -> None:
     holder = redis_lock.Lock(client, name, expire=60)
     waiter = redis_lock.Lock(client, name, expire=60)
     assert holder.acquire()
@@ -33,7 +33,7 @@ def test_a_waiter_sleeps_until_the_release(client: redis.StrictRedis, name: str)
     assert not waiter.locked()
 
 
-def test_a_lock_is_renewed_while_it_is_held(client: redis.StrictRedis, name: str) -> None:
+def test_lock_is_renewed_automatically(client: redis.StrictRedis, name: str) -> None:
     with redis_lock.Lock(client, name, expire=6, auto_renewal=True):
         renewed = iter(lambda: client.pttl(f"lock:{name}"), None)
         least = next(renewed)

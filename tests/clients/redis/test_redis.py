@@ -1,4 +1,4 @@
-"""redis-py: everything that `redis.lock.Lock` and its asyncio twin can do."""
+"""redis-py: all features of `redis.lock.Lock` and its asyncio variant."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from conftest import ADDRESSES, HOST, PORT
 from redis.exceptions import LockError, LockNotOwnedError
 
 MAJOR = int(redis.__version__.split(".")[0])
-# Versions before 5 speak only RESP2 and do not know the argument.
+# Versions before 5 support only RESP2, and do not accept the argument.
 PROTOCOLS = [{"protocol": 2}, {"protocol": 3}] if MAJOR >= 5 else [{}]
 
 
@@ -37,7 +37,7 @@ def test_only_one_client_holds_a_lock(client: redis.Redis, name: str) -> None:
     assert second.acquire(blocking=False)
 
 
-def test_a_blocked_client_gets_the_lock_after_its_release(client: redis.Redis, name: str) -> None:
+def test_blocked_client_gets_the_lock_after_its_release(client: redis.Redis, name: str) -> None:
     first = client.lock(name, timeout=60)
     second = client.lock(name, timeout=60, sleep=0.01, thread_local=False)
     assert first.acquire()
@@ -50,7 +50,7 @@ def test_a_blocked_client_gets_the_lock_after_its_release(client: redis.Redis, n
     assert second.owned()
 
 
-def test_a_lock_without_timeout_does_not_expire(client: redis.Redis, name: str) -> None:
+def test_lock_without_timeout_does_not_expire(client: redis.Redis, name: str) -> None:
     lock = client.lock(name)
     assert lock.acquire()
     assert client.ttl(name) == -1
@@ -74,18 +74,18 @@ def test_extend_adds_or_replaces_time_and_reacquire_resets_it(
     assert 90_000 < client.pttl(name) <= 100_000
 
 
-def test_a_stranger_cannot_touch_a_lock(client: redis.Redis, name: str) -> None:
-    holder, stranger = client.lock(name, timeout=60), client.lock(name, timeout=60)
+def test_non_owner_cannot_extend_or_release(client: redis.Redis, name: str) -> None:
+    holder, other = client.lock(name, timeout=60), client.lock(name, timeout=60)
     assert holder.acquire(token="holder")
-    for call in (stranger.reacquire, lambda: stranger.extend(10), stranger.release):
-        stranger.local.token = b"stranger"
+    for call in (other.reacquire, lambda: other.extend(10), other.release):
+        other.local.token = b"stranger"
         with pytest.raises(LockNotOwnedError):
             call()
     assert client.get(name) == b"holder"
     assert client.pttl(name) > 50_000
 
 
-def test_an_expired_lock_is_free_and_its_holder_learns_of_the_loss(
+def test_expired_lock_is_free_and_its_holder_sees_the_loss(
     client: redis.Redis, name: str
 ) -> None:
     first, second = client.lock(name, timeout=0.1), client.lock(name, timeout=60)
@@ -97,7 +97,7 @@ def test_an_expired_lock_is_free_and_its_holder_learns_of_the_loss(
     assert second.owned()
 
 
-def test_a_context_holds_the_lock(client: redis.Redis, name: str) -> None:
+def test_context_manager_holds_the_lock(client: redis.Redis, name: str) -> None:
     with client.lock(name, timeout=60) as lock:
         assert lock.owned()
         with pytest.raises(LockError), client.lock(name, blocking_timeout=0.1):
@@ -105,7 +105,7 @@ def test_a_context_holds_the_lock(client: redis.Redis, name: str) -> None:
     assert not lock.locked()
 
 
-def test_a_token_belongs_to_its_thread_unless_asked_otherwise(
+def test_token_is_thread_local_by_default(
     client: redis.Redis, name: str
 ) -> None:
     for is_local in (True, False):
@@ -118,12 +118,12 @@ def test_a_token_belongs_to_its_thread_unless_asked_otherwise(
         client.delete(name)
 
 
-def test_a_pool_may_use_all_nodes(name: str) -> None:
+def test_connection_pool_may_span_all_nodes(name: str) -> None:
     addresses = itertools.cycle(ADDRESSES)
     used = set()
 
     class Spread(redis.Connection):
-        """Goes to the next node."""
+        """Connects to each node in rotation."""
 
         def __init__(self, **settings: object) -> None:
             host, port = next(addresses)
@@ -137,7 +137,7 @@ def test_a_pool_may_use_all_nodes(name: str) -> None:
     def work() -> None:
         nonlocal inside, most
         for _ in range(rounds):
-            # Six commands at a time need six connections.
+            # Six concurrent commands need six connections.
             together.wait()
             with client.lock(name, timeout=60, sleep=0.002):
                 inside += 1
@@ -154,14 +154,14 @@ def test_a_pool_may_use_all_nodes(name: str) -> None:
 
 
 @pytest.mark.parametrize("transaction", [True, False])
-def test_a_pipeline_keeps_the_order(client: redis.Redis, name: str, transaction: bool) -> None:
+def test_pipeline_preserves_command_order(client: redis.Redis, name: str, transaction: bool) -> None:
     pipeline = client.pipeline(transaction=transaction)
     pipeline.set(name, "a", nx=True, px=60_000).set(name, "b", nx=True).get(name)
     pipeline.delete(name).set(name, "c", nx=True).get(name).delete(name)
     assert pipeline.execute() == [True, None, b"a", 1, True, b"c", 1]
 
 
-def test_a_transaction_begins_again_when_another_client_was_first(
+def test_transaction_retries_after_a_conflict(
     client: redis.Redis, name: str
 ) -> None:
     rounds, clients = 10, 4
@@ -189,7 +189,7 @@ def test_scripts_are_loaded_again_after_a_flush(client: redis.Redis, name: str) 
 
 
 @pytest.mark.parametrize("settings", PROTOCOLS, ids=str)
-def test_asyncio_has_the_same_lock(settings: dict[str, int], name: str) -> None:
+def test_asyncio_lock_behaves_the_same(settings: dict[str, int], name: str) -> None:
     async def run() -> None:
         client = redis.asyncio.Redis(host=HOST, port=PORT, **settings)
         first, second = client.lock(name, timeout=100), client.lock(name, timeout=100)
@@ -219,8 +219,10 @@ def test_asyncio_has_the_same_lock(settings: dict[str, int], name: str) -> None:
     asyncio.run(run())
 
 
-def is_in_doubt(change: Callable[[], object]) -> bool:
-    """Changes a key. A machine that is busy for long may not answer in time."""
+def is_ambiguous(change: Callable[[], object]) -> bool:
+    """Runs a write, and returns whether its outcome is unknown, as it can be on an overloaded
+    host.
+    """
     try:
         change()
     except redis.ResponseError as error:
@@ -230,7 +232,7 @@ def is_in_doubt(change: Callable[[], object]) -> bool:
     return False
 
 
-def test_clients_of_all_nodes_change_one_key_and_none_is_refused(name: str) -> None:
+def test_concurrent_writes_to_one_key_are_never_rejected(name: str) -> None:
     rounds, clients = 10, 64
     take = "return redis.call('incrby', KEYS[1], ARGV[1])"
 
@@ -239,15 +241,15 @@ def test_clients_of_all_nodes_change_one_key_and_none_is_refused(name: str) -> N
         key = fields = 0
         with redis.Redis(host, port) as client:
             for _ in range(rounds):
-                key += is_in_doubt(lambda: client.incr(name))
-                key += 2 * is_in_doubt(lambda: client.eval(take, 1, name, 2))
-                fields += is_in_doubt(lambda: client.hincrby(f"{name}:fields", "n", 1))
+                key += is_ambiguous(lambda: client.incr(name))
+                key += 2 * is_ambiguous(lambda: client.eval(take, 1, name, 2))
+                fields += is_ambiguous(lambda: client.hincrby(f"{name}:fields", "n", 1))
         return key, fields
 
     with ThreadPoolExecutor(clients) as threads:
-        doubts = list(threads.map(work, range(clients)))
+        ambiguous = list(threads.map(work, range(clients)))
     with redis.Redis(HOST, PORT) as client:
         missing = 3 * rounds * clients - int(client.get(name))
-        assert 0 <= missing <= sum(key for key, _ in doubts)
+        assert 0 <= missing <= sum(key for key, _ in ambiguous)
         missing = rounds * clients - int(client.hget(f"{name}:fields", "n"))
-        assert 0 <= missing <= sum(fields for _, fields in doubts)
+        assert 0 <= missing <= sum(fields for _, fields in ambiguous)

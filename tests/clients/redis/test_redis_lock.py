@@ -1,4 +1,4 @@
-"""redis-lock-py: the lock that polls, and the lock that waits for a message of the release."""
+"""redis-lock-py: the polling lock, and the lock that waits for a release message."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def test_only_one_client_holds_a_lock(kind: type, name: str) -> None:
     assert not CLIENT.exists(name)
 
 
-def test_a_release_wakes_the_client_that_waits(name: str) -> None:
+def test_release_wakes_the_waiter(name: str) -> None:
     first, second = RedisLock(CLIENT, name), RedisLock(CLIENT, name)
     assert first.acquire()
     with ThreadPoolExecutor() as threads:
-        # Without a message it would look again after a minute.
+        # Without the message, the waiter would poll again only after a minute.
         waits = threads.submit(second.acquire, pubsub_timeout=60)
         while not CLIENT.publish(first.channel_name, "still held"):
             assert not waits.done()
@@ -47,7 +47,7 @@ def test_a_release_wakes_the_client_that_waits(name: str) -> None:
     second.release()
 
 
-def test_asyncio_has_the_same_lock(name: str) -> None:
+def test_asyncio_lock_behaves_the_same(name: str) -> None:
     async def run() -> None:
         client = redis.asyncio.Redis(host=HOST, port=PORT)
         first = AsyncRedisLock(client, name)

@@ -1,4 +1,6 @@
-"""redlock-py, with one address: the nodes of a cluster share each key, so they give no majority."""
+"""redlock-py with a single address. The nodes of a cluster share all keys, so they are not
+independent Redlock instances.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ def test_only_one_client_holds_a_lock(name: str) -> None:
     assert second.lock(name, 60_000)
 
 
-def test_an_expired_lock_is_free(name: str) -> None:
+def test_expired_lock_is_free(name: str) -> None:
     first, second = Redlock(SERVERS), Redlock(SERVERS, retry_count=1000, retry_delay=0.01)
     lost = first.lock(name, 200)
     assert lost

@@ -1,6 +1,7 @@
-"""Sends the calls of `reference.txt` to a real Redis and to the cluster, and compares the replies.
+"""Sends the commands in `reference.txt` to a real Redis and to the cluster, and compares the
+replies.
 
-`OARLOCK_REFERENCE` is the address of the Redis. Both lose all their keys.
+`OARLOCK_REFERENCE` is the address of the real Redis. All keys of both are deleted.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from conftest import ADDRESSES, PATIENCE, eventually
+from conftest import ADDRESSES, TEST_TIMEOUT, eventually
 
 HOST, PORT = os.environ["OARLOCK_REFERENCE"].rsplit(":", 1)
 REFERENCE = (HOST, int(PORT))
@@ -28,19 +29,19 @@ CASES = Path(__file__).with_name("reference.txt").read_text().strip().split("\n\
 
 
 class Connection:
-    """Speaks to a server in bytes."""
+    """A raw RESP connection."""
 
     def __init__(self, address: tuple[str, int], protocol: int) -> None:
-        self.socket = socket.create_connection(address, PATIENCE)
+        self.socket = socket.create_connection(address, TEST_TIMEOUT)
         self.replies = self.socket.makefile("rb")
         if protocol == 3:
-            assert self.ask(b"HELLO", b"3").startswith(b"%")
+            assert self.execute(b"HELLO", b"3").startswith(b"%")
 
     def send(self, *calls: list[bytes]) -> None:
         self.socket.sendall(b"".join(map(encoded, calls)))
 
     def reply(self) -> bytes:
-        """One reply as it came, and nothing at the end of the connection."""
+        """Reads one raw reply. Returns empty bytes at the end of the connection."""
         line = self.replies.readline()
         kind = line[:1]
         if kind in (b"$", b"=", b"!") and line != b"$-1\r\n":
@@ -48,12 +49,14 @@ class Connection:
         parts = {b"*": 1, b"~": 1, b">": 1, b"%": 2}.get(kind)
         return line + b"".join(self.reply() for _ in range(parts * int(line[1:]) if parts else 0))
 
-    def ask(self, *call: bytes) -> bytes:
+    def execute(self, *call: bytes) -> bytes:
         self.send(list(call))
         return self.reply()
 
     def rest(self, sent: bytes) -> bytes:
-        """All that follows the bytes, until the end or the answer to a last call."""
+        """Sends raw bytes and a final PING. Returns all data up to its reply or the end of the
+        connection.
+        """
         self.socket.sendall(sent + encoded([b"PING", b"the end"]))
         received = b""
         while not received.endswith(b"the end\r\n") and (more := self.replies.read1()):
@@ -71,7 +74,9 @@ def encoded(call: list[bytes]) -> bytes:
 
 
 def parsed(line: str, texts: dict[str, bytes]) -> list[bytes]:
-    """The arguments of a line, with `$name` and `#name` for a text and its SHA1."""
+    """Parses the arguments of a line. `$name` expands to a named string, and `#name` to its
+    SHA1.
+    """
     parts = []
     for part in shlex.split(line):
         if part[:1] in ("$", "#") and part[1:] in texts:
@@ -103,7 +108,9 @@ def readable(reply: bytes) -> str:
 
 
 class Step(NamedTuple):
-    """A line of a case. Without an expected reply, that of the reference counts."""
+    """One line of a test case. Without an expected reply, the reply of the real Redis is
+    expected.
+    """
 
     line: str
     way: str
@@ -124,7 +131,7 @@ def steps(lines: list[str]) -> Iterator[Step]:
             yield Step(text, way, call, expected)
 
 
-def complaints(step: Step, wanted: bytes, found: bytes) -> Iterator[str]:
+def mismatches(step: Step, wanted: bytes, found: bytes) -> Iterator[str]:
     if step.expected:
         is_right = fnmatchcase(readable(found), step.expected)
     else:
@@ -135,7 +142,7 @@ def complaints(step: Step, wanted: bytes, found: bytes) -> Iterator[str]:
 
 
 class Pair:
-    """A connection to the reference and one to the cluster."""
+    """One connection to the real Redis and one to the cluster."""
 
     def __init__(self, protocol: int) -> None:
         self.protocol = protocol
@@ -152,28 +159,28 @@ class Pair:
         cluster.send(*(step.call for step in steps))
         for step in steps:
             wanted = b"" if step.expected else reference.reply()
-            yield from complaints(step, wanted, cluster.reply())
+            yield from mismatches(step, wanted, cluster.reply())
 
     def raw(self, step: Step) -> Iterator[str]:
         with closing(Pair(self.protocol)) as pair:
             replies = [connection.rest(step.call[0]) for connection in pair.both]
-        return complaints(step, *replies)
+        return mismatches(step, *replies)
 
     def wait_until_gone(self, key: bytes) -> None:
         for connection in self.both:
-            eventually(lambda ask=connection.ask: ask(b"EXISTS", key) == b":0\r\n")
+            eventually(lambda send=connection.execute: send(b"EXISTS", key) == b":0\r\n")
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.splitlines()[0])
-def test_both_answer_alike(case: str, protocol: int) -> None:
+def test_replies_match_real_redis(case: str, protocol: int) -> None:
     found: list[str] = []
     waiting: list[Step] = []
     with closing(Pair(protocol)) as pair:
-        if " => " in case and b"redis_version:7.0" in pair.both[1].ask(b"INFO"):
+        if " => " in case and b"redis_version:7.0" in pair.both[1].execute(b"INFO"):
             pytest.skip("only the cluster answers so")
         for connection in pair.both:
-            connection.ask(b"FLUSHALL")
+            connection.execute(b"FLUSHALL")
         for step in steps(case.splitlines()[1:]):
             if step.way not in ("gone", "raw"):
                 waiting.append(step)
@@ -198,19 +205,20 @@ SET k $long EXAT 1|GET k|PSETEX k 100000 $long|GET k|EXPIRE k 0|GET k
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_long_values_get_the_same_replies(protocol: int) -> None:
+def test_replies_for_long_values_match_real_redis(protocol: int) -> None:
     texts = {"long": b"x" * 20_000, "longest": bytes(range(256)) * 4_096}
     with closing(Pair(protocol)) as pair:
         for connection in pair.both:
-            connection.ask(b"FLUSHALL")
+            connection.execute(b"FLUSHALL")
         for line in LONG_VALUES:
-            wanted, found = (connection.ask(*parsed(line, texts)) for connection in pair.both)
+            wanted, found = (connection.execute(*parsed(line, texts)) for connection in pair.both)
             if wanted != found:
                 replies = f"expected: {readable(wanted)[:200]}\nfound:    {readable(found)[:200]}"
                 pytest.fail(f"{line}\n{replies}", pytrace=False)
 
 
-#: Arguments of random calls, by the letter that stands for them in CALLS: few ones, so that calls meet.
+#: The arguments of random commands, by their placeholder in CALLS. The sets are small, so that
+#: commands collide.
 CHOICES = {
     "k": ("a", "b", "c"),
     "t": ("x", "y", "1", "2", "-1", "1.5", "", "a longer text, as long as the name of a worker"),
@@ -220,7 +228,8 @@ CHOICES = {
     "s": ("1000", "2000", "0", "-1", "x"),
     "e": ("LEFT", "RIGHT"),
 }
-#: The key `w` always exists: WATCH notices no missing key that was set and deleted.
+#: The key `w` always exists, because WATCH does not detect that a missing key was set and deleted
+#: again.
 CALLS = """
 GET k|SET k t|SET k t NX|SET k t XX GET|SET k t EX s|SET k t KEEPTTL|SETNX k t|SETEX k s t|PSETEX k 2000000 t|GETSET k t
 MSET k t k t|MSETNX k t k t|MGET k k|GETDEL k|GETEX k|GETEX k EX s|GETEX k PERSIST|STRLEN k|GETRANGE k n n|SUBSTR k n n
@@ -237,22 +246,24 @@ ZRANGE k n n BYSCORE LIMIT n n|ZREVRANGE k n n|ZRANGEBYSCORE k n n WITHSCORES|ZR
 ZREMRANGEBYSCORE k n n|ZREMRANGEBYRANK k n n
 MULTI|MULTI|MULTI|MULTI|EXEC|EXEC|EXEC|EXEC|EXEC|EXEC|DISCARD|WATCH w|WATCH w|UNWATCH|SET w t|SET w t|INCR w
 """.strip().replace("\n", "|").split("|")
-#: Their replies come in any order, or tell a time.
+#: Commands whose replies have no defined order or contain a time.
 LOOSE = {b"HGETALL", b"HKEYS", b"HVALS", b"SMEMBERS", b"TTL", b"PTTL"}
 IN_SCRIPT = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"]
-#: Other seeds by OARLOCK_REDIS_SEEDS=from-to.
+#: OARLOCK_REDIS_SEEDS=from-to selects other seeds.
 SEEDS = [int(seed) for seed in os.environ.get("OARLOCK_REDIS_SEEDS", "1-4").split("-")]
 
 
-def random_call(chance: random.Random) -> list[bytes]:
-    words = chance.choice(CALLS).split()
-    call = [(chance.choice(CHOICES[it]) if it in CHOICES else it).encode() for it in words]
+def random_call(rng: random.Random) -> list[bytes]:
+    words = rng.choice(CALLS).split()
+    call = [(rng.choice(CHOICES[it]) if it in CHOICES else it).encode() for it in words]
     is_on_keys = len(call) > 1 and call[0] != b"WATCH"
-    return IN_SCRIPT + call if is_on_keys and chance.random() < 0.1 else call
+    return IN_SCRIPT + call if is_on_keys and rng.random() < 0.1 else call
 
 
 def in_order(reply: bytes) -> bytes:
-    """Sorts the lines of a reply, and numbers by their values: a TTL may be 1000 in one reply and 999 in the other."""
+    """Sorts the lines of a reply. Numbers sort by value, because a TTL may be 1000 in one reply and
+    999 in the other.
+    """
 
     def key(line: bytes) -> tuple[int, bytes]:
         return (int(line[1:]), b"") if re.fullmatch(rb":\d+", line) else (-1, line)
@@ -261,7 +272,7 @@ def in_order(reply: bytes) -> bytes:
 
 
 def are_alike(calls: list[list[bytes]], wanted: bytes, found: bytes) -> bool:
-    """Compares the replies to the last of the calls, which may be the EXEC of those before it."""
+    """Compares the replies to the last command, which may be the EXEC of the preceding ones."""
     if wanted == found or not any(LOOSE.intersection(call) for call in calls):
         return wanted == found
     return is_same("near", in_order(wanted), in_order(found))
@@ -269,28 +280,28 @@ def are_alike(calls: list[list[bytes]], wanted: bytes, found: bytes) -> bool:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("seed", range(SEEDS[0], SEEDS[-1] + 1))
-def test_random_calls_get_the_same_replies(seed: int, protocol: int) -> None:
-    """Two clients take turns, and send one call or several at once."""
-    chance = random.Random(seed)
+def test_replies_to_random_commands_match_real_redis(seed: int, protocol: int) -> None:
+    """Two clients send single commands and pipelines in random order."""
+    rng = random.Random(seed)
     with closing(Pair(protocol)) as one, closing(Pair(protocol)) as other:
         for connection in one.both:
-            connection.ask(b"FLUSHALL")
-            connection.ask(b"SET", b"w", b"0")
-        said: list[str] = []
+            connection.execute(b"FLUSHALL")
+            connection.execute(b"SET", b"w", b"0")
+        history: list[str] = []
         since_multi: dict[Pair, list[list[bytes]]] = {one: [], other: []}
         for _ in range(300):
-            pair = chance.choice((one, other))
-            calls = [random_call(chance) for _ in range(chance.choice((1, 1, 1, 2, 5)))]
+            pair = rng.choice((one, other))
+            calls = [random_call(rng) for _ in range(rng.choice((1, 1, 1, 2, 5)))]
             for connection in pair.both:
                 connection.send(*calls)
             for call in calls:
                 name = "one: " if pair is one else "other: "
-                said.append(name + shlex.join(part.decode() for part in call))
+                history.append(name + shlex.join(part.decode() for part in call))
                 since_multi[pair].append(call)
                 wanted, found = (connection.reply() for connection in pair.both)
                 if not are_alike(since_multi[pair], wanted, found):
                     pytest.fail(
-                        "\n".join(said[-20:])
+                        "\n".join(history[-20:])
                         + f"\nexpected: {readable(wanted)}\nfound:    {readable(found)}\n"
                         + f"repeat: OARLOCK_REDIS_SEEDS={seed} tests/clients/redis.sh reference",
                         pytrace=False,
@@ -300,9 +311,9 @@ def test_random_calls_get_the_same_replies(seed: int, protocol: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_clients_find_the_fields_that_they_read(protocol: int) -> None:
+def test_hello_and_info_have_the_fields_that_clients_read(protocol: int) -> None:
     with closing(Connection(ADDRESSES[0], protocol)) as cluster:
-        hello = readable(cluster.ask(b"HELLO", b"%d" % protocol))
+        hello = readable(cluster.execute(b"HELLO", b"%d" % protocol))
         for field in (
             "$6 server $5 redis",
             "$7 version $",
@@ -313,17 +324,17 @@ def test_clients_find_the_fields_that_they_read(protocol: int) -> None:
             "$7 modules *0",
         ):
             assert field in hello
-        everything = cluster.ask(b"INFO")
+        everything = cluster.execute(b"INFO")
         for section, field in (
             (b"server", b"redis_version:"),
             (b"server", b"redis_mode:standalone"),
             (b"persistence", b"loading:0"),
             (b"replication", b"role:master"),
         ):
-            for text in (everything, cluster.ask(b"INFO", section)):
+            for text in (everything, cluster.execute(b"INFO", section)):
                 assert b"\r\n" + field in text
-        assert cluster.ask(b"CLIENT", b"ID").startswith(b":")
-        assert cluster.ask(b"COMMAND").startswith(b"*")
-        assert cluster.ask(b"COMMAND", b"COUNT").startswith(b":")
-        # An interactive redis-cli asks for it, and goes on after an error.
-        assert cluster.ask(b"COMMAND", b"DOCS")[:1] in b"*%-"
+        assert cluster.execute(b"CLIENT", b"ID").startswith(b":")
+        assert cluster.execute(b"COMMAND").startswith(b"*")
+        assert cluster.execute(b"COMMAND", b"COUNT").startswith(b":")
+        # An interactive redis-cli sends this, and tolerates an error.
+        assert cluster.execute(b"COMMAND", b"DOCS")[:1] in b"*%-"

@@ -1,4 +1,4 @@
-"""walrus: locks whose waiters sleep at a list, and rate limits."""
+"""walrus: locks whose waiters block on a list, and rate limits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from conftest import HOST, PORT
 from walrus import Database
 
 
-def test_a_waiter_sleeps_until_the_release(name: str) -> None:
+def test_waiter_blocks_until_the_release(name: str) -> None:
     database = Database(HOST, PORT)
     holder, waiter = database.lock(name, ttl=60_000), database.lock(name, ttl=60_000)
     assert holder.acquire()
@@ -22,6 +22,6 @@ def test_a_waiter_sleeps_until_the_release(name: str) -> None:
     waiter.clear()
 
 
-def test_a_limit_holds(name: str) -> None:
+def test_rate_limit_is_enforced(name: str) -> None:
     limit = Database(HOST, PORT).rate_limit(name, limit=3, per=60)
     assert [limit.limit("user") for _ in range(5)] == [False] * 3 + [True] * 2

@@ -1,4 +1,6 @@
-"""A stock gRPC client without a proto file: it learns the lock service by reflection, as grpcurl does."""
+"""A stock gRPC client without a proto file. It discovers the lock service by reflection, as grpcurl
+does.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ def main(address: str) -> None:
     with grpc.insecure_channel(address) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
-        # `grpcurl describe` asks for each service that is listed.
+        # `grpcurl describe` requests the descriptor of every listed service.
         described = [pool.FindServiceByName(name).full_name for name in database.get_services()]
         assert SERVICE in described, described
         methods = pool.FindServiceByName(SERVICE).methods_by_name
@@ -25,11 +27,11 @@ def main(address: str) -> None:
         def call(name: str, **fields: object) -> dict[str, object]:
             method = methods[name]
             request = message_factory.GetMessageClass(method.input_type)
-            answer = message_factory.GetMessageClass(method.output_type)
-            stub = channel.unary_unary(f"/{SERVICE}/{name}", request.SerializeToString, answer.FromString)
+            response = message_factory.GetMessageClass(method.output_type)
+            stub = channel.unary_unary(f"/{SERVICE}/{name}", request.SerializeToString, response.FromString)
             return json_format.MessageToDict(stub(json_format.ParseDict(fields, request()), timeout=20))
 
-        def refused(name: str, **fields: object) -> grpc.RpcError:
+        def rejected(name: str, **fields: object) -> grpc.RpcError:
             try:
                 call(name, **fields)
             except grpc.RpcError as error:
@@ -38,7 +40,7 @@ def main(address: str) -> None:
 
         lock = call("CreateLock", service="grpc", who="größe", environment="prod", resource="db")["lock"]
         assert isinstance(lock, dict) and lock["who"] == "größe" and "createdAt" in lock, lock
-        again = refused("CreateLock", service="grpc", environment="prod", resource="db")
+        again = rejected("CreateLock", service="grpc", environment="prod", resource="db")
         assert again.code() == grpc.StatusCode.UNKNOWN, again
         assert "is already locked for db in prod by größe" in again.details(), again
         assert call("GetLock", id=lock["id"])["lock"] == lock
@@ -46,7 +48,7 @@ def main(address: str) -> None:
         listed = call("ListLocks", perPage=1000, page=1)
         assert lock["id"] in [one["id"] for one in listed["locks"]], listed
         assert call("UnLock", id=lock["id"]) == {"message": "lock deleted", "id": lock["id"], "count": "1"}
-        assert "no event found in tracker" in refused("UnLock", id=lock["id"]).details()
+        assert "no event found in tracker" in rejected("UnLock", id=lock["id"]).details()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What teams do with Tracker's locks by curl and jq: keep deployments, migrations and nightly jobs apart, retry,
-# unlock on exit, look for old locks and remove them.
+# Typical uses of Tracker's locks with curl and jq: serializing deployments, migrations and nightly
+# jobs, retrying, unlocking on exit, and finding and removing old locks.
 #
 #     tests/clients/tracker/scripts.sh http://127.0.0.1:7400
 set -euo pipefail
@@ -11,7 +11,7 @@ fail() {
     exit 1
 }
 
-# The id of a new lock, or `null` if the service is locked.
+# Prints the id of a new lock, or `null` if the service is already locked.
 take() {
     curl -s -X POST "$api/lock" -H 'Content-Type: application/json' \
         -d "{\"service\": \"$1\", \"who\": \"$2\"}" | jq -r '.id'
@@ -21,7 +21,7 @@ unlock() {
     curl -s "$api/unlock/$1"
 }
 
-# A deployment: the second pipeline stops.
+# A deployment excludes a second pipeline.
 first=$(take production-deployment "pipeline 17")
 [ "$first" != null ] || fail "the first deployment is refused"
 [ "$(take production-deployment "pipeline 18")" = null ] || fail "two deployments at once"
@@ -29,7 +29,7 @@ first=$(take production-deployment "pipeline 17")
 [ "$(curl -s "$api/lock/$first" | jq -r '.who')" = "pipeline 17" ] || fail "the lock does not say who has it"
 [ "$(unlock "$first" | jq -r '.success')" = true ] || fail "the deployment does not unlock"
 
-# A nightly job unlocks when it ends, however that happens.
+# A nightly job unlocks on exit, even if it fails.
 bash -euc '
     id=$(curl -s -X POST "$0/lock" -d "{\"service\": \"nightly-report\"}" | jq -r .id)
     trap "curl -s \"$0/unlock/$id\" >/dev/null" EXIT
@@ -37,7 +37,7 @@ bash -euc '
 night=$(take nightly-report again)
 [ "$night" != null ] || fail "the trap has not unlocked"
 
-# A change of the configuration tries again until the lock is free.
+# A configuration change retries until the lock is free.
 (sleep 1 && unlock "$night" >/dev/null) &
 for attempt in $(seq 60); do
     change=$(take nightly-report change)
@@ -51,7 +51,7 @@ wait
 timeout 10 true
 unlock "$change" >/dev/null
 
-# Monitoring: no lock is older than an hour, one is older than nothing.
+# Monitoring: no lock is older than an hour, and exactly one lock remains.
 old() {
     curl -s "$api/locks/list" | jq -r ".locks[] | select(.createdAt < (now + $1 | todate)) | .id"
 }

@@ -1,4 +1,6 @@
-"""The driver of the command line: each lock is an `oarlock run`, whose command notes when it starts and ends."""
+"""The driver for the CLI. Each lock is an `oarlock run`, whose child process reports when it starts
+and exits.
+"""
 
 from __future__ import annotations
 
@@ -12,29 +14,30 @@ from pathlib import Path
 
 OARLOCK = os.environ["OARLOCK_BIN"]
 HELD = [sys.executable, "-IS", str(Path(__file__).with_name("held.py"))]
-#: The exit code of `oarlock run` after a loss.
+#: The exit code of `oarlock run` after it has lost its lock.
 LOST = 79
-#: The words of the protocol for problems that have other names.
+#: The error kinds of the line protocol for problem types that have a different name.
 KINDS = {"lock-held": "held", "unknown-outcome": "unknown", "usage": "settings"}
-#: The words of the protocol for exit codes. A lock may be lost before its command has started.
+#: The error kinds of the line protocol for exit codes. A lock can be lost before its command has
+#: started.
 CODES = {69: "unreachable", LOST: "unknown"}
 
 _writing = threading.Lock()
 
 
 def now() -> int:
-    """Returns the milliseconds since boot, suspension included."""
+    """Returns the milliseconds since boot, including suspended time."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
-def say(*words: object) -> None:
-    """Writes an event at once."""
+def emit(*words: object) -> None:
+    """Writes and flushes an event."""
     with _writing:
         print(*words, flush=True)
 
 
-def refusal(code: int, output: str) -> str:
-    """Returns the word of the protocol for a failure of the command line."""
+def error_kind(code: int, output: str) -> str:
+    """Maps a failure of the CLI to an error kind of the line protocol."""
     if code in CODES:
         return CODES[code]
     problems = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
@@ -43,12 +46,12 @@ def refusal(code: int, output: str) -> str:
 
 
 class Hold:
-    """An `oarlock run` under its label."""
+    """The `oarlock run` process for one label."""
 
     def __init__(self, label: str, names: str, options: list[str]) -> None:
         self._label = label
         self._is_held = self._is_released = False
-        command = [OARLOCK, "run", *names.split(","), *read(options), "--output", "json"]
+        command = [OARLOCK, "run", *names.split(","), *parse_options(options), "--output", "json"]
         self._process = subprocess.Popen(
             [*command, "--", *HELD],
             stdin=subprocess.PIPE,
@@ -71,13 +74,13 @@ class Hold:
                 case ["held", tokens, at]:
                     events["held"] = at
                     self._is_held = True
-                    say(self._label, "held", tokens, at)
+                    emit(self._label, "held", tokens, at)
                 case ["lost", at] if self._is_released:
-                    # It was granted at the moment at which the driver ended the wait.
+                    # The lock was granted just as the driver cancelled the wait.
                     events["ended"] = at
                 case ["lost", at]:
                     events["lost"] = at
-                    say(self._label, "lost", at, "the command was asked to end")
+                    emit(self._label, "lost", at, "the command was asked to end")
                 case ["ended", at]:
                     events["ended"] = at
                 case _:
@@ -85,23 +88,23 @@ class Hold:
         at, code = now(), self._process.wait()
         self._reading.join()
         if "held" not in events:
-            kind = "ended" if self._is_released else refusal(code, "".join(rest))
-            say(self._label, "refused", kind, at)
+            kind = "ended" if self._is_released else error_kind(code, "".join(rest))
+            emit(self._label, "refused", kind, at)
         elif "ended" in events:
-            say(self._label, "gone" if code == LOST else "released", events["ended"])
+            emit(self._label, "gone" if code == LOST else "released", events["ended"])
         elif "lost" not in events:
-            say(self._label, "lost", at, " ".join("".join(self._errors).split()) or "it was killed")
+            emit(self._label, "lost", at, " ".join("".join(self._errors).split()) or "it was killed")
 
     def release(self) -> None:
-        """Ends the command, or the wait for its lock."""
+        """Stops the child process, or cancels the wait for its lock."""
         self._is_released = True
         self._process.stdin.close()
         if not self._is_held:
             self._process.terminate()
 
 
-def read(options: list[str]) -> list[str]:
-    """Returns the arguments of `oarlock run` that the options of a command describe."""
+def parse_options(options: list[str]) -> list[str]:
+    """Converts the options of a `lock` command to arguments of `oarlock run`."""
     found = []
     for option in options:
         name, _, value = option.partition("=")
@@ -110,30 +113,30 @@ def read(options: list[str]) -> list[str]:
         elif name in ("permits", "limit", "build"):
             found += [f"--{name}", value]
         elif name == "busy":
-            # The command line has no callback.
+            # The CLI has no queue callback.
             continue
         elif option == "shared":
             found += ["--shared"]
         elif name.startswith("metadata."):
             found += ["--metadata", f"{name.removeprefix('metadata.')}={value}"]
         else:
-            unusable(option)
+            exit_invalid(option)
     return found
 
 
 def inspect(label: str, name: str) -> None:
-    """Says who holds a lock."""
+    """Reports the holders of a lock."""
     command = [OARLOCK, "inspect", name, "--output", "json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
-        say(label, "refused", refusal(done.returncode, done.stdout), now())
+        emit(label, "refused", error_kind(done.returncode, done.stdout), now())
         return
     holders = json.loads(done.stdout)["holders"]
-    say(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
+    emit(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
 
 
-def unusable(command: str) -> None:
-    """Ends the driver at a command that it does not know."""
+def exit_invalid(command: str) -> None:
+    """Exits because of an unknown command or option."""
     print(
         f"`{command}` is no command of a driver; the README of the suite lists them",
         file=sys.stderr,
@@ -157,8 +160,8 @@ def main() -> None:
             case ["inspect", label, name]:
                 threading.Thread(target=inspect, args=[label, name]).start()
             case _:
-                unusable(line.strip())
-    # Python ends after the threads that follow the commands.
+                exit_invalid(line.strip())
+    # The interpreter exits after the threads that follow the processes have finished.
     for hold in holds.values():
         hold.release()
 

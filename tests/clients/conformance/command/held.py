@@ -1,6 +1,6 @@
-"""The command that `oarlock run` keeps while it holds a lock: notes when it begins and ends.
+"""The child process of `oarlock run`. It reports when it starts and exits.
 
-Standard input ends when the driver gives the lock back. A signal means that the lock is lost.
+The driver closes standard input to release the lock. SIGTERM means that the lock was lost.
 """
 
 import os
@@ -10,13 +10,13 @@ import time
 
 
 def note(what: str) -> None:
-    """Writes a line at once, in one call: a signal handler may run at any point."""
+    """Writes a line with a single system call, because a signal handler may run at any point."""
     at = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
     os.write(1, f"{what} {at}\n".encode())
 
 
 def lost(*_: object) -> None:
-    """Ends the command, as `oarlock run` asks for."""
+    """Reports the loss and exits, as `oarlock run` requests with SIGTERM."""
     note("lost")
     os._exit(0)
 

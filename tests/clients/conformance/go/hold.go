@@ -15,20 +15,20 @@ import (
 	"oarlock"
 )
 
-// hold is a lock under its label: from the command `lock` to the end of the belief.
+// hold is the lock of one label, from the `lock` command until it is released or lost.
 type hold struct {
 	label  string
 	claims []oarlock.Claim
-	// ctx ends the wait for the lock.
+	// Cancelling ctx ends the wait for the lock.
 	ctx    context.Context
-	giveUp context.CancelFunc
-	// taken is closed when the lock is there, or was refused.
+	cancel context.CancelFunc
+	// taken is closed when the acquire has succeeded or failed.
 	taken chan struct{}
 	lock  *oarlock.Lock
 }
 
 func (h *hold) take(d *driver, options []oarlock.LockOption) {
-	lock, err := (*oarlock.Lock)(nil), d.flaw
+	lock, err := (*oarlock.Lock)(nil), d.clientErr
 	if err == nil && len(h.claims) > 1 {
 		lock, err = d.client.Locks(h.ctx, h.claims, options...)
 	} else if err == nil {
@@ -36,7 +36,7 @@ func (h *hold) take(d *driver, options []oarlock.LockOption) {
 	}
 	at := now()
 	if err != nil {
-		say(h.label, "refused", kind(err), at)
+		emit(h.label, "refused", kind(err), at)
 		close(h.taken)
 		return
 	}
@@ -44,24 +44,24 @@ func (h *hold) take(d *driver, options []oarlock.LockOption) {
 	for i, claim := range h.claims {
 		tokens[i] = strconv.FormatUint(lock.Tokens()[claim.Name], 10)
 	}
-	say(h.label, "held", strings.Join(tokens, ","), at)
+	emit(h.label, "held", strings.Join(tokens, ","), at)
 	h.lock = lock
 	close(h.taken)
 	d.start(func() {
 		<-lock.Context().Done()
 		at := now()
 		if err := lock.Err(); errors.Is(err, oarlock.ErrLost) {
-			say(h.label, "lost", at, strings.Join(strings.Fields(err.Error()), " "))
+			emit(h.label, "lost", at, strings.Join(strings.Fields(err.Error()), " "))
 		}
 	})
 }
 
-// release gives the lock back, or ends its wait.
+// release releases the lock, or cancels the wait for it.
 func (h *hold) release() {
 	select {
 	case <-h.taken:
 	default:
-		h.giveUp()
+		h.cancel()
 		<-h.taken
 	}
 	if h.lock == nil {
@@ -71,10 +71,10 @@ func (h *hold) release() {
 	if errors.Is(h.lock.Release(context.Background()), oarlock.ErrLost) {
 		word = "gone"
 	}
-	say(h.label, word, at)
+	emit(h.label, word, at)
 }
 
-// ofClaim returns a claim as the options of a single lock.
+// ofClaim converts a claim to the equivalent option for a single lock.
 func ofClaim(claim oarlock.Claim) oarlock.LockOption {
 	switch {
 	case claim.Shared:
@@ -87,7 +87,7 @@ func ofClaim(claim oarlock.Claim) oarlock.LockOption {
 
 func seconds(number float64) time.Duration { return time.Duration(number * float64(time.Second)) }
 
-// now returns the milliseconds since boot, suspension included.
+// now returns the milliseconds since boot, including suspended time.
 func now() int64 {
 	const clockBoottime = 7
 	var time syscall.Timespec
@@ -100,8 +100,8 @@ func now() int64 {
 
 var writing sync.Mutex
 
-// say writes an event at once.
-func say(words ...any) {
+// emit writes an event.
+func emit(words ...any) {
 	writing.Lock()
 	defer writing.Unlock()
 	fmt.Fprintln(os.Stdout, words...)

@@ -1,4 +1,5 @@
-// The driver of the Go client: commands from standard input, events to standard output.
+// The driver for the Go client. It reads commands from standard input and writes events to standard
+// output.
 package main
 
 import (
@@ -15,21 +16,21 @@ import (
 	"oarlock"
 )
 
-// driver keeps the locks that are asked for, by their labels.
+// driver tracks the requested locks by label.
 type driver struct {
 	client *oarlock.Client
-	// flaw says why there is no client.
-	flaw    error
-	holds   map[string]*hold
-	working sync.WaitGroup
+	// clientErr is the reason why the client could not be created.
+	clientErr error
+	holds     map[string]*hold
+	working   sync.WaitGroup
 }
 
 func main() {
 	client, err := oarlock.New(oarlock.Options{})
-	driver := &driver{client: client, flaw: err, holds: map[string]*hold{}}
+	driver := &driver{client: client, clientErr: err, holds: map[string]*hold{}}
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() && strings.TrimSpace(lines.Text()) != "quit" {
-		if !driver.obey(strings.Fields(lines.Text())) {
+		if !driver.execute(strings.Fields(lines.Text())) {
 			fmt.Fprintf(os.Stderr, "`%s` is no command of a driver; the README of the suite lists them\n", lines.Text())
 			os.Exit(2)
 		}
@@ -48,23 +49,23 @@ func (d *driver) start(work func()) {
 	}()
 }
 
-// obey begins what a line asks for. It returns false if the line is no command.
-func (d *driver) obey(words []string) bool {
+// execute starts the command on a line. It returns false if the line is not a valid command.
+func (d *driver) execute(words []string) bool {
 	switch {
 	case len(words) == 0:
 	case len(words) >= 3 && words[0] == "lock":
 		words, busy := busyFor(words)
-		claims, options, ok := wanted(strings.Split(words[2], ","), words[3:])
+		claims, options, ok := parseLock(strings.Split(words[2], ","), words[3:])
 		if !ok {
 			return false
 		}
 		hold := &hold{label: words[1], claims: claims, taken: make(chan struct{})}
 		options = append(options, oarlock.OnWait(func(place oarlock.Place) {
-			say(hold.label, "waiting", place.Position)
+			emit(hold.label, "waiting", place.Position)
 			time.Sleep(busy)
 			busy = 0
 		}))
-		hold.ctx, hold.giveUp = context.WithCancel(context.Background())
+		hold.ctx, hold.cancel = context.WithCancel(context.Background())
 		d.holds[hold.label] = hold
 		d.start(func() { hold.take(d, options) })
 	case len(words) == 2 && words[0] == "release" && d.holds[words[1]] != nil:
@@ -79,22 +80,22 @@ func (d *driver) obey(words []string) bool {
 }
 
 func (d *driver) inspect(label, name string) {
-	if d.flaw != nil {
-		say(label, "refused", kind(d.flaw), now())
+	if d.clientErr != nil {
+		emit(label, "refused", kind(d.clientErr), now())
 		return
 	}
 	state, err := d.client.Inspect(context.Background(), name)
 	switch {
 	case err != nil:
-		say(label, "refused", kind(err), now())
+		emit(label, "refused", kind(err), now())
 	case len(state.Holders) == 0:
-		say(label, "sees", "nobody")
+		emit(label, "sees", "nobody")
 	default:
-		say(label, "sees", strings.Join(state.Owners(), ","))
+		emit(label, "sees", strings.Join(state.Owners(), ","))
 	}
 }
 
-// busyFor takes out of a command how long the first callback is busy.
+// busyFor extracts the option `busy`: how long the first call of the queue callback blocks.
 func busyFor(words []string) ([]string, time.Duration) {
 	var rest []string
 	var busy time.Duration
@@ -109,8 +110,8 @@ func busyFor(words []string) ([]string, time.Duration) {
 	return rest, busy
 }
 
-// wanted returns what the client takes for the names and options of a command.
-func wanted(names, words []string) ([]oarlock.Claim, []oarlock.LockOption, bool) {
+// parseLock converts the names and options of a `lock` command to arguments for the client.
+func parseLock(names, words []string) ([]oarlock.Claim, []oarlock.LockOption, bool) {
 	var claim oarlock.Claim
 	var options []oarlock.LockOption
 	for _, word := range words {
@@ -148,7 +149,7 @@ func wanted(names, words []string) ([]oarlock.Claim, []oarlock.LockOption, bool)
 	return claims, options, true
 }
 
-// kind returns the word of the protocol for an error.
+// kind maps an error to an error kind of the line protocol.
 func kind(err error) string {
 	for _, known := range []struct {
 		err  error

@@ -1,6 +1,5 @@
-"""The driver of the Python client: commands from standard input, events to standard output.
-
-An argument plants one of the mistakes of `mistakes.py`, which the suite has to notice.
+"""The driver for the Python client. It reads commands from standard input and writes events to
+standard output.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import threading
 import time
 from typing import Any
 
-import mistakes
+import bugs
 
 from oarlock import (
     Client,
@@ -31,18 +30,18 @@ _writing = threading.Lock()
 
 
 def now() -> int:
-    """Returns the milliseconds since boot, suspension included."""
+    """Returns the milliseconds since boot, including suspended time."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
-def say(*words: object) -> None:
-    """Writes an event at once."""
+def emit(*words: object) -> None:
+    """Writes and flushes an event."""
     with _writing:
         print(*words, flush=True)
 
 
 def kind(error: Exception) -> str:
-    """Returns the word of the protocol for an error."""
+    """Maps an error to an error kind of the line protocol."""
     words = {
         WaitTimeout: "wait-timeout",
         LockHeld: "held",
@@ -56,31 +55,31 @@ def kind(error: Exception) -> str:
 
 
 class Hold:
-    """A lock under its label: from the command `lock` to the end of the belief."""
+    """The lock of one label, from the `lock` command until it is released or lost."""
 
     def __init__(self, label: str, names: str, options: list[str]) -> None:
         self._label = label
         self._names = names.split(",")
-        self._options = read(options)
-        #: For how many seconds the next call of the callback blocks.
+        self._options = parse_options(options)
+        #: The seconds for which the next call of the queue callback blocks.
         self._busy: float = self._options.pop("busy", 0.0)
         self._lock = None
         self._is_held = False
-        #: Set when the lock is there, or was refused.
+        #: Set when the acquire has succeeded or failed.
         self._is_taken = threading.Event()
         threading.Thread(target=self._take, daemon=True).start()
 
     def _take(self) -> None:
         try:
-            lock = wanted(self._names, {**self._options, "on_wait": self._hear})
+            lock = make_lock(self._names, {**self._options, "on_wait": self._on_wait})
             self._lock = lock
             lock.acquire()
         except (OarlockError, ValueError) as error:
-            say(self._label, "refused", kind(error), now())
+            emit(self._label, "refused", kind(error), now())
             self._is_taken.set()
             return
         at, tokens = now(), [lock.tokens[name] for name in self._names]
-        say(self._label, "held", ",".join(map(str, tokens)), at)
+        emit(self._label, "held", ",".join(map(str, tokens)), at)
         self._is_held = True
         self._is_taken.set()
         if lock.lost.wait():
@@ -88,16 +87,16 @@ class Hold:
             try:
                 lock.raise_if_lost()
             except LockLost as error:
-                say(self._label, "lost", at, " ".join(str(error).split()))
-            self._give_back()
+                emit(self._label, "lost", at, " ".join(str(error).split()))
+            self._release()
 
-    def _hear(self, place: Place) -> None:
-        say(self._label, "waiting", place.position)
+    def _on_wait(self, place: Place) -> None:
+        emit(self._label, "waiting", place.position)
         busy, self._busy = self._busy, 0.0
         time.sleep(busy)
 
-    def _give_back(self) -> bool:
-        """Returns whether the lock was held until now."""
+    def _release(self) -> bool:
+        """Releases the lock, and returns whether it was still held."""
         try:
             self._lock.release()
         except LockLost:
@@ -105,19 +104,19 @@ class Hold:
         return True
 
     def release(self) -> None:
-        """Gives the lock back, or ends its wait."""
+        """Releases the lock, or cancels the wait for it."""
         while not self._is_taken.is_set():
             if self._lock is not None:
-                self._give_back()
+                self._release()
             self._is_taken.wait(0.1)
         if self._is_held:
             at, was_held = now(), not self._lock.lost
-            was_held = self._give_back() and was_held
-            say(self._label, "released" if was_held else "gone", at)
+            was_held = self._release() and was_held
+            emit(self._label, "released" if was_held else "gone", at)
 
 
-def read(options: list[str]) -> dict[str, Any]:
-    """Returns the arguments of `Client.lock` that the options of a command describe, and `busy`."""
+def parse_options(options: list[str]) -> dict[str, Any]:
+    """Converts the options of a `lock` command to arguments of `Client.lock`, plus `busy`."""
     found: dict[str, Any] = {}
     terms: dict[str, Any] = {}
     metadata = {}
@@ -136,27 +135,27 @@ def read(options: list[str]) -> dict[str, Any]:
         elif name.startswith("metadata."):
             metadata[name.removeprefix("metadata.")] = value
         else:
-            unusable(option)
+            exit_invalid(option)
     return {**found, "metadata": metadata, "terms": Terms(**terms)}
 
 
-def wanted(names: list[str], options: dict[str, Any]) -> Lock:
-    """Returns the lock object for one name or several."""
+def make_lock(names: list[str], options: dict[str, Any]) -> Lock:
+    """Returns the lock object for one or multiple names."""
     return Client().lock(names[0], **options) if len(names) == 1 else Client().locks(names, **options)
 
 
 def inspect(label: str, name: str) -> None:
-    """Says who holds a lock."""
+    """Reports the holders of a lock."""
     try:
         holders = Client().inspect(name)["holders"]
     except (OarlockError, ValueError) as error:
-        say(label, "refused", kind(error), now())
+        emit(label, "refused", kind(error), now())
     else:
-        say(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
+        emit(label, "sees", ",".join(holder["owner"] for holder in holders) or "nobody")
 
 
-def unusable(command: str) -> None:
-    """Ends the driver at a command that it does not know."""
+def exit_invalid(command: str) -> None:
+    """Exits because of an unknown command or option."""
     print(
         f"`{command}` is no command of a driver; the README of the suite lists them",
         file=sys.stderr,
@@ -180,13 +179,13 @@ def main() -> None:
             case ["inspect", label, name]:
                 threading.Thread(target=inspect, args=[label, name], daemon=True).start()
             case _:
-                unusable(line.strip())
-    # Python ends after these threads.
+                exit_invalid(line.strip())
+    # The interpreter exits after these threads have finished.
     for hold in holds.values():
         threading.Thread(target=hold.release).start()
 
 
 if __name__ == "__main__":
-    for mistake in sys.argv[1:]:
-        mistakes.plant(mistake)
+    for bug in sys.argv[1:]:
+        bugs.inject(bug)
     main()

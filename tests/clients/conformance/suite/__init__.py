@@ -1,1 +1,17 @@
-"""Plays the same scenarios and faults to every client of oarlock, and judges what the clients believe."""
+"""The conformance suite: runs the same scenarios and faults against every client, and checks their
+reports.
+
+Each client library has a driver, a small program that speaks the line protocol in the README. The
+suite starts real clusters and driver processes, and a scenario tells the drivers which locks to
+acquire while it kills or pauses nodes. Afterwards, the checker verifies that no two clients
+considered themselves holders of one lock at the same time.
+
+    main.py         the command line
+    runner.py       groups scenarios by cluster, runs them concurrently, and retries slow ones
+    context.py      the objects that a scenario uses: clients, proxies, shared faults
+    scenarios/      the scenarios, by subject
+    client.py       a driver process and its events
+    checker.py      mutual exclusion and token order
+    cluster.py      nodes that can be killed and paused; secure_cluster.py adds TLS and tokens
+    proxy.py        network faults between a client and a node
+"""

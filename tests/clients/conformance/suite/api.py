@@ -1,4 +1,6 @@
-"""The calls of the HTTP API that the suite makes itself, apart from the clients that it judges."""
+"""The requests that the suite itself sends to the HTTP API, independently of the clients under
+test.
+"""
 
 from __future__ import annotations
 
@@ -10,36 +12,36 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlencode
 
-#: How long one node may take, in seconds.
+#: Timeout for one node, in seconds.
 TIMEOUT = 10.0
 
 
-class Refused(Exception):
-    """The cluster refuses the call, and would do so again."""
+class RejectedError(Exception):
+    """The cluster rejected the request, and a retry would not help."""
 
 
 @dataclass(frozen=True)
-class Access:
-    """How a cluster is called: in clear, or with its authority and an access token."""
+class Credentials:
+    """The TLS context and access token for a cluster. Both are `None` for a plaintext cluster."""
 
     tls: ssl.SSLContext | None = None
     token: str | None = None
 
 
-def _call(port: int, method: str, path: str, access: Access) -> dict[str, Any]:
-    if access.tls is None:
+def _call(port: int, method: str, path: str, credentials: Credentials) -> dict[str, Any]:
+    if credentials.tls is None:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     else:
-        connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT, context=access.tls)
-    headers = {} if access.token is None else {"Authorization": f"Bearer {access.token}"}
+        connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT, context=credentials.tls)
+    headers = {} if credentials.token is None else {"Authorization": f"Bearer {credentials.token}"}
     try:
         connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        body = answer.read()
-        if 400 <= answer.status < 500:
-            raise Refused(f"{method} {path} at port {port}: {body.decode()}")
-        if answer.status != 200:
-            raise OSError(f"{method} {path} at port {port}: {answer.status} {body[:300]!r}")
+        response = connection.getresponse()
+        body = response.read()
+        if 400 <= response.status < 500:
+            raise RejectedError(f"{method} {path} at port {port}: {body.decode()}")
+        if response.status != 200:
+            raise OSError(f"{method} {path} at port {port}: {response.status} {body[:300]!r}")
         data = json.loads(body)
         return data if isinstance(data, dict) else {}
     except http.client.HTTPException as error:
@@ -48,11 +50,13 @@ def _call(port: int, method: str, path: str, access: Access) -> dict[str, Any]:
         connection.close()
 
 
-async def call(port: int, method: str, path: str, access: Access) -> dict[str, Any]:
-    """Returns the answer of one node. Raises `OSError` if there is none."""
-    return await asyncio.to_thread(_call, port, method, path, access)
+async def call(port: int, method: str, path: str, credentials: Credentials) -> dict[str, Any]:
+    """Sends a request to one node and returns its JSON body. Raises `OSError` if the node cannot
+    serve it.
+    """
+    return await asyncio.to_thread(_call, port, method, path, credentials)
 
 
 def lock_path(name: str, **query: str) -> str:
-    """Returns the path of a lock."""
+    """Returns the URL path of a lock."""
     return f"/v1/locks/{quote(name)}" + (f"?{urlencode(query)}" if query else "")

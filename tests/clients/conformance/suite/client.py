@@ -1,4 +1,4 @@
-"""A driver process, and the locks that it was told to take."""
+"""A driver process, and the locks that it was told to acquire."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pathlib import Path
 
 from .clock import now
 from .drivers import ROOT, Driver
-from .failure import Failed, Slow
+from .failure import ConformanceError, TimingError
 
-#: By this variable the suite finds what a driver started, whatever process group that is in.
+#: This variable identifies the descendants of a driver, regardless of their process group.
 MARK = "OARLOCK_CONFORMANCE"
 
 
 @dataclass(frozen=True)
 class Event:
-    """What a driver said of one label."""
+    """An event that a driver reported for one label."""
 
     kind: str
     rest: tuple[str, ...]
@@ -31,12 +31,12 @@ class Event:
 
     @property
     def at(self) -> int:
-        """When it happened, in milliseconds since boot."""
+        """The time of the event, in milliseconds since boot."""
         place = 0 if self.kind in ("lost", "released", "gone") else 1
         try:
             return int(self.rest[place])
         except (IndexError, ValueError):
-            raise Failed(f"`{self}` has no time where the protocol asks for it") from None
+            raise ConformanceError(f"`{self}` has no time where the protocol asks for it") from None
 
     @property
     def tokens(self) -> list[int]:
@@ -45,8 +45,8 @@ class Event:
 
 
 @dataclass(frozen=True)
-class Terms:
-    """On which terms a lock is asked for."""
+class LockOptions:
+    """The options of a `lock` command."""
 
     ttl: float = 30.0
     wait: float = 0.0
@@ -55,12 +55,12 @@ class Terms:
     limit: int = 0
     build: int = 0
     max_hold: float = 0.0
-    #: How long the callback of the program is busy with its first place in the queue.
+    #: The seconds for which the first call of the queue callback blocks.
     busy: float = 0.0
     metadata: Mapping[str, str] = field(default_factory=dict)
 
-    def options(self) -> Iterable[str]:
-        """Returns the options of the command `lock`."""
+    def words(self) -> Iterable[str]:
+        """Formats the options for the line protocol."""
         yield f"ttl={self.ttl:g}"
         if self.wait:
             yield f"wait={self.wait:g}"
@@ -78,8 +78,8 @@ class Terms:
         yield from (f"metadata.{key}={value}" for key, value in self.metadata.items())
 
 
-class Answers:
-    """What a driver says of one label."""
+class EventLog:
+    """The events that a driver has reported for one label."""
 
     def __init__(self) -> None:
         self.history: list[Event] = []
@@ -87,80 +87,84 @@ class Answers:
         self._news: asyncio.Queue[Event | None] = asyncio.Queue()
 
     def append(self, event: Event | None) -> None:
-        """Adds an event, or `None` when the driver has ended."""
+        """Adds an event, or `None` when the driver has exited."""
         if event is not None:
             self.history.append(event)
         self._news.put_nowait(event)
 
     async def next(self) -> Event | None:
-        """Waits for the next event that the scenario has not looked at."""
+        """Waits for the next event that the scenario has not consumed."""
         event = await self._news.get()
         self._seen += 1
         return event
 
     @property
     def unseen(self) -> list[Event]:
-        """The events that the scenario has not looked at."""
+        """The events that the scenario has not consumed."""
         return self.history[self._seen :]
 
 
 class Lock:
-    """One lock or several under a label of a driver."""
+    """The lock, or locks, of one label of a driver."""
 
-    def __init__(self, client: Client, label: str, names: tuple[str, ...], terms: Terms) -> None:
+    def __init__(self, client: Client, label: str, names: tuple[str, ...], options: LockOptions) -> None:
         self.client = client
         self.label = label
         self.names = names
-        self.terms = terms
-        self.answers = Answers()
-        #: When the suite told the driver to give the lock back.
-        self.asked_back_at: int | None = None
+        self.options = options
+        self.events = EventLog()
+        #: The time at which the suite told the driver to release the lock.
+        self.release_requested_at: int | None = None
 
     def __str__(self) -> str:
         return f"{self.client} `{self.label}`"
 
     async def next(self, *kinds: str) -> Event:
-        """Returns the next event that is no place in a queue, which has to be of one of these kinds."""
-        event = await self.answers.next()
+        """Returns the next event other than `waiting`. Raises unless it has one of these kinds."""
+        event = await self.events.next()
         while event is not None and event.kind == "waiting":
-            event = await self.answers.next()
+            event = await self.events.next()
         if event is None:
-            raise Failed(f"{self}: the driver ended, and should have said {' or '.join(kinds)}")
+            raise ConformanceError(f"{self}: the driver ended, and should have said {' or '.join(kinds)}")
         if event.kind not in kinds:
-            raise self._unwanted(event, kinds)
+            raise self._unexpected(event, kinds)
         return event
 
     def check(self) -> None:
-        """Raises if the driver lost the lock, or did not get it, and should have it or wait for it."""
-        for event in self.answers.unseen:
-            if event.kind in ("lost", "refused") and self.asked_back_at is None:
-                raise self._unwanted(event, ["held"])
+        """Raises if the driver unexpectedly lost the lock or failed to acquire it."""
+        for event in self.events.unseen:
+            if event.kind in ("lost", "refused") and self.release_requested_at is None:
+                raise self._unexpected(event, ["held"])
 
     async def held(self) -> Event:
-        """Waits until the driver believes in the lock."""
+        """Waits until the driver reports that it holds the lock."""
         return await self.next("held")
 
     async def refused(self, *kinds: str) -> Event:
-        """Waits until the driver says that it does not get the lock, for one of these reasons."""
+        """Waits until the driver reports that the acquire failed with one of these error kinds."""
         event = await self.next("refused")
         if event.rest[0] not in kinds:
-            raise self._unwanted(event, kinds)
+            raise self._unexpected(event, kinds)
         return event
 
-    def _unwanted(self, event: Event, wanted: Iterable[str]) -> Failed:
-        """Returns the failure of a client that said something else than it should."""
+    def _unexpected(self, event: Event, wanted: Iterable[str]) -> ConformanceError:
+        """Returns the failure for an unexpected event."""
         text = f"{self}: said `{event}`, and should have said {' or '.join(wanted)}"
         is_slow = event.kind in ("lost", "gone") or event.rest[:1] in (("unreachable",), ("unknown",))
-        return Slow(text) if is_slow else Failed(text)
+        return TimingError(text) if is_slow else ConformanceError(text)
 
     async def release(self) -> Event:
-        """Lets the driver give the lock back, which it has to hold until then."""
-        self.give_back()
+        """Tells the driver to release the lock, and waits for confirmation that it was still
+        held.
+        """
+        self.request_release()
         return await self.next("released")
 
-    def give_back(self) -> None:
-        """Tells the driver to give the lock back, or to end its wait."""
-        self.asked_back_at = self.asked_back_at or now()
+    def request_release(self) -> None:
+        """Tells the driver to release the lock or to cancel its wait, without waiting for the
+        result.
+        """
+        self.release_requested_at = self.release_requested_at or now()
         self.client.send(f"release {self.label}")
 
 
@@ -172,11 +176,11 @@ class Client:
         self.locks: list[Lock] = []
         self.lines: list[str] = []
         self.killed_at: int | None = None
-        #: When the suite stopped the process.
+        #: The times at which the suite paused the process.
         self.stops: list[int] = []
         self._process = process
         self._mark = mark
-        self._answers: dict[str, Answers] = {}
+        self._events: dict[str, EventLog] = {}
         self._readers = [
             asyncio.ensure_future(self._read(process.stdout, True)),
             asyncio.ensure_future(self._read(process.stderr, False)),
@@ -184,7 +188,9 @@ class Client:
 
     @classmethod
     async def start(cls, driver: Driver, name: str, variables: Mapping[str, str]) -> Client:
-        """Starts a driver with these settings, and no others of the caller."""
+        """Starts a driver with these variables. It inherits no `OARLOCK_` variables from the
+        caller.
+        """
         own = {key: text for key, text in os.environ.items() if not key.startswith("OARLOCK_")}
         mark = str(uuid.uuid4())
         process = await asyncio.create_subprocess_exec(
@@ -205,12 +211,12 @@ class Client:
         while line := (await stream.readline()).decode("utf-8", "replace"):
             self.lines.append(f"{now()} {self.name}: {line.strip()}")
             label, kind, *rest = [*line.split(), "", ""]
-            if has_events and label in self._answers:
+            if has_events and label in self._events:
                 event = Event(kind, tuple(rest[:-2]))
-                self._answers[label].append(event)
+                self._events[label].append(event)
         if has_events:
-            for answers in self._answers.values():
-                answers.append(None)
+            for events in self._events.values():
+                events.append(None)
 
     def send(self, command: str) -> None:
         """Writes a command."""
@@ -218,35 +224,35 @@ class Client:
         self.lines.append(f"{now()} {self.name}: <- {command}")
         self._process.stdin.write(f"{command}\n".encode())
 
-    def lock(self, *names: str, terms: Terms) -> Lock:
-        """Tells the driver to take a lock, or several."""
-        lock = Lock(self, f"l{len(self._answers) + 1}", names, terms)
+    def lock(self, *names: str, options: LockOptions) -> Lock:
+        """Tells the driver to acquire one or multiple locks."""
+        lock = Lock(self, f"l{len(self._events) + 1}", names, options)
         self.locks.append(lock)
-        self._answers[lock.label] = lock.answers
-        self.send(" ".join(["lock", lock.label, ",".join(names), *terms.options()]))
+        self._events[lock.label] = lock.events
+        self.send(" ".join(["lock", lock.label, ",".join(names), *options.words()]))
         return lock
 
     async def inspect(self, name: str) -> Event:
-        """Returns what the driver says of the holders of a lock."""
-        label = f"l{len(self._answers) + 1}"
-        answers = self._answers[label] = Answers()
+        """Returns the driver's report of the holders of a lock."""
+        label = f"l{len(self._events) + 1}"
+        events = self._events[label] = EventLog()
         self.send(f"inspect {label} {name}")
-        event = await answers.next()
+        event = await events.next()
         if event is None:
-            raise Failed(f"{self}: the driver ended, and should have answered `inspect`")
+            raise ConformanceError(f"{self}: the driver ended, and should have answered `inspect`")
         return event
 
     def stop(self) -> None:
-        """Stops the process and all that it started, as a suspended machine does."""
+        """Pauses the process and its descendants, like a suspended host."""
         self.stops.append(now())
         self._signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
-        """Lets a stopped process go on."""
+    def resume(self) -> None:
+        """Resumes a paused process."""
         self._signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """Kills the process and all that it started, as a machine that dies does."""
+        """Kills the process and its descendants, like a host that crashes."""
         self.killed_at = self.killed_at or now()
         self._signal(signal.SIGKILL)
 
@@ -256,26 +262,26 @@ class Client:
                 os.kill(process, number)
 
     async def quit(self) -> None:
-        """Ends the driver, which has to give all locks back."""
+        """Tells the driver to exit. It must release all locks."""
         for lock in self.locks:
-            lock.asked_back_at = lock.asked_back_at or now()
+            lock.release_requested_at = lock.release_requested_at or now()
         if self._process.returncode is None:
             self.send("quit")
         code = await self._process.wait()
         if code:
-            raise Failed(f"{self}: ended with exit code {code} after `quit`, and should end with 0")
+            raise ConformanceError(f"{self}: ended with exit code {code} after `quit`, and should end with 0")
 
     async def clean_up(self) -> None:
-        """Leaves nothing of the driver behind."""
+        """Kills all remaining processes of the driver."""
         self._signal(signal.SIGKILL)
         await self._process.wait()
         await asyncio.wait(self._readers)
 
 
 def _marked(mark: str) -> Iterable[int]:
-    """Returns the processes that have this mark among their variables."""
+    """Returns the ids of the processes that have this mark in their environment."""
     wanted = f"{MARK}={mark}".encode()
-    for folder in Path("/proc").glob("[0-9]*"):
+    for directory in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if wanted in (folder / "environ").read_bytes().split(b"\0"):
-                yield int(folder.name)
+            if wanted in (directory / "environ").read_bytes().split(b"\0"):
+                yield int(directory.name)

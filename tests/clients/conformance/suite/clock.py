@@ -1,39 +1,39 @@
-"""The clock of leases and of all events, and how long this machine stood still."""
+"""The clock for all events, and a monitor for stalls of this host."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 
-#: Pause between two looks at the clock, in seconds.
-BEAT = 0.02
+#: The interval between two readings of the clock, in seconds.
+POLL_SECONDS = 0.02
 
 
 def now() -> int:
-    """Returns the milliseconds since boot, suspension included."""
+    """Returns the milliseconds since boot, including suspended time."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
-class Pulse:
-    """Notes when the machine was too busy to run a process that was due.
+class StallMonitor:
+    """Records the periods in which the host was too busy to run this process.
 
-    A client that was held up as well cannot have told its loss in time.
+    A client that was stalled too cannot be expected to report a loss in time.
     """
 
     def __init__(self) -> None:
-        #: When each hold-up ended, and how many milliseconds it took.
-        self._holdups: list[tuple[int, int]] = []
+        #: The end time and the duration of each stall, in milliseconds.
+        self._stalls: list[tuple[int, int]] = []
 
-    async def beat(self) -> None:
-        """Watches until it is cancelled."""
+    async def run(self) -> None:
+        """Monitors the clock until it is cancelled."""
         before = now()
         while True:
-            await asyncio.sleep(BEAT)
+            await asyncio.sleep(POLL_SECONDS)
             after = now()
-            if after - before > 5 * BEAT * 1000:
-                self._holdups.append((after, after - before))
+            if after - before > 5 * POLL_SECONDS * 1000:
+                self._stalls.append((after, after - before))
             before = after
 
     def longest(self, since: int, until: int) -> int:
-        """Returns the longest hold-up between two moments, in milliseconds."""
-        return max((span for at, span in self._holdups if since <= at <= until + span), default=0)
+        """Returns the longest stall between two times, in milliseconds."""
+        return max((span for at, span in self._stalls if since <= at <= until + span), default=0)

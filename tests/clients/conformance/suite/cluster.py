@@ -1,4 +1,4 @@
-"""A cluster of three nodes on loopback, whose nodes can be killed and stopped one by one."""
+"""A cluster of three nodes on loopback, which can be killed and paused individually."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from .api import Access, call, lock_path
+from .api import Credentials, call, lock_path
 
 T = TypeVar("T")
 
-#: First and longest pause between two looks at a condition, in seconds.
-PAUSE_LEAST, PAUSE_MOST = 0.02, 0.5
-#: Below the ports that the kernel gives to connections.
+#: The first and the longest interval between two polls of a condition, in seconds.
+POLL_MIN, POLL_MAX = 0.02, 0.5
+#: Below the kernel's range of ephemeral ports.
 PORTS = range(15_000, 31_000, 30)
 
 
 def _free_ports() -> Iterator[int]:
-    """Yields ports with two free ones from it on, and from 10 and 20 above it on."""
+    """Yields base ports for which the client and peer ports of all three nodes are free."""
     start = os.getpid() * 7 % len(PORTS)
     for base in itertools.cycle([*PORTS[start:], *PORTS[:start]]):
         with contextlib.suppress(OSError):
@@ -37,34 +37,34 @@ _ports = _free_ports()
 
 
 class Node:
-    """A node, whether it runs or not."""
+    """A node, which may or may not be running."""
 
-    def __init__(self, number: int, port: int, folder: Path) -> None:
+    def __init__(self, number: int, port: int, directory: Path) -> None:
         self.number = number
         self.port = port
         self.is_stopped = False
-        self.log = folder / f"node-{number}.log"
-        self.config = folder / f"node-{number}.toml"
+        self.log = directory / f"node-{number}.log"
+        self.config = directory / f"node-{number}.toml"
         self._process: asyncio.subprocess.Process | None = None
 
     @property
     def endpoint(self) -> str:
-        """Its address for clients."""
+        """The address for clients."""
         return f"127.0.0.1:{self.port}"
 
     @property
-    def answers(self) -> bool:
-        """Whether it runs, and is not stopped."""
+    def is_responsive(self) -> bool:
+        """Whether the node is running and not paused."""
         process = self._process
         return process is not None and process.returncode is None and not self.is_stopped
 
     async def start(self, program: str, *options: str) -> None:
-        """Starts the node. It ends when this process does."""
+        """Starts the node. It exits when this process does."""
         own = {key: text for key, text in os.environ.items() if not key.startswith("OARLOCK_")}
         with self.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(program, "serve", "--exit-with-stdin", "--config", str(self.config), *options),
-                # A build with faults inside serves only where this is set.
+                # A binary built with fault injection refuses to start without this variable.
                 env={**own, "OARLOCK_PROOF": "1"},
                 stdin=asyncio.subprocess.PIPE,
                 stdout=log,
@@ -72,12 +72,12 @@ class Node:
             )
 
     def hang(self) -> None:
-        """Stops the node: it accepts connections, and answers nothing."""
+        """Pauses the node. The kernel still accepts connections, but nothing responds."""
         self.is_stopped = True
         self._signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
-        """Lets a stopped node go on."""
+    def resume(self) -> None:
+        """Resumes a paused node."""
         self.is_stopped = False
         self._signal(signal.SIGCONT)
 
@@ -92,8 +92,9 @@ class Node:
             self._process.send_signal(number)
 
 
-#: Settings of nodes that no scenario stops. A busy machine then causes no election, and the nodes cost less.
-CALM: dict[str, str | int] = {
+#: Long Raft timeouts, for clusters without node faults. They avoid elections on a busy host, and
+#: use less CPU.
+STABLE_TIMEOUTS: dict[str, str | int] = {
     "heartbeat_interval_ms": 300,
     "election_timeout_min_ms": 1500,
     "election_timeout_max_ms": 3000,
@@ -101,14 +102,14 @@ CALM: dict[str, str | int] = {
 
 
 class Cluster:
-    """Three nodes, and what the suite asks them."""
+    """Three nodes, and the queries that the suite sends to them."""
 
-    def __init__(self, program: str, folder: Path) -> None:
+    def __init__(self, program: str, directory: Path) -> None:
         self.program = program
-        self.folder = folder
-        self.access = Access()
+        self.directory = directory
+        self.credentials = Credentials()
         base = next(_ports)
-        self.nodes = [Node(number, base + 10 * number - 10, folder) for number in (1, 2, 3)]
+        self.nodes = [Node(number, base + 10 * number - 10, directory) for number in (1, 2, 3)]
         members = ", ".join(
             f'{{ id = {node.number}, api_address = "{node.endpoint}", peer_address = "127.0.0.1:{node.port + 1}" }}'
             for node in self.nodes
@@ -117,94 +118,96 @@ class Cluster:
             settings = {
                 "node_id": node.number,
                 "worker_threads": 1,
-                "data_dir": str(folder / f"node-{node.number}"),
+                "data_dir": str(directory / f"node-{node.number}"),
                 "api_address": node.endpoint,
                 "peer_address": f"127.0.0.1:{node.port + 1}",
                 **self.settings(node.number),
             }
-            # Texts and numbers look alike in JSON and TOML.
+            # Strings and numbers have the same syntax in JSON and TOML.
             lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
             lines.append(f"members = [{members}]")
             node.config.write_text("\n".join(lines) + "\n")
 
     def settings(self, _number: int) -> dict[str, str | int]:
-        """Returns what the configuration of a node has besides its addresses."""
+        """Returns additional settings for a node."""
         return {}
 
     async def start(self) -> None:
-        """Starts all nodes, and waits until they serve."""
+        """Starts all nodes, and waits until they are ready."""
         for node in self.nodes:
             await node.start(self.program, "--new-cluster")
         await self.until_ready()
 
     async def until_ready(self) -> None:
-        """Waits until all nodes serve."""
+        """Waits until all nodes are ready."""
 
         async def are_ready() -> bool:
-            states = [await call(node.port, "GET", "/v1/cluster", self.access) for node in self.nodes]
+            states = [await call(node.port, "GET", "/v1/cluster", self.credentials) for node in self.nodes]
             return all(state["ready"] for state in states)
 
         await until(are_ready)
 
     @property
     def endpoints(self) -> str:
-        """The addresses of all nodes, as clients name them."""
+        """The addresses of all nodes, as a value for `OARLOCK_ENDPOINTS`."""
         return ",".join(node.endpoint for node in self.nodes)
 
-    async def ask(self, method: str, path: str) -> dict[str, Any]:
-        """Returns the answer of any node that answers."""
+    async def request(self, method: str, path: str) -> dict[str, Any]:
+        """Returns the response of the first node that can serve the request."""
 
-        async def answer() -> dict[str, Any] | None:
+        async def try_nodes() -> dict[str, Any] | None:
             for node in self.nodes:
-                if node.answers:
+                if node.is_responsive:
                     with contextlib.suppress(OSError):
-                        return await call(node.port, method, path, self.access)
+                        return await call(node.port, method, path, self.credentials)
             return None
 
-        return await until(answer)
+        return await until(try_nodes)
 
     async def lock(self, name: str) -> dict[str, Any]:
         """Returns the state of a lock."""
-        return await self.ask("GET", lock_path(name))
+        return await self.request("GET", lock_path(name))
 
     async def leader(self) -> Node:
-        """Returns the node that leads."""
+        """Returns the current leader."""
 
         async def leader() -> Node | None:
-            state = await self.ask("GET", "/v1/cluster")
+            state = await self.request("GET", "/v1/cluster")
             return next((it for it in self.nodes if it.number == state["leader_id"]), None)
 
         return await until(leader)
 
     async def heal(self) -> None:
-        """Lets all nodes serve again."""
+        """Resumes paused nodes, restarts killed ones, and waits until all are ready."""
         for node in self.nodes:
             if node.is_stopped:
-                node.go_on()
-            elif not node.answers:
+                node.resume()
+            elif not node.is_responsive:
                 await node.start(self.program)
         await self.until_ready()
 
     async def end(self) -> None:
-        """Leaves nothing running."""
+        """Kills all nodes."""
         for node in self.nodes:
             await node.kill()
 
 
 async def until(condition: Callable[[], Awaitable[T | None]]) -> T:
-    """Waits until something is there. The time limit of the scenario bounds it."""
-    pause = PAUSE_LEAST
+    """Polls until the condition returns a true value. Only the timeout of the scenario limits
+    it.
+    """
+    interval = POLL_MIN
     while True:
         with contextlib.suppress(OSError):
             if found := await condition():
                 return found
-        await asyncio.sleep(pause)
-        pause = min(pause * 1.5, PAUSE_MOST)
+        await asyncio.sleep(interval)
+        interval = min(interval * 1.5, POLL_MAX)
 
 
-class CalmCluster(Cluster):
-    """A cluster for scenarios without faults of nodes."""
+class StableCluster(Cluster):
+    """A cluster for scenarios without node faults."""
 
     def settings(self, _number: int) -> dict[str, str | int]:
-        """Returns settings that a busy machine does not disturb."""
-        return CALM
+        """Returns Raft timeouts that tolerate a busy host."""
+        return STABLE_TIMEOUTS

@@ -1,4 +1,4 @@
-"""How the driver of each language is built and started."""
+"""The commands that build and start the driver of each language."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-#: The folder of the suite, and the one of the repository.
+#: The directory of the suite, and the root of the repository.
 HERE = Path(__file__).resolve().parent.parent
 ROOT = HERE.parent.parent.parent
-#: Where cargo puts programs, and this suite what it builds.
+#: Cargo's target directory. The suite also builds its drivers there.
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 BUILT = TARGET / "conformance"
 
 
 @dataclass(frozen=True)
 class Language:
-    """How one driver is built and started. It starts in the folder of the repository."""
+    """The commands that build and start one driver. It runs in the root of the repository."""
 
-    #: A file without which this language is not there.
+    #: The language is available only if this file exists.
     source: str
     start: tuple[str, ...]
     build: tuple[str, ...] = ()
     build_in: str = "."
-    #: Variables for the driver.
+    #: Environment variables for the driver.
     variables: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -63,7 +63,7 @@ LANGUAGES = {
 
 @dataclass(frozen=True)
 class Driver:
-    """A driver that can be started: a language, and arguments such as a planted mistake."""
+    """A driver that is ready to start: a language, and arguments such as an injected bug."""
 
     name: str
     command: tuple[str, ...]
@@ -71,7 +71,7 @@ class Driver:
 
 
 def present() -> list[str]:
-    """Returns the languages that this copy of the repository has."""
+    """Returns the languages that are available in this checkout."""
     return [name for name, language in LANGUAGES.items() if (ROOT / language.source).exists()]
 
 

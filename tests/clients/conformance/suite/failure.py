@@ -1,14 +1,14 @@
-"""What can be wrong with a client."""
+"""The ways in which a client can fail a scenario."""
 
 from __future__ import annotations
 
 
-class Failed(Exception):
-    """The client did something that no client may do."""
+class ConformanceError(Exception):
+    """The client violated the contract."""
 
 
-class Slow(Failed):
-    """A lock was lost that the client should have kept, or no node answered in time.
+class TimingError(ConformanceError):
+    """The client lost a lock that it should have kept, or got no response in time.
 
-    A machine that stands still for a while has the same effect, so the scenario is played again with a longer TTL.
+    A stall of the host has the same effect, so the scenario is retried with a longer TTL.
     """

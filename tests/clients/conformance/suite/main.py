@@ -11,21 +11,21 @@ import tempfile
 import time
 from pathlib import Path
 
+from .context import Scenario
 from .drivers import LANGUAGES, Driver, driver, present
-from .play import Scenario
 from .runner import Runner
 from .scenarios import SCENARIOS
 
-#: The seeds of the long form. The short form has the first.
+#: The seeds of a `full` run. A `quick` run uses only the first.
 SEEDS = range(1, 11)
 
 
 def main() -> int:
-    """Plays the scenarios, and returns 1 if one failed."""
-    parser = argparse.ArgumentParser(prog="run", description="Plays scenarios to clients of oarlock.")
+    """Runs the scenarios, and returns 1 if any failed."""
+    parser = argparse.ArgumentParser(prog="run", description="Runs scenarios against oarlock clients.")
     parser.add_argument("what", nargs="*", help=f"quick or full, and drivers: {', '.join(LANGUAGES)} (default: all)")
     parser.add_argument(
-        "--only", action="append", help="play the scenarios whose titles contain this text; may be repeated"
+        "--only", action="append", help="run the scenarios whose titles contain this text; may be repeated"
     )
     arguments = parser.parse_args()
     is_full = arguments.what[:1] == ["full"]
@@ -43,16 +43,16 @@ def main() -> int:
 
 
 async def _run(program: str, chosen: list[Scenario], drivers: list[Driver], seeds: range) -> int:
-    # As Ctrl-C does, SIGTERM ends what the suite started.
+    # On SIGTERM, as on Ctrl-C, stop all processes that the suite started.
     task = asyncio.current_task()
     assert task is not None, "asyncio runs this in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     began, failures = time.monotonic(), 0
-    with tempfile.TemporaryDirectory(prefix="oarlock-conformance-") as folder:
+    with tempfile.TemporaryDirectory(prefix="oarlock-conformance-") as directory:
         for seed in seeds:
             print(f"seed {seed}: {', '.join(one.name for one in drivers)}", flush=True)
-            failures += await Runner(program, Path(folder), seed).run(chosen, drivers)
-    played = len(chosen) * len(seeds)
+            failures += await Runner(program, Path(directory), seed).run(chosen, drivers)
+    total = len(chosen) * len(seeds)
     seconds = time.monotonic() - began
-    print(f"{played - failures} scenarios passed, {failures} failed, in {seconds:.0f} s", flush=True)
+    print(f"{total - failures} scenarios passed, {failures} failed, in {seconds:.0f} s", flush=True)
     return 1 if failures else 0

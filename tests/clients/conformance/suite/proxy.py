@@ -1,4 +1,4 @@
-"""A proxy between a client and a node, which delays, loses or swallows what they say."""
+"""A TCP proxy between a client and a node, which can delay or drop traffic."""
 
 from __future__ import annotations
 
@@ -6,34 +6,34 @@ import asyncio
 import contextlib
 import json
 
-#: How a request for a lock begins.
+#: The first bytes of an acquire request.
 ACQUIRE = b"POST /v1/locks"
-#: What a request for events has in its head.
+#: A header value that identifies a request for an event stream.
 STREAM = b"text/event-stream"
-#: What a node answers to such a request when the client has used its quota of them.
+#: The response of a node to such a request when the client's quota of streams is exhausted.
 NO_STREAM = json.dumps(
     {"type": "quota-exceeded", "title": "", "status": 429, "detail": "no more streams", "outcome": "not_done"}
 ).encode()
 
 
 class Proxy:
-    """Passes connections on to one port of this machine."""
+    """Forwards connections to one loopback port."""
 
     def __init__(self, port: int) -> None:
-        #: Seconds for which each part of an answer is kept back.
+        #: The delay of each chunk of a response, in seconds.
         self.delay = 0.0
-        #: Whether connections stay open and nothing gets through any more, in both directions.
+        #: Whether to drop all traffic in both directions, while connections stay open.
         self.is_silent = False
-        #: Whether the node has room for requests that are answered by events.
+        #: Whether requests for event streams are forwarded. Otherwise they are rejected with 429.
         self.has_streams = True
-        #: How many answers to requests for locks are still to be lost, each with its connection.
+        #: The number of further responses to acquires to drop, each by closing its connection.
         self.losses = 0
         self._port = port
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
     async def start(self, host: str = "127.0.0.1") -> str:
-        """Listens at a free port, and returns the endpoint."""
+        """Listens on a free port, and returns the endpoint."""
         self._server = await asyncio.start_server(self._accept, host, 0)
         port = self._server.sockets[0].getsockname()[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -55,7 +55,7 @@ class Proxy:
             with contextlib.closing(writer), contextlib.closing(to_node[1]):
                 await self._connect(reader, writer, *to_node)
         except (OSError, asyncio.CancelledError):
-            # Nothing waits for this task, and asyncio would report its cancellation.
+            # Nothing awaits this task, so asyncio would log its cancellation.
             writer.close()
         finally:
             self._connections.discard(task)
@@ -69,18 +69,18 @@ class Proxy:
     ) -> None:
         is_acquire = False
 
-        async def ask() -> None:
+        async def forward_requests() -> None:
             nonlocal is_acquire
             while part := await client.read(65536):
                 is_acquire = is_acquire or part.startswith(ACQUIRE)
                 if STREAM in part and not self.has_streams and not self.is_silent:
-                    await _refuse_stream(part, client, to_client)
+                    await _reject_stream(part, client, to_client)
                     return
                 if not self.is_silent:
                     to_node.write(part)
                     await to_node.drain()
 
-        async def answer() -> None:
+        async def forward_responses() -> None:
             while part := await node.read(65536):
                 if is_acquire and self.losses > 0:
                     self.losses -= 1
@@ -90,7 +90,7 @@ class Proxy:
                     to_client.write(part)
                     await to_client.drain()
 
-        ways = [asyncio.ensure_future(ask()), asyncio.ensure_future(answer())]
+        ways = [asyncio.ensure_future(forward_requests()), asyncio.ensure_future(forward_responses())]
         try:
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -99,8 +99,8 @@ class Proxy:
             await asyncio.gather(*ways, return_exceptions=True)
 
 
-async def _refuse_stream(part: bytes, client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-    """Reads the rest of a request, answers it, and ends the connection."""
+async def _reject_stream(part: bytes, client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+    """Reads the rest of a request for a stream, and rejects it."""
     head, _, body = part.partition(b"\r\n\r\n")
     lengths = [line.split(b":")[1] for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")]
     while lengths and len(body) < int(lengths[0]):

@@ -1,4 +1,4 @@
-"""Plays the scenarios to all drivers side by side, and reports what the clients did wrong."""
+"""Runs the scenarios against all drivers concurrently, and reports the failures."""
 
 from __future__ import annotations
 
@@ -10,42 +10,43 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .authority import CertifiedCluster
-from .clock import Pulse
-from .cluster import CalmCluster, Cluster
+from .checker import check_history
+from .clock import StallMonitor
+from .cluster import Cluster, StableCluster
+from .context import SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
-from .failure import Failed, Slow
-from .judge import judge
-from .play import CERTIFIED, SHARED, Meeting, Play, Scenario
+from .failure import ConformanceError, TimingError
+from .secure_cluster import SecureCluster
 
-#: The TTLs of locks that are lost or renewed, in seconds: of the first attempt, and of those that follow if this
-#: machine may have been too slow.
+#: The TTLs in seconds for locks that are lost or renewed: for the first attempt, and for the
+#: retries after a failure that a slow host may have caused.
 TTLS = (4.0, 12.0, 36.0)
-#: A scenario that hangs ends after so many seconds. The longest takes 40 s on an idle machine.
+#: Timeout of a scenario, in seconds. The longest takes 40 s on an idle host.
 SECONDS_MAX = 900.0
-#: So many plays without faults run at once. Those with a fault wait for each other, so they have no limit.
-AT_ONCE = 8
-#: So many clusters run at once. More would keep two cores busy by themselves.
-CLUSTERS_AT_ONCE = 3
-#: The clusters without faults of nodes.
-CLUSTERS: dict[str, type[Cluster]] = {SHARED: CalmCluster, CERTIFIED: CertifiedCluster}
-#: How many of the last lines a failure shows.
+#: Maximum number of concurrent runs without node faults. Runs with a fault wait for each other, so
+#: they cannot be limited.
+RUNS_MAX = 8
+#: Maximum number of concurrent clusters. More would saturate two cores by themselves.
+CLUSTERS_MAX = 3
+#: The clusters without node faults.
+CLUSTERS: dict[str, type[Cluster]] = {SHARED: StableCluster, SECURE: SecureCluster}
+#: The number of recent log lines in a failure report.
 LINES = 30
 
 
 @dataclass(eq=False)
 class Outcome:
-    """How a scenario ended for the drivers."""
+    """The results of one scenario for all drivers."""
 
     scenario: Scenario
-    #: The drivers that are not finished with it.
+    #: The drivers that have not finished the scenario.
     left: set[str]
     began: float = field(default_factory=time.monotonic)
-    #: What failed, by the name of the driver.
+    #: The failure reports, by driver name.
     failed: dict[str, str] = field(default_factory=dict)
 
     def finish(self, driver: Driver, failure: str | None) -> None:
-        """Notes how it ended for a driver, and prints the whole after the last one."""
+        """Records the result of one driver, and prints the summary after the last one."""
         self.left.discard(driver.name)
         if failure is not None:
             self.failed[driver.name] = failure
@@ -59,7 +60,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, eq=False)
-class Part:
+class Job:
     """A scenario for one driver."""
 
     outcome: Outcome
@@ -67,91 +68,94 @@ class Part:
 
 
 class Runner:
-    """Plays scenarios once."""
+    """Runs scenarios with one seed."""
 
-    def __init__(self, program: str, folder: Path, seed: int) -> None:
+    def __init__(self, program: str, directory: Path, seed: int) -> None:
         self._program = program
-        self._folder = folder
+        self._directory = directory
         self._seed = seed
-        self._pulse = Pulse()
-        self._slots = asyncio.Semaphore(AT_ONCE)
-        self._clusters = asyncio.Semaphore(CLUSTERS_AT_ONCE)
+        self._stalls = StallMonitor()
+        self._slots = asyncio.Semaphore(RUNS_MAX)
+        self._clusters = asyncio.Semaphore(CLUSTERS_MAX)
 
     async def run(self, scenarios: Iterable[Scenario], drivers: Sequence[Driver]) -> int:
-        """Plays all scenarios, and returns how many failed."""
+        """Runs all scenarios, and returns the number of failed ones."""
         names = {driver.name for driver in drivers}
         outcomes = [Outcome(scenario, set(names)) for scenario in scenarios]
-        parts = [Part(outcome, driver) for outcome in outcomes for driver in drivers]
-        beating = asyncio.ensure_future(self._pulse.beat())
+        jobs = [Job(outcome, driver) for outcome in outcomes for driver in drivers]
+        monitoring = asyncio.ensure_future(self._stalls.run())
         try:
             for ttl in TTLS:
-                groups: defaultdict[str, list[Part]] = defaultdict(list)
-                for part in parts:
-                    groups[part.outcome.scenario.cluster].append(part)
-                works = (self._play_group(kind, group, ttl) for kind, group in groups.items())
-                parts = [part for again in await asyncio.gather(*works) for part in again]
+                groups: defaultdict[str, list[Job]] = defaultdict(list)
+                for job in jobs:
+                    groups[job.outcome.scenario.cluster].append(job)
+                works = (self._run_group(kind, group, ttl) for kind, group in groups.items())
+                jobs = [job for again in await asyncio.gather(*works) for job in again]
         finally:
-            beating.cancel()
+            monitoring.cancel()
         return sum(bool(outcome.failed) for outcome in outcomes)
 
-    async def _play_group(self, kind: str, parts: Sequence[Part], ttl: float) -> list[Part]:
-        """Plays scenarios on one cluster, and returns what may end better with a longer TTL."""
+    async def _run_group(self, kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
+        """Runs scenarios on one cluster, and returns those that should be retried with a longer
+        TTL.
+        """
         async with self._clusters:
-            return await self._play_on(CLUSTERS.get(kind, Cluster), kind, parts, ttl)
+            return await self._run_on(CLUSTERS.get(kind, Cluster), kind, jobs, ttl)
 
-    async def _play_on(self, make: type[Cluster], kind: str, parts: Sequence[Part], ttl: float) -> list[Part]:
-        cluster = make(self._program, Path(tempfile.mkdtemp(dir=self._folder)))
+    async def _run_on(self, make: type[Cluster], kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
+        cluster = make(self._program, Path(tempfile.mkdtemp(dir=self._directory)))
         try:
             await cluster.start()
-            meeting, seed = Meeting(len(parts)), f"{self._seed} {kind}"
-            plays = [Play(part.driver, cluster, meeting, seed, ttl) for part in parts]
-            pairs = zip(parts, plays, strict=True)
+            barrier, seed = FaultBarrier(len(jobs)), f"{self._seed} {kind}"
+            contexts = [Context(job.driver, cluster, barrier, seed, ttl) for job in jobs]
+            pairs = zip(jobs, contexts, strict=True)
             is_last = ttl == TTLS[-1]
-            ended = await asyncio.gather(*(self._play(part, play, plays, is_last) for part, play in pairs))
-            return [part for part, is_over in zip(parts, ended, strict=True) if not is_over]
+            ended = await asyncio.gather(*(self._run_job(job, context, contexts, is_last) for job, context in pairs))
+            return [job for job, is_over in zip(jobs, ended, strict=True) if not is_over]
         finally:
             await cluster.end()
 
-    async def _play(self, part: Part, play: Play, plays: Sequence[Play], is_last: bool) -> bool:
-        """Plays a scenario to one driver. Returns false if it should be played again."""
-        scenario = part.outcome.scenario
+    async def _run_job(self, job: Job, context: Context, contexts: Sequence[Context], is_last: bool) -> bool:
+        """Runs a scenario for one driver. Returns false if it should be retried."""
+        scenario = job.outcome.scenario
         failure = None
         if scenario.cluster in CLUSTERS:
             async with self._slots:
-                failed = await self._try(scenario, play, plays)
+                failed = await self._try(scenario, context, contexts)
         else:
-            failed = await self._try(scenario, play, plays)
+            failed = await self._try(scenario, context, contexts)
         if failed is not None:
-            if isinstance(failed, Slow) and not is_last:
+            if isinstance(failed, TimingError) and not is_last:
                 return False
-            failure = f"{failed}\n{_last_lines(play)}"
-        part.outcome.finish(part.driver, failure)
+            failure = f"{failed}\n{_last_lines(context)}"
+        job.outcome.finish(job.driver, failure)
         return True
 
-    async def _try(self, scenario: Scenario, play: Play, plays: Sequence[Play]) -> Failed | None:
-        """Plays a scenario, and returns what the client did wrong."""
+    async def _try(self, scenario: Scenario, context: Context, contexts: Sequence[Context]) -> ConformanceError | None:
+        """Runs and checks a scenario, and returns its failure, if any."""
         try:
             async with asyncio.timeout(SECONDS_MAX):
-                await scenario.act(play)
-                await play.end()
-            # Drivers may take one lock in turn. The last one to end sees what all of them believed.
-            names = {name for lock in play.locks for name in lock.names}
-            locks = (lock for other in plays for lock in other.locks)
-            judge((lock for lock in locks if names.intersection(lock.names)), self._pulse)
-        except Failed as failed:
+                await scenario.act(context)
+                await context.end()
+            # Multiple drivers may use the same lock. The last one to finish checks the events of
+            # all.
+            names = {name for lock in context.locks for name in lock.names}
+            locks = (lock for other in contexts for lock in other.locks)
+            check_history((lock for lock in locks if names.intersection(lock.names)), self._stalls)
+        except ConformanceError as failed:
             return failed
         except TimeoutError:
-            return Failed(f"the scenario did not end within {SECONDS_MAX:g} s")
+            return ConformanceError(f"the scenario did not end within {SECONDS_MAX:g} s")
         finally:
-            await play.clean_up()
+            await context.clean_up()
         return None
 
 
-def _last_lines(play: Play) -> str:
-    """Returns the last lines of the drivers and the nodes."""
-    said = sorted(line for client in play.clients for line in client.lines)[-LINES:]
-    found = ["  the drivers, with milliseconds since boot:", *(f"    {line}" for line in said)]
-    for node in play.cluster.nodes:
+def _last_lines(context: Context) -> str:
+    """Returns the recent log lines of the drivers and the nodes."""
+    output = sorted(line for client in context.clients for line in client.lines)[-LINES:]
+    found = ["  the drivers, with milliseconds since boot:", *(f"    {line}" for line in output)]
+    for node in context.cluster.nodes:
         lines = node.log.read_text("utf-8", "replace").splitlines()[-LINES // 3 :]
         found += [f"  node {node.number} at {node.endpoint}:", *(f"    {line}" for line in lines)]
     return "\n".join(found)

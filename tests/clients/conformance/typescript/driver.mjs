@@ -1,5 +1,5 @@
-// Conformance driver of the TypeScript client: reads commands from standard input, one a line, and
-// writes what happens to standard output.
+// The driver for the TypeScript client. It reads commands from standard input and writes events to
+// standard output.
 
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
@@ -16,16 +16,17 @@ import {
   WaitTimeout,
 } from "../../../../clients/typescript/src/index.js";
 
-/** What each label waits for or holds: a controller that ends the wait, and later the lock. */
-const turns = new Map();
-/** Everything that is under way. */
+/** For each label, a controller that cancels the wait and, once it is granted, the lock. */
+const acquisitions = new Map();
+/** The promises of all commands in progress. */
 const working = new Set();
 const sinceBoot = preciseClock();
 
 /**
- * Returns a clock in milliseconds since boot. Linux tells that time in steps of 10 ms, so the edges
- * of some steps are matched with the precise clock of Node. A busy machine shows an edge late, and
- * never early: the greatest offset is the best. A suspension would move the clocks apart.
+ * Returns a precise clock in milliseconds since boot. Linux reports that time in steps of 10 ms, so
+ * the edges of a few steps are matched against Node's precise clock. A busy host can see an edge
+ * late but never early, so the greatest offset is the best. Suspending the host would invalidate
+ * the offset.
  */
 function preciseClock() {
   const offsets = Array.from({ length: 8 }, offsetAtEdge);
@@ -33,7 +34,9 @@ function preciseClock() {
   return () => Math.round(performance.now() + offset);
 }
 
-/** Returns how far the time since boot is ahead of the clock of Node, at the next edge of a step. */
+/**
+ * Returns the offset between the time since boot and Node's clock, at the edge of the next step.
+ */
 function offsetAtEdge() {
   const uptime = () => Number.parseFloat(readFileSync("/proc/uptime", "latin1"));
   const first = uptime();
@@ -53,7 +56,7 @@ function fail(message) {
   process.exit(2);
 }
 
-/** Returns the word of the protocol for an error, which is of the client or of this driver. */
+/** Maps an error of the client or of this driver to an error kind of the line protocol. */
 function kindOf(error) {
   const kinds = [
     [WaitTimeout, "wait-timeout"],
@@ -61,7 +64,7 @@ function kindOf(error) {
     [Unreachable, "unreachable"],
     [UnknownOutcome, "unknown"],
     [SettingsError, "settings"],
-    [Ended, "ended"],
+    [WaitCancelledError, "ended"],
     [TypeError, "settings"],
     [RangeError, "settings"],
   ];
@@ -72,10 +75,10 @@ function kindOf(error) {
   return found?.[1] ?? error.type;
 }
 
-/** The program gave the wait up. */
-class Ended extends Error {}
+/** The abort reason when the driver cancels a wait. */
+class WaitCancelledError extends Error {}
 
-/** Returns the options of `lock`, split into those of the request and those of each lock. */
+/** Parses the options of `lock` into those of the request and those of each claim. */
 function optionsOf(words) {
   const options = {};
   const terms = {};
@@ -107,14 +110,14 @@ function optionsOf(words) {
 async function lock(label, list, ...words) {
   const { options, claim, ...callback } = optionsOf(words);
   const stop = new AbortController();
-  const turn = { stop, lock: undefined };
-  turns.set(label, turn);
+  const acquisition = { stop, lock: undefined };
+  acquisitions.set(label, acquisition);
   options.signal = stop.signal;
   options.onWait = async ({ position }) => {
     write(label, "waiting", position);
     const { busy } = callback;
     callback.busy = 0;
-    // A callback that blocks the event loop would stop the whole program.
+    // Sleep asynchronously: blocking the event loop would stop the whole driver.
     await sleep(busy * 1_000);
   };
   const names = list.split(",");
@@ -122,11 +125,11 @@ async function lock(label, list, ...words) {
     const held = names.length === 1
       ? await client().acquire(names[0], { ...options, ...claim })
       : await client().acquireAll(names.map((name) => ({ name, ...claim })), options);
-    turn.lock = held;
+    acquisition.lock = held;
     write(label, "held", names.map((name) => held.tokens[name]).join(","), sinceBoot());
     const lose = () => {
-      // A release that has begun tells its own end.
-      if (turn.lock !== undefined) {
+      // A release in progress reports its own result.
+      if (acquisition.lock !== undefined) {
         write(label, "lost", sinceBoot(), held.signal.reason.message);
       }
     };
@@ -140,18 +143,18 @@ async function lock(label, list, ...words) {
 }
 
 async function release(label) {
-  const turn = turns.get(label);
-  if (turn === undefined) {
+  const acquisition = acquisitions.get(label);
+  if (acquisition === undefined) {
     fail(`no lock has the label ${label}`);
   }
-  turns.delete(label);
-  const { lock: held, stop } = turn;
+  acquisitions.delete(label);
+  const { lock: held, stop } = acquisition;
   if (held === undefined) {
-    // Without an effect if the lock was refused.
-    stop.abort(new Ended());
+    // This has no effect if the acquire has already failed.
+    stop.abort(new WaitCancelledError());
     return;
   }
-  turn.lock = undefined;
+  acquisition.lock = undefined;
   const at = sinceBoot();
   try {
     await held.release();
@@ -174,21 +177,22 @@ async function inspect(label, name) {
 }
 
 async function quit() {
-  [...turns.keys()].forEach((label) => begin(release(label)));
+  [...acquisitions.keys()].forEach((label) => track(release(label)));
   while (working.size > 0) {
     await Promise.all(working);
   }
   process.exit(0);
 }
 
-function begin(work) {
+function track(work) {
   working.add(work);
   work.finally(() => working.delete(work));
 }
 
 let made;
 /**
- * Returns the client of this process. Settings that cannot be used are the answer to each command.
+ * Returns the client of this process. It is created lazily, so that each command can report invalid
+ * settings.
  */
 function client() {
   made ??= new Client();
@@ -205,7 +209,7 @@ input.on("line", (line) => {
   } else if (!Object.hasOwn(commands, name) || words.length < counts[name]) {
     fail(`no such command: ${line}`);
   } else {
-    begin(commands[name](...words));
+    track(commands[name](...words));
   }
 });
 input.on("close", quit);

@@ -1,6 +1,6 @@
-"""The scenarios, by subject. A new one needs a function with the decorator `scenario`."""
+"""The scenarios, by subject. To add one, write a function with the decorator `scenario`."""
 
-from ..play import SCENARIOS
-from . import answers, deployments, endpoints, identity, locks, losses, nodes, waits
+from ..context import SCENARIOS
+from . import credentials, deployments, endpoints, locks, losses, nodes, responses, waits
 
-__all__ = ["SCENARIOS", "answers", "deployments", "endpoints", "identity", "locks", "losses", "nodes", "waits"]
+__all__ = ["SCENARIOS", "responses", "deployments", "endpoints", "credentials", "locks", "losses", "nodes", "waits"]

@@ -1,40 +1,42 @@
-"""Terms of deployments: the order of builds, and the end of a longest hold."""
+"""Deployment options: the order of builds, and the maximum hold time."""
 
 from __future__ import annotations
 
-from ..client import Terms
-from ..failure import Slow
-from ..play import LONG, Play, scenario
+from ..client import LockOptions
+from ..context import LONG, Context, scenario
+from ..failure import TimingError
 
-#: A holder hears of the end after two thirds of its longest hold. On a busy machine it may be later.
-HEARD_PART = 5 / 6
+#: A client reports the loss after two thirds of the maximum hold time. This allows for a busy host.
+REPORTED_FRACTION = 5 / 6
 
 
-@scenario("a newer build takes the place of an older one, and no older one follows it")
-async def builds(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(LONG))
+@scenario("a newer build supersedes older builds")
+async def builds(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(LONG))
     await lock.held()
-    older = client.lock(name, terms=Terms(LONG, wait=600, build=5))
-    await play.until_queue(name, 1)
-    newer = other.lock(name, terms=Terms(LONG, wait=600, build=7))
+    older = client.lock(name, options=LockOptions(LONG, wait=600, build=5))
+    await context.until_queue(name, 1)
+    newer = other.lock(name, options=LockOptions(LONG, wait=600, build=7))
     await older.refused("superseded")
     await lock.release()
     await newer.held()
     await newer.release()
-    await client.lock(name, terms=Terms(LONG, build=6)).refused("superseded")
+    await client.lock(name, options=LockOptions(LONG, build=6)).refused("superseded")
 
 
-@scenario("a holder has time to stop before its longest hold ends")
-async def longest_hold(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(LONG, max_hold=play.ttl))
+@scenario("a holder has time to stop before its maximum hold time")
+async def max_hold(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(LONG, max_hold=context.ttl))
     granted = await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
     lost = await lock.next("lost")
-    if lost.at - granted.at > play.ttl * 1000 * HEARD_PART:
-        raise Slow(f"{lock}: was lost {lost.at - granted.at} ms after its grant, and had {play.ttl:g} s in all")
-    await following.held()
-    await following.release()
+    if lost.at - granted.at > context.ttl * 1000 * REPORTED_FRACTION:
+        raise TimingError(
+            f"{lock}: was lost {lost.at - granted.at} ms after its grant, and had {context.ttl:g} s in all"
+        )
+    await waiter.held()
+    await waiter.release()

@@ -1,73 +1,73 @@
-"""Holders that die, stop or lose their lock, and holders that keep it for long."""
+"""Holders that crash, pause or lose their lock, and holders that keep it for multiple TTLs."""
 
 from __future__ import annotations
 
 import asyncio
 
 from ..api import call, lock_path
-from ..client import Terms
-from ..failure import Failed
-from ..play import LONG, Play, scenario
+from ..client import LockOptions
+from ..context import LONG, Context, scenario
+from ..failure import ConformanceError
 
 
 @scenario("a holder is killed, and the next one gets the lock after the TTL")
-async def killed(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(play.ttl))
+async def killed(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
     client.kill()
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()
 
 
 @scenario("a lock is renewed for several TTLs")
-async def renewed(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(play.ttl))
+async def renewed(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await asyncio.sleep(3 * play.ttl)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await asyncio.sleep(3 * context.ttl)
     await lock.release()
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()
 
 
-@scenario("a client is stopped for longer than its TTL, and believes nothing afterwards")
-async def stopped(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(play.ttl))
+@scenario("a client that was paused beyond its TTL reports the loss")
+async def stopped(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
     client.stop()
-    granted = await following.held()
-    if play.random.random() < 0.5:
-        # The driver reads this before anything else can tell it of the loss.
-        lock.give_back()
-    client.go_on()
+    granted = await waiter.held()
+    if context.random.random() < 0.5:
+        # The driver reads this command before anything else can reveal the loss.
+        lock.request_release()
+    client.resume()
     await lock.next("lost", "gone")
-    holders = (await play.cluster.lock(name))["holders"]
+    holders = (await context.cluster.lock(name))["holders"]
     if [it["token"] for it in holders] != granted.tokens:
-        raise Failed(f"{lock}: its end changed the holder, which was `{granted}`, to {holders}")
-    await following.release()
+        raise ConformanceError(f"{lock}: its end changed the holder, which was `{granted}`, to {holders}")
+    await waiter.release()
 
 
-@scenario("an operator takes the lock away")
-async def forced(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(play.ttl))
+@scenario("an operator force-releases the lock")
+async def forced(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
-    # Once: a repeat could take the lock from the next holder.
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
+    # Send it only once: a retry could revoke the lease of the next holder.
     path = lock_path(name, all="true", reason="the suite tries it")
-    await call((await play.cluster.leader()).port, "DELETE", path, play.cluster.access)
+    await call((await context.cluster.leader()).port, "DELETE", path, context.cluster.credentials)
     await lock.next("lost")
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()

@@ -1,23 +1,25 @@
-"""Nodes that hang or die, one of them or all."""
+"""One node or all nodes hang or crash."""
 
 from __future__ import annotations
 
 import asyncio
 
-from ..client import Lock, Terms
+from ..client import Lock, LockOptions
 from ..clock import now
 from ..cluster import Node
-from ..failure import Failed
-from ..play import LONG, Play, scenario
+from ..context import LONG, Context, scenario
+from ..failure import ConformanceError
 
-#: The cluster of the scenarios in which the first node of the endpoints hangs.
+#: The cluster for the scenarios in which the first endpoint hangs.
 ONE_HANGS = "one node hangs"
 
 
-def _first(play: Play) -> tuple[Node, str, str]:
-    """Returns a node, endpoints that begin with it, and the endpoints of the others."""
-    first = play.random.choice(play.cluster.nodes)
-    others = ",".join(node.endpoint for node in play.cluster.nodes if node is not first)
+def _first(context: Context) -> tuple[Node, str, str]:
+    """Picks a node. Returns it, all endpoints with it first, and the endpoints of the other
+    nodes.
+    """
+    first = context.random.choice(context.cluster.nodes)
+    others = ",".join(node.endpoint for node in context.cluster.nodes if node is not first)
     return first, f"{first.endpoint},{others}", others
 
 
@@ -25,124 +27,124 @@ async def _hang(node: Node) -> None:
     node.hang()
 
 
-@scenario("the first node hangs before a lock is taken", cluster=ONE_HANGS)
-async def hangs_before(play: Play) -> None:
-    first, endpoints, others = _first(play)
-    client, other = await play.client(endpoints), await play.client(others)
-    await play.together(lambda: _hang(first))
-    lock = client.lock(play.name(), terms=Terms(LONG))
+@scenario("the first node hangs before an acquire", cluster=ONE_HANGS)
+async def hangs_before(context: Context) -> None:
+    first, endpoints, others = _first(context)
+    client, other = await context.client(endpoints), await context.client(others)
+    await context.shared_fault(lambda: _hang(first))
+    lock = client.lock(context.name(), options=LockOptions(LONG))
     await lock.held()
-    await other.lock(play.name(), terms=Terms(LONG)).refused("held")
+    await other.lock(context.name(), options=LockOptions(LONG)).refused("held")
     await lock.release()
 
 
 @scenario("the first node hangs while a client waits", cluster=ONE_HANGS)
-async def hangs_while_waiting(play: Play) -> None:
-    name = play.name()
-    first, endpoints, others = _first(play)
-    client, other = await play.client(others), await play.client(endpoints)
-    lock = client.lock(name, terms=Terms(LONG))
+async def hangs_while_waiting(context: Context) -> None:
+    name = context.name()
+    first, endpoints, others = _first(context)
+    client, other = await context.client(others), await context.client(endpoints)
+    lock = client.lock(name, options=LockOptions(LONG))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
-    await play.together(lambda: _hang(first))
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
+    await context.shared_fault(lambda: _hang(first))
     await lock.release()
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()
 
 
 @scenario("the first node hangs while a client holds", cluster=ONE_HANGS)
-async def hangs_while_holding(play: Play) -> None:
-    name = play.name()
-    first, endpoints, others = _first(play)
-    client, other = await play.client(endpoints), await play.client(others)
-    lock = client.lock(name, terms=Terms(play.ttl))
+async def hangs_while_holding(context: Context) -> None:
+    name = context.name()
+    first, endpoints, others = _first(context)
+    client, other = await context.client(endpoints), await context.client(others)
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
-    await play.together(lambda: _hang(first))
-    await asyncio.sleep(2 * play.ttl)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
+    await context.shared_fault(lambda: _hang(first))
+    await asyncio.sleep(2 * context.ttl)
     await lock.release()
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()
 
 
 @scenario("the leader is killed while one client holds and another waits", cluster="the leader is killed")
-async def leader_killed(play: Play) -> None:
-    name = play.name()
-    client, other = await play.client(), await play.client()
-    lock = client.lock(name, terms=Terms(play.ttl))
+async def leader_killed(context: Context) -> None:
+    name = context.name()
+    client, other = await context.client(), await context.client()
+    lock = client.lock(name, options=LockOptions(context.ttl))
     await lock.held()
-    following = other.lock(name, terms=Terms(LONG, wait=600))
-    await play.until_queue(name, 1)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
 
     async def kill() -> None:
-        await (await play.cluster.leader()).kill()
+        await (await context.cluster.leader()).kill()
 
-    await play.together(kill)
-    await asyncio.sleep(2 * play.ttl)
+    await context.shared_fault(kill)
+    await asyncio.sleep(2 * context.ttl)
     await lock.release()
-    await following.held()
-    await following.release()
+    await waiter.held()
+    await waiter.release()
 
 
 async def _lost_without_nodes(lock: Lock, since: int) -> None:
-    """Waits for the loss, which has to come before any cluster could give the lock to another client."""
+    """Waits for the loss, which must be reported before the lease could have expired."""
     lost = await lock.next("lost")
-    if lost.at - since > lock.terms.ttl * 1000:
-        raise Failed(f"{lock}: said `{lost}`, and the lease ended before: no node answered after {since}")
+    if lost.at - since > lock.options.ttl * 1000:
+        raise ConformanceError(f"{lock}: said `{lost}`, and the lease ended before: no node answered after {since}")
 
 
 @scenario("all nodes are killed", cluster="all nodes are killed")
-async def all_killed(play: Play) -> None:
-    client = await play.client()
-    lock = client.lock(play.name(), terms=Terms(play.ttl))
+async def all_killed(context: Context) -> None:
+    client = await context.client()
+    lock = client.lock(context.name(), options=LockOptions(context.ttl))
     await lock.held()
 
     async def kill() -> None:
-        for node in play.cluster.nodes:
+        for node in context.cluster.nodes:
             await node.kill()
 
-    await play.together(kill)
+    await context.shared_fault(kill)
     await _lost_without_nodes(lock, now())
-    await client.lock(play.name("new"), terms=Terms(play.ttl)).refused("unreachable")
-    await play.together(play.cluster.heal)
+    await client.lock(context.name("new"), options=LockOptions(context.ttl)).refused("unreachable")
+    await context.shared_fault(context.cluster.heal)
 
 
 @scenario("all nodes hang", cluster="all nodes hang")
-async def all_hang(play: Play) -> None:
-    client = await play.client()
-    lock = client.lock(play.name(), terms=Terms(play.ttl))
+async def all_hang(context: Context) -> None:
+    client = await context.client()
+    lock = client.lock(context.name(), options=LockOptions(context.ttl))
     await lock.held()
 
     async def hang() -> None:
-        for node in play.cluster.nodes:
+        for node in context.cluster.nodes:
             node.hang()
 
-    await play.together(hang)
+    await context.shared_fault(hang)
     await _lost_without_nodes(lock, now())
-    # A node may have the request, and carry it out later.
-    new = client.lock(play.name("new"), terms=Terms(play.ttl))
+    # A node may have received the request, and apply it later.
+    new = client.lock(context.name("new"), options=LockOptions(context.ttl))
     await new.refused("unreachable", "unknown")
-    await play.together(play.cluster.heal)
+    await context.shared_fault(context.cluster.heal)
 
 
-@scenario("a request that was refused while another node hung takes no lock later", cluster=ONE_HANGS)
-async def refused_for_good(play: Play) -> None:
-    name = play.name()
-    first, endpoints, others = _first(play)
-    client, other = await play.client(others), await play.client(endpoints)
-    lock = client.lock(name, terms=Terms(LONG))
+@scenario("a request that was rejected while another node hung is never granted", cluster=ONE_HANGS)
+async def rejection_is_final(context: Context) -> None:
+    name = context.name()
+    first, endpoints, others = _first(context)
+    client, other = await context.client(others), await context.client(endpoints)
+    lock = client.lock(name, options=LockOptions(LONG))
     await lock.held()
-    await play.together(lambda: _hang(first))
-    await other.lock(name, terms=Terms(LONG)).refused("held")
+    await context.shared_fault(lambda: _hang(first))
+    await other.lock(name, options=LockOptions(LONG)).refused("held")
     await other.quit()
     await lock.release()
-    await play.together(play.cluster.heal)
-    # The node answers again, and carries out what it had received before.
+    await context.shared_fault(context.cluster.heal)
+    # The resumed node now processes the requests that it received while it was paused.
     for _ in range(40):
-        state = await play.cluster.lock(name)
+        state = await context.cluster.lock(name)
         if state["held"]:
             text = state["why"]["text"]
-            raise Failed(f"`{name}`: {text}, by a request of which the client said that it was refused")
+            raise ConformanceError(f"`{name}`: {text}, by a request of which the client said that it was refused")
         await asyncio.sleep(0.05)

@@ -1,95 +1,97 @@
-"""Queues: their order, and waits that end without a lock."""
+"""Queue order, and waits that end without the lock."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 
-from ..client import Client, Lock, Terms
+from ..client import Client, Lock, LockOptions
 from ..cluster import until
-from ..failure import Slow
-from ..play import LONG, Play, scenario
+from ..context import LONG, Context, scenario
+from ..failure import TimingError
 
-#: Longer than any scenario takes, in seconds.
-PATIENT = Terms(LONG, wait=600)
-#: So many requests are given up at once, each within this time after it was made, in seconds.
+#: A wait that outlasts any scenario.
+LONG_WAIT = LockOptions(LONG, wait=600)
+#: The number of requests to cancel, and the maximum delay of each cancellation in seconds.
 CANCELLED, CANCELLED_WITHIN = 100, 0.01
-#: How long the answers take to a client that gives up, in seconds. `oarlock run` ends 2 s after a signal at the latest,
-#: and needs two answers until then.
-ANSWERED_AFTER = 0.4
-#: How long it may take until a client calls a callback, in seconds.
+#: The delay of responses to a client that cancels, in seconds. `oarlock run` exits within 2 s of a
+#: signal, and needs two responses in that time.
+RESPONSE_DELAY = 0.4
+#: The time within which a client calls its queue callback, in seconds.
 CALLED_SECONDS_MAX = 5.0
-#: A client notices within 12 s that a node hangs. The node closes its connection after 75 s, which helps any client.
+#: A client detects a hung node within 12 s. This limit is below the 75 s after which the node
+#: closes the connection, which would rescue any client.
 HANGING_SECONDS_MAX = 45.0
 
 
-@scenario("waiters get the lock in the order in which they came")
-async def order(play: Play) -> None:
-    name = play.name()
-    clients = [await play.client(), await play.client()]
-    locks = [clients[0].lock(name, terms=PATIENT)]
+@scenario("waiters are granted in FIFO order")
+async def order(context: Context) -> None:
+    name = context.name()
+    clients = [await context.client(), await context.client()]
+    locks = [clients[0].lock(name, options=LONG_WAIT)]
     await locks[0].held()
     for place in range(1, 5):
-        locks.append(clients[place % 2].lock(name, terms=PATIENT))
-        await play.until_queue(name, place)
-    for lock, following in zip(locks, locks[1:], strict=False):
+        locks.append(clients[place % 2].lock(name, options=LONG_WAIT))
+        await context.until_queue(name, place)
+    for lock, waiter in zip(locks, locks[1:], strict=False):
         await lock.release()
-        await following.held()
+        await waiter.held()
     await locks[-1].release()
 
 
-@scenario("a wait that is given up leaves the queue at once")
-async def given_up(play: Play) -> None:
-    name = play.name()
-    client, other, third = [await play.client() for _ in range(3)]
-    lock = client.lock(name, terms=PATIENT)
+@scenario("a cancelled wait leaves the queue immediately")
+async def given_up(context: Context) -> None:
+    name = context.name()
+    client, other, third = [await context.client() for _ in range(3)]
+    lock = client.lock(name, options=LONG_WAIT)
     await lock.held()
-    first = other.lock(name, terms=PATIENT)
-    await play.until_queue(name, 1)
-    second = client.lock(name, terms=PATIENT)
-    await play.until_queue(name, 2)
-    first.give_back()
+    first = other.lock(name, options=LONG_WAIT)
+    await context.until_queue(name, 1)
+    second = client.lock(name, options=LONG_WAIT)
+    await context.until_queue(name, 2)
+    first.request_release()
     await first.refused("ended")
-    await play.until_left(name, 1)
-    await other.lock(name, terms=Terms(LONG, wait=0.5)).refused("wait-timeout")
-    third.lock(name, terms=PATIENT)
-    await play.until_queue(name, 2)
+    await context.until_left(name, 1)
+    await other.lock(name, options=LockOptions(LONG, wait=0.5)).refused("wait-timeout")
+    third.lock(name, options=LONG_WAIT)
+    await context.until_queue(name, 2)
     await third.quit()
-    await play.until_left(name, 1)
+    await context.until_left(name, 1)
     await lock.release()
     await second.held()
     await second.release()
 
 
-@scenario("clients in all languages take one lock in turn")
-async def crowd(play: Play) -> None:
-    clients = [await play.client(), await play.client()]
+@scenario("clients in all languages contend for one lock")
+async def contention(context: Context) -> None:
+    clients = [await context.client(), await context.client()]
 
     async def take_turns(client: Client) -> None:
         for _ in range(3):
-            lock = client.lock("crowd", terms=PATIENT)
+            lock = client.lock("crowd", options=LONG_WAIT)
             await lock.held()
             await lock.release()
 
     await asyncio.gather(*map(take_turns, clients))
 
 
-@scenario("a lock is granted while the callback for places in the queue is busy")
-async def busy_callback(play: Play) -> None:
-    name = play.name()
-    client, other, third = [await play.client() for _ in range(3)]
-    lock = client.lock(name, terms=PATIENT)
+@scenario("a lock is granted while the queue callback blocks")
+async def busy_callback(context: Context) -> None:
+    name = context.name()
+    client, other, third = [await context.client() for _ in range(3)]
+    lock = client.lock(name, options=LONG_WAIT)
     await lock.held()
-    # The lock would end, and the third client have it, before the callback returns.
-    busy = other.lock(name, terms=Terms(play.ttl, wait=600, busy=2 * play.ttl))
-    await play.until_queue(name, 1)
-    following = third.lock(name, terms=PATIENT)
-    await play.until_queue(name, 2)
+    # Without renewals, the lock would expire and go to the third client before the callback
+    # returns.
+    busy = other.lock(name, options=LockOptions(context.ttl, wait=600, busy=2 * context.ttl))
+    await context.until_queue(name, 1)
+    waiter = third.lock(name, options=LONG_WAIT)
+    await context.until_queue(name, 2)
 
     async def is_busy() -> bool:
-        return any(event.kind == "waiting" for event in busy.answers.history)
+        return any(event.kind == "waiting" for event in busy.events.history)
 
-    # A client without a callback never says so.
+    # A client without a queue callback never reports `waiting`.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CALLED_SECONDS_MAX):
             await until(is_busy)
@@ -97,48 +99,48 @@ async def busy_callback(play: Play) -> None:
 
     async def work(lock: Lock) -> None:
         await lock.held()
-        await asyncio.sleep(2 * play.ttl)
+        await asyncio.sleep(2 * context.ttl)
         await lock.release()
 
-    await asyncio.gather(work(busy), work(following))
+    await asyncio.gather(work(busy), work(waiter))
 
 
-@scenario("a node without room for streams hangs while a client waits")
-async def plain_wait(play: Play) -> None:
-    name = play.name()
-    first, second, _ = play.cluster.nodes
-    proxy, endpoint = await play.proxy(first.port)
+@scenario("a node that rejects streams hangs while a client waits")
+async def plain_wait(context: Context) -> None:
+    name = context.name()
+    first, second, _ = context.cluster.nodes
+    proxy, endpoint = await context.proxy(first.port)
     proxy.has_streams = False
-    client, other = await play.client(), await play.client(f"{endpoint},{second.endpoint}")
-    lock = client.lock(name, terms=PATIENT)
+    client, other = await context.client(), await context.client(f"{endpoint},{second.endpoint}")
+    lock = client.lock(name, options=LONG_WAIT)
     await lock.held()
-    following = other.lock(name, terms=PATIENT)
-    await play.until_queue(name, 1)
+    waiter = other.lock(name, options=LONG_WAIT)
+    await context.until_queue(name, 1)
     proxy.is_silent = True
     await lock.release()
     try:
         async with asyncio.timeout(HANGING_SECONDS_MAX):
-            await following.held()
+            await waiter.held()
     except TimeoutError:
-        raise Slow(f"{following}: still waits at a node that hangs, and the lock is its own") from None
-    await following.release()
+        raise TimingError(f"{waiter}: still waits at a node that hangs, and the lock is its own") from None
+    await waiter.release()
 
 
-@scenario("requests that are given up at once leave nothing behind")
-async def cancelled(play: Play) -> None:
-    client = await play.client()
-    # The lock is taken, and its client does not know yet.
-    proxy, endpoint = await play.proxy(play.cluster.nodes[0].port)
-    proxy.delay = ANSWERED_AFTER
-    slow = (await play.client(endpoint)).lock(play.name("slow"), terms=PATIENT)
+@scenario("immediately cancelled requests leak no locks")
+async def cancelled(context: Context) -> None:
+    client = await context.client()
+    # The lock is granted, but its client has not received the response yet.
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    proxy.delay = RESPONSE_DELAY
+    slow = (await context.client(endpoint)).lock(context.name("slow"), options=LONG_WAIT)
 
     async def is_taken() -> bool:
-        return bool((await play.cluster.lock(play.name("slow")))["held"])
+        return bool((await context.cluster.lock(context.name("slow")))["held"])
 
     await until(is_taken)
-    slow.give_back()
+    slow.request_release()
     await slow.next("refused", "held")
     for number in range(CANCELLED):
-        lock = client.lock(play.name(str(number)), terms=Terms(LONG, wait=600 * (number % 2)))
-        await asyncio.sleep(play.random.random() * CANCELLED_WITHIN)
-        lock.give_back()
+        lock = client.lock(context.name(str(number)), options=LockOptions(LONG, wait=600 * (number % 2)))
+        await asyncio.sleep(context.random.random() * CANCELLED_WITHIN)
+        lock.request_release()

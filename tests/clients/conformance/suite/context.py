@@ -1,4 +1,6 @@
-"""What a scenario works with: the clients of one driver, the cluster, and faults that all drivers share."""
+"""The context of a scenario: the clients of one driver, the cluster, and the faults that all
+drivers share.
+"""
 
 from __future__ import annotations
 
@@ -8,25 +10,25 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from .api import Refused
+from .api import RejectedError
 from .client import Client, Lock
 from .cluster import Cluster, until
 from .drivers import Driver
-from .failure import Failed, Slow
+from .failure import ConformanceError, TimingError
 from .proxy import Proxy
 
-#: The TTL of locks that have to be released, and may not just run out, in seconds.
+#: A TTL in seconds that outlasts a scenario, so that a missing release is not hidden by an expiry.
 LONG = 180.0
-#: Locks that no client believes in are free after so many seconds: far less than `LONG`, and more than the time for
-#: which the cluster keeps the place of a waiter that it does not hear.
+#: A lock without a live holder must be free within this many seconds. That is far less than `LONG`,
+#: and more than the grace period of a disconnected waiter.
 LEFT_SECONDS_MAX = 90.0
-#: The cluster keeps the place of a waiter that it does not hear for 20 s, if the client asks for it as it should. A
-#: request that leaves the queue by itself is gone before.
-GRACE_SECONDS_PART = 15.0
+#: A cancelled request must leave the queue within this many seconds. That is less than the grace
+#: period of 20 s, after which the cluster would remove it anyway.
+LEAVE_SECONDS_MAX = 15.0
 
 
-class Meeting:
-    """Where the drivers of a scenario wait for each other, so that one fault hits all of them."""
+class FaultBarrier:
+    """Synchronizes the drivers of a scenario, so that one fault affects all of them."""
 
     def __init__(self, parties: int) -> None:
         self._parties = parties
@@ -34,8 +36,8 @@ class Meeting:
         self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._action: Callable[[], Awaitable[object]] | None = None
 
-    async def meet(self, action: Callable[[], Awaitable[object]]) -> None:
-        """Returns when all drivers are here and the action of one of them is done."""
+    async def arrive(self, action: Callable[[], Awaitable[object]]) -> None:
+        """Waits for all drivers, and runs the action of the last one to arrive."""
         self._action = action
         self._arrived += 1
         over = self._over
@@ -43,7 +45,7 @@ class Meeting:
         await asyncio.shield(over)
 
     async def leave(self) -> None:
-        """Lets the others go on without this driver."""
+        """Removes a driver, so that the others no longer wait for it."""
         self._parties -= 1
         await self._act_if_complete()
 
@@ -59,22 +61,24 @@ class Meeting:
             over.set_result(None)
 
 
-class Play:
-    """One scenario, played to one driver."""
+class Context:
+    """The state of one scenario for one driver."""
 
-    def __init__(self, driver: Driver, cluster: Cluster, meeting: Meeting, seed: str, ttl: float) -> None:
+    def __init__(self, driver: Driver, cluster: Cluster, barrier: FaultBarrier, seed: str, ttl: float) -> None:
         self.cluster = cluster
-        #: The TTL of locks that are lost in this scenario, or renewed under faults.
+        #: The TTL for locks that the scenario loses or renews under faults.
         self.ttl = ttl
-        #: Makes the same choices for all drivers, because they share the faults.
+        #: Has the same seed for all drivers, because they share the faults.
         self.random = Random(seed)
         self.clients: list[Client] = []
         self._driver = driver
-        self._meeting = meeting
+        self._barrier = barrier
         self._proxies: list[Proxy] = []
 
     async def client(self, endpoints: str | None = None, **variables: str) -> Client:
-        """Starts a client. The arguments are variables of the command line, without their prefix."""
+        """Starts a client. The keyword arguments are environment variables without the `OARLOCK_`
+        prefix.
+        """
         variables["ENDPOINTS"] = endpoints or self.cluster.endpoints
         named = {f"OARLOCK_{name}": text for name, text in variables.items()}
         named["OARLOCK_BIN"] = self.cluster.program
@@ -91,19 +95,19 @@ class Play:
 
     @property
     def locks(self) -> list[Lock]:
-        """All locks that the clients were told to take."""
+        """All locks that the clients were told to acquire."""
         return [lock for client in self.clients for lock in client.locks]
 
     def name(self, part: str = "lock") -> str:
-        """Returns the name of a lock that no other driver uses."""
+        """Returns a lock name that no other driver uses."""
         return f"{self._driver.name.replace(':', '-')}/{id(self)}/{part}"
 
-    async def together(self, action: Callable[[], Awaitable[object]]) -> None:
-        """Waits for the other drivers, and then lets one of them act for all."""
-        await self._meeting.meet(action)
+    async def shared_fault(self, action: Callable[[], Awaitable[object]]) -> None:
+        """Waits for the other drivers, and then runs the action once for all of them."""
+        await self._barrier.arrive(action)
 
     async def until_queue(self, name: str, length: int) -> None:
-        """Waits until so many requests wait for a lock."""
+        """Waits until the queue of a lock has this length."""
 
         async def is_so() -> bool:
             self._check()
@@ -112,20 +116,24 @@ class Play:
         await until(is_so)
 
     async def until_left(self, name: str, length: int) -> None:
-        """Waits until a request has left the queue, and only so many wait. That has to be soon."""
+        """Waits until a cancelled request has left the queue, which must happen before its grace
+        period ends.
+        """
         try:
-            async with asyncio.timeout(GRACE_SECONDS_PART):
+            async with asyncio.timeout(LEAVE_SECONDS_MAX):
                 await self.until_queue(name, length)
         except TimeoutError:
-            raise Slow(f"`{name}`: a request that was given up is still in the queue") from None
+            raise TimingError(f"`{name}`: a request that was given up is still in the queue") from None
 
     def _check(self) -> None:
-        """Raises if what the play waits for can no longer come, because a client lost its lock."""
+        """Raises if a client has lost its lock, because the awaited condition may then never
+        hold.
+        """
         for lock in self.locks:
             lock.check()
 
     async def until_free(self, name: str) -> None:
-        """Waits until a lock has no holder and no queue, which has to be soon."""
+        """Waits until a lock has no holder and no waiters. Raises after `LEFT_SECONDS_MAX`."""
 
         async def is_so() -> bool:
             state = await self.cluster.lock(name)
@@ -136,22 +144,22 @@ class Play:
                 await until(is_so)
         except TimeoutError:
             text = (await self.cluster.lock(name))["why"]["text"]
-            raise Failed(f"`{name}`: {text}, and no client believes in it or waits") from None
+            raise ConformanceError(f"`{name}`: {text}, although no client holds it or waits for it") from None
 
     async def end(self) -> None:
-        """Ends the clients, which have to leave nothing behind."""
+        """Stops the clients, and checks that they leave no lock or waiter behind."""
         for client in self.clients:
             if client.killed_at is None:
                 await client.quit()
         names = {name for lock in self.locks for name in lock.names}
         for name in sorted(names):
-            # The cluster refuses names that no lock can have.
-            with contextlib.suppress(Refused):
+            # Some scenarios use invalid lock names, which the cluster rejects.
+            with contextlib.suppress(RejectedError):
                 await self.until_free(name)
 
     async def clean_up(self) -> None:
-        """Ends all processes and proxies of this play, and lets the other drivers go on."""
-        await self._meeting.leave()
+        """Stops all processes and proxies of this context, and unblocks the other drivers."""
+        await self._barrier.leave()
         for client in self.clients:
             await client.clean_up()
         for proxy in self._proxies:
@@ -160,26 +168,26 @@ class Play:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Something that happens to every client."""
+    """A test that runs against every client."""
 
     title: str
-    act: Callable[[Play], Awaitable[None]]
-    #: The cluster that it is played on. Scenarios with the same fault name the same one.
+    act: Callable[[Context], Awaitable[None]]
+    #: The name of its cluster. Scenarios with the same fault share a cluster.
     cluster: str
 
 
-#: The clusters without faults: one in clear, and one with certificates and tokens.
-SHARED, CERTIFIED = "shared", "certified"
+#: The clusters without node faults: one in plaintext, and one with TLS and access control.
+SHARED, SECURE = "shared", "certified"
 
 SCENARIOS: list[Scenario] = []
 
 
 def scenario(
     title: str, cluster: str = SHARED
-) -> Callable[[Callable[[Play], Awaitable[None]]], Callable[[Play], Awaitable[None]]]:
-    """Adds a function to the scenarios."""
+) -> Callable[[Callable[[Context], Awaitable[None]]], Callable[[Context], Awaitable[None]]]:
+    """Registers a function as a scenario."""
 
-    def add(act: Callable[[Play], Awaitable[None]]) -> Callable[[Play], Awaitable[None]]:
+    def add(act: Callable[[Context], Awaitable[None]]) -> Callable[[Context], Awaitable[None]]:
         SCENARIOS.append(Scenario(title, act, cluster))
         return act
 

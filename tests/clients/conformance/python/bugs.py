@@ -1,4 +1,4 @@
-"""Mistakes that authors of clients make, to plant into the Python client. The suite has to notice each."""
+"""Typical client bugs, for injection into the Python client. The suite must detect each of them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 from oarlock import _attempt, _clock, _credentials, _nodes, _requests
 
 
-def trust_from_answer() -> None:
-    """Counts the trust in a lease from the moment of the answer, and not from that of the request."""
+def deadline_from_response() -> None:
+    """Starts the lease deadline when the response arrives, instead of when the request was sent."""
 
     class Reply(_attempt.Reply):
         def __init__(self, data: dict[str, Any], sent_at: float) -> None:
@@ -20,7 +20,7 @@ def trust_from_answer() -> None:
 
 
 def new_request_id() -> None:
-    """Repeats a request under another request id."""
+    """Uses a new request id for each retry."""
     encoded = _requests.Request.encoded
 
     def encode(request: _requests.Request) -> bytes:
@@ -33,12 +33,12 @@ def new_request_id() -> None:
 
 
 def one_endpoint() -> None:
-    """Asks the first endpoint for ever."""
+    """Never fails over from the first endpoint."""
     _nodes.Nodes.in_order = lambda nodes: nodes._endpoints[:1]
 
 
 def old_credentials() -> None:
-    """Reads the access token and the certificate once."""
+    """Never reloads the access token or the certificate."""
 
     async def has_changed(*_: object) -> bool:
         return False
@@ -47,14 +47,14 @@ def old_credentials() -> None:
     _credentials.CredentialReloader.has_changed = has_changed
 
 
-MISTAKES = {
+BUGS = {
     "old-credentials": old_credentials,
-    "trust-from-answer": trust_from_answer,
+    "deadline-from-response": deadline_from_response,
     "new-request-id": new_request_id,
     "one-endpoint": one_endpoint,
 }
 
 
-def plant(name: str) -> None:
-    """Changes the client of this process."""
-    MISTAKES[name]()
+def inject(name: str) -> None:
+    """Injects a bug into the client of this process."""
+    BUGS[name]()

@@ -1,4 +1,4 @@
-"""A cluster with certificates and access tokens, and clients that it should refuse."""
+"""A cluster with TLS and access control, and the valid and invalid credentials for its clients."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import json
 import ssl
 from pathlib import Path
 
-from .api import Access
-from .cluster import CALM, Cluster
+from .api import Credentials
+from .cluster import STABLE_TIMEOUTS, Cluster
 
-#: The certificates of clients, by the options with which `oarlock pki client` makes them.
+#: The names of a valid and an expired client certificate.
 GOOD, EXPIRED = "good", "expired"
 
 
 async def _run(program: str, *arguments: str) -> str:
-    """Returns what the command line prints."""
+    """Runs the CLI and returns its output."""
     process = await asyncio.create_subprocess_exec(
         *(program, *arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
@@ -25,75 +25,81 @@ async def _run(program: str, *arguments: str) -> str:
     return output.decode()
 
 
-class CertifiedCluster(Cluster):
-    """A cluster that admits clients with a certificate or a token alone."""
+class SecureCluster(Cluster):
+    """A cluster that admits only clients with a certificate or an access token."""
 
-    def __init__(self, program: str, folder: Path) -> None:
-        self._pki = folder / "pki"
-        self._admin = folder / "admin.txt"
-        super().__init__(program, folder)
+    def __init__(self, program: str, directory: Path) -> None:
+        self._pki = directory / "pki"
+        self._admin = directory / "admin.txt"
+        super().__init__(program, directory)
 
     def settings(self, number: int) -> dict[str, str | int]:
-        """Returns the certificates of a node."""
+        """Returns the TLS settings of a node."""
         return {
-            **CALM,
+            **STABLE_TIMEOUTS,
             "tls_cert": str(self._pki / f"node-{number}.crt"),
             "tls_key": str(self._pki / f"node-{number}.key"),
-            "tls_client_ca": self.authority,
+            "tls_client_ca": self.ca,
         }
 
     @property
-    def authority(self) -> str:
-        """The file with the authority of the nodes."""
+    def ca(self) -> str:
+        """The path of the CA certificate."""
         return str(self._pki / "ca.crt")
 
     def certificate(self, name: str) -> dict[str, str]:
-        """Returns the variables of a client with this certificate."""
-        folder = self._pki if name in (GOOD, EXPIRED) else self.folder / name
-        stem = folder / f"client-{name}"
-        return {"CA": self.authority, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
+        """Returns the environment variables for a client with this certificate."""
+        directory = self._pki if name in (GOOD, EXPIRED) else self.directory / name
+        stem = directory / f"client-{name}"
+        return {"CA": self.ca, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
 
     async def start(self) -> None:
-        """Makes all certificates, starts the nodes, and creates the first token."""
+        """Creates all certificates, starts the nodes, and creates the first access token."""
         pki = ("--dir", str(self._pki))
         await _run(self.program, "pki", "init", *pki)
         for node in self.nodes:
             await _run(self.program, "pki", "node", str(node.number), "--host", "127.0.0.1", *pki)
         await _run(self.program, "pki", "client", GOOD, *pki)
         await _run(self.program, "pki", "client", EXPIRED, "--days", "0", *pki)
-        self.access = Access(ssl.create_default_context(cafile=self.authority))
+        self.credentials = Credentials(ssl.create_default_context(cafile=self.ca))
         await super().start()
         config = str(self.nodes[0].config)
         self._admin.write_text(await _run(self.program, "tokens", "init", "--config", config))
-        self.access = Access(self.access.tls, self._admin.read_text().strip())
+        self.credentials = Credentials(self.credentials.tls, self._admin.read_text().strip())
         for name in (GOOD, EXPIRED):
             await self._tokens("create", name, "--certificate", "--right", "acquire")
 
     async def foreign(self, name: str) -> dict[str, str]:
-        """Returns the variables of a client whose certificate is of an authority that the nodes do not know."""
-        folder = str(self.folder / name)
-        await _run(self.program, "pki", "init", "--dir", folder)
-        await _run(self.program, "pki", "client", name, "--dir", folder)
+        """Returns the environment variables for a client whose certificate is from an unknown
+        CA.
+        """
+        directory = str(self.directory / name)
+        await _run(self.program, "pki", "init", "--dir", directory)
+        await _run(self.program, "pki", "client", name, "--dir", directory)
         return self.certificate(name)
 
     async def _tokens(self, *arguments: str) -> str:
-        target = ("--endpoint", self.endpoints, "--ca", self.authority)
+        target = ("--endpoint", self.endpoints, "--ca", self.ca)
         more = (*target, "--token-file", str(self._admin), "--output", "json")
         return await _run(self.program, "tokens", *arguments, *more)
 
     async def create_token(self, prefix: str) -> tuple[str, str]:
-        """Returns the id and the text of a token for the locks below a prefix."""
+        """Creates an access token for the locks under a prefix, and returns its id and its
+        secret.
+        """
         rights = ("--right", f"acquire:{prefix}/", "--right", f"inspect:{prefix}/")
         token = json.loads(await self._tokens("create", "client", *rights))
         return token["token_id"], token["access_token"]
 
     async def create_certificate(self, name: str) -> dict[str, str]:
-        """Returns the variables of a client with a certificate of its own, which has rights under this name."""
+        """Creates a client certificate with permissions, and returns the environment variables for
+        it.
+        """
         await _run(self.program, "pki", "client", name, "--dir", str(self._pki))
         await self._tokens("create", name, "--certificate", "--right", "acquire")
         stem = self._pki / f"client-{name}"
-        return {"CA": self.authority, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
+        return {"CA": self.ca, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
 
     async def revoke(self, token_id: str) -> None:
-        """Revokes a token, or as `cert-NAME` the rights of a certificate."""
+        """Revokes an access token or, for `cert-NAME`, the permissions of a certificate."""
         await self._tokens("revoke", token_id)

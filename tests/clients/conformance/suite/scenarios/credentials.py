@@ -1,0 +1,106 @@
+"""Valid, invalid and rotated credentials."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+from ..client import LockOptions
+from ..context import LONG, SECURE, Context, scenario
+from ..secure_cluster import EXPIRED, GOOD, SecureCluster
+
+
+def _cluster(context: Context) -> SecureCluster:
+    assert isinstance(context.cluster, SecureCluster), "these scenarios ask for it"
+    return context.cluster
+
+
+@scenario("an access token is revoked while its client holds a lock", cluster=SECURE)
+async def revoked(context: Context) -> None:
+    cluster, prefix = _cluster(context), context.name("team")
+    token_id, text = await cluster.create_token(prefix)
+    client = await context.client(CA=cluster.ca, ACCESS_TOKEN=text)
+    other = await context.client(**cluster.certificate(GOOD))
+    await client.lock(context.name("other"), options=LockOptions(LONG)).refused("forbidden")
+    name = f"{prefix}/lock"
+    lock = client.lock(name, options=LockOptions(context.ttl))
+    await lock.held()
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
+    await cluster.revoke(token_id)
+    await lock.next("lost")
+    await client.lock(name, options=LockOptions(LONG)).refused("unauthenticated")
+    await waiter.held()
+    await waiter.release()
+
+
+@scenario("a client certificate has expired, or is from an unknown CA", cluster=SECURE)
+async def certificates(context: Context) -> None:
+    cluster, name = _cluster(context), context.name()
+    good = await context.client(**cluster.certificate(GOOD))
+    lock = good.lock(name, options=LockOptions(LONG))
+    await lock.held()
+    await lock.release()
+    foreign = await cluster.foreign(f"foreign-{id(context)}")
+    for variables in (cluster.certificate(EXPIRED), foreign):
+        client = await context.client(**variables)
+        await client.lock(name, options=LockOptions(LONG, wait=600)).refused("certificate-refused")
+    anonymous = await context.client(CA=cluster.ca)
+    await anonymous.lock(name, options=LockOptions(LONG)).refused("unauthenticated")
+
+
+async def _renew(
+    context: Context, name: str, variables: Mapping[str, str], renew: Callable[[], Awaitable[None]]
+) -> None:
+    """Rotates the credentials of a holder and a waiter. Neither may be affected."""
+    client, other = await context.client(**variables), await context.client(**variables)
+    lock = client.lock(name, options=LockOptions(context.ttl))
+    await lock.held()
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    await context.until_queue(name, 1)
+    await renew()
+    await asyncio.sleep(2 * context.ttl)
+    await lock.release()
+    await waiter.held()
+    await waiter.release()
+
+
+def _replace(path: str, text: str) -> None:
+    """Replaces a file atomically, as a tool that rotates credentials does."""
+    Path(f"{path}.new").write_text(text)
+    _move(f"{path}.new", path)
+
+
+def _move(source: str, path: str) -> None:
+    Path(source).replace(path)
+
+
+@scenario("an access token is rotated while one client holds and another waits", cluster=SECURE)
+async def token_renewed(context: Context) -> None:
+    cluster, prefix = _cluster(context), context.name("team")
+    path = f"{cluster.directory}/token-{id(context)}"
+    old_id, text = await cluster.create_token(prefix)
+    _replace(path, text)
+
+    async def renew() -> None:
+        _, text = await cluster.create_token(prefix)
+        _replace(path, text)
+        await cluster.revoke(old_id)
+
+    await _renew(context, f"{prefix}/lock", {"CA": cluster.ca, "TOKEN_FILE": path}, renew)
+
+
+@scenario("a client certificate is rotated while one client holds and another waits", cluster=SECURE)
+async def certificate_renewed(context: Context) -> None:
+    cluster = _cluster(context)
+    old = f"old-{id(context)}"
+    variables = await cluster.create_certificate(old)
+
+    async def renew() -> None:
+        new = await cluster.create_certificate(f"new-{id(context)}")
+        for name in ("CERT", "KEY"):
+            _move(new[name], variables[name])
+        await cluster.revoke(f"cert-{old}")
+
+    await _renew(context, context.name(), variables, renew)

@@ -1,0 +1,52 @@
+"""Responses that are delayed or lost."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ..client import LockOptions
+from ..cluster import until
+from ..context import LONG, Context, scenario
+
+#: The delay of responses, as a fraction of the TTL. It exceeds the reserve that a client has for
+#: stopping its work. A client that starts its lease deadline at the response therefore holds the
+#: lock beyond its expiry.
+DELAY_FRACTION = 0.55
+#: The TTL of this scenario in seconds, even on a slow host. With a longer one, clients would retry
+#: before the response arrives.
+LATE_TTL = 4.0
+
+
+@scenario("the response to an acquire is lost")
+async def lost_response(context: Context) -> None:
+    for wait in (0.0, 600.0):
+        name = context.name(f"wait-{wait:g}")
+        proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+        client = await context.client(endpoint)
+        proxy.losses = 1
+        lock = client.lock(name, options=LockOptions(LONG, wait=wait))
+        await lock.held()
+        await lock.release()
+        await context.until_free(name)
+
+
+@scenario("responses are delayed and then stop")
+async def late_responses(context: Context) -> None:
+    name = context.name()
+    proxy, endpoint = await context.proxy(context.cluster.nodes[0].port)
+    client, other = await context.client(endpoint), await context.client()
+    proxy.delay = DELAY_FRACTION * LATE_TTL
+    lock = client.lock(name, options=LockOptions(LATE_TTL))
+
+    async def is_granted() -> bool:
+        # A client may decide that it cannot keep a lock with such slow responses.
+        return bool(lock.events.history or (await context.cluster.lock(name))["held"])
+
+    await until(is_granted)
+    waiter = other.lock(name, options=LockOptions(LONG, wait=600))
+    if (await lock.next("held", "refused")).kind == "held":
+        proxy.is_silent = True
+        await asyncio.gather(lock.next("lost"), waiter.held())
+    else:
+        await waiter.held()
+    await waiter.release()
