@@ -12,7 +12,7 @@ import schemathesis
 LOCKS = ["a", "b/c", "d"]
 NAME = re.compile(r"[^/\x00-\x1f\x7f-\x9f]+(/[^/\x00-\x1f\x7f-\x9f]+)*")
 ID = re.compile(r"[0-9a-f]{32}")
-WAIT_MS_MAX = 3_600_000
+WAIT_MS_MAX = 3_660 * 86_400_000
 FREEZE_MS_MIN = 1000
 seen = {"lease": [], "session": []}
 
