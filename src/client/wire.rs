@@ -16,6 +16,7 @@ mod records;
 mod schema;
 mod sessions;
 mod terms;
+mod ticks;
 mod tokens;
 mod wanted;
 
@@ -31,7 +32,7 @@ pub use cluster::{
 pub use holders::{
     BACKGROUND_KEY, EditFreezeRequest, EditLeaseRequest, HOLDER_KEY, HolderLease, HolderPlace,
     HolderReleased, NamedHolder, Queued, ReleaseHolderRequest, ReleasedLock, RenewHolderRequest,
-    WhoAmI, who,
+    TtlScope, WhoAmI, who,
 };
 pub use many::{AcquireManyRequest, ClaimRequest, HandOverRequest, Leases};
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
@@ -45,6 +46,7 @@ pub use terms::{
     Freeze, FreezeRequest, Freezes, Frozen, InspectedLock, LiftRequest, Lifted, ListedLocks,
     Running, Terms, WithTerms,
 };
+pub use ticks::{ONCE_KEY, Once, Tick};
 pub use tokens::{
     AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokenRevoked, AccessTokens,
     FirstTokenRequest,

@@ -12,7 +12,8 @@ use alloc::vec::Vec;
 
 use crate::command::named::{AcquireWith, HandOverTo, HolderId, TransactAs};
 use crate::command::{
-    Account, Change, Chargeable, Charged, HandOver, OpenSession, Step as TransactStep, Transact,
+    Account, AcquireOnce, Change, Chargeable, Charged, HandOver, OpenSession, Step as TransactStep,
+    Transact,
 };
 use crate::ids::{AccountId, LeaseId, LockName, RequestId, Subject, Value};
 use crate::level::{LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
@@ -25,6 +26,7 @@ use crate::transact::{KeyState, Passed};
 use crate::usage::{Counted, Usage};
 
 /// A [`Chargeable`] with one form for all acquires. The second field is the command that names a holder.
+#[expect(clippy::large_enum_variant, reason = "it lives on the stack for one command")]
 enum Demand<'a> {
     Locks(LockRequest<'a>, Option<&'a AcquireWith>),
     HandOver(&'a HandOver, Option<&'a HandOverTo>),
@@ -40,6 +42,7 @@ impl<'a> Demand<'a> {
             Chargeable::AcquireMany(it) => Self::Locks(it.into(), None),
             Chargeable::AcquireAs(it) => Self::Locks(it.as_ref().into(), None),
             Chargeable::AcquireWith(it) => Self::Locks(it.as_ref().into(), Some(it)),
+            Chargeable::AcquireOnce(it) => Self::Locks((&it.asked).into(), None),
             Chargeable::HandOverTo(it) => Self::HandOver(&it.hand_over, Some(it)),
             Chargeable::TransactAs(it) => Self::Transact(&it.transact, Some(it)),
             Chargeable::HandOver(it) => Self::HandOver(it, None),
@@ -103,13 +106,16 @@ impl Machine {
     pub(crate) fn charged(&mut self, charged: &Charged, step: &mut ApplyStep) -> Ruling {
         let account = charged.account;
         let demand = Demand::of(&charged.request);
-        if let Some(limit) = self.exceeded_by(&demand, account, step.level) {
+        if let Some(limit) = self.exceeded_at(charged, &demand, step.level) {
             return Err(Rejection::OverQuota { limit });
         }
         let new_holder = self.new_holder(&demand).map(|id| Counted::Holder(id.clone().into()));
         let outcome = match demand {
             Demand::Locks(_, Some(with)) => self.acquire_with(with, step),
-            Demand::Locks(ref it, None) => self.acquire(it, step),
+            Demand::Locks(ref it, None) => match &charged.request {
+                Chargeable::AcquireOnce(once) => self.charged_once(once, account.id, step),
+                _ => self.acquire(it, step),
+            },
             Demand::HandOver(it, to) => self.hand_over(it, to, step),
             Demand::Session(it) => self.open_session(it, step),
             Demand::Transact(_, Some(bound)) => self.transact_as(bound, step),
@@ -134,7 +140,32 @@ impl Machine {
     /// The quota that a new request would exceed at this moment. A repeat exceeds none: it creates
     /// nothing, and its client must learn what the first request did.
     pub fn exceeded_quota(&self, charged: &Charged) -> Option<u64> {
-        self.exceeded_by(&Demand::of(&charged.request), charged.account, self.level)
+        self.exceeded_at(charged, &Demand::of(&charged.request), self.level)
+    }
+
+    fn exceeded_at(&self, charged: &Charged, demand: &Demand<'_>, level: u16) -> Option<u64> {
+        let account = charged.account;
+        self.exceeded_by(demand, account, level).or_else(|| {
+            let Chargeable::AcquireOnce(once) = &charged.request else { return None };
+            let limit = u64::from(account.leases_max?).saturating_mul(count(VALUES_PER_QUOTA_LOCK));
+            let used = self.accounts.usage.get(&account.id).map_or(0, |usage| usage.values);
+            let more = self.new_ticks(once);
+            let is_over = more > 0 && count(used.saturating_add(more)) > limit;
+            (is_over && !self.is_repeat(demand, level)).then_some(limit)
+        })
+    }
+
+    /// Runs a start of a scheduled job, and charges the account for the ticks that it recorded.
+    fn charged_once(&mut self, once: &AcquireOnce, id: AccountId, step: &mut ApplyStep) -> Ruling {
+        let claims = once.asked.request.claims.iter();
+        let mut new: Vec<Counted> = claims.map(|it| Counted::Tick(it.name.clone())).collect();
+        new.retain(|tick| !self.exists(tick));
+        let outcome = self.acquire_once(once, step);
+        new.retain(|tick| self.exists(tick));
+        for tick in new {
+            self.charge(tick, id);
+        }
+        outcome
     }
 
     fn new_holder<'a>(&self, demand: &Demand<'a>) -> Option<&'a HolderId> {
@@ -250,6 +281,7 @@ impl Machine {
                 lock.is_some_and(|lock| lock.rare().closed_until.is_some())
             }
             Counted::Holder(id) => self.table.named.contains_key(id),
+            Counted::Tick(name) => self.last_tick(name).is_some(),
             Counted::Value(name) => self.value(name).is_some(),
         }
     }

@@ -7,6 +7,7 @@ use alloc::boxed::Box;
 use crate::command::{Claim, LeaseTerm};
 use crate::decide::Decision;
 use crate::event::EventKind;
+use crate::holder_table::Link;
 use crate::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::lease::{Held, Lease, LeaseState, More, Waiting, earlier, own_deadline};
 use crate::level::{LEVEL_OF_BUILD_TURNS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS, LEVEL_OF_TURNS};
@@ -14,8 +15,9 @@ use crate::limits::count;
 use crate::lock_request::{Claims, LockRequest};
 use crate::locks::Named;
 use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Grant, Outcome, Queued, Rejection, Ruling};
+use crate::outcome::{EndReason, Ended, Grant, Outcome, Queued, Rejection, Ruling};
 use crate::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
+use crate::requests::{Answer, RememberedEnd};
 use crate::slab::Place;
 use crate::table::Seat;
 use crate::terms::{Passes, Priority, Terms};
@@ -147,7 +149,7 @@ impl Machine {
         let mut join = |claim: &Claim| {
             let named = known.take().unwrap_or_else(|| self.table.locks.enter(&claim.name));
             has_new_limit |=
-                self.joined_by(request, claim).is_none() && self.set_limit(named.lock, claim);
+                self.anchor_for(request, claim).is_none() && self.set_limit(named.lock, claim);
             self.join_queue(request, claim, &named, rank, step)
         };
         let outcome = match request.alone() {
@@ -270,6 +272,21 @@ impl Machine {
         Ok(())
     }
 
+    /// Records the id of a request that creates no lease, as if its first lease had ended at once.
+    pub(crate) fn remember_without_lease(
+        &mut self,
+        request: &LockRequest<'_>,
+        first: &Claim,
+        how: EndReason,
+    ) {
+        let Claim { lease_id, name, .. } = first.clone();
+        let ended = Ended { lease_id, name, token: None, how, ended_at: self.clock };
+        let LockRequest { request_id, fingerprint, .. } = *request;
+        self.memory.begin(request_id, Subject::Lease(lease_id));
+        let answer = Answer { request_id, fingerprint, end: RememberedEnd::Lease(ended) };
+        self.memory.remember(answer, &self.limits, &mut self.changes);
+    }
+
     /// Begins a grant that another command than an acquire has decided, and returns it.
     pub(crate) fn begin_grant(
         &mut self,
@@ -343,6 +360,9 @@ impl Machine {
         // Only the first lease of a request carries its id.
         let is_first = request.claims().first().is_some_and(|it| it.lease_id == claim.lease_id);
         let request_id = if is_first { request.request_id } else { None };
+        let link = request.link.as_ref().and_then(|link| {
+            Some(Link { holder: link.holder.clone(), role: self.role_for(request, &claim.name)? })
+        });
         Lease {
             name: named.name.clone(),
             owner: request.owner.clone(),
@@ -354,7 +374,7 @@ impl Machine {
             fingerprint: request.fingerprint,
             acquired_at: self.clock,
             lock_delay: claim.lock_delay,
-            more: More::linked(request.link.clone(), more),
+            more: More::linked(link, more),
             state,
         }
     }

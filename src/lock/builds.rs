@@ -9,8 +9,11 @@ use alloc::vec::Vec;
 
 use crate::deadlines::Due;
 use crate::ids::{LeaseId, LockName, Reason};
-use crate::level::{LEVEL_OF_BUILD_TURNS, LEVEL_OF_FORGOTTEN_BUILDS, LEVEL_OF_TAKEN_TERMS};
+use crate::level::{
+    LEVEL_OF_BUILD_TURNS, LEVEL_OF_CHECKED_JOINS, LEVEL_OF_FORGOTTEN_BUILDS, LEVEL_OF_TAKEN_TERMS,
+};
 use crate::limits::count;
+use crate::lock_request::LockRequest;
 use crate::locks::{Builds, Lock, Named, Newest};
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Rejection};
@@ -64,6 +67,23 @@ impl Machine {
             return Err(Rejection::ValuesFull { limit: count(limit) });
         }
         Ok(())
+    }
+
+    /// Rejects a request that would work under its holder's grant with an older build than the lock
+    /// was granted. Builds that only wait do not count, because they never displace a holder.
+    pub(crate) fn join_is_in_order(
+        &self,
+        request: &LockRequest<'_>,
+        name: &LockName,
+    ) -> Result<(), Rejection> {
+        if self.level < LEVEL_OF_CHECKED_JOINS {
+            return Ok(());
+        }
+        let build = request.terms.filter(|terms| !terms.overrides()).and_then(|terms| terms.build);
+        match build.and_then(|build| self.newest_build(name).filter(|newest| *newest > build)) {
+            Some(build) => Err(Rejection::Superseded { build }),
+            None => Ok(()),
+        }
     }
 
     /// Rejects a build if too many would wait for the lock with it.

@@ -30,7 +30,12 @@ pub(crate) fn ensure(holds: bool, broken: impl fmt::Display) -> Result<(), Strin
 fn check_term(lease: &Lease, held: &Held) -> Result<(), String> {
     let promised = lease.own_deadline(held.renewed_at);
     let Some(attached) = lease.attached() else {
-        return ensure(held.expires_at >= promised, "it would end before its TTL (P3)");
+        // The maximum hold time of the kept lease that it joined may have limited its renewal.
+        let is_limited = lease.is_inside() && held.expires_at >= Some(held.granted_at);
+        return ensure(
+            held.expires_at >= promised || is_limited,
+            "it would end before its TTL (P3)",
+        );
     };
     ensure(
         held.expires_at.is_some() == promised.is_some(),
@@ -99,6 +104,14 @@ impl Machine {
         }
         let is_closed = lock.rare().minimum_until <= lock.rare().closed_until;
         ensure(is_closed, "it opens before the end of the shortest hold that it knows")?;
+        let is_closed = lock.rare().delay_until <= lock.rare().closed_until;
+        ensure(is_closed, "it opens before the end of its lock-delay")?;
+        if let Some(run) = &lock.rare().tick {
+            let due = Due::Tick(name.clone());
+            ensure(self.deadlines.contains(run.kept_until, due), "its tick is not indexed")?;
+            let is_running = lock.holders.get(run.token).is_some();
+            ensure(is_running == run.how.is_none(), "its tick does not know how the run ended")?;
+        }
         if let Some(newest) = lock.newest_build() {
             let due = Due::Build(name.clone());
             ensure(self.deadlines.contains(newest.kept_until, due), "its build is not indexed")?;
@@ -243,6 +256,8 @@ impl Machine {
         ensure(self.closed_count == closed, "closed locks miscounted")?;
         let builds = locks().filter(|lock| lock.newest_build().is_some()).count();
         ensure(self.build_count == builds, "builds miscounted")?;
+        let ticks = locks().filter(|lock| lock.rare().tick.is_some()).count();
+        ensure(self.tick_count == ticks, "ticks miscounted")?;
         let is_within = builds <= self.limits.builds_max || self.level < LEVEL_OF_FORGOTTEN_BUILDS;
         ensure(is_within, "too many builds are remembered")?;
         let waits_with_build = |lease: &&Seat| {
@@ -266,7 +281,7 @@ impl Machine {
         ensure(indexed, "a lock whose waiters were put off is not indexed")?;
         let expiring = self.table.named.values().filter(|it| it.indexed.is_some()).count();
         let deadlines: usize =
-            [dated, self.sessions.open.len(), expiring, closed, builds].iter().sum();
+            [dated, self.sessions.open.len(), expiring, closed, builds, ticks].iter().sum();
         ensure(self.deadlines.len() == deadlines, "a deadline without its item")?;
         let payloads = leases.clone().filter_map(|lease| lease.attached());
         let payload_bytes: usize = payloads.map(|it| it.payload.as_bytes().len()).sum();

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::command::named::{
-    AcquireWith, Edit, HandOverTo, ReleaseHolder, RenewHolder, TransactAs,
+    AcquireWith, Edit, HandOverTo, HolderRequest, ReleaseHolder, RenewHolder, TransactAs,
 };
 use crate::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
@@ -17,11 +17,11 @@ use crate::ids::{
 };
 use crate::level::LEVEL_OF_TRANSACTIONS;
 use crate::terms::Terms;
-use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Ttl, Wait};
+use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, Wait};
 
 pub use crate::level::{
-    LEVEL, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_TERMS,
-    LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL, LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS,
+    LEVEL_OF_STORED_DELAYS, LEVEL_OF_TERMS, LEVEL_OF_WHOLE_QUOTAS,
 };
 
 /// One log entry: many commands, each with the lease time at which the leader received it.
@@ -135,6 +135,10 @@ pub enum Command {
     ReleaseHolder(Box<ReleaseHolder>),
     /// Changes the end or the reason of a held lease.
     Edit(Box<Edit>),
+    /// Renews or releases a named holder, at most once for each request id.
+    HolderRequest(Box<HolderRequest>),
+    /// Acquires locks for one start of a scheduled job, unless its tick has already run.
+    AcquireOnce(Box<AcquireOnce>),
 }
 
 impl Command {
@@ -147,6 +151,7 @@ impl Command {
             Self::AcquireMany(it) => Chargeable::AcquireMany(it),
             Self::AcquireAs(it) => Chargeable::AcquireAs(it),
             Self::AcquireWith(it) => Chargeable::AcquireWith(it),
+            Self::AcquireOnce(it) => Chargeable::AcquireOnce(it),
             Self::HandOverTo(it) => Chargeable::HandOverTo(it),
             Self::TransactAs(it) => Chargeable::TransactAs(it),
             Self::HandOver(it) => Chargeable::HandOver(it),
@@ -163,28 +168,27 @@ impl Command {
     /// The lowest level whose builds can read this command. An entry that carries it needs that level.
     pub fn level(&self) -> u16 {
         match self {
-            Self::Charged(charged) => match charged.request {
+            Self::Charged(charged) => LEVEL_OF_QUOTAS.max(match &charged.request {
                 Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
-                Chargeable::AcquireAs(ref asked) => asked.terms.level(),
-                Chargeable::AcquireWith(_)
-                | Chargeable::HandOverTo(_)
-                | Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
-                Chargeable::Acquire(_)
-                | Chargeable::AcquireMany(_)
-                | Chargeable::HandOver(_)
-                | Chargeable::OpenSession(_)
-                | Chargeable::Transact(_) => LEVEL_OF_QUOTAS,
-            },
+                Chargeable::Acquire(it) => it.wait.level(),
+                Chargeable::AcquireMany(it) => it.wait.level(),
+                Chargeable::AcquireAs(it) => it.level(),
+                Chargeable::AcquireWith(it) => it.level(),
+                Chargeable::AcquireOnce(_) => LEVEL_OF_HOLDER_RULES,
+                Chargeable::HandOverTo(it) => it.ttl.level(),
+                Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
+                Chargeable::HandOver(_) | Chargeable::OpenSession(_) | Chargeable::Transact(_) => 1,
+            }),
             Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
-            Self::AcquireAs(asked) => asked.terms.level(),
-            Self::AcquireWith(_)
-            | Self::HandOverTo(_)
-            | Self::TransactAs(_)
-            | Self::RenewHolder(_)
-            | Self::ReleaseHolder(_)
-            | Self::Edit(_) => LEVEL_OF_NAMED_HOLDERS,
+            Self::Acquire(it) => it.wait.level(),
+            Self::AcquireMany(it) => it.wait.level(),
+            Self::AcquireAs(it) => it.level(),
+            Self::AcquireWith(it) => it.level(),
+            Self::HandOverTo(it) => it.ttl.level(),
+            Self::RenewHolder(it) => it.ttl.level(),
+            Self::TransactAs(_) | Self::ReleaseHolder(_) | Self::Edit(_) => LEVEL_OF_NAMED_HOLDERS,
+            Self::HolderRequest(_) | Self::AcquireOnce(_) => LEVEL_OF_HOLDER_RULES,
             Self::Advance
-            | Self::Acquire(_)
             | Self::Attach { .. }
             | Self::Detach { .. }
             | Self::DetachAll
@@ -196,7 +200,6 @@ impl Command {
             | Self::CloseSession { .. }
             | Self::SetValue { .. }
             | Self::DeleteValue { .. }
-            | Self::AcquireMany(_)
             | Self::HandOver(_)
             | Self::PutRecord { .. } => 1,
         }
@@ -255,6 +258,8 @@ pub enum Chargeable {
     HandOverTo(Box<HandOverTo>),
     /// Binds locks with payloads to a named holder, since level 6.
     TransactAs(Box<TransactAs>),
+    /// Acquires locks for one tick, since level 7. The record of the tick counts as a value.
+    AcquireOnce(Box<AcquireOnce>),
 }
 
 /// One step for each of several locks, for clients that know a lock by its name and payload and keep no lease id. If one
@@ -391,6 +396,32 @@ pub struct AcquireAs {
     pub request: AcquireMany,
     /// What the client asks for besides.
     pub terms: Terms,
+}
+
+impl AcquireAs {
+    /// The lowest level whose builds can decode it.
+    pub(crate) fn level(&self) -> u16 {
+        self.terms.level().max(self.request.wait.level())
+    }
+}
+
+/// One start of a scheduled job. Its locks are exclusive. It does not wait, but with a wait above
+/// zero its request id is recorded even if a lock is unavailable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcquireOnce {
+    /// The locks and their terms.
+    pub asked: AcquireAs,
+    /// The schedule and the time of this start.
+    pub start: JobStart,
+}
+
+/// When a scheduler started a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStart {
+    /// The time between two ticks.
+    pub period: Period,
+    /// The wall clock of the scheduler, in milliseconds since 1970.
+    pub wall_ms: u64,
 }
 
 /// One lock of a request for several.

@@ -31,6 +31,8 @@ pub(crate) enum Due {
     Lock(LockName),
     /// The lock forgets the newest build that was granted it.
     Build(LockName),
+    /// The lock forgets its last tick.
+    Tick(LockName),
 }
 
 /// Every deadline of the machine in (deadline, id) order.
@@ -102,7 +104,7 @@ impl Deadlines {
                     self.forget(leases, place);
                 }
             }
-            Due::Session(_) | Due::Holder(_) | Due::Lock(_) | Due::Build(_) => {
+            Due::Session(_) | Due::Holder(_) | Due::Lock(_) | Due::Build(_) | Due::Tick(_) => {
                 self.remove(deadline, due.clone());
             }
         }

@@ -9,7 +9,8 @@
 //! it.
 //!
 //! A named holder counts as a session. It waits for a lock only with its first place in the queue, and not at all if it has the
-//! lock: its other claims join that grant.
+//! lock: its other claims join that grant. Its commands are independent processes, so its waits
+//! block only its kept leases. A command with an inherited name is ignored like an anonymous one.
 //!
 //! The search is breadth first, so it reports a shortest cycle. It is skipped if no claim can wait
 //! for the session; the common case then costs only a look at the session's own leases. Two limits
@@ -26,7 +27,7 @@ use crate::command::{Claim, LeaseTerm, Mode};
 use crate::holder_table::NamedHolder;
 use crate::ids::{LeaseId, LockName, Owner, SessionId};
 use crate::lease::{Lease, LeaseState};
-use crate::level::LEVEL_OF_BOUNDED_STEPS;
+use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
 use crate::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
 use crate::lock_request::LockRequest;
 use crate::machine::Machine;
@@ -38,12 +39,6 @@ use crate::slab::Place;
 pub(crate) enum Party<'a> {
     Session(SessionId),
     Holder(&'a HolderId),
-}
-
-impl<'a> Party<'a> {
-    fn of(lease: &'a Lease) -> Option<Self> {
-        lease.session_id().map(Self::Session).or_else(|| lease.holder().map(Self::Holder))
-    }
 }
 
 /// The modes of a claim and of the waiters between it and a place in the queue.
@@ -114,8 +109,8 @@ impl Machine {
     pub(crate) fn no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let target = match (request.term, &request.link) {
             (LeaseTerm::Session(session_id), _) => Party::Session(session_id),
-            (_, Some(link)) => Party::Holder(&link.holder),
-            (LeaseTerm::Ttl(_) | LeaseTerm::Forever, None) => return Ok(()),
+            (_, Some(link)) if !link.role.is_inherited() => Party::Holder(&link.holder),
+            (LeaseTerm::Ttl(_) | LeaseTerm::Forever, _) => return Ok(()),
         };
         let claims = request.claims();
         // The search judges permits by the present limit.
@@ -165,6 +160,14 @@ impl Machine {
         })
     }
 
+    /// The party whose waits prevent a lease from ending.
+    fn party_of<'a>(&'a self, lease: &'a Lease) -> Option<Party<'a>> {
+        let is_independent =
+            self.level >= LEVEL_OF_INDEPENDENT_COMMANDS && self.shown_for(lease).is_inside();
+        let holder = if is_independent { None } else { lease.holder() };
+        lease.session_id().map(Party::Session).or_else(|| holder.map(Party::Holder))
+    }
+
     fn leases_of(&self, party: Party<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
         let (session, holder) = match party {
             Party::Session(session_id) => (self.sessions.open.get(&session_id), None),
@@ -187,7 +190,7 @@ impl Machine {
             let lease = self.table.leases.get(&lease_id)?;
             let LeaseState::Waiting(waiting) = &lease.state else { return None };
             // A request for any of several locks waits for no single one.
-            if lease.is_any() {
+            if lease.is_any() || lease.is_inherited() {
                 return None;
             }
             Some(Want {
@@ -243,7 +246,8 @@ impl<'a> Search<'a> {
         for lease_id in self.in_the_way(want) {
             let Some(lease) = self.machine.table.leases.get(&lease_id) else { continue };
             let heir = self.heir.filter(|(given, _)| *given == lease_id);
-            let holder = if heir.is_some() { Some(self.target) } else { Party::of(lease) };
+            let holder =
+                if heir.is_some() { Some(self.target) } else { self.machine.party_of(lease) };
             let Some(party) = holder else { continue };
             // A session's own place in the queue does not block it: that claim may be granted and
             // released first.

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use crate::command::{Acquire, AcquireAs, Claim, LeaseTerm};
 use crate::ids::{LeaseId, LockName, Subject};
-use crate::level::{LEVEL_OF_NEW_LIMITS, LEVEL_OF_TAKEN_TERMS};
+use crate::level::{LEVEL_OF_BOUNDED_QUEUES, LEVEL_OF_NEW_LIMITS, LEVEL_OF_TAKEN_TERMS};
 use crate::limits::count;
 use crate::lock_request::LockRequest;
 use crate::locks::Lock;
@@ -94,10 +94,9 @@ impl Machine {
         if request.is_freeze() {
             self.freezes_have_room()?;
         }
+        self.no_recent_tick(request)?;
         let joins = |claim: &&Claim| self.joined_by(request, claim).is_some();
-        if let (Some(take_over), [claim]) = (request.take_over, claims)
-            && !joins(&claim)
-        {
+        if let (Some(take_over), [claim]) = (request.take_over, claims) {
             return self.decide_take_over(request, take_over, claim, self.lock_of(claim, place));
         }
         let decide = |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, place));
@@ -117,9 +116,10 @@ impl Machine {
         for claim in claims {
             waits |= matches!(decide(claim)?, Decision::Queue);
         }
-        if waits && request.link.is_some() {
-            // The request also stands in the queues of the locks that its holder has.
-            for claim in claims.iter().filter(joins) {
+        if waits {
+            // The request also waits in the queues of the locks that it could have had at once.
+            let checks_all = self.level >= LEVEL_OF_BOUNDED_QUEUES;
+            for claim in claims.iter().filter(|claim| checks_all || joins(claim)) {
                 self.queue_has_room(request, claim, self.lock_of(claim, place))?;
             }
         }
@@ -143,8 +143,8 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        if self.joined_by(request, claim).is_some() {
-            return Ok(Decision::Grant);
+        if self.anchor_for(request, claim).is_some() {
+            return self.decide_join(request, claim, lock);
         }
         self.admits(request, claim, lock)?;
         let is_frozen = self.table.is_frozen(&claim.name, request.terms);
@@ -164,6 +164,24 @@ impl Machine {
             return Err(Rejection::HoldersFull { limit: count(self.limits.holders_max) });
         }
         Err(self.not_free(request, claim, lock))
+    }
+
+    /// Decides whether a claim joins the grant of its holder now, or waits until it can.
+    fn decide_join(
+        &self,
+        request: &LockRequest<'_>,
+        claim: &Claim,
+        lock: &Lock,
+    ) -> Result<Decision, Rejection> {
+        self.join_is_in_order(request, &claim.name)?;
+        if self.joined_by(request, claim).is_some() {
+            return Ok(Decision::Grant);
+        }
+        // A waiting kept lease has no role that would restrict it to joining.
+        if request.may_wait() && !(request.only_if_held && request.is_kept()) {
+            return self.queue_has_room(request, claim, lock).map(|()| Decision::Queue);
+        }
+        Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))))
     }
 
     /// Rejects a claim with an older build than its lock has, or with another permit limit if it cannot wait.

@@ -5,15 +5,19 @@
 //! does not wait is rejected. A grant that was never claimed closes nothing, because no client is at work then. A
 //! release and a closed session close it only for what is left of a [minimum hold](crate::minimum). A release by the
 //! name of a holder also closes the locks under which its commands run.
+//!
+//! A lock-delay and a minimum hold both close the lock, but mean opposite things to a client: work
+//! may still be running, or the work is done. So the lock stores the end of each.
 
 use crate::command::LeaseTerm;
 use crate::deadlines::Due;
 use crate::event::EventKind;
 use crate::ids::{LeaseId, LockName};
-use crate::level::LEVEL_OF_SHORT_CLOSINGS;
+use crate::level::{LEVEL_OF_SHORT_CLOSINGS, LEVEL_OF_STORED_DELAYS};
 use crate::limits::{LOCK_DELAY_MS_MAX, count};
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Rejection};
+use crate::row_key::RowKey;
 use crate::time::LeaseTime;
 use crate::usage::Counted;
 
@@ -58,6 +62,7 @@ impl Machine {
         step: &mut ApplyStep,
     ) {
         self.forget_minimum(name);
+        self.forget_lock_delay(name);
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         let Some(before) = lock.rare().closed_until else { return };
         self.deadlines.remove(before, Due::Lock(name.clone()));
@@ -68,10 +73,38 @@ impl Machine {
         lock.change_rare(|rare| rare.closed_until = None);
         self.closed_count = self.closed_count.saturating_sub(1);
         self.close(name, until);
+        self.note_lock_delay(name, until);
+    }
+
+    /// The end of the lock-delay of a closed lock, if a holder was lost or forced out. It is in the
+    /// past if only a minimum hold still keeps the lock closed.
+    pub fn lock_delay_until(&self, name: &LockName) -> Option<LeaseTime> {
+        self.table.locks.get(name)?.rare().delay_until
+    }
+
+    /// Records that a lost holder may be working until then. Has no effect on an open lock.
+    pub(crate) fn note_lock_delay(&mut self, name: &LockName, until: LeaseTime) {
+        if self.level >= LEVEL_OF_STORED_DELAYS
+            && let Some(lock) = self.table.locks.get_mut(name)
+            && let Some(closed_until) = lock.rare().closed_until
+        {
+            let until = Some(until.min(closed_until));
+            lock.change_rare(|rare| rare.delay_until = rare.delay_until.max(until));
+            self.changes.changed(RowKey::LockDelay(name.clone()));
+        }
+    }
+
+    fn forget_lock_delay(&mut self, name: &LockName) {
+        if let Some(lock) = self.table.locks.get_mut(name)
+            && lock.change_rare(|rare| rare.delay_until.take()).is_some()
+        {
+            self.changes.deleted(RowKey::LockDelay(name.clone()));
+        }
     }
 
     pub(crate) fn reopen(&mut self, name: &LockName, step: &mut ApplyStep) {
         self.forget_minimum(name);
+        self.forget_lock_delay(name);
         let Some(lock) = self.table.locks.get_mut(name) else { return };
         if lock.change_rare(|rare| rare.closed_until.take()).is_some() {
             self.closed_count = self.closed_count.saturating_sub(1);
@@ -79,13 +112,26 @@ impl Machine {
         }
         let revision = self.emit(EventKind::Reopened { name: name.clone() }, step);
         self.touch_lock(name, revision);
+        self.resume_joins(name);
         self.settle(name, step);
     }
 
-    /// Until when the lock of a lease stays closed that is forced out now: for as long as its holder relies on it, to the
-    /// microsecond. Without a TTL, the holder relies on no moment, and its lock-delay counts. A payload may have a TTL of
-    /// years, which counts up to the longest lock-delay.
+    /// Until when the lock of a lease stays closed if the lease is forced out now: for as long as its
+    /// client may be working, and at least for its lock-delay.
     pub(crate) fn relied_on_until(&self, lease_id: LeaseId, level: u16) -> LeaseTime {
+        let trusted = self.trusted_until(lease_id, level);
+        if level < LEVEL_OF_STORED_DELAYS {
+            return trusted;
+        }
+        let Some(lease) = self.table.leases.get(&lease_id) else { return trusted };
+        let active = self.keeper(lease).map_or(trusted, |holder| holder.active_until(self.clock));
+        trusted.min(active).max(self.clock.plus_ms(lease.lock_delay.ms()))
+    }
+
+    /// Until when the client of a lease assumes that it holds the lock. Without a TTL it relies on
+    /// no moment, and its lock-delay counts. A payload may have a TTL of years, which counts up to
+    /// the longest lock-delay.
+    fn trusted_until(&self, lease_id: LeaseId, level: u16) -> LeaseTime {
         let Some(lease) = self.table.leases.get(&lease_id) else { return self.clock };
         let delayed = self.clock.plus_ms(lease.lock_delay.ms());
         let deadline = self.grant(lease_id).and_then(|grant| grant.deadline).unwrap_or(delayed);

@@ -1,9 +1,11 @@
 //! Changes a lease in place: its end, its reason, or what a repeated request of its holder states. Its token stays.
 
+use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::command::named::{Edit, EditTarget, NewEnd};
-use crate::event::EventKind;
+use crate::event::{EventKind, Notice, NoticeKind};
 use crate::ids::{LeaseId, LockName};
 use crate::lease::{Lease, LeaseState, More};
 use crate::limits::{METADATA_BYTES_MAX, count};
@@ -61,9 +63,17 @@ impl Machine {
         let Some(lease) = self.table.leases.get(&lease_id) else { return };
         let name = lease.name.clone();
         let except = lease.except().to_vec();
+        let shown = |lease: &Lease| (lease.latest_end(), lease.reason().map(String::from));
+        let before = lease.held().map(|_| shown(lease));
         self.rewrite(lease_id, change);
         self.note_use(lease_id);
-        self.announce_change(lease_id, &name, step);
+        let after = self.table.leases.get(&lease_id);
+        let edited = after.filter(|lease| before.is_some_and(|before| before != shown(lease)));
+        let notice = edited.and_then(|lease| {
+            let ends_in_ms = lease.latest_end().map(|end| end.ms_since(self.clock));
+            lease.notice(NoticeKind::Edited { ends_in_ms })
+        });
+        self.announce_change(lease_id, &name, notice, step);
         if let Some(covered) = name.frozen()
             && self.table.leases.get(&lease_id).is_some_and(|lease| lease.except() != except)
         {
@@ -72,7 +82,7 @@ impl Machine {
         }
     }
 
-    /// Changes a lease, and all indexes with it. The change leaves its lock and its mode alone.
+    /// Changes a lease, and all indexes with it. The change leaves its lock alone.
     pub(crate) fn rewrite(&mut self, lease_id: LeaseId, change: impl FnOnce(&mut Lease)) {
         // The insert reuses the place that the remove frees, so the lease's deadline and mark stay valid.
         let place = self.table.leases.find(lease_id);
@@ -88,14 +98,23 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         name: &LockName,
+        notice: Option<Box<Notice>>,
         step: &mut ApplyStep,
     ) {
-        let revision = self.emit(EventKind::LeaseChanged { lease_id, name: name.clone() }, step);
+        let changed = EventKind::LeaseChanged { lease_id, name: name.clone(), notice };
+        let revision = self.emit(changed, step);
         self.touch_lock(name, revision);
     }
 }
 
 impl Lease {
+    /// A notice about a held lease.
+    pub(crate) fn notice(&self, kind: NoticeKind) -> Option<Box<Notice>> {
+        let owner = self.owner.clone();
+        let metadata = self.metadata.clone();
+        Some(Box::new(Notice { kind, token: self.token()?, owner, metadata }))
+    }
+
     /// Sets when a held lease ends at the latest, even if that is earlier than before. Its TTL runs on.
     pub(crate) fn end_anew(&mut self, end: NewEnd, now: LeaseTime) {
         let Some(held) = self.held() else { return };

@@ -96,5 +96,33 @@ pub enum EventKind {
         lease_id: LeaseId,
         /// The lock.
         name: LockName,
+        /// Set if watchers should learn of the change.
+        #[serde(skip)]
+        notice: Option<Box<Notice>>,
     },
+}
+
+/// A change of a held lease that is reported to watchers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notice {
+    /// What happened.
+    pub kind: NoticeKind,
+    /// The token of the grant, which continues.
+    pub token: Token,
+    /// The owner of the lease.
+    pub owner: Owner,
+    /// The metadata of the lease.
+    pub metadata: Metadata,
+}
+
+/// The kind of a [`Notice`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoticeKind {
+    /// The lease has a new end or a new reason.
+    Edited {
+        /// The rest of its maximum hold time, if it has one.
+        ends_in_ms: Option<u64>,
+    },
+    /// The lease of a command expired under a grant of its holder.
+    CommandExpired,
 }

@@ -37,12 +37,12 @@ impl Machine {
         if self.table.shares.contains_key(&token) {
             return Err(Rejection::GrantShared);
         }
+        let is_pinned = to.is_some_and(|to| to.ttl == NewHolderTtl::Exempt);
         let successor = LockRequest {
             term: hand_over.term,
             grace: lease.grace,
             request_id: hand_over.request_id,
-            link: holder
-                .map(|id| Link { holder: id.clone(), role: Role::Kept { is_background: false } }),
+            link: holder.map(|id| Link { holder: id.clone(), role: Role::kept(is_pinned, false) }),
             holder_ttl: to.map_or(NewHolderTtl::Keep, |to| to.ttl),
             fingerprint,
             ..LockRequest::plain(

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::named::{HolderId, Role};
 use crate::ids::{LeaseId, LockName};
+use crate::limits::HOLDER_ACTIVE_MS;
 use crate::time::{HolderTtl, LeaseTime};
 
 /// Ties a lease to its holder. Persisted within the lease.
@@ -37,7 +38,13 @@ pub(crate) struct NamedHolder {
     pub(crate) indexed: Option<LeaseTime>,
     /// The kept and inside leases.
     leases: BTreeSet<(LockName, Standing, LeaseId)>,
+    /// The kept leases that hold. A lock may have many inside leases, and joins look for these.
+    kept: BTreeSet<(LockName, LeaseId)>,
     pub(crate) bound: BTreeSet<LeaseId>,
+    /// The number of its kept leases, held or waiting, to which its TTL applies.
+    pub(crate) expiring_count: usize,
+    /// The number of its [pinned](Role::Pinned) leases, held or waiting.
+    pub(crate) pinned_count: usize,
     /// The number of its leases that [keep it alive](Role::keeps_alive).
     alive_count: usize,
     /// The number of its inside leases that hold.
@@ -48,14 +55,44 @@ impl Role {
     /// Whether a lease stops the TTL of its holder: a client is at work or waits, and the lease ends when that client is gone.
     pub(crate) fn keeps_alive(self, standing: Standing) -> bool {
         match self {
-            Self::Kept { is_background } => standing == Standing::Waits && !is_background,
-            Self::Inside => true,
+            Self::Kept { is_background } | Self::Pinned { is_background } => {
+                standing == Standing::Waits && !is_background
+            }
+            Self::Inside | Self::Inherited { .. } | Self::JoinOnly => true,
             Self::Bound { .. } => false,
         }
     }
 
-    pub(crate) fn is_kept(self) -> bool {
+    /// The role of a kept lease.
+    pub(crate) fn kept(is_pinned: bool, is_background: bool) -> Self {
+        if is_pinned { Self::Pinned { is_background } } else { Self::Kept { is_background } }
+    }
+
+    /// Whether the lease outlives its client.
+    pub fn is_kept(self) -> bool {
+        matches!(self, Self::Kept { .. } | Self::Pinned { .. })
+    }
+
+    /// Whether the lease belongs to one command or connection, and has a TTL of its own.
+    pub fn is_inside(self) -> bool {
+        matches!(self, Self::Inside | Self::Inherited { .. } | Self::JoinOnly)
+    }
+
+    /// Whether the TTL of the holder ends the lease.
+    pub(crate) fn is_expiring(self) -> bool {
         matches!(self, Self::Kept { .. })
+    }
+
+    pub(crate) fn is_pinned(self) -> bool {
+        matches!(self, Self::Pinned { .. })
+    }
+
+    pub(crate) fn is_background(self) -> bool {
+        matches!(self, Self::Kept { is_background: true } | Self::Pinned { is_background: true })
+    }
+
+    pub(crate) fn is_inherited(self) -> bool {
+        matches!(self, Self::Inherited { .. })
     }
 
     pub(crate) fn is_bound(self) -> bool {
@@ -89,6 +126,23 @@ impl NamedHolder {
         self.leases.range(first..=last).map(|(_, _, lease_id)| *lease_id)
     }
 
+    /// The kept leases that hold a lock, in the order of their ids.
+    pub(crate) fn kept_at(&self, name: &LockName) -> impl Iterator<Item = LeaseId> + use<'_> {
+        let all = (name.clone(), LeaseId(0))..=(name.clone(), LeaseId(u128::MAX));
+        self.kept.range(all).map(|(_, lease_id)| *lease_id)
+    }
+
+    /// Whether it holds a lock or a freeze by a kept lease.
+    pub(crate) fn keeps_any(&self) -> bool {
+        !self.kept.is_empty()
+    }
+
+    /// Until when a client may be working under a kept lease, however long the TTL is.
+    pub(crate) fn active_until(&self, now: LeaseTime) -> LeaseTime {
+        let last_use = if self.alive_count > 0 { now } else { self.row.renewed_at };
+        last_use.plus_ms(HOLDER_ACTIVE_MS)
+    }
+
     /// When its TTL runs out; `None` while a lease keeps it alive.
     pub(crate) fn deadline(&self) -> Option<LeaseTime> {
         if self.alive_count > 0 {
@@ -114,6 +168,9 @@ impl NamedHolder {
         } else {
             self.leases.insert((name.clone(), standing, lease_id));
         }
+        if role.is_kept() && standing == Standing::Holds {
+            self.kept.insert((name.clone(), lease_id));
+        }
         self.count(standing, role, usize::saturating_add);
     }
 
@@ -126,11 +183,14 @@ impl NamedHolder {
     ) {
         self.bound.remove(&lease_id);
         self.leases.remove(&(name.clone(), standing, lease_id));
+        self.kept.remove(&(name.clone(), lease_id));
         self.count(standing, role, usize::saturating_sub);
     }
 
     fn count(&mut self, standing: Standing, role: Role, change: fn(usize, usize) -> usize) {
-        let is_running = role == Role::Inside && standing == Standing::Holds;
+        let is_running = role.is_inside() && standing == Standing::Holds;
+        self.expiring_count = change(self.expiring_count, role.is_expiring().into());
+        self.pinned_count = change(self.pinned_count, role.is_pinned().into());
         self.alive_count = change(self.alive_count, role.keeps_alive(standing).into());
         self.running_count = change(self.running_count, is_running.into());
     }

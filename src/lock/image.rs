@@ -18,7 +18,7 @@ use crate::ids::{AccountId, LockName, Revision, Token};
 use crate::level::LEVEL;
 use crate::locks::{Lock, Newest, Rare};
 use crate::machine::{Machine, Thaw};
-use crate::outcome::ValueInfo;
+use crate::outcome::{TickRun, ValueInfo};
 use crate::records::Record;
 use crate::time::LeaseTime;
 use crate::usage::Counted;
@@ -64,7 +64,7 @@ pub enum RowValue {
     /// Of [`RowKey::Record`].
     Record(Box<Record>),
     /// Of [`RowKey::LeaseAccount`], [`RowKey::SessionAccount`], [`RowKey::ClosedAccount`],
-    /// [`RowKey::ValueAccount`] and [`RowKey::HolderAccount`].
+    /// [`RowKey::ValueAccount`], [`RowKey::HolderAccount`] and [`RowKey::TickAccount`].
     Account(AccountId),
     /// Of [`RowKey::PutOff`]: since when.
     PutOff(LeaseTime),
@@ -80,6 +80,10 @@ pub enum RowValue {
     Minimum(LeaseTime),
     /// Of [`RowKey::Archive`].
     Archive(ArchiveRow),
+    /// Of [`RowKey::LockDelay`]: when that delay is over.
+    LockDelay(LeaseTime),
+    /// Of [`RowKey::Tick`].
+    Tick(Box<TickRun>),
 }
 
 /// The part of a lock that does not follow from its leases. Persisted.
@@ -186,6 +190,7 @@ impl Machine {
         let sessions = self.sessions.open.keys().copied().map(RowKey::Session);
         let accounts = self.accounts.charged.keys().map(RowKey::account_of);
         let is_of_holder = |key: &RowKey| matches!(key, RowKey::HolderAccount(_));
+        let is_of_tick = |key: &RowKey| matches!(key, RowKey::TickAccount(_));
         let has_build = |rare: &Rare| rare.builds.as_ref().is_some_and(|it| it.newest.is_some());
         let mut put_off: Vec<LockName> =
             self.deadlines.put_off.iter().map(|(_, name)| name.clone()).collect();
@@ -197,15 +202,18 @@ impl Machine {
             .chain(self.history.ring.numbered().map(|(number, _)| RowKey::History(number)))
             .chain((self.records.revision > Revision(0)).then_some(RowKey::RecordRevision))
             .chain(self.records.kept.keys().cloned().map(RowKey::Record))
-            .chain(accounts.clone().filter(move |key| !is_of_holder(key)))
+            .chain(accounts.clone().filter(move |key| !is_of_holder(key) && !is_of_tick(key)))
             .chain(put_off.into_iter().map(RowKey::PutOff))
             .chain(self.names_with(has_build).map(RowKey::Build))
             .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
             .chain(self.table.named.keys().map(|id| RowKey::Holder(id.clone().into())))
-            .chain(accounts.filter(is_of_holder))
+            .chain(accounts.clone().filter(is_of_holder))
             .chain(self.names_with(|rare| rare.new_limit.is_some()).map(RowKey::PermitLimit))
             .chain(self.names_with(|rare| rare.minimum_until.is_some()).map(RowKey::Minimum))
             .chain(self.history.archive.all().map(|(name, _)| RowKey::Archive(name.clone())))
+            .chain(self.names_with(|rare| rare.delay_until.is_some()).map(RowKey::LockDelay))
+            .chain(self.names_with(|rare| rare.tick.is_some()).map(RowKey::Tick))
+            .chain(accounts.filter(is_of_tick))
     }
 
     fn names_with(&self, has: fn(&Rare) -> bool) -> impl Iterator<Item = LockName> {
@@ -261,6 +269,11 @@ impl Machine {
             RowKey::Minimum(name) => {
                 self.table.locks.get(name)?.rare().minimum_until.map(RowValue::Minimum)
             }
+            RowKey::LockDelay(name) => self.lock_delay_until(name).map(RowValue::LockDelay),
+            RowKey::Tick(name) => {
+                self.table.locks.get(name)?.rare().tick.clone().map(RowValue::Tick)
+            }
+            RowKey::TickAccount(name) => account(Counted::Tick(name.clone())),
             RowKey::PutOff(name) => {
                 self.table.locks.get(name)?.rare().put_off_at.map(RowValue::PutOff)
             }

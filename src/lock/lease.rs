@@ -181,17 +181,43 @@ impl Lease {
 
     /// Whether it waits, or waited, without a connection.
     pub(crate) fn is_background(&self) -> bool {
-        self.role() == Some(Role::Kept { is_background: true })
+        self.role().is_some_and(Role::is_background)
+    }
+
+    /// Whether it is the inside lease of a named holder.
+    pub(crate) fn is_inside(&self) -> bool {
+        self.role().is_some_and(Role::is_inside)
+    }
+
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.role().is_some_and(Role::is_inherited)
+    }
+
+    pub(crate) fn is_kept(&self) -> bool {
+        self.role().is_some_and(Role::is_kept)
+    }
+
+    /// When the maximum hold time of a held lease is over.
+    pub(crate) fn latest_end(&self) -> Option<LeaseTime> {
+        self.terms()?.latest_end(self.held()?.granted_at)
+    }
+
+    /// The position key of a waiter in its queue.
+    pub(crate) fn ticket(&self) -> Option<u64> {
+        let LeaseState::Waiting(waiting) = &self.state else { return None };
+        Some(waiting.ticket)
+    }
+
+    /// Changes the role of a named holder's lease.
+    pub(crate) fn set_role(&mut self, role: Role) {
+        if let Some(More::Named(with)) = self.more.as_deref_mut() {
+            with.link.role = role;
+        }
     }
 
     /// Whether it waits in the place that a take-over gave it.
     pub(crate) fn takes_over(&self) -> bool {
         matches!(&self.state, LeaseState::Waiting(it) if it.ticket < TICKET_OF_OVERRIDES)
-    }
-
-    /// Replaces the link to its holder.
-    pub(crate) fn relink(&mut self, link: Option<Link>) {
-        self.more = More::linked(link, self.more().cloned());
     }
 
     /// Changes its terms. A lease without terms gets the default ones first.

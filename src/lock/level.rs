@@ -13,10 +13,12 @@
 ///   for deployments.
 /// - Level 6 lets all requests through that no freeze keeps out, and leaves no lock held or closed for a client that is gone.
 ///   It adds named holders, take-overs and edits. Nodes that know it send each other what they have on their disks.
+/// - Level 7 lets the state machine decide which grant a named holder's request joins and which TTL
+///   it gets. It adds ticks, waits of more than an hour, and request ids for operations by name.
 ///
 /// Each rule or command that a level changes or adds has a constant below, in the order of the levels. Several constants have
 /// one number, so that a comparison says which rule it is about.
-pub const LEVEL: u16 = 6;
+pub const LEVEL: u16 = 7;
 
 /// From this level on, a force release of all holders that names a lock-delay replaces the time for
 /// which the lock is closed, also where nothing is held. Below it, a force release only lengthens
@@ -111,3 +113,28 @@ pub(crate) const LEVEL_OF_LONG_MINIMUMS: u16 = 6;
 
 /// From this level on, the last grants of each lock pass into the archive when they leave the ring of the history.
 pub(crate) const LEVEL_OF_ARCHIVE: u16 = 6;
+
+/// The first level at which entries may carry inherited names, TTLs that apply to one lock,
+/// `Command::HolderRequest`, `Command::AcquireOnce`, and waits of more than an hour.
+pub const LEVEL_OF_HOLDER_RULES: u16 = 7;
+
+/// From this level on, a lease that joins a grant is subject to lock-delay, build order and the
+/// maximum hold time, and a request for any of several locks joins only an idle one. Below it, a
+/// join skips all of these.
+pub(crate) const LEVEL_OF_CHECKED_JOINS: u16 = 7;
+
+/// From this level on, a repeated request for kept leases never shortens their wait or removes
+/// their lock-delay. Below it, the newest request replaces both.
+pub(crate) const LEVEL_OF_SAFE_REPEATS: u16 = 7;
+
+/// From this level on, the deadlock search treats only the kept leases of a named holder as blocked
+/// by that holder's waits. Below it, it also does so for the leases of running commands.
+pub(crate) const LEVEL_OF_INDEPENDENT_COMMANDS: u16 = 7;
+
+/// From this level on, a lock stores its lock-delay apart from its minimum hold time, and stays
+/// closed for as long as the work under it may run.
+pub const LEVEL_OF_STORED_DELAYS: u16 = 7;
+
+/// From this level on, a waiting request for several locks needs room in all their queues. Below
+/// it, it may exceed the limit of a queue whose waiters a freeze blocks.
+pub(crate) const LEVEL_OF_BOUNDED_QUEUES: u16 = 7;

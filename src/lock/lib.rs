@@ -83,10 +83,11 @@
 //!   overwrites a grant past the queue; a write may shorten the TTL.
 //! - **Hand-over.** The holder ends its grant, and the grant of its successor begins in the same
 //!   step.
-//! - **Named holders.** A holder is an identity and a name. Its first lease opens it, and it ends with its last one. Its leases on
-//!   one lock share one grant; they join it past the queue, freezes and builds. *Kept* leases end when the holder's TTL runs
-//!   out, and a request for those that it has, or waits for, is a repeat. The TTL stands still while the holder has an *inside*
-//!   lease or a waiter with a deadline. *Bound* leases hold with a payload and end with the holder, or with its last inside lease.
+//! - **Named holders.** A holder is an identity and a name, and exists while it has a lease. *Kept*
+//!   leases outlive their client and end with the holder's TTL, *inside* leases belong to one command,
+//!   and *bound* leases hold with a payload. [`named`] has the rules.
+//! - **Ticks.** A lock remembers when the last run of a scheduled job started, and rejects other
+//!   starts of the same tick. It is not closed in between.
 //! - **Take-over.** The request goes to the front of the queue, and the holders end as by a force release. A request that is
 //!   rejected ends no grant, and one whose wait would run out while the lock is closed is rejected.
 //! - **Edits** change the longest hold or the reason of a lease. Its token stays, and a hand-over keeps the new end.
@@ -122,7 +123,7 @@
 //! 6. A session and its leases know each other.
 //! 7. Each lease and each session has at most one deadline in the index, and it is the current one;
 //!    a held lease's own deadline is never before its last renewal plus its TTL (P3), unless it holds
-//!    with a payload.
+//!    with a payload, or is an inside lease that the maximum hold time of its grant limits.
 //! 8. The request id of a live or remembered lease or session leads to it and nothing else (P7).
 //! 9. No lease or session is both live and remembered as ended. Ends are remembered in the order in
 //!    which they happened, indexed, in full chunks except the last.
@@ -142,9 +143,11 @@
 //! 19. A lock knows the build of each request that waits for it with one, and the end of the memory of its newest build
 //!     is in the index.
 //! 20. A named holder has a lease that is not bound, and knows all its leases. Its deadline is in the index.
-//! 21. The leases of a holder on one lock have one mode and one grant, and at most one claimed lease is kept. No request waits
-//!     only for locks that its holder has.
+//! 21. Apart from inherited leases, the leases of a holder on one lock have one mode and one grant.
+//!     At most one claimed lease is kept. No request waits although it could join all its locks.
 //! 22. No bound lease outlives what it was bound to.
+//! 23. A stored lock-delay or minimum hold ends no later than its lock opens. The last tick of a
+//!     lock has its deadline in the index, and knows whether its run still holds the lock.
 #![no_std]
 #![warn(missing_docs)]
 
@@ -212,6 +215,7 @@ mod table;
 mod take_over;
 pub mod terms;
 mod thaws;
+mod ticks;
 pub mod time;
 mod transact;
 mod turns;

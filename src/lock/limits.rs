@@ -15,8 +15,22 @@ pub const TTL_MS_MIN: u64 = 100;
 pub const TTL_MS_MAX: u64 = 86_400_000;
 /// Longest TTL of a named holder, 366 days.
 pub const HOLDER_TTL_MS_MAX: u64 = 366 * 86_400_000;
-/// Longest wait in a queue, one hour.
+/// TTL of a named holder whose client sets none, 15 minutes. It has to cover the time between two
+/// jobs of a pipeline.
+pub const HOLDER_TTL_MS_DEFAULT: u64 = 900_000;
+/// How long after the last use of its name a holder may still be working under a kept lease, one
+/// hour. A take-over does not wait for the rest of a longer TTL, which only covers idle time.
+pub const HOLDER_ACTIVE_MS: u64 = 3_600_000;
+/// Leases of enclosing commands that one request may name.
+pub const ENCLOSING_LEASES_MAX: usize = 256;
+/// Locks that the response to a retried release by name lists. The deduplication table stores them.
+pub const RELEASED_REMEMBERED_MAX: usize = 64;
+/// Longest wait in a queue below level 7, one hour.
 pub const WAIT_MS_MAX: u64 = 3_600_000;
+/// Longest wait in a queue, ten years.
+pub const LONG_WAIT_MS_MAX: u64 = 3_660 * 86_400_000;
+/// Longest period of a scheduled job. Nine tenths of it fit into [`MIN_HOLD_MS_MAX`].
+pub const PERIOD_MS_MAX: u64 = MIN_HOLD_MS_MAX / 9 * 10;
 /// Longest grace of a waiter whose connection is gone, five minutes.
 pub const GRACE_MS_MAX: u64 = 300_000;
 /// Grace of a waiter that asked for none: covers a fail-over and a client's retry.
@@ -282,7 +296,7 @@ mod tests {
             chunks_forgotten_per_advance_max: 16,
             token_max: 9_007_199_254_740_991,
         };
-        assert_eq!((LEVEL, Limits::default()), (6, limits));
+        assert_eq!((LEVEL, Limits::default()), (7, limits));
         let texts = [NAME_BYTES_MAX, OWNER_BYTES_MAX, REASON_BYTES_MAX, METADATA_BYTES_MAX];
         assert_eq!(texts, [512, 256, 1_024, 4_096]);
         let contents = [VALUE_BYTES_MAX, PAYLOAD_BYTES_MAX, RECORD_KEY_BYTES_MAX, RECORD_BYTES_MAX];
@@ -298,6 +312,9 @@ mod tests {
         assert_eq!((parts, TRANSACT_BYTES_MAX), ([64, 64, 8], 1_048_576));
         assert_eq!((STEPS_PER_TRANSACT_MAX_AT_LEVEL_5, FREEZES_MAX_BELOW_LEVEL_6), (256, 1_000));
         assert_eq!(HOLDER_TTL_MS_MAX, 31_622_400_000);
+        assert_eq!((HOLDER_TTL_MS_DEFAULT, HOLDER_ACTIVE_MS), (900_000, 3_600_000));
+        assert_eq!((ENCLOSING_LEASES_MAX, RELEASED_REMEMBERED_MAX), (256, 64));
+        assert_eq!((LONG_WAIT_MS_MAX, PERIOD_MS_MAX), (316_224_000_000, 35_136_000_000));
         assert_eq!(TOKEN_JUMP, 1_099_511_627_776);
         assert_eq!(TOKENS_AFTER_RESTORE_MIN, 1_125_899_906_842_624);
     }

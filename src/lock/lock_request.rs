@@ -6,7 +6,7 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 
-use crate::command::named::{AcquireWith, AsHolder, NewHolderTtl, Role, TakeOver};
+use crate::command::named::{AcquireWith, AsHolder, NewHolderTtl, TakeOver};
 use crate::command::{Acquire, AcquireAs, AcquireMany, Claim, LeaseTerm, Mode};
 use crate::holder_table::Link;
 use crate::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
@@ -32,6 +32,8 @@ pub(crate) struct LockRequest<'a> {
     /// The named holder that gets the leases.
     pub(crate) link: Option<Link>,
     pub(crate) holder_ttl: NewHolderTtl,
+    /// For an inherited name: the leases of the enclosing commands.
+    pub(crate) enclosing: &'a [LeaseId],
     /// Whether the holder has to have the locks already.
     pub(crate) only_if_held: bool,
     pub(crate) take_over: Option<&'a TakeOver>,
@@ -70,6 +72,7 @@ impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
             terms: None,
             link: None,
             holder_ttl: NewHolderTtl::Keep,
+            enclosing: &[],
             only_if_held: false,
             take_over: None,
             any_count: None,
@@ -92,6 +95,7 @@ impl<'a> From<&'a AcquireWith> for LockRequest<'a> {
         Self {
             link: with.holder.as_ref().map(AsHolder::link),
             holder_ttl: with.holder.as_ref().map_or(NewHolderTtl::Keep, AsHolder::ttl),
+            enclosing: with.holder.as_ref().map_or(&[], AsHolder::enclosing),
             only_if_held: with.holder.as_ref().is_some_and(|holder| holder.only_if_held),
             take_over: with.take_over.as_ref(),
             any_count: with.any_count,
@@ -115,6 +119,7 @@ impl<'a> LockRequest<'a> {
             terms: None,
             link: None,
             holder_ttl: NewHolderTtl::Keep,
+            enclosing: &[],
             only_if_held: false,
             take_over: None,
             any_count: None,
@@ -161,7 +166,7 @@ impl<'a> LockRequest<'a> {
 
     /// Whether it waits without a connection and without a deadline.
     pub(crate) fn is_background(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.role == Role::Kept { is_background: true })
+        self.link.as_ref().is_some_and(|link| link.role.is_background())
     }
 
     pub(crate) fn may_wait(&self) -> bool {

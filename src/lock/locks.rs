@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::Mode;
 use crate::holders::Holders;
 use crate::ids::{LockName, Revision, Token};
-use crate::outcome::ValueInfo;
+use crate::outcome::{TickRun, ValueInfo};
 use crate::queue::Queue;
 use crate::slab::{NOWHERE, Place, Slab};
 use crate::time::LeaseTime;
@@ -64,7 +64,11 @@ pub(crate) struct Rare {
     pub(crate) new_limit: Option<u32>,
     /// The end of the shortest hold that closed the lock, if one did.
     pub(crate) minimum_until: Option<LeaseTime>,
-    /// Set during a lock-delay.
+    /// The end of the lock-delay that closed the lock, if one did. Since level 7.
+    pub(crate) delay_until: Option<LeaseTime>,
+    /// The run of the last tick. Since level 7.
+    pub(crate) tick: Option<Box<TickRun>>,
+    /// Set while a lock-delay or a minimum hold keeps the lock closed.
     pub(crate) closed_until: Option<LeaseTime>,
     pub(crate) value: Option<Box<ValueInfo>>,
     /// Since when the next waiters wait for an `Advance`, because a command may let in only a few.
@@ -79,6 +83,8 @@ static NOTHING: Rare = Rare {
     pool: None,
     new_limit: None,
     minimum_until: None,
+    delay_until: None,
+    tick: None,
     closed_until: None,
     value: None,
     put_off_at: None,

@@ -52,9 +52,13 @@ pub struct Machine {
     pub(crate) closed_count: usize,
     /// Locks that remember a build.
     pub(crate) build_count: usize,
+    /// Locks that remember a tick.
+    pub(crate) tick_count: usize,
     pub(crate) thaws: Thaws,
     /// The holders and locks whose leases the present command has changed. Empty between commands.
     pub(crate) untended: BTreeSet<(HolderId, LockName)>,
+    /// Those of them at which a held lease has ended.
+    pub(crate) vacated: BTreeSet<(HolderId, LockName)>,
     pub(crate) changes: Changes,
 }
 
@@ -269,6 +273,8 @@ impl Machine {
             Command::RenewHolder(renew) => self.renew_holder(renew),
             Command::ReleaseHolder(release) => Ok(self.release_holder(release, step)),
             Command::Edit(edit) => self.edit(edit, step),
+            Command::HolderRequest(request) => self.holder_request(request, step),
+            Command::AcquireOnce(once) => self.acquire_once(once, step),
             Command::Charged(charged) => self.charged(charged, step),
         };
         ruling.unwrap_or_else(Outcome::Rejected)
@@ -291,7 +297,7 @@ impl Machine {
         {
             let cost = match &due {
                 Due::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
-                Due::Lock(_) | Due::Build(_) => 1,
+                Due::Lock(_) | Due::Build(_) | Due::Tick(_) => 1,
                 Due::Session(session_id) => self.session_lease_count(*session_id).max(1),
                 Due::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
             };
@@ -314,6 +320,7 @@ impl Machine {
                 }
                 Due::Lock(name) => self.reopen(&name, step),
                 Due::Build(name) => self.forget_build(&name),
+                Due::Tick(name) => self.expire_tick(&name),
                 Due::Holder(id) => self.expire_holder(&id, step),
             }
             spent = spent.saturating_add(self.tend_holders(step));

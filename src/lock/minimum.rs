@@ -11,7 +11,9 @@ use crate::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
 use crate::lease::{Held, Lease, More};
 use crate::level::LEVEL_OF_KEPT_PARTS;
 use crate::lock_request::LockRequest;
+use crate::locks::Lock;
 use crate::machine::{ApplyStep, Machine};
+use crate::outcome::EndReason;
 use crate::row_key::RowKey;
 use crate::table::Seat;
 use crate::time::{LeaseTime, LockDelay};
@@ -28,10 +30,18 @@ impl LeaseId {
 }
 
 impl Machine {
-    /// Whether a lock is closed at that moment because the shortest hold of a grant is not over. A force release that names
-    /// another time ends that. It is false after a release by name, if a command ran under the lock.
+    /// Whether a lock is closed at that moment because the minimum hold time of a grant is not
+    /// over, and for no other reason that the lock has stored.
     pub fn is_in_shortest_hold(&self, name: &LockName, now: LeaseTime) -> bool {
-        self.table.locks.get(name).is_some_and(|lock| lock.rare().minimum_until > Some(now))
+        let rare = self.table.locks.get(name).map(Lock::rare);
+        rare.is_some_and(|rare| rare.minimum_until > Some(now) && rare.delay_until.is_none())
+    }
+
+    /// Whether the first holder of a lock is within its minimum hold time.
+    pub fn is_held_for_minimum(&self, name: &LockName) -> bool {
+        let first = self.table.locks.get(name).and_then(|lock| self.table.holders(lock).next());
+        let lease = first.and_then(|(_, lease_id)| self.table.leases.get(&lease_id));
+        lease.and_then(|it| it.minimum_end(EndReason::Released, self.level)) > Some(self.clock)
     }
 
     /// Notes that the shortest hold of an ended lease keeps its lock closed until then.

@@ -328,6 +328,37 @@ pub enum Rejection {
     },
     /// A request that only goes on would keep a lock for ever: it names no end, and its holder has no TTL.
     TtlNeeded,
+    /// Another start of the same tick was granted the lock.
+    TickTaken {
+        /// The lock.
+        name: LockName,
+        /// The run of that start.
+        run: Box<TickRun>,
+    },
+}
+
+/// The run of the last tick of a lock. Persisted as a row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TickRun {
+    /// The owner that was granted the lock.
+    pub owner: Owner,
+    /// The token of that grant.
+    pub token: Token,
+    /// The wall clock of its scheduler, in milliseconds since 1970.
+    pub started_wall_ms: u64,
+    /// Lease time of the grant.
+    pub granted_at: LeaseTime,
+    /// When the lock forgets the run.
+    pub kept_until: LeaseTime,
+    /// How the grant ended; `None` while it is held.
+    pub how: Option<EndReason>,
+}
+
+impl TickRun {
+    /// Whether the run lost its lock, or handed it over, instead of releasing it.
+    pub fn has_failed(&self) -> bool {
+        !matches!(self.how, None | Some(EndReason::Released | EndReason::SessionClosed))
+    }
 }
 
 /// The state in which a step found its lock.

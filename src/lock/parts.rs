@@ -21,7 +21,7 @@ use crate::level::LEVEL;
 use crate::limits::Limits;
 use crate::locks::{Newest, Rare};
 use crate::machine::{Machine, Thaw};
-use crate::outcome::ValueInfo;
+use crate::outcome::{TickRun, ValueInfo};
 use crate::records::{Record, Records};
 use crate::requests::EndLog;
 use crate::session_table::OpenedSession;
@@ -70,6 +70,12 @@ struct Parts {
     holders: BTreeMap<HolderId, HolderRow>,
     permit_limits: BTreeMap<LockName, u32>,
     minimums: BTreeMap<LockName, LeaseTime>,
+    lock_delays: BTreeMap<LockName, LeaseTime>,
+    ticks: BTreeMap<LockName, Box<TickRun>>,
+}
+
+fn other_kind(key: &RowKey) -> BadImage {
+    BadImage(format!("{key:?} holds a row of another kind"))
 }
 
 impl Parts {
@@ -97,17 +103,9 @@ impl Parts {
             (RowKey::Record(key), RowValue::Record(row)) => {
                 self.records.insert(key, *row).is_some()
             }
-            (RowKey::LeaseAccount(id), RowValue::Account(row)) => {
-                self.accounts.insert(Counted::Lease(id), row).is_some()
-            }
-            (RowKey::SessionAccount(id), RowValue::Account(row)) => {
-                self.accounts.insert(Counted::Session(id), row).is_some()
-            }
-            (RowKey::ClosedAccount(name), RowValue::Account(row)) => {
-                self.accounts.insert(Counted::Closed(name), row).is_some()
-            }
-            (RowKey::ValueAccount(name), RowValue::Account(row)) => {
-                self.accounts.insert(Counted::Value(name), row).is_some()
+            (key, RowValue::Account(row)) => {
+                let counted = key.counted().ok_or_else(|| other_kind(&key))?;
+                self.accounts.insert(counted, row).is_some()
             }
             (RowKey::PutOff(name), RowValue::PutOff(row)) => {
                 self.put_off.insert(name, row).is_some()
@@ -115,9 +113,6 @@ impl Parts {
             (RowKey::Build(name), RowValue::Build(row)) => self.builds.insert(name, row).is_some(),
             (RowKey::Thaw(name), RowValue::Thaw(row)) => self.thaws.insert(name, row).is_some(),
             (RowKey::Holder(id), RowValue::Holder(row)) => self.holders.insert(*id, row).is_some(),
-            (RowKey::HolderAccount(id), RowValue::Account(row)) => {
-                self.accounts.insert(Counted::Holder(id), row).is_some()
-            }
             (RowKey::PermitLimit(name), RowValue::PermitLimit(row)) => {
                 self.permit_limits.insert(name, row).is_some()
             }
@@ -127,7 +122,11 @@ impl Parts {
             (RowKey::Archive(name), RowValue::Archive(row)) => {
                 self.archive.insert(name, row).is_some()
             }
-            (key, _) => return Err(BadImage(format!("{key:?} holds a row of another kind"))),
+            (RowKey::LockDelay(name), RowValue::LockDelay(row)) => {
+                self.lock_delays.insert(name, row).is_some()
+            }
+            (RowKey::Tick(name), RowValue::Tick(row)) => self.ticks.insert(name, row).is_some(),
+            (key, _) => return Err(other_kind(&key)),
         };
         if twice { Err(BadImage("a key comes twice".to_string())) } else { Ok(()) }
     }
@@ -161,6 +160,8 @@ impl Parts {
         machine.restore_rare(self.values, self.builds)?;
         machine.restore_field(self.permit_limits, |rare, limit| rare.new_limit = Some(limit))?;
         machine.restore_field(self.minimums, |rare, until| rare.minimum_until = Some(until))?;
+        machine.restore_field(self.lock_delays, |rare, until| rare.delay_until = Some(until))?;
+        machine.restore_ticks(self.ticks)?;
         machine.thaws = Thaws::new(self.thaws);
         machine.history = EndedGrants::from_rows(self.history, self.archive)
             .map_err(|number| BadImage(format!("the history is damaged at chunk {number}")))?;
@@ -212,6 +213,14 @@ impl Machine {
             self.deadlines.add(newest.kept_until, Due::Build(name));
         }
         Ok(())
+    }
+
+    fn restore_ticks(&mut self, ticks: BTreeMap<LockName, Box<TickRun>>) -> Result<(), BadImage> {
+        self.tick_count = ticks.len();
+        for (name, run) in &ticks {
+            self.deadlines.add(run.kept_until, Due::Tick(name.clone()));
+        }
+        self.restore_field(ticks, |rare, run| rare.tick = Some(run))
     }
 
     /// Sets one field of each lock that has a row for it.

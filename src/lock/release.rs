@@ -2,21 +2,21 @@
 
 use alloc::vec::Vec;
 
-use crate::command::ForceTarget;
+use crate::command::{ForceTarget, Mode};
 use crate::event::EventKind;
 use crate::history::{PastEnd, PastGrant};
-use crate::ids::{LeaseId, LockName, Reason};
-use crate::lease::LeaseState;
+use crate::ids::{AccountId, LeaseId, LockName, Reason};
+use crate::lease::{LeaseState, earlier};
 use crate::level::{
-    LEVEL_OF_ARCHIVE, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHOSEN_CLOSING, LEVEL_OF_FAIR_QUOTAS,
-    LEVEL_OF_JOINT_CLAIMS, LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_OPENING,
+    LEVEL_OF_ARCHIVE, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHECKED_JOINS, LEVEL_OF_CHOSEN_CLOSING,
+    LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS, LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_OPENING,
     LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
 };
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
 use crate::requests::{Answer, RememberedEnd};
 use crate::table::Seat;
-use crate::time::LockDelay;
+use crate::time::{LeaseTime, LockDelay};
 use crate::usage::Counted;
 
 impl Machine {
@@ -25,10 +25,11 @@ impl Machine {
     pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
         let clock = self.clock;
         let place = self.table.leases.find(lease_id).ok_or_else(|| self.gone(lease_id))?;
+        let limit = self.table.leases.at(place).and_then(|lease| self.renewal_limit(lease));
         let Some(lease) = self.table.leases.at_mut(place) else {
             return Err(self.gone(lease_id));
         };
-        let own_deadline = lease.own_deadline(clock);
+        let own_deadline = earlier(lease.own_deadline(clock), limit);
         let session_id = lease.session_id();
         let is_named = lease.holder().is_some();
         let LeaseState::Held(held) = &mut lease.state else {
@@ -122,6 +123,7 @@ impl Machine {
             if closes && let Some(account) = account {
                 self.charge(Counted::Closed(name.clone()), account);
             }
+            self.note_lock_delay(name, closed_until);
             self.settle(name, step);
         }
         Outcome::ForceReleased(ended)
@@ -220,20 +222,60 @@ impl Machine {
                 let lock = self.table.locks.at(lease.lock);
                 lock.is_some_and(|lock| lock.holders.get(token).is_some())
             });
-        let mut placeholder_until = None;
-        let mut minimum_until = None;
-        match lease.minimum_end(how, step.level).filter(|end| *end > self.clock) {
-            Some(end) if self.gets_placeholder(lease_id, &lease, step) => {
-                placeholder_until = Some(end);
+        let placeholder_until = self.close_after(lease_id, &lease, how, goes_on, account, step);
+        let ended = Ended { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
+        let answer = Answer {
+            request_id: lease.request_id(),
+            fingerprint: lease.fingerprint,
+            end: RememberedEnd::Lease(ended.clone()),
+        };
+        self.memory.remember(answer, &self.limits, &mut self.changes);
+        if goes_on {
+            self.leave_grant(lease_id, &lease, how, step);
+        } else {
+            let remark = self.remark_on_release(&lease, how);
+            self.announce_end(&lease, &ended, reason.or(remark.as_ref()), step);
+            if token.is_some() {
+                self.end_tick(&lease, how);
+                self.end_stranded_joins(&lease, step);
             }
-            minimum_end => minimum_until = minimum_end,
+            if let Some(until) = placeholder_until {
+                self.grant_placeholder(lease_id, &lease, account, until, step);
+            }
         }
-        if let Some(until) = lease.delay_end(how, self.clock, step.level).max(minimum_until)
-            && (!goes_on || how.loses_the_holder())
+        Some(ended)
+    }
+
+    /// Closes the lock of a lease that has just ended, for its lock-delay or the rest of its minimum
+    /// hold time. Returns the end of the minimum hold instead if a placeholder has to keep it.
+    fn close_after(
+        &mut self,
+        lease_id: LeaseId,
+        lease: &Seat,
+        how: EndReason,
+        grant_continues: bool,
+        account: Option<AccountId>,
+        step: &ApplyStep,
+    ) -> Option<LeaseTime> {
+        // The remaining leases of the holder inherit the minimum, which must not block their joins.
+        let is_inherited =
+            grant_continues && lease.holder().is_some() && self.level >= LEVEL_OF_CHECKED_JOINS;
+        let minimum_end = lease.minimum_end(how, step.level);
+        let (placeholder_until, minimum_until) = match minimum_end {
+            Some(end) if end <= self.clock || is_inherited => (None, None),
+            Some(end) if self.gets_placeholder(lease_id, lease, step) => (Some(end), None),
+            end => (None, end),
+        };
+        let delay_end = lease.delay_end(how, self.clock, step.level);
+        if let Some(until) = delay_end.max(minimum_until)
+            && (!grant_continues || how.loses_the_holder())
         {
             let closes = self.close(&lease.name, until);
             if step.level >= LEVEL_OF_LONG_MINIMUMS {
-                self.note_minimum(&lease, minimum_until);
+                self.note_minimum(lease, minimum_until);
+            }
+            if let Some(delay_end) = delay_end {
+                self.note_lock_delay(&lease.name, delay_end);
             }
             // The closed lock counts for the lease that was lost or released early.
             if closes
@@ -243,22 +285,20 @@ impl Machine {
                 self.charge(Counted::Closed(lease.name.clone()), account);
             }
         }
-        let ended = Ended { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
-        let answer = Answer {
-            request_id: lease.request_id(),
-            fingerprint: lease.fingerprint,
-            end: RememberedEnd::Lease(ended.clone()),
-        };
-        self.memory.remember(answer, &self.limits, &mut self.changes);
-        if goes_on {
-            self.leave_grant(lease_id, &lease, step);
-        } else {
-            self.announce_end(&lease, &ended, reason, step);
-            if let Some(until) = placeholder_until {
-                self.grant_placeholder(lease_id, &lease, account, until, step);
-            }
+        placeholder_until
+    }
+
+    /// The reason that the history shows if a holder releases a lock during its lock-delay. A
+    /// plain release would suggest that all work under the grant has finished.
+    fn remark_on_release(&self, lease: &Seat, how: EndReason) -> Option<Reason> {
+        let is_release = how == EndReason::Released
+            && lease.holder().is_some()
+            && lease.held().is_some()
+            && lease.mode == Mode::Exclusive;
+        if !is_release || self.lock_delay_until(&lease.name) <= Some(self.clock) {
+            return None;
         }
-        Some(ended)
+        Reason::new("a command may still be running").ok()
     }
 
     fn record_past(&mut self, grant: PastGrant) {

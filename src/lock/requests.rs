@@ -6,13 +6,15 @@
 //! rejected. *Recent ends* had none. They only let a late renewal learn how its lease ended, so the
 //! oldest ones make room.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Changes;
 use crate::chunks::Chunks;
-use crate::command::named::{AcquireWith, HolderId, LeaseKind};
+use crate::command::named::{AcquireWith, HolderAction, HolderId, LeaseKind};
 use crate::command::{Acquire, AcquireAs, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
 use crate::end_index::{EndIndex, LogKind, Spot};
 use crate::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
@@ -35,7 +37,24 @@ pub struct Answer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RememberedEnd {
     Lease(Ended),
-    Session { session_id: SessionId, how: EndReason, ended_at: LeaseTime },
+    Session {
+        session_id: SessionId,
+        how: EndReason,
+        ended_at: LeaseTime,
+    },
+    /// An operation by name, since level 7.
+    Holder(Box<HolderResult>),
+}
+
+/// The result of an operation by name. Persisted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HolderResult {
+    /// The key in the table. No lease has this id.
+    pub(crate) id: LeaseId,
+    pub(crate) applied_at: LeaseTime,
+    /// As in `Outcome::HolderReleased`; empty for a renewal.
+    pub(crate) ended: Vec<Ended>,
+    pub(crate) running: u64,
 }
 
 impl Answer {
@@ -43,6 +62,7 @@ impl Answer {
         match &self.end {
             RememberedEnd::Lease(ended) => Subject::Lease(ended.lease_id),
             RememberedEnd::Session { session_id, .. } => Subject::Session(*session_id),
+            RememberedEnd::Holder(result) => Subject::Lease(result.id),
         }
     }
 
@@ -50,6 +70,7 @@ impl Answer {
         match &self.end {
             RememberedEnd::Lease(ended) => ended.ended_at,
             RememberedEnd::Session { ended_at, .. } => *ended_at,
+            RememberedEnd::Holder(result) => result.applied_at,
         }
     }
 }
@@ -347,12 +368,25 @@ pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireWith) -> u
     if let Some(count) = with.any_count {
         print.bytes(&[count]);
     }
-    if matches!(with.holder.as_ref().map(|holder| holder.kind), Some(LeaseKind::Kept { .. })) {
+    if matches!(with.holder.as_ref().map(|holder| &holder.kind), Some(LeaseKind::Kept { .. })) {
         with.asked.request.claims.iter().for_each(|claim| print.text(claim.name.as_str()));
     } else {
         print.number(without_holder);
         print.bytes(&[u8::from(with.take_over.is_some())]);
     }
+    print.0
+}
+
+/// Equal for two operations of the same kind on the same holder and lock.
+pub(crate) fn holder_fingerprint(action: &HolderAction) -> u64 {
+    let (kind, holder, lock) = match action {
+        HolderAction::Renew(it) => (6, &it.holder, &it.lock),
+        HolderAction::Release(it) => (7, &it.holder, &it.lock),
+        HolderAction::ReleaseAbandoned(it) => (8, &it.holder, &it.lock),
+    };
+    let mut print = Fingerprint::new(kind);
+    print.holder(holder);
+    print.text(lock.as_ref().map_or("", |name| name.as_str()));
     print.0
 }
 

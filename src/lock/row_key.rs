@@ -57,15 +57,35 @@ pub enum RowKey {
     Minimum(LockName),
     /// The last grants of a lock that are older than the chunks of the history.
     Archive(LockName),
+    /// A lock that a lock-delay has closed.
+    LockDelay(LockName),
+    /// The run of the last tick of a lock.
+    Tick(LockName),
+    /// The account that the last tick of a lock counts for.
+    TickAccount(LockName),
 }
 
 impl RowKey {
+    /// The inverse of [`Self::account_of`].
+    pub(crate) fn counted(&self) -> Option<Counted> {
+        Some(match self {
+            Self::LeaseAccount(lease_id) => Counted::Lease(*lease_id),
+            Self::SessionAccount(session_id) => Counted::Session(*session_id),
+            Self::ClosedAccount(name) => Counted::Closed(name.clone()),
+            Self::HolderAccount(id) => Counted::Holder(id.clone()),
+            Self::TickAccount(name) => Counted::Tick(name.clone()),
+            Self::ValueAccount(name) => Counted::Value(name.clone()),
+            _ => return None,
+        })
+    }
+
     pub(crate) fn account_of(counted: &Counted) -> Self {
         match counted {
             Counted::Lease(lease_id) => Self::LeaseAccount(*lease_id),
             Counted::Session(session_id) => Self::SessionAccount(*session_id),
             Counted::Closed(name) => Self::ClosedAccount(name.clone()),
             Counted::Holder(id) => Self::HolderAccount(id.clone()),
+            Counted::Tick(name) => Self::TickAccount(name.clone()),
             Counted::Value(name) => Self::ValueAccount(name.clone()),
         }
     }

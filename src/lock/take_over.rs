@@ -35,9 +35,10 @@ impl Machine {
         if take_over.is_now || closed_until <= Some(self.clock) {
             return Ok(Decision::TakeOver { is_open: true });
         }
-        // The holders must not end for a request that cannot get the lock. A client repeats the longest wait.
+        // The holders must not end for a request that cannot get the lock. Clients of earlier
+        // releases split a long wait into requests of exactly one hour.
         let outwaits = Some(request.wait_until(self.clock)) > closed_until;
-        if !outwaits && request.wait.ms() < WAIT_MS_MAX {
+        if !outwaits && request.wait.ms() != WAIT_MS_MAX {
             let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
             return Err(Rejection::LockHeld(Box::new(found)));
         }

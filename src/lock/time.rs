@@ -10,6 +10,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Invalid;
+use crate::level::LEVEL_OF_HOLDER_RULES;
 use crate::limits;
 
 /// A moment on the lease clock: microseconds since the cluster began, without outages.
@@ -89,16 +90,52 @@ bounded_ms!(
     limits::TTL_MS_MAX,
     "How long a lease or session lives without a renewal."
 );
-bounded_ms!(
-    Wait(u32),
-    "wait_ms",
-    0,
-    limits::WAIT_MS_MAX,
-    "How long an acquire may stand in the queue; zero asks for an answer at once."
-);
+
+/// How long an acquire may wait in the queue; zero asks for an immediate response.
+///
+/// Every acquire carries a wait, so it is kept in 32 bits: milliseconds up to one hour, and whole
+/// seconds beyond that. It is encoded as milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u64", into = "u64")]
+pub struct Wait(u32);
+
 impl Wait {
-    /// Asks for an immediate answer.
+    /// Asks for an immediate response.
     pub const NONE: Self = Self(0);
+
+    /// Checks the bounds; `ms` is in milliseconds. The part above one hour is rounded up to seconds.
+    pub fn new(ms: u64) -> Result<Self, Invalid> {
+        let ms: u64 = within("wait_ms", 0, limits::LONG_WAIT_MS_MAX, ms)?;
+        let seconds = ms.saturating_sub(limits::WAIT_MS_MAX).div_ceil(1000);
+        let units = ms.min(limits::WAIT_MS_MAX).saturating_add(seconds);
+        Ok(Self(u32::try_from(units).unwrap_or(u32::MAX)))
+    }
+
+    /// The duration in milliseconds.
+    pub fn ms(self) -> u64 {
+        let units = u64::from(self.0);
+        let seconds = units.saturating_sub(limits::WAIT_MS_MAX);
+        units.min(limits::WAIT_MS_MAX).saturating_add(seconds.saturating_mul(1000))
+    }
+
+    /// The lowest level whose builds can decode this wait.
+    pub(crate) fn level(self) -> u16 {
+        if self.ms() > limits::WAIT_MS_MAX { LEVEL_OF_HOLDER_RULES } else { 1 }
+    }
+}
+
+impl TryFrom<u64> for Wait {
+    type Error = Invalid;
+
+    fn try_from(ms: u64) -> Result<Self, Invalid> {
+        Self::new(ms)
+    }
+}
+
+impl From<Wait> for u64 {
+    fn from(wait: Wait) -> u64 {
+        wait.ms()
+    }
 }
 
 impl Grace {
@@ -134,6 +171,19 @@ bounded_ms!(
     "How long a named holder lives without a use of its name."
 );
 
+impl HolderTtl {
+    /// The TTL of a holder whose client sets none.
+    pub(crate) const DEFAULT: Self = Self(limits::HOLDER_TTL_MS_DEFAULT);
+}
+
+bounded_ms!(
+    Period(u64),
+    "period_ms",
+    1,
+    limits::PERIOD_MS_MAX,
+    "The time between two ticks of a scheduled job."
+);
+
 /// After how long a grant ends, however often it is renewed. Decoding accepts any time, because edits of a lease add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MaxHold(u64);
@@ -156,6 +206,11 @@ impl MaxHold {
     pub(crate) fn after(self, granted_at: LeaseTime, now: LeaseTime) -> Self {
         let held_ms = now.0.saturating_sub(granted_at.0).div_ceil(1000);
         Self(self.ms().saturating_add(held_ms) | Self::FIXED_END)
+    }
+
+    /// The maximum hold time with which a grant ends at `end`, rounded up.
+    pub(crate) fn until(granted_at: LeaseTime, end: LeaseTime) -> Self {
+        Self(0).after(granted_at, end)
     }
 
     /// The longest hold of a grant that follows one which held for so long. A fixed end stays, another time begins anew.
@@ -186,6 +241,16 @@ bounded_ms!(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_above_one_hour_is_rounded_up_to_seconds() {
+        let stored = |ms| Wait::new(ms).map(Wait::ms).ok();
+        for exact in [0, 1, 3_599_999, 3_600_000, 3_601_000, limits::LONG_WAIT_MS_MAX] {
+            assert_eq!(stored(exact), Some(exact));
+        }
+        assert_eq!(stored(3_600_001), Some(3_601_000));
+        assert_eq!(stored(limits::LONG_WAIT_MS_MAX + 1), None);
+    }
 
     #[test]
     fn a_span_has_its_whole_milliseconds_or_the_most_that_there_are() {

@@ -78,7 +78,9 @@ impl Machine {
         }
         let is_frozen = |id: &LeaseId| {
             let lease = self.table.leases.get(id);
-            lease.is_some_and(|it| self.table.is_frozen(&it.name, it.terms()) && !self.may_join(it))
+            lease.is_some_and(|it| {
+                self.table.is_frozen(&it.name, it.terms()) && self.anchor_of(it).is_none()
+            })
         };
         if let Some(all) = self.table.all_of(lease_id) {
             return all.iter().position(is_frozen).map(|before| before.saturating_add(1));

@@ -24,6 +24,8 @@ pub(crate) enum Counted {
     Value(LockName),
     /// A named holder, which counts as a session.
     Holder(Box<HolderId>),
+    /// The last tick of this lock, which counts as a value.
+    Tick(LockName),
 }
 
 impl From<Subject> for Counted {
@@ -50,7 +52,7 @@ impl Usage {
             Counted::Lease(_) => &mut self.leases,
             Counted::Session(_) | Counted::Holder(_) => &mut self.sessions,
             Counted::Closed(_) => &mut self.closed,
-            Counted::Value(_) => &mut self.values,
+            Counted::Value(_) | Counted::Tick(_) => &mut self.values,
         }
     }
 }

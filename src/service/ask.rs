@@ -6,7 +6,7 @@
 use oarlock_core::command::{Command, ForceTarget, OpenSession};
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, Reason, SessionId, Token, Value};
-use oarlock_core::named::{Edit, HolderId, HolderView, ReleaseHolder, RenewHolder};
+use oarlock_core::named::{Edit, HolderId, HolderView};
 use oarlock_core::outcome::{
     Ended, Freeze, Grant, Holder, Outcome, Rejection, SessionInfo, ValueInfo,
 };
@@ -168,13 +168,14 @@ pub fn edit(edit: Edit) -> Proposal<Box<Grant>> {
     proposal!(Command::Edit(Box::new(edit)), Outcome::Renewed(grant) => grant)
 }
 
-pub fn renew_holder(renew: RenewHolder) -> Proposal<Box<HolderView>> {
-    proposal!(Command::RenewHolder(Box::new(renew)), Outcome::HolderRenewed(view) => view)
+/// `command` renews a named holder.
+pub fn renew_holder(command: Command) -> Proposal<Box<HolderView>> {
+    proposal!(command, Outcome::HolderRenewed(view) => view)
 }
 
-/// Results in what ended, and in the number of inside leases that held a lock.
-pub fn release_holder(release: ReleaseHolder) -> Proposal<(Vec<Ended>, u64)> {
-    let command = Command::ReleaseHolder(Box::new(release));
+/// `command` releases by name. Results in what ended, and in the number of inside leases that held
+/// a lock.
+pub fn release_holder(command: Command) -> Proposal<(Vec<Ended>, u64)> {
     proposal!(command, Outcome::HolderReleased { ended, running } => (ended, running))
 }
 

@@ -98,6 +98,8 @@ impl Call {
                 | Command::TransactAs(_)
                 | Command::RenewHolder(_)
                 | Command::ReleaseHolder(_)
+                | Command::HolderRequest(_)
+                | Command::AcquireOnce(_)
                 | Command::Edit(_) => Some(command.level()),
                 _ => None,
             },

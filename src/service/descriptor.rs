@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use oarlock_core::command::{
-    Acquire, AcquireAs, AcquireMany, Change, Chargeable, Claim, Command, Expect, ForceTarget,
-    HandOver, Message, OpenSession, Step, Transact,
+    Acquire, AcquireAs, AcquireMany, AcquireOnce, Change, Chargeable, Claim, Command, Expect,
+    ForceTarget, HandOver, Message, OpenSession, Step, Transact,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId, Value};
 use oarlock_core::limits::WAIT_MS_MAX;
 use oarlock_core::named::{
-    AcquireWith, AsHolder, Edit, EditTarget, HandOverTo, HolderId, LeaseKind, NewHolderTtl,
-    ReleaseHolder, RenewHolder,
+    AcquireWith, AsHolder, Edit, EditTarget, HandOverTo, HolderAction, HolderId, HolderRequest,
+    LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
 use oarlock_core::terms::Passes;
 
@@ -78,6 +78,9 @@ pub struct Queueing {
     pub at_most: Duration,
 }
 
+/// The longest encoding of a lease id.
+const LEASE_ID_BYTES: usize = 17;
+
 const ACQUIRE: Option<Verb> = Some(Verb::Acquire);
 
 impl<'a> Descriptor<'a> {
@@ -132,6 +135,8 @@ impl<'a> Descriptor<'a> {
             Command::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
             Command::RenewHolder(it) => Self::renew_holder(it),
             Command::ReleaseHolder(it) => Self::release_holder(it),
+            Command::HolderRequest(it) => Self::holder_request(it),
+            Command::AcquireOnce(it) => Self::acquire_once(it),
             Command::Edit(it) => Self::edit(it),
             Command::Charged(it) => Self::charged(&it.request),
             Command::Advance => Self::new("advance", None, Retry::Repeat),
@@ -145,6 +150,7 @@ impl<'a> Descriptor<'a> {
             Chargeable::AcquireMany(it) => Self::acquire_many(it),
             Chargeable::AcquireAs(it) => Self::acquire_as(it),
             Chargeable::AcquireWith(it) => Self::acquire_with(it),
+            Chargeable::AcquireOnce(it) => Self::acquire_once(it),
             Chargeable::HandOver(it) => Self::hand_over(it),
             Chargeable::HandOverTo(it) => Self::hand_over_to(it),
             Chargeable::OpenSession(it) => Self::open_session(it),
@@ -217,17 +223,33 @@ impl<'a> Descriptor<'a> {
             described.takes_over = Some(&take_over.reason);
             described.other_bytes += take_over.reason.as_str().len();
         }
-        let Some(AsHolder { id, kind, .. }) = &it.holder else { return described };
+        let Some(holder @ AsHolder { id, kind, .. }) = &it.holder else { return described };
+        described.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
         if let LeaseKind::Kept { ttl, is_background } = *kind {
             // The name of the holder makes it a repeat, also without a request id.
             described.retry = Retry::Repeat;
             described.keeper = Some(id);
-            described.ruled_holder = (ttl != NewHolderTtl::Keep).then_some(id);
+            described.ruled_holder = ttl.affects_other_leases().then_some(id);
             if is_background {
                 described.queueing = None;
             }
         }
         described.of_holder(id)
+    }
+
+    fn acquire_once(it: &'a AcquireOnce) -> Self {
+        Self { queueing: None, ..Self::acquire_as(&it.asked) }
+    }
+
+    /// The request id makes an operation by name safe to retry.
+    fn holder_request(it: &'a HolderRequest) -> Self {
+        let described = match &it.action {
+            HolderAction::Renew(renew) => Self::renew_holder(renew),
+            HolderAction::Release(release) | HolderAction::ReleaseAbandoned(release) => {
+                Self::release_holder(release)
+            }
+        };
+        Self { retry: Retry::Repeat, request_id: Some(it.request_id), ..described }
     }
 
     fn of_holder(self, holder: &'a HolderId) -> Self {
@@ -236,7 +258,7 @@ impl<'a> Descriptor<'a> {
     }
 
     fn hand_over_to(it: &'a HandOverTo) -> Self {
-        let ruled_holder = (it.ttl != NewHolderTtl::Keep).then_some(&it.holder);
+        let ruled_holder = it.ttl.affects_other_leases().then_some(&it.holder);
         Self { ruled_holder, ..Self::hand_over(&it.hand_over) }.of_holder(&it.holder)
     }
 

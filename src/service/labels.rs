@@ -62,6 +62,8 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
         Rejection::Superseded { .. } => "superseded",
         Rejection::FreezesFull { .. } => "freezes-full",
         Rejection::TtlNeeded => "ttl-needed",
+        Rejection::TickTaken { run, .. } if run.has_failed() => "tick-failed",
+        Rejection::TickTaken { .. } => "tick-done",
         Rejection::HolderUnknown => "holder-unknown",
         Rejection::NotHeld(_) => "not-held",
         Rejection::HeldInOtherMode { .. } => "held-in-other-mode",

@@ -63,6 +63,7 @@ fn over_quota(command: &Command, limit: u64) -> ServiceError {
         Command::AcquireWith(_) | Command::HandOverTo(_) => {
             "locks, or of sessions and holders with a name"
         }
+        Command::AcquireOnce(_) => "locks, or of values and remembered ticks",
         _ => "locks held, waited for, or closed after it lost them",
     };
     let limit = u32::try_from(limit).unwrap_or(u32::MAX);

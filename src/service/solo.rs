@@ -2,7 +2,7 @@
 //! once, under the clock of tokio, which tests can pause. Nothing survives a restart.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub struct Solo {
     born: Instant,
     /// The wall clock at `born`, in milliseconds since 1970.
     born_wall_ms: AtomicU64,
+    /// The feature level at which entries are written.
+    level: AtomicU16,
     machine: Mutex<Machine>,
     upcalls: OnceLock<Weak<dyn Upcalls>>,
     leadership: watch::Sender<Leadership>,
@@ -62,6 +64,7 @@ impl Solo {
         Arc::new(Self {
             born: Instant::now(),
             born_wall_ms: AtomicU64::new(BORN_WALL_MS),
+            level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
             upcalls: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
@@ -78,6 +81,11 @@ impl Solo {
         self.born_wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
+    /// Writes entries at an older feature level, as a cluster with an older member does.
+    pub fn pin_level(&self, level: u16) {
+        self.level.store(level, Ordering::Relaxed);
+    }
+
     /// Simulates a change of leadership.
     pub fn set_leadership(&self, leadership: Leadership) {
         self.leadership.send_replace(leadership);
@@ -89,7 +97,8 @@ impl Solo {
         let mut machine = self.machine();
         let at = self.lease_now();
         let wall_ms = self.wall_ms();
-        let entry = Entry { level: LEVEL, wall_ms, commands: vec![(at, command)] };
+        let level = self.level.load(Ordering::Relaxed);
+        let entry = Entry { level, wall_ms, commands: vec![(at, command)] };
         let applied = machine
             .apply(&entry)
             .map_err(|_| ProposeError::NotDone("the machine does not know its own level"))?;
@@ -106,6 +115,10 @@ impl Solo {
 }
 
 impl Replicator for Solo {
+    fn writes_level(&self, level: u16) -> bool {
+        level <= self.level.load(Ordering::Relaxed)
+    }
+
     async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.read_barrier().await?;
         self.apply(command)

@@ -19,6 +19,18 @@ pub fn who<'a>(owner: &'a str, metadata: &Metadata) -> Cow<'a, str> {
     }
 }
 
+/// What `ttl_ms` applies to in a request for kept leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum TtlScope {
+    /// All locks, freezes and waits of the holder. This is the default.
+    Holder,
+    /// The requested locks. Nothing else that the holder has expires earlier or loses its TTL.
+    Lock,
+}
+
 /// Answer with status 202 to an acquire with `background` that has to wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -58,6 +70,9 @@ pub struct RenewHolderRequest {
     /// A lock that the holder must hold; otherwise the answer is `not-held`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<String>,
+    /// A UUID with hyphens; also as the `Idempotency-Key` header. A retry with it changes nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
 }
 
 impl RenewHolderRequest {
@@ -141,6 +156,13 @@ pub struct ReleaseHolderRequest {
     /// Ends only the freeze of this name, exactly as it was frozen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze: Option<String>,
+    /// Ends only the kept waits whose connection is gone, and the kept grants that no client has
+    /// received. A client sends this after it has cancelled a wait.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub abandoned: bool,
+    /// A UUID with hyphens; also as the `Idempotency-Key` header. A retry with it changes nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
 }
 
 impl ReleaseHolderRequest {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Freeze, Holder, Why};
+use super::{Freeze, Holder, Tick, Why};
 
 /// Whether a refused call happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +101,13 @@ pub struct ProblemExtensions {
     /// Of `lock-held`: the lock is closed because its last holder released it within its shortest hold. The work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_shortest_hold: bool,
+    /// Of `tick-done` and `tick-failed`: the run of this tick. Of `lock-held`: the run of the
+    /// previous tick, if it still holds the lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tick: Option<Box<Tick>>,
+    /// Of `lock-held` for a take-over: how long the request would have to wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub take_over_in_ms: Option<u64>,
 }
 
 /// One session of a circle of waits.

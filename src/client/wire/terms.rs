@@ -7,7 +7,7 @@ use serde::de::value::{self, MapAccessDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Holder, Lock, Locks, Metadata, Plan, Staleness, TtlMs, metadata};
+use super::{Holder, Lock, Locks, Metadata, Once, Plan, Staleness, TtlMs, TtlScope, metadata};
 
 /// Further fields of the bodies of `POST /v1/locks` and `POST /v1/locks/{name}`. Nodes of releases before 0.2 refuse
 /// them.
@@ -57,12 +57,26 @@ pub struct Terms {
     /// With `take_over`: no former holder is at work, so the lock does not stay closed in between.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now: Option<bool>,
+    /// With `inside`: the name comes from the environment. The request joins only a lock that the
+    /// holder keeps or that a lease in `enclosing` holds, and competes for any other lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited: Option<bool>,
+    /// With `inherited`: the lease ids of the commands that enclose this one; at most 256.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enclosing: Option<Vec<String>>,
+    /// With `as`, for kept leases: what `ttl_ms` applies to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_scope: Option<TtlScope>,
+    /// Grants the lock to only one start of each scheduled tick.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub once: Option<Once>,
 }
 
 impl Terms {
     /// The fields that [`Self::read`] knows, for the error about an unknown field.
-    const NAMES: &str = "`any`, `as`, `background`, `build`, `count`, `held`, `inside`, `max_hold_ms`, `min_hold_ms`, `now`, \
-         `override`, `priority`, `take_over`, `under`";
+    const NAMES: &str = "`any`, `as`, `background`, `build`, `count`, `enclosing`, `held`, `inherited`, \
+         `inside`, `max_hold_ms`, `min_hold_ms`, `now`, `once`, `override`, `priority`, `take_over`, \
+         `ttl_scope`, `under`";
 
     /// Reads the field with this name. Returns whether there is one.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, from: &mut A) -> Result<bool, A::Error> {
@@ -81,6 +95,10 @@ impl Terms {
             "background" => once(&mut self.background, name, from)?,
             "take_over" => once(&mut self.take_over, name, from)?,
             "now" => once(&mut self.now, name, from)?,
+            "inherited" => once(&mut self.inherited, name, from)?,
+            "enclosing" => once(&mut self.enclosing, name, from)?,
+            "ttl_scope" => once(&mut self.ttl_scope, name, from)?,
+            "once" => once(&mut self.once, name, from)?,
             _ => return Ok(false),
         }
         Ok(true)
@@ -335,12 +353,23 @@ pub struct InspectedLock {
     /// Whether it is closed because its last holder gave it back before its shortest hold was over: the work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_shortest_hold: bool,
+    /// The remaining lock-delay, if the lock is closed because a holder was lost or forced out.
+    /// Zero if only a minimum hold time still keeps it closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_delay_ms: Option<u64>,
 }
 
 impl InspectedLock {
     /// A lock with the freezes that cover it and its newest build.
     pub fn new(lock: Lock, freezes: Vec<Freeze>, newest_build: Option<u64>) -> Self {
-        Self { lock, freezes, newest_build, waiting_build: None, in_shortest_hold: false }
+        Self {
+            lock,
+            freezes,
+            newest_build,
+            waiting_build: None,
+            in_shortest_hold: false,
+            lock_delay_ms: None,
+        }
     }
 }
 

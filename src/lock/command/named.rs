@@ -1,9 +1,12 @@
 //! What clients ask of named holders, take-overs and edits. Persisted in the log: append variants, never reorder them.
 
+use alloc::vec::Vec;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::{AcquireAs, HandOver, Transact};
-use crate::ids::{AccountId, HolderName, LeaseId, LockName, Reason, Token};
+use crate::ids::{AccountId, HolderName, LeaseId, LockName, Reason, RequestId, Token};
+use crate::level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS};
 use crate::time::{HolderTtl, MaxHold};
 
 /// The key under which the metadata of a lease show the name of its holder. No rule reads it.
@@ -33,6 +36,20 @@ pub enum Role {
         /// Whether it ends with the last inside lease that the holder holds.
         ends_with_inside: bool,
     },
+    /// A kept lease to which the TTL of its holder does not apply. Since level 7.
+    Pinned {
+        /// As in [`Role::Kept`].
+        is_background: bool,
+    },
+    /// An inside lease of a command that inherited the name from its environment. It joins only a
+    /// kept lease or the lease of an enclosing command. Since level 7.
+    Inherited {
+        /// The lease with which an enclosing command held this lock when the request arrived.
+        enclosing: Option<LeaseId>,
+    },
+    /// A waiting inside lease that may only join a grant of its holder. It becomes
+    /// [`Role::Inside`] when it does, and expires if the holder loses the lock. Since level 7.
+    JoinOnly,
 }
 
 /// How long a holder lives without a use of its name.
@@ -44,6 +61,33 @@ pub enum NewHolderTtl {
     Never,
     /// This long from now, even if that is earlier than the present deadline.
     Ms(HolderTtl),
+    /// The client names no TTL. A repeat changes neither TTL nor end, and new leases get the TTL of
+    /// the holder or the default one. Since level 7.
+    Default,
+    /// The requested leases live at least this long, and no others expire earlier. Since level 7.
+    AtLeast(HolderTtl),
+    /// The requested leases have no TTL, and the others keep theirs. Since level 7.
+    Exempt,
+}
+
+impl NewHolderTtl {
+    /// Whether the client sets the TTL of all kept leases of the holder.
+    pub(crate) fn is_explicit(self) -> bool {
+        matches!(self, Self::Never | Self::Ms(_))
+    }
+
+    /// Whether it can change a TTL that the holder's other leases have.
+    pub fn affects_other_leases(self) -> bool {
+        self.is_explicit() || matches!(self, Self::AtLeast(_))
+    }
+
+    /// The lowest level whose builds can decode it.
+    pub(crate) fn level(self) -> u16 {
+        match self {
+            Self::Keep | Self::Never | Self::Ms(_) => LEVEL_OF_NAMED_HOLDERS,
+            Self::Default | Self::AtLeast(_) | Self::Exempt => LEVEL_OF_HOLDER_RULES,
+        }
+    }
 }
 
 /// A request for locks with what level 6 adds: a named holder, a take-over, or a number of locks from a pool.
@@ -59,6 +103,18 @@ pub struct AcquireWith {
     pub any_count: Option<u8>,
 }
 
+impl AcquireWith {
+    /// The lowest level whose builds can decode it.
+    pub(crate) fn level(&self) -> u16 {
+        let of_holder = match self.holder.as_ref().map(|holder| &holder.kind) {
+            None | Some(LeaseKind::Inside) => LEVEL_OF_NAMED_HOLDERS,
+            Some(LeaseKind::Kept { ttl, .. }) => ttl.level(),
+            Some(LeaseKind::Inherited { .. }) => LEVEL_OF_HOLDER_RULES,
+        };
+        of_holder.max(self.asked.level())
+    }
+}
+
 /// The part of a request that names its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AsHolder {
@@ -71,7 +127,7 @@ pub struct AsHolder {
 }
 
 /// The kind of lease that a holder asks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseKind {
     /// See [`Role::Kept`]. The term of the request is [`Forever`](crate::command::LeaseTerm::Forever).
     Kept {
@@ -82,6 +138,11 @@ pub enum LeaseKind {
     },
     /// See [`Role::Inside`]. The term of the request is a [`Ttl`](crate::command::LeaseTerm::Ttl).
     Inside,
+    /// See [`Role::Inherited`]. The term is as for [`LeaseKind::Inside`]. Since level 7.
+    Inherited {
+        /// The leases of the commands that enclose this one.
+        enclosing: Vec<LeaseId>,
+    },
 }
 
 /// Puts a request for one lock at the front of its queue, and forces the present holders out.
@@ -131,6 +192,26 @@ pub struct ReleaseHolder {
     pub holder: HolderId,
     /// Ends only the leases on this lock.
     pub lock: Option<LockName>,
+}
+
+/// An operation by name with a request id, so that it can be retried. Since level 7.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HolderRequest {
+    /// A second request with this id changes nothing (P7).
+    pub request_id: RequestId,
+    /// The operation.
+    pub action: HolderAction,
+}
+
+/// The operation of a [`HolderRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HolderAction {
+    /// Renews the holder.
+    Renew(RenewHolder),
+    /// Ends its leases.
+    Release(ReleaseHolder),
+    /// Ends only its kept leases that wait without their connection or are still unclaimed.
+    ReleaseAbandoned(ReleaseHolder),
 }
 
 /// Changes the end or the reason of a held lease. Its token stays.

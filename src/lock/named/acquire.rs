@@ -1,6 +1,7 @@
-//! Requests of named holders for locks.
+//! The entry point for requests of named holders.
 //!
-//! A request that is no [repeat](super::repeat) goes the way of all acquires, in the modes that its holder has.
+//! A request that is not a [repeat](super::repeat) takes the path of every acquire, after its
+//! claims have been adapted to the leases that its holder already has.
 
 use alloc::vec::Vec;
 
@@ -8,8 +9,9 @@ use crate::command::named::{AcquireWith, AsHolder, HolderId, LeaseKind, NewHolde
 use crate::command::{Claim, LeaseTerm, Mode};
 use crate::decide::Decision;
 use crate::holder_table::{Link, NamedHolder, Standing};
-use crate::ids::LockName;
-use crate::limits::count;
+use crate::ids::{LeaseId, LockName};
+use crate::level::LEVEL_OF_CHECKED_JOINS;
+use crate::limits::{ENCLOSING_LEASES_MAX, count};
 use crate::lock_request::{Claims, LockRequest};
 use crate::machine::{ApplyStep, Machine};
 use crate::named::repeat::Kept;
@@ -20,45 +22,57 @@ impl AsHolder {
     pub fn ttl(&self) -> NewHolderTtl {
         match self.kind {
             LeaseKind::Kept { ttl, .. } => ttl,
-            LeaseKind::Inside => NewHolderTtl::Keep,
+            LeaseKind::Inside | LeaseKind::Inherited { .. } => NewHolderTtl::Keep,
+        }
+    }
+
+    /// The leases of the commands that enclose one with an inherited name.
+    pub fn enclosing(&self) -> &[LeaseId] {
+        match &self.kind {
+            LeaseKind::Inherited { enclosing } => enclosing,
+            LeaseKind::Kept { .. } | LeaseKind::Inside => &[],
         }
     }
 
     pub(crate) fn link(&self) -> Link {
         let role = match self.kind {
-            LeaseKind::Kept { is_background, .. } => Role::Kept { is_background },
+            LeaseKind::Kept { ttl, is_background } => {
+                Role::kept(ttl == NewHolderTtl::Exempt, is_background)
+            }
             LeaseKind::Inside => Role::Inside,
+            LeaseKind::Inherited { .. } => Role::Inherited { enclosing: None },
         };
         Link { holder: self.id.clone(), role }
     }
 }
 
-impl Mode {
-    /// Whether a grant of this mode gives at least what `asked` would.
-    fn covers(self, asked: Self) -> bool {
-        match (self, asked) {
-            (Self::Exclusive, _) | (Self::Shared, Self::Shared) => true,
-            (Self::Permits(held), Self::Permits(asked)) => asked.count() <= held.count(),
-            (Self::Shared | Self::Permits(_), _) => false,
-        }
-    }
-}
-
 impl LockRequest<'_> {
-    /// Whether the term and the locks suit the kind of the leases.
+    /// Whether the lifetime and the locks suit the kind of the leases.
     pub(crate) fn suits_holder(&self) -> bool {
+        let is_command = matches!(self.term, LeaseTerm::Ttl(_)) && !self.is_freeze();
         match self.link.as_ref().map(|link| link.role) {
             None => true,
-            Some(Role::Kept { .. }) => self.term == LeaseTerm::Forever,
-            Some(Role::Inside) => matches!(self.term, LeaseTerm::Ttl(_)) && !self.is_freeze(),
-            Some(Role::Bound { .. }) => false,
+            Some(Role::Kept { .. } | Role::Pinned { .. }) => self.term == LeaseTerm::Forever,
+            Some(Role::Inside) => is_command,
+            Some(Role::Inherited { .. }) => {
+                is_command && !self.only_if_held && self.enclosing.len() <= ENCLOSING_LEASES_MAX
+            }
+            Some(Role::Bound { .. } | Role::JoinOnly) => false,
         }
+    }
+
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.role.is_inherited())
+    }
+
+    pub(crate) fn is_kept(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.role.is_kept())
     }
 }
 
 impl Machine {
     pub(crate) fn acquire_with(&mut self, with: &AcquireWith, step: &mut ApplyStep) -> Ruling {
-        let claims = self.claims_in_holders_modes(with)?;
+        let claims = self.adapted_claims(with)?;
         let request = self.request_with(with, &claims);
         let outcome = match self.kept_before(&request) {
             Some(kept) => self.repeat_kept(&request, &kept, step),
@@ -75,10 +89,10 @@ impl Machine {
 
     /// Whether a request would get its locks at this moment.
     pub fn would_grant_with(&self, with: &AcquireWith) -> Result<bool, Rejection> {
-        let claims = self.claims_in_holders_modes(with)?;
+        let claims = self.adapted_claims(with)?;
         let request = self.request_with(with, &claims);
         Ok(match self.kept_before(&request) {
-            Some(Kept::Held(_)) => true,
+            Some(Kept::Held(_)) => self.repeat_is_in_order(&request).map(|()| true)?,
             Some(Kept::Waiting(_)) => false,
             None => !matches!(
                 self.decide(&request, None)?,
@@ -89,58 +103,79 @@ impl Machine {
 
     /// Whether a request repeats one for kept leases, so that it creates nothing.
     pub(crate) fn repeats_kept(&self, with: &AcquireWith) -> bool {
-        let claims = self.claims_in_holders_modes(with);
+        let claims = self.adapted_claims(with);
         claims.is_ok_and(|claims| self.kept_before(&self.request_with(with, &claims)).is_some())
     }
 
-    /// The claims of a valid request. Where the holder has or awaits a lock, the claim takes the mode of those leases.
-    fn claims_in_holders_modes(&self, with: &AcquireWith) -> Result<Vec<Claim>, Rejection> {
-        if !LockRequest::from(with).is_valid() {
+    /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
+    /// lock, and a pool request that may only join claims only the holder's locks.
+    fn adapted_claims(&self, with: &AcquireWith) -> Result<Vec<Claim>, Rejection> {
+        let request = LockRequest::from(with);
+        if !request.is_valid() {
             return Err(Rejection::ClaimsInvalid);
         }
-        let in_mode = |claim: &Claim| {
-            let mode = with.holder.as_ref().and_then(|it| self.mode_of(&it.id, &claim.name));
-            match mode {
-                None => Ok(claim.clone()),
-                Some(mode) if mode.covers(claim.mode) => Ok(Claim { mode, ..claim.clone() }),
-                Some(mode) => Err(Rejection::HeldInOtherMode { name: claim.name.clone(), mode }),
-            }
+        let in_mode = |claim: &Claim| match self.mode_for(&request, &claim.name) {
+            None => Ok(claim.clone()),
+            Some(mode) if mode.covers(claim.mode) => Ok(Claim { mode, ..claim.clone() }),
+            Some(mode) => Err(Rejection::HeldInOtherMode { name: claim.name.clone(), mode }),
         };
-        with.asked.request.claims.iter().map(in_mode).collect()
+        let claims: Vec<Claim> = request.claims().iter().map(in_mode).collect::<Result<_, _>>()?;
+        if !request.only_if_held || !request.is_any() || self.level < LEVEL_OF_CHECKED_JOINS {
+            return Ok(claims);
+        }
+        // The client knows the request by its first lease ids, whichever locks these get.
+        let own = claims.iter().filter(|claim| self.anchor_for(&request, claim).is_some());
+        let renumbered =
+            |(first, own): (&Claim, &Claim)| Claim { lease_id: first.lease_id, ..own.clone() };
+        let own: Vec<Claim> = claims.iter().zip(own).map(renumbered).collect();
+        Ok(if own.len() < request.needed() { claims } else { own })
     }
 
-    /// The mode in which a holder has or awaits a lock.
+    /// The mode that a request has to use on a lock so that it does not wait for its own holder.
+    fn mode_for(&self, request: &LockRequest<'_>, name: &LockName) -> Option<Mode> {
+        let id = &request.link.as_ref()?.holder;
+        let explicit = if request.is_inherited() { None } else { self.mode_of(id, name) };
+        explicit.or_else(|| Some(self.own_lease(id, self.role_for(request, name)?, name)?.mode))
+    }
+
+    /// The mode in which a holder has or awaits a lock, apart from its inherited leases.
     pub(crate) fn mode_of(&self, id: &HolderId, name: &LockName) -> Option<Mode> {
         let holder = self.table.named.get(id)?;
-        let mut leases = holder.at(name, Standing::Holds).chain(holder.at(name, Standing::Waits));
-        Some(self.table.leases.get(&leases.next()?)?.mode)
+        let ids = holder.at(name, Standing::Holds).chain(holder.at(name, Standing::Waits));
+        let mut leases = ids.filter_map(|lease_id| self.table.leases.get(&lease_id));
+        leases.find(|lease| !lease.is_inherited()).map(|lease| lease.mode)
     }
 
-    /// The request with these claims. A holder that has taken the lock over, and still waits, ends no other client again. It
-    /// may open the lock that it left closed.
+    /// The request with these claims, and without its take-over if that has nothing left to do.
     fn request_with<'a>(&self, with: &'a AcquireWith, claims: &'a [Claim]) -> LockRequest<'a> {
         let mut request = LockRequest { claims: Claims::List(claims), ..LockRequest::from(with) };
-        if let (Some(take_over), Some(holder), [claim]) =
-            (request.take_over, self.holder_of(&request), claims)
-        {
+        if let (Some(take_over), [claim]) = (request.take_over, claims) {
             let only_opens = take_over.is_now && self.lock_of(claim, None).holders.is_empty();
-            let mut waiters = holder.at(&claim.name, Standing::Waits);
-            if !only_opens
-                && waiters.any(|id| self.table.leases.get(&id).is_some_and(|it| it.takes_over()))
-            {
+            let has_taken_over = !only_opens && self.waits_after_take_over(&request, &claim.name);
+            if has_taken_over || self.anchor_for(&request, claim).is_some() {
                 request.take_over = None;
             }
         }
         request
     }
 
+    /// Whether the request repeats a take-over whose holder still waits for the lock. The repeat
+    /// must not force out a client that was granted the lock in the meantime.
+    fn waits_after_take_over(&self, request: &LockRequest<'_>, name: &LockName) -> bool {
+        let Some(holder) = self.holder_of(request) else { return false };
+        let mut waiters =
+            holder.at(name, Standing::Waits).filter_map(|id| self.table.leases.get(&id));
+        !request.is_inherited()
+            && waiters.any(|waiter| waiter.takes_over() && !waiter.is_inherited())
+    }
+
     pub(super) fn holder_of(&self, request: &LockRequest<'_>) -> Option<&NamedHolder> {
         self.table.named.get(&request.link.as_ref()?.holder)
     }
 
-    /// Rejects a request that may only go on, unless its holder has enough of the locks.
+    /// Rejects a request that may only join, unless its holder has enough of the locks.
     pub(crate) fn holds_enough(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let lacks = |claim: &&Claim| self.joined_by(request, claim).is_none();
+        let lacks = |claim: &&Claim| self.anchor_for(request, claim).is_none();
         let lacking: Vec<&Claim> = request.claims().iter().filter(lacks).collect();
         let held = request.claims().len().saturating_sub(lacking.len());
         match lacking.first() {
@@ -151,7 +186,7 @@ impl Machine {
 
     /// Rejects new kept leases that would have no end although no client asked for that.
     pub(crate) fn has_an_end(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let is_endless = request.link.as_ref().is_some_and(|link| link.role.is_kept())
+        let is_endless = request.is_kept()
             && request.holder_ttl == NewHolderTtl::Keep
             && request.terms.is_none_or(|terms| terms.max_hold.is_none())
             && self.holder_of(request).is_none_or(|holder| holder.row.ttl.is_none());

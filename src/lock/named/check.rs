@@ -42,6 +42,8 @@ impl Machine {
             |deadline| self.deadlines.contains(deadline, Due::Holder(id.clone().into()));
         ensure(holder.indexed.is_none_or(is_indexed), "its deadline is not indexed")?;
         ensure(holder.len() <= self.limits.leases_per_session_max, "too many leases")?;
+        let is_unused = holder.pinned_count > 0 && holder.expiring_count == 0;
+        ensure(holder.row.ttl.is_none() || !is_unused, "its TTL applies to no lease")?;
         ensure(self.orphans(id).is_empty(), "a bound lease has outlived what it was bound to")
     }
 
@@ -49,7 +51,8 @@ impl Machine {
         let is_bound = lease.holder().is_none();
         ensure(is_bound == lease.attached().is_some(), "only a bound lease has a payload")?;
         let Some(id) = lease.holder() else { return Ok(()) };
-        ensure(self.mode_of(id, &lease.name) == Some(lease.mode), "its holder has two modes")?;
+        let has_mode = lease.is_inherited() || self.mode_of(id, &lease.name) == Some(lease.mode);
+        ensure(has_mode, "its holder has two modes")?;
         let Some(held) = lease.held() else {
             let alone = [lease_id];
             let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
@@ -58,8 +61,9 @@ impl Machine {
             let joined = all.iter().filter(joins).count();
             return ensure(joined < self.table.needed_by(lease_id), "it waits for its own holder");
         };
-        let token = self.grant_of(id, &lease.name).map(|grant| grant.token);
-        ensure(token == Some(held.token), "its holder has two grants")?;
+        ensure(lease.role() != Some(Role::JoinOnly), "it holds without having joined")?;
+        let token = self.own_lease(id, Role::Inside, &lease.name).and_then(Lease::token);
+        ensure(lease.is_inherited() || token == Some(held.token), "its holder has two grants")?;
         let is_kept = |lease: &Lease| {
             lease.role().is_some_and(Role::is_kept)
                 && lease.held().is_some_and(|held| held.claim_until.is_none())

@@ -1,59 +1,104 @@
-//! More leases on the grant of a named holder. They join it past the queue, freezes, builds and a lock-delay.
+//! Adds leases to the grant of a named holder, and removes them. [`anchor`](super::anchor) decides
+//! who may join.
 //!
-//! A request for several locks waits in the queues of all of them, also of those that its holder has: it counts as next in
-//! line there. So it holds nothing while it waits, and keeps its place if the holder loses that lock.
+//! A request for several locks waits in the queues of all of them, including those that its holder
+//! has, where it counts as next in line. It thus holds nothing while it waits, and keeps its queue
+//! position if the holder loses that lock.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::command::Claim;
 use crate::command::named::{HolderId, NewEnd, Role};
-use crate::event::EventKind;
+use crate::command::{Claim, Mode};
+use crate::event::{EventKind, NoticeKind};
 use crate::holder_table::Standing;
 use crate::ids::{LeaseId, LockName};
-use crate::lease::{Held, Lease, LeaseState, More};
+use crate::lease::{Held, Lease, LeaseState, More, earlier};
+use crate::level::LEVEL_OF_CHECKED_JOINS;
 use crate::limits::GRACE_MS_DEFAULT;
 use crate::lock_request::LockRequest;
 use crate::locks::Named;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Grant};
-use crate::time::LeaseTime;
+use crate::time::{LeaseTime, LockDelay, MaxHold};
+
+/// What a joining lease takes over from its anchor.
+struct Inheritance {
+    grant: Held,
+    mode: Mode,
+    lock_delay: LockDelay,
+    /// The end of the anchor's maximum hold time.
+    latest_end: Option<LeaseTime>,
+    /// The end of a kept anchor can be edited later, so each renewal looks it up again.
+    is_kept: bool,
+}
 
 impl Lease {
-    /// Makes the lease one more of a grant. Its TTL and its longest hold count from now.
-    fn join(&mut self, grant: &Held, now: LeaseTime, claim_until: Option<LeaseTime>) {
+    /// Adds the lease to a grant. Its own TTL and maximum hold time count from now.
+    fn join(&mut self, from: &Inheritance, now: LeaseTime, claim_until: Option<LeaseTime>) {
         let max_hold = self.terms().and_then(|terms| terms.max_hold);
         let claim_until = claim_until.map(Box::new);
-        self.state = LeaseState::Held(Held { renewed_at: now, claim_until, ..*grant });
+        self.state = LeaseState::Held(Held { renewed_at: now, claim_until, ..from.grant });
+        self.mode = from.mode;
+        self.lock_delay = self.lock_delay.max(from.lock_delay);
+        if self.role() == Some(Role::JoinOnly) {
+            self.set_role(Role::Inside);
+        }
         self.end_anew(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
+        let (Some(end), true) = (from.latest_end, self.is_inside()) else { return };
+        if let LeaseState::Held(held) = &mut self.state {
+            held.expires_at = earlier(held.expires_at, Some(end));
+        }
+        if !from.is_kept {
+            self.limit_hold(end);
+        }
+    }
+
+    /// Prevents renewals beyond `end`. A deadline that the client was already told stays (P3).
+    fn limit_hold(&mut self, end: LeaseTime) {
+        let Some(held) = self.held() else { return };
+        let end = held.expires_at.map_or(end, |promised| promised.max(end));
+        let max_hold = MaxHold::until(held.granted_at, end);
+        if self.latest_end().is_none_or(|own| own > end) {
+            self.change_terms(|terms| terms.max_hold = Some(max_hold));
+        }
     }
 }
 
 impl Machine {
-    /// The grant with which a holder has a lock.
-    pub(crate) fn grant_of(&self, id: &HolderId, name: &LockName) -> Option<&Held> {
-        let lease_id = self.table.named.get(id)?.at(name, Standing::Holds).next()?;
-        self.table.leases.get(&lease_id)?.held()
+    fn inheritance(&self, anchor: &Lease) -> Option<Inheritance> {
+        let is_checked = self.level >= LEVEL_OF_CHECKED_JOINS;
+        Some(Inheritance {
+            grant: anchor.held()?.clone(),
+            mode: anchor.mode,
+            lock_delay: if is_checked { anchor.lock_delay } else { LockDelay::NONE },
+            latest_end: if is_checked { anchor.latest_end() } else { None },
+            is_kept: anchor.is_kept(),
+        })
     }
 
-    /// The grant that a new claim joins.
-    pub(crate) fn joined_by(&self, request: &LockRequest<'_>, claim: &Claim) -> Option<&Held> {
-        self.grant_of(&request.link.as_ref()?.holder, &claim.name)
+    /// The time beyond which an inside lease cannot be renewed, because the maximum hold time of
+    /// the kept lease that it joined is over.
+    pub(crate) fn renewal_limit(&self, lease: &Lease) -> Option<LeaseTime> {
+        if self.level < LEVEL_OF_CHECKED_JOINS {
+            None
+        } else {
+            self.kept_beside(lease)?.latest_end()
+        }
     }
 
-    /// Whether the holder of a waiter has its lock already.
-    pub(crate) fn may_join(&self, waiter: &Lease) -> bool {
-        waiter.holder().is_some_and(|id| self.grant_of(id, &waiter.name).is_some())
-    }
-
-    /// How many other waiters join the grant of this one.
+    /// How many other waiters may join the grant of this one.
     pub(crate) fn follower_count(&self, waiter: &Lease) -> usize {
         let holder = waiter.holder().and_then(|id| self.table.named.get(id));
-        holder.map_or(0, |holder| holder.at(&waiter.name, Standing::Waits).skip(1).count())
+        let follows = |id: &LeaseId| {
+            waiter.is_kept() || self.table.leases.get(id).is_some_and(|it| !it.is_inherited())
+        };
+        let waiters = holder.into_iter().flat_map(|it| it.at(&waiter.name, Standing::Waits));
+        waiters.filter(follows).count().saturating_sub(usize::from(!waiter.is_inherited()))
     }
 
-    /// Adds the lease of a new claim to the grant of its holder.
+    /// Adds the lease of a new claim to the grant of its anchor.
     pub(crate) fn join_at_once(
         &mut self,
         request: &LockRequest<'_>,
@@ -61,43 +106,43 @@ impl Machine {
         named: &Named,
         step: &mut ApplyStep,
     ) -> Option<Box<Grant>> {
-        let grant = self.joined_by(request, claim)?.clone();
-        let mut lease = self.new_lease(
-            request,
-            claim,
-            named,
-            More::of(request, claim),
-            LeaseState::Held(grant.clone()),
-        );
-        lease.join(&grant, self.clock, None);
+        let from = self.inheritance(self.joined_by(request, claim)?)?;
+        let state = LeaseState::Held(from.grant.clone());
+        let mut lease = self.new_lease(request, claim, named, More::of(request, claim), state);
+        lease.join(&from, self.clock, None);
         self.open_holder(request);
         self.enter_lease(claim.lease_id, named, lease);
-        self.announce_change(claim.lease_id, &claim.name, step);
+        self.announce_change(claim.lease_id, &claim.name, None, step);
         self.note_build(claim.lease_id, step);
         self.grant(claim.lease_id)
     }
 
-    /// Adds a waiter to the grant of its holder. Its client claims the lease by an attach, unless it waits in the background.
-    /// Returns `false` if there is no such grant.
+    /// Adds a waiter to the grant of its anchor. Its client claims the lease by an attach, unless
+    /// it waits in the background. Returns `false` if the waiter has no anchor.
     pub(crate) fn join_waiter(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> bool {
         let Some(lease) = self.table.leases.get(&lease_id) else { return false };
-        let grant = lease.holder().and_then(|id| self.grant_of(id, &lease.name));
-        let Some(grant) = grant.cloned() else { return false };
+        let Some(from) = self.anchor_of(lease).and_then(|it| self.inheritance(it)) else {
+            return false;
+        };
         let clock = self.clock;
         let is_claimed = lease.is_background();
         let grace_until = clock.plus_ms(lease.grace.ms().max(GRACE_MS_DEFAULT));
         let claim_until = (!is_claimed).then_some(grace_until);
-        self.edit_lease(lease_id, step, |lease| lease.join(&grant, clock, claim_until));
+        self.edit_lease(lease_id, step, |lease| lease.join(&from, clock, claim_until));
         if is_claimed {
             self.note_build(lease_id, step);
         }
         true
     }
 
-    /// Lets the waiters of a holder at one lock follow a grant that has begun or ended there.
+    /// Re-evaluates the waiters of a holder at one lock after its leases there have changed.
     pub(crate) fn follow_grant(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
         let Some(holder) = self.table.named.get(id) else { return };
-        let waiters: Vec<LeaseId> = holder.at(name, Standing::Waits).collect();
+        let mut waiters: Vec<LeaseId> = holder.at(name, Standing::Waits).collect();
+        if self.level >= LEVEL_OF_CHECKED_JOINS {
+            // Only one pool request gets an idle lock, and that has to be the first in the queue.
+            waiters.sort_by_cached_key(|id| self.table.leases.get(id).and_then(|it| it.ticket()));
+        }
         for lease_id in waiters {
             let Some(lease) = self.table.leases.get(&lease_id) else { continue };
             if lease.token().is_some() {
@@ -121,18 +166,49 @@ impl Machine {
         }
     }
 
+    /// Lets the waiters that a lock-delay has held back join the grants of their holders.
+    pub(crate) fn resume_joins(&mut self, name: &LockName) {
+        let Some(lock) = self.table.locks.get(name) else { return };
+        if self.level < LEVEL_OF_CHECKED_JOINS || self.table.named.is_empty() {
+            return;
+        }
+        // A holder to resume both holds and waits, so the shorter list finds all of them.
+        let leases: Vec<LeaseId> = if lock.holders.len() <= lock.queue.len() {
+            self.table.holders(lock).map(|(_, lease_id)| lease_id).collect()
+        } else {
+            lock.queue.iter().map(|(_, lease_id)| lease_id).collect()
+        };
+        let holders = leases.iter().filter_map(|id| self.table.leases.get(id)?.holder());
+        self.untended.extend(holders.map(|id| (id.clone(), name.clone())));
+    }
+
+    /// Ends the requests that may only join, after their holder has lost a grant of this lock. This
+    /// cannot wait for [`Self::tend_holders`], because the queue would grant them the lock anew.
+    pub(crate) fn end_stranded_joins(&mut self, ended: &Lease, step: &mut ApplyStep) {
+        let Some(holder) = ended.holder().and_then(|id| self.table.named.get(id)) else { return };
+        let is_stranded = |id: &LeaseId| {
+            let waiter = self.table.leases.get(id);
+            waiter
+                .is_some_and(|it| it.role() == Some(Role::JoinOnly) && self.anchor_of(it).is_none())
+        };
+        let stranded = holder.at(&ended.name, Standing::Waits).filter(is_stranded);
+        let request = |id| self.table.group(id).cloned().unwrap_or_else(|| alloc::vec![id]);
+        for lease_id in stranded.flat_map(request).collect::<Vec<LeaseId>>() {
+            self.end_lease(lease_id, EndReason::Expired, None, step);
+        }
+    }
+
     /// The claimed kept leases of a holder on one lock, the newest last.
     fn claimed_kept(&self, id: &HolderId, name: &LockName) -> Vec<LeaseId> {
         let Some(holder) = self.table.named.get(id) else { return Vec::new() };
-        let claimed = holder.at(name, Standing::Holds).filter_map(|lease_id| {
+        let claimed = holder.kept_at(name).filter_map(|lease_id| {
             let lease = self.table.leases.get(&lease_id)?;
-            let is_claimed = lease.role()?.is_kept() && lease.held()?.claim_until.is_none();
-            is_claimed.then_some((lease.acquired_at, lease_id))
+            lease.held()?.claim_until.is_none().then_some((lease.acquired_at, lease_id))
         });
         claimed.collect::<BTreeSet<_>>().into_iter().map(|(_, lease_id)| lease_id).collect()
     }
 
-    /// Ends the claimed kept leases of a holder on one lock except the newest. The grant goes on.
+    /// Ends the claimed kept leases of a holder on one lock except the newest. The grant continues.
     pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
         let mut older = self.claimed_kept(id, name);
         older.pop();
@@ -141,35 +217,49 @@ impl Machine {
         }
     }
 
-    /// The lease that answers for a claimed one: itself, or the newer kept lease that replaces it after this command.
+    /// The lease to return for a claimed one: itself, or the newer kept lease that replaces it after
+    /// this command.
     pub(crate) fn survivor(&self, lease_id: LeaseId) -> LeaseId {
-        let kept =
-            self.table.leases.get(&lease_id).filter(|it| it.role().is_some_and(Role::is_kept));
+        let kept = self.table.leases.get(&lease_id).filter(|lease| lease.is_kept());
         let newest = kept.and_then(|lease| self.claimed_kept(lease.holder()?, &lease.name).pop());
         newest.unwrap_or(lease_id)
     }
 
-    /// Passes the shortest hold of a lease that has left a grant to one that goes on with it.
-    pub(crate) fn leave_grant(&mut self, lease_id: LeaseId, lease: &Lease, step: &mut ApplyStep) {
+    /// Passes the hold limits of a lease that has ended to the leases that continue its grant.
+    pub(crate) fn leave_grant(
+        &mut self,
+        lease_id: LeaseId,
+        lease: &Lease,
+        how: EndReason,
+        step: &mut ApplyStep,
+    ) {
         let holder = lease.holder().and_then(|id| self.table.named.get(id));
-        let heir = holder.and_then(|holder| holder.at(&lease.name, Standing::Holds).next());
-        let Some(heir) = heir else { return };
+        let Some((holder, token)) = holder.zip(lease.token()) else { return };
+        let lock = self.table.locks.get(&lease.name);
+        let Some(heir) = lock.and_then(|lock| self.table.holder(lock, token)) else { return };
+        let was_last_kept = lease.is_kept() && holder.kept_at(&lease.name).next().is_none();
+        if let Some(end) = lease.latest_end()
+            && was_last_kept
+            && self.level >= LEVEL_OF_CHECKED_JOINS
+        {
+            for other in self.leases_of_grant(token, heir).collect::<Vec<LeaseId>>() {
+                self.rewrite(other, |other| other.limit_hold(end));
+            }
+        }
         let min_hold = lease.terms().and_then(|terms| terms.min_hold);
         if min_hold.is_some() {
             self.rewrite(heir, |heir| {
                 heir.change_terms(|own| own.min_hold = own.min_hold.max(min_hold));
             });
         }
-        self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone() }, step);
+        let is_lost_command = lease.is_inside() && how.loses_the_holder();
+        let notice = if is_lost_command { lease.notice(NoticeKind::CommandExpired) } else { None };
+        self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, step);
     }
 
-    /// The lease by which others see a grant: the kept one if there is one, because that outlives the others.
+    /// The lease by which others see a grant: the kept one if there is one, because it outlives the
+    /// inside leases.
     pub(crate) fn shown_for<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
-        if lease.role() != Some(Role::Inside) {
-            return lease;
-        }
-        let holder = lease.holder().and_then(|id| self.table.named.get(id));
-        let kept = holder.and_then(|holder| self.newest_kept(holder, &lease.name));
-        kept.and_then(|kept| self.table.leases.get(&kept)).map_or(lease, |seat| &seat.lease)
+        self.kept_beside(lease).unwrap_or(lease)
     }
 }

@@ -1,7 +1,8 @@
-//! The life of a named holder: its first lease opens it, every use of its name renews it, and it ends with its last lease.
+//! The life cycle of a named holder: its first lease creates it, and it ends with its last lease.
 //!
-//! A rule that changes a lease of a holder only notes that. [`Machine::tend_holders`] draws the consequences after the command,
-//! and after each end that was due. So a holder survives a hand-over to itself, and no lock is settled inside another.
+//! A rule that changes a lease of a holder only records the change. [`Machine::tend_holders`]
+//! applies the consequences after the command, and after each expiry. A holder therefore survives a
+//! hand-over to itself, and no queue is served in the middle of serving another.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -11,67 +12,29 @@ use crate::command::named::{HolderId, NewHolderTtl, ReleaseHolder, RenewHolder, 
 use crate::deadlines::Due;
 use crate::holder_table::{Link, NamedHolder, Standing};
 use crate::ids::{LeaseId, LockName};
-use crate::lease::Lease;
+use crate::lease::{Lease, LeaseState};
+use crate::level::{LEVEL_OF_CHECKED_JOINS, LEVEL_OF_STORED_DELAYS};
 use crate::limits::count;
 use crate::lock_request::LockRequest;
 use crate::locks::Lock;
 use crate::machine::{ApplyStep, Machine};
 use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
 use crate::row_key::RowKey;
-use crate::time::{HolderTtl, LeaseTime};
+use crate::time::LeaseTime;
 use crate::usage::Counted;
 
 impl Machine {
-    /// Opens the holder of an accepted request unless it exists, and gives it the TTL of the request.
+    /// Creates the holder of an accepted request unless it exists, and applies the request's TTL.
     pub(crate) fn open_holder(&mut self, request: &LockRequest<'_>) {
         let Some(link) = request.link.as_ref().filter(|link| !link.role.is_bound()) else { return };
         if !self.table.named.contains_key(&link.holder) {
             self.table.named.insert(link.holder.clone(), NamedHolder::default());
             self.changes.created(RowKey::Holder(link.holder.clone().into()));
         }
-        self.extend_holder(&link.holder, request.holder_ttl);
+        self.extend_holder_for(&link.holder, request.holder_ttl, request.claims());
     }
 
-    /// The holder whose TTL counts for a kept lease.
-    pub(crate) fn keeper(&self, lease: &Lease) -> Option<&NamedHolder> {
-        self.table.named.get(&lease.link().filter(|link| link.role.is_kept())?.holder)
-    }
-
-    pub(crate) fn holder_ttl(&self, lease: &Lease) -> Option<HolderTtl> {
-        self.keeper(lease)?.row.ttl
-    }
-
-    /// Until when the holder of a kept lease lives at least, if it expires.
-    pub(crate) fn kept_until(&self, lease: &Lease) -> Option<LeaseTime> {
-        self.keeper(lease)?.lives_until(self.clock)
-    }
-
-    /// Starts the TTL of a holder again.
-    pub(crate) fn extend_holder(&mut self, id: &HolderId, ttl: NewHolderTtl) {
-        let Some(holder) = self.table.named.get_mut(id) else { return };
-        holder.row.renewed_at = self.clock;
-        match ttl {
-            NewHolderTtl::Keep => {}
-            NewHolderTtl::Never => holder.row.ttl = None,
-            NewHolderTtl::Ms(ttl) => holder.row.ttl = Some(ttl),
-        }
-        self.changes.changed(RowKey::Holder(id.clone().into()));
-        self.index_holder(id);
-    }
-
-    /// Updates the entry of a holder in the index of deadlines.
-    pub(crate) fn index_holder(&mut self, id: &HolderId) {
-        let Some(holder) = self.table.named.get_mut(id) else { return };
-        let deadline = holder.deadline();
-        if let Some(before) = core::mem::replace(&mut holder.indexed, deadline) {
-            self.deadlines.remove(before, Due::Holder(id.clone().into()));
-        }
-        if let Some(deadline) = deadline {
-            self.deadlines.add(deadline, Due::Holder(id.clone().into()));
-        }
-    }
-
-    /// Notes that a lease was begun, granted, claimed or renewed. If it has a holder, that is a use of the name.
+    /// Records that a lease was created, granted, claimed or renewed, which is a use of the name.
     pub(crate) fn note_use(&mut self, lease_id: LeaseId) {
         let Some(lease) = self.table.leases.get(&lease_id) else { return };
         let Some(id) = lease.holder().cloned() else { return };
@@ -79,29 +42,43 @@ impl Machine {
         self.extend_holder(&id, NewHolderTtl::Keep);
     }
 
-    /// Notes that a lease of a holder has ended.
+    /// Records that a lease of a holder has ended.
     pub(crate) fn note_end(&mut self, link: &Link, lease: &Lease, how: EndReason) {
         self.untended.insert((link.holder.clone(), lease.name.clone()));
+        if lease.held().is_some() {
+            self.vacated.insert((link.holder.clone(), lease.name.clone()));
+        }
         let is_use = how == EndReason::Released && !link.role.is_bound();
         if is_use || link.role.keeps_alive(lease.standing()) {
             self.extend_holder(&link.holder, NewHolderTtl::Keep);
         }
     }
 
-    /// Draws the consequences of all noted changes. Returns how many leases that ended.
+    /// Applies the consequences of all recorded changes. Returns the number of leases that it ended.
     pub(crate) fn tend_holders(&mut self, step: &mut ApplyStep) -> usize {
         let mut ended = 0_usize;
         // Each round grants or ends a lease, or notes nothing new.
         while let Some((id, name)) = self.untended.pop_first() {
             self.follow_grant(&id, &name, step);
             self.keep_one(&id, &name, step);
+            if self.level >= LEVEL_OF_CHECKED_JOINS && name.frozen().is_none() {
+                // A waiter may have left this queue because of a change at another lock.
+                self.settle(&name, step);
+            }
+            self.drop_unused_ttl(&id);
             let orphans = self.orphans(&id);
+            if !orphans.is_empty() {
+                let vacated = self.vacated.iter().filter(|(other, _)| *other == id);
+                let until = self.latest_delay(vacated.map(|(_, name)| name));
+                self.delay_bound(&orphans, until);
+            }
             ended =
                 ended.saturating_add(self.end_all(&orphans, |_| EndReason::Expired, step).len());
             if self.table.named.get(&id).is_some_and(|holder| holder.len() == 0) {
                 self.forget_holder(&id);
             }
         }
+        self.vacated.clear();
         ended
     }
 
@@ -118,6 +95,22 @@ impl Machine {
         holder.bound.iter().copied().filter(is_orphan).collect()
     }
 
+    /// The end of the longest lock-delay of these locks.
+    fn latest_delay<'a>(&self, names: impl Iterator<Item = &'a LockName>) -> Option<LeaseTime> {
+        names.filter_map(|name| self.lock_delay_until(name)).max()
+    }
+
+    /// Closes the locks of the bound leases among `leases`, which are about to end. Terraform works
+    /// under the holder's other locks, so its state lock has to stay unavailable as long as those.
+    fn delay_bound(&mut self, leases: &[LeaseId], until: Option<LeaseTime>) {
+        let Some(until) = until else { return };
+        for lease_id in leases {
+            if self.table.leases.get(lease_id).is_some_and(|lease| lease.holder().is_none()) {
+                self.close_behind(*lease_id, until);
+            }
+        }
+    }
+
     fn forget_holder(&mut self, id: &HolderId) {
         if let Some(deadline) = self.table.named.remove(id).and_then(|holder| holder.indexed) {
             self.deadlines.remove(deadline, Due::Holder(id.clone().into()));
@@ -126,7 +119,7 @@ impl Machine {
         self.discharge(&Counted::Holder(id.clone().into()));
     }
 
-    /// Ends leases, then settles their locks, so that none of them is granted on its way out.
+    /// Ends all leases before it serves any queue, so that none of them is granted in between.
     fn end_all(
         &mut self,
         leases: &[LeaseId],
@@ -147,10 +140,15 @@ impl Machine {
         ended
     }
 
-    /// Ends all leases of a holder whose TTL has run out.
+    /// Ends the leases to which the expired TTL of a holder applies.
     pub(crate) fn expire_holder(&mut self, id: &HolderId, step: &mut ApplyStep) {
-        let holder = self.table.named.get(id);
-        let leases: Vec<LeaseId> = holder.into_iter().flat_map(NamedHolder::all).collect();
+        // From this level on, bound leases end afterwards, when the lock-delays are known.
+        let expires = |lease_id: &LeaseId| {
+            let role = self.table.leases.get(lease_id).and_then(|lease| lease.role());
+            self.level < LEVEL_OF_STORED_DELAYS || role.is_some_and(Role::is_expiring)
+        };
+        let all = self.table.named.get(id).into_iter().flat_map(NamedHolder::all);
+        let leases: Vec<LeaseId> = all.filter(expires).collect();
         let how = |lease: &Lease| match lease.standing() {
             Standing::Holds => EndReason::Expired,
             Standing::Waits => EndReason::WaitTimeout,
@@ -175,66 +173,111 @@ impl Machine {
         Rejection::NotHeld(Box::new(self.contention(name, lock)))
     }
 
-    /// Ends the leases of a holder. A waiter takes all leases of its request with it. The lock of a running command closes.
+    /// Ends the leases of a holder. A command that runs under one of them learns of that only at
+    /// its next renewal, so its lock stays closed until its lease would have expired (P10).
     pub(crate) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
         step: &mut ApplyStep,
     ) -> Outcome {
-        let holder = self.table.named.get(&release.holder);
-        let mut leases: Vec<LeaseId> = Vec::new();
-        let mut running: Vec<LeaseId> = Vec::new();
-        let mut chosen = BTreeSet::new();
-        for lease_id in holder.into_iter().flat_map(NamedHolder::all) {
-            let Some(lease) = self.table.leases.get(&lease_id) else { continue };
-            if release.lock.as_ref().is_some_and(|name| *name != lease.name) {
-                continue;
-            }
-            if lease.role() == Some(Role::Inside) && lease.token().is_some() {
-                running.push(lease_id);
-            }
-            let alone = [lease_id];
-            let all = self.waiting_group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
-            leases.extend(all.iter().filter(|id| chosen.insert(**id)));
+        let mut leases = self.leases_to_release(release, |_| true);
+        let if_running = |lease_id: &LeaseId| {
+            let lease = self.table.leases.get(lease_id)?;
+            let delayed = self.clock.plus_ms(lease.lock_delay.ms());
+            let until = self.relied_on_until(*lease_id, step.level).max(delayed);
+            let is_running = lease.is_inside() && lease.held().is_some();
+            is_running.then(|| (*lease_id, lease.name.clone(), until))
+        };
+        let running: Vec<_> = leases.iter().filter_map(if_running).collect();
+        for (lease_id, _, until) in &running {
+            self.close_behind(*lease_id, *until);
         }
-        let closed: Vec<LockName> =
-            running.iter().filter_map(|id| self.close_behind(*id, step.level)).collect();
+        let held = leases.iter().filter_map(|id| self.table.leases.get(id));
+        let until = self.latest_delay(held.filter(|it| it.held().is_some()).map(|it| &it.name));
+        self.delay_bound(&leases, until);
         // The last lease of a grant enters the history, and that should be the kept one.
-        leases.sort_by_key(|id| {
-            self.table.leases.get(id).and_then(|it| it.role()).map(Role::is_kept)
-        });
-        let mut ended = self.end_all(&leases, |_| EndReason::Released, step);
-        // The command is not done, as it would be behind a lock that its shortest hold has closed.
-        for name in &closed {
-            self.forget_minimum(name);
+        leases.sort_by_key(|id| self.table.leases.get(id).map(|lease| lease.is_kept()));
+        let ended = self.end_all(&leases, |_| EndReason::Released, step);
+        if self.level < LEVEL_OF_STORED_DELAYS {
+            // Without a stored lock-delay, the minimum hold would suggest that the work is done.
+            for (_, name, _) in &running {
+                self.forget_minimum(name);
+            }
         }
-        ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
-        ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
-        Outcome::HolderReleased { ended, running: count(running.len()) }
+        released(ended, running.len())
     }
 
-    /// Closes the lock of an inside lease that is about to end without its client, which may work on until the lease would
-    /// have expired (P10). The closed lock counts for the account of the lease. Returns its name.
-    fn close_behind(&mut self, lease_id: LeaseId, level: u16) -> Option<LockName> {
-        let lease = self.table.leases.get(&lease_id)?;
-        let name = lease.name.clone();
-        let delayed = self.clock.plus_ms(lease.lock_delay.ms());
-        let until = self.relied_on_until(lease_id, level).max(delayed);
+    /// Ends the kept leases that a cancelled request has left behind, before their grace is over.
+    /// A lease that any client still waits for, or has received, stays.
+    pub(super) fn release_abandoned(
+        &mut self,
+        release: &ReleaseHolder,
+        step: &mut ApplyStep,
+    ) -> Outcome {
+        let leases = self.leases_to_release(release, |lease_id| {
+            let Some(lease) = self.table.leases.get(&self.stands_for(lease_id)) else {
+                return false;
+            };
+            lease.is_kept()
+                && match &lease.state {
+                    LeaseState::Waiting(waiting) => waiting.grace_until.is_some(),
+                    LeaseState::Held(held) => held.claim_until.is_some(),
+                }
+        });
+        released(self.end_all(&leases, |_| EndReason::Abandoned, step), 0)
+    }
+
+    /// The selected leases that a release names, with all leases that wait together with them.
+    fn leases_to_release(
+        &self,
+        release: &ReleaseHolder,
+        is_selected: impl Fn(LeaseId) -> bool,
+    ) -> Vec<LeaseId> {
+        let holder = self.table.named.get(&release.holder);
+        let mut leases: Vec<LeaseId> = Vec::new();
+        let mut seen = BTreeSet::new();
+        for lease_id in holder.into_iter().flat_map(NamedHolder::all) {
+            let Some(lease) = self.table.leases.get(&lease_id) else { continue };
+            if release.lock.as_ref().is_none_or(|name| *name == lease.name) && is_selected(lease_id)
+            {
+                let alone = [lease_id];
+                let all = self.waiting_group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+                leases.extend(all.iter().filter(|id| seen.insert(**id)));
+            }
+        }
+        leases
+    }
+
+    /// Closes the lock of a lease that is about to end while its client may still be working. The
+    /// closed lock counts for the account of the lease.
+    fn close_behind(&mut self, lease_id: LeaseId, until: LeaseTime) {
+        let Some(name) = self.table.leases.get(&lease_id).map(|it| it.name.clone()) else { return };
         let account = self.accounts.charged.get(&Counted::Lease(lease_id)).copied();
         if self.close(&name, until)
             && let Some(account) = account
         {
             self.charge(Counted::Closed(name.clone()), account);
         }
-        Some(name)
+        self.note_lock_delay(&name, until);
     }
 
     /// Runs a transaction, and binds its new grants to a holder.
+    ///
+    /// The request does not say which command, if any, it comes from. A holder that keeps a lock
+    /// may run unrelated commands, so only one that keeps none binds the grants to its commands.
     pub(crate) fn transact_as(&mut self, bound: &TransactAs, step: &mut ApplyStep) -> Ruling {
         let holder = self.table.named.get(&bound.holder).ok_or(Rejection::HolderUnknown)?;
-        let role = Role::Bound { ends_with_inside: holder.running_count > 0 };
+        let outlives_commands = self.level >= LEVEL_OF_STORED_DELAYS && holder.keeps_any();
+        let role = Role::Bound { ends_with_inside: holder.running_count > 0 && !outlives_commands };
         let puts = bound.transact.steps.iter().filter(|step| step.put().is_some());
         self.holder_has_room(&bound.holder, puts.count())?;
         self.transact(&bound.transact, Some(&Link { holder: bound.holder.clone(), role }), step)
     }
+}
+
+/// The outcome of a release by name, with one entry for each grant and each queue.
+fn released(mut ended: Vec<Ended>, running: usize) -> Outcome {
+    ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
+    ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
+    Outcome::HolderReleased { ended, running: count(running) }
 }

@@ -1,19 +1,20 @@
-//! Repeats by name: a request for kept leases that its holder has, or waits for, changes these and makes no others.
+//! Repeats: a request for kept leases that its holder already has or awaits updates those leases
+//! and creates none. A pipeline job can therefore be run again.
 //!
-//! The id of a repeat is remembered as that of any request (P7). So a late copy neither undoes a newer repeat, nor takes the
-//! lock anew after a release.
+//! A repeat has its own request id, which is recorded like any other (P7). A delayed *copy* of it
+//! thus neither undoes a newer repeat, nor acquires the lock anew after a release.
 
 use alloc::vec::Vec;
 
-use crate::command::named::NewEnd;
-use crate::holder_table::{NamedHolder, Standing};
-use crate::ids::{LeaseId, LockName, Subject};
+use crate::command::named::{NewEnd, NewHolderTtl, Role};
+use crate::holder_table::Standing;
+use crate::ids::{LeaseId, Metadata, Subject};
 use crate::lease::{Lease, LeaseState};
+use crate::level::LEVEL_OF_SAFE_REPEATS;
 use crate::limits::GRACE_MS_DEFAULT;
 use crate::lock_request::LockRequest;
 use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Ended, Rejection, Ruling};
-use crate::requests::{Answer, RememberedEnd};
+use crate::outcome::{EndReason, Rejection, Ruling};
 use crate::terms::Terms;
 use crate::time::LockDelay;
 
@@ -44,17 +45,11 @@ impl Machine {
         waiters.find_map(|lease_id| self.waits_for_same(lease_id, request)).map(Kept::Waiting)
     }
 
-    /// The kept lease with which a holder has a lock.
-    pub(crate) fn newest_kept(&self, holder: &NamedHolder, name: &LockName) -> Option<LeaseId> {
-        let leases = holder.at(name, Standing::Holds);
-        let newest = leases.filter_map(|lease_id| {
-            let lease = self.table.leases.get(&lease_id)?;
-            lease.role()?.is_kept().then_some((lease.acquired_at, lease_id))
-        });
-        newest.max().map(|(_, lease_id)| lease_id)
-    }
-
-    /// All leases of a kept waiter's request, if that is for the same locks and stands in line by the same terms.
+    /// All leases of a kept waiter's request, if that is for the same locks and is queued by the
+    /// same terms.
+    ///
+    /// A foreground request does not replace a background one, which would then end with its
+    /// connection. It waits beside it, and joins when that is granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
         let lease = self.table.leases.get(&lease_id)?;
         let in_line = |terms: &Terms| Terms { max_hold: None, min_hold: None, ..terms.clone() };
@@ -63,7 +58,9 @@ impl Machine {
             let name = self.table.leases.get(id).map(|lease| &lease.name);
             request.claims().iter().any(|claim| Some(&claim.name) == name)
         };
-        let is_same = lease.role()?.is_kept()
+        let would_replace = lease.is_background() && !request.is_background() && request.may_wait();
+        let is_same = lease.is_kept()
+            && !(would_replace && self.level >= LEVEL_OF_SAFE_REPEATS)
             && lease.terms().map(in_line) == request.terms.map(in_line)
             && all.len() == request.claims().len()
             && self.table.needed_by(lease_id) == request.needed()
@@ -84,20 +81,18 @@ impl Machine {
             if matches!(kept, Kept::Waiting(_)) && !request.may_wait() {
                 return Err(self.in_the_way_of(request));
             }
+            if matches!(kept, Kept::Held(_)) {
+                self.repeat_is_in_order(request)?;
+            }
             self.may_remember(request.request_id)?;
-            // The request makes no lease, so its own lease id is remembered as one that has ended.
-            let ended = Ended {
-                lease_id: claim.lease_id,
-                name: claim.name.clone(),
-                token: None,
-                how: EndReason::Released,
-                ended_at: self.clock,
+            self.remember_without_lease(request, claim, EndReason::Released);
+            let holder_ttl = match request.holder_ttl {
+                NewHolderTtl::Default => NewHolderTtl::Keep,
+                ttl => ttl,
             };
-            let LockRequest { request_id, fingerprint, .. } = *request;
-            self.memory.begin(request_id, own);
-            let answer = Answer { request_id, fingerprint, end: RememberedEnd::Lease(ended) };
-            self.memory.remember(answer, &self.limits, &mut self.changes);
-            self.open_holder(request);
+            if let Some(link) = &request.link {
+                self.extend_holder_for(&link.holder, holder_ttl, request.claims());
+            }
         }
         match kept {
             Kept::Held(leases) => self.repeat_held(request, leases, is_copy, step),
@@ -105,7 +100,13 @@ impl Machine {
         }
     }
 
-    /// Renews and claims held kept leases. A new request gives them its texts and its end.
+    /// Rejects a repeat with an older build than its lock was granted.
+    pub(super) fn repeat_is_in_order(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+        request.claims().iter().try_for_each(|claim| self.join_is_in_order(request, &claim.name))
+    }
+
+    /// Renews and claims held kept leases. Unless the request is a copy, it also replaces their
+    /// owner, metadata and end.
     fn repeat_held(
         &mut self,
         request: &LockRequest<'_>,
@@ -114,13 +115,14 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Ruling {
         let terms = request.terms.ok_or(Rejection::ClaimsInvalid)?;
-        let unnamed = if request.only_if_held { NewEnd::Keep } else { NewEnd::Never };
+        let keeps_end = request.only_if_held || request.holder_ttl == NewHolderTtl::Default;
+        let unnamed = if keeps_end { NewEnd::Keep } else { NewEnd::Never };
         let end = terms.max_hold.map_or(unnamed, NewEnd::After);
-        let clock = self.clock;
+        let Self { clock, level, .. } = *self;
         for lease_id in leases {
             if !is_copy {
                 self.edit_lease(*lease_id, step, |lease| {
-                    lease.restate(request);
+                    lease.restate(request, level);
                     lease.end_anew(end, clock);
                     lease.change_terms(|own| {
                         own.except.clone_from(&terms.except);
@@ -139,8 +141,8 @@ impl Machine {
         })))
     }
 
-    /// Gives waiting kept leases the texts and the wait of a new request. A copy can only make the wait longer. The leases keep
-    /// their places.
+    /// Updates waiting kept leases, which keep their queue positions. Another job may still wait
+    /// for them, so they keep the later of the two deadlines.
     fn repeat_waiting(
         &mut self,
         request: &LockRequest<'_>,
@@ -149,7 +151,7 @@ impl Machine {
         step: &mut ApplyStep,
     ) -> Ruling {
         let first = *leases.first().ok_or(Rejection::ClaimsInvalid)?;
-        let clock = self.clock;
+        let Self { clock, level, .. } = *self;
         let wait_until = request.wait_until(clock);
         // The leader attaches the waiter next. If the call ends before that, the grace ends the wait.
         let is_detached = !request.is_background() && !self.table.attached.contains(&first);
@@ -163,12 +165,20 @@ impl Machine {
                     }
                     return;
                 }
-                waiting.wait_until = wait_until;
+                let is_safe = level >= LEVEL_OF_SAFE_REPEATS;
+                waiting.wait_until =
+                    if is_safe { waiting.wait_until.max(wait_until) } else { wait_until };
                 waiting.grace_until = (is_detached && *lease_id == first).then_some(grace_until);
                 // The grant must not report a longer wait than the newest of its clients had (P3).
                 lease.acquired_at = clock;
-                lease.restate(request);
-                lease.change_terms(|own| *own = request.terms.cloned().unwrap_or_default());
+                lease.restate(request, level);
+                lease.change_terms(|own| {
+                    let before =
+                        core::mem::replace(own, request.terms.cloned().unwrap_or_default());
+                    if request.holder_ttl == NewHolderTtl::Default {
+                        own.max_hold = own.max_hold.or(before.max_hold);
+                    }
+                });
             });
         }
         self.resume(first, false, step)
@@ -184,16 +194,39 @@ impl Machine {
 }
 
 impl Lease {
-    /// Takes from a repeated request what does not decide about the grant.
-    fn restate(&mut self, request: &LockRequest<'_>) {
+    /// Takes from a repeat everything that does not decide about the grant.
+    fn restate(&mut self, request: &LockRequest<'_>, level: u16) {
         self.owner = request.owner.clone();
-        self.metadata = request.metadata.clone();
+        self.metadata = self.metadata_after(request);
         self.grace = request.grace;
         if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
-            // A request that only goes on takes nothing away.
-            let least = if request.only_if_held { self.lock_delay } else { LockDelay::NONE };
+            let names_none = claim.lock_delay == LockDelay::NONE && level >= LEVEL_OF_SAFE_REPEATS;
+            let keeps_own = request.only_if_held || names_none;
+            let least = if keeps_own { self.lock_delay } else { LockDelay::NONE };
             self.lock_delay = claim.lock_delay.max(least);
         }
-        self.relink(request.link.clone());
+        let is_pinned = match request.holder_ttl {
+            NewHolderTtl::Keep | NewHolderTtl::Default => self.role().is_some_and(Role::is_pinned),
+            ttl => ttl == NewHolderTtl::Exempt,
+        };
+        self.set_role(Role::kept(is_pinned, request.is_background()));
     }
+
+    /// The metadata after a repeat. A person who extends a reservation need not restate its reason.
+    fn metadata_after(&self, request: &LockRequest<'_>) -> Metadata {
+        let keeps_reason =
+            request.holder_ttl == NewHolderTtl::Exempt && reason_in(request.metadata).is_none();
+        let reason = if keeps_reason { self.reason() } else { None };
+        let with_reason = reason.and_then(|reason| request.metadata.with("reason", reason).ok());
+        with_reason.unwrap_or_else(|| request.metadata.clone())
+    }
+
+    /// The entry `reason` of its metadata.
+    pub(crate) fn reason(&self) -> Option<&str> {
+        reason_in(&self.metadata)
+    }
+}
+
+fn reason_in(metadata: &Metadata) -> Option<&str> {
+    metadata.entries().find(|(key, _)| *key == "reason").map(|(_, text)| text)
 }

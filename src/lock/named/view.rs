@@ -5,9 +5,10 @@ use alloc::vec::Vec;
 use crate::command::named::{HolderId, Role};
 use crate::holder_table::Standing;
 use crate::ids::{LeaseId, LockName};
+use crate::lease::LeaseState;
 use crate::machine::Machine;
 use crate::outcome::named::{HolderLease, HolderView, HolderWait};
-use crate::time::HolderTtl;
+use crate::time::{HolderTtl, LeaseTime};
 
 impl Machine {
     /// The kept lease with which a holder waits for a lock.
@@ -15,6 +16,14 @@ impl Machine {
         let role = |lease_id: &LeaseId| self.table.leases.get(lease_id)?.role();
         let mut waiters = self.table.named.get(id)?.at(name, Standing::Waits);
         waiters.find(|lease_id| role(lease_id).is_some_and(Role::is_kept))
+    }
+
+    /// When the wait of a lease times out; `None` unless it waits.
+    pub fn waits_until(&self, lease_id: LeaseId) -> Option<LeaseTime> {
+        let LeaseState::Waiting(waiting) = &self.table.leases.get(&lease_id)?.state else {
+            return None;
+        };
+        Some(waiting.wait_until)
     }
 
     /// The holder with this identity and name, if it exists.

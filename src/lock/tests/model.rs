@@ -450,6 +450,8 @@ fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
         | Command::TransactAs(_)
         | Command::RenewHolder(_)
         | Command::ReleaseHolder(_)
+        | Command::HolderRequest(_)
+        | Command::AcquireOnce(_)
         | Command::Edit(_)
         | Command::ForceRelease { .. }
         | Command::OpenSession(_)

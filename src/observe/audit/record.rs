@@ -191,7 +191,10 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             let what = if value.is_some() { "written" } else { "deleted" };
             Some(AuditRecord::new("record").saying(format!("{} {what}", key.as_str())))
         }
-        Command::AcquireAs(_) | Command::AcquireWith(_) | Command::Charged(_) => {
+        Command::AcquireAs(_)
+        | Command::AcquireWith(_)
+        | Command::AcquireOnce(_)
+        | Command::Charged(_) => {
             let descriptor = Descriptor::of(command);
             let (action, reason) = match descriptor.takes_over {
                 Some(reason) => ("take-over", reason),

@@ -10,6 +10,7 @@
 
 use oarlock_core::command::{Change, Command, Expect, Transact};
 use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::named::HolderAction;
 use oarlock_core::outcome::{Outcome, StepDone};
 
 use crate::call::{Call, Reply, ReplyBody};
@@ -107,6 +108,9 @@ pub(super) fn stops_at_cancel(call: &Call) -> bool {
     match call {
         // A later job may have taken a lock under the same name by then.
         Call::Propose(Command::ReleaseHolder(_)) => true,
+        Call::Propose(Command::HolderRequest(request)) => {
+            matches!(request.action, HolderAction::Release(_))
+        }
         Call::Propose(command) | Call::InTurn { command, .. } => takes_lock(command),
         Call::ProposeAll(commands) => commands.iter().any(takes_lock),
         Call::Read(_)
@@ -127,6 +131,7 @@ pub(crate) fn takes_lock(command: &Command) -> bool {
         | Command::AcquireMany(_)
         | Command::AcquireAs(_)
         | Command::AcquireWith(_)
+        | Command::AcquireOnce(_)
         | Command::HandOver(_)
         | Command::HandOverTo(_)
         | Command::TransactAs(_) => true,

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use oarlock_core::command::LEVEL_OF_STORED_DELAYS;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::machine::Machine;
@@ -109,12 +110,29 @@ impl<R: Replicator> Service<R> {
         self.replicator.with_machine(|machine| last_loss_in(machine, name))
     }
 
-    /// Whether a lock is closed because its holders gave it back before its shortest hold was over. False if the history
-    /// says that one of them was lost, or if this node does not know.
+    /// The end of the lock-delay of a closed lock, as far as this node knows now.
+    pub fn lock_delay_until(&self, name: &LockName) -> Option<LeaseTime> {
+        self.replicator.with_machine(|machine| machine.lock_delay_until(name))
+    }
+
+    /// Whether a lock is closed only because its holders released it before its minimum hold time
+    /// was over. False if one of them was lost, or if this node does not know.
     pub async fn is_in_shortest_hold(&self, lock: &LockView) -> bool {
         if lock.closed_until.is_none() || lock.holder_count > 0 {
             return false;
         }
+        if !self.is_at_level(LEVEL_OF_STORED_DELAYS) {
+            return self.history_shows_no_loss(lock).await;
+        }
+        let stored = self.find(|machine| {
+            let is_current = machine.lock(&lock.name, 0, 0).closed_until == lock.closed_until;
+            is_current.then(|| machine.is_in_shortest_hold(&lock.name, lock.now))
+        });
+        stored.await.unwrap_or(false)
+    }
+
+    /// Infers why a lock is closed in a cluster whose feature level does not store the reason.
+    async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
         let Read { query, answer } = ask::history(lock.name.clone(), None, SHARED_MAX);
         let Ok(Reply { body: page, .. }) = answer.of(look(self.replicator.as_ref(), &query).await)
         else {

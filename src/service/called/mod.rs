@@ -18,5 +18,6 @@ pub mod reads;
 pub mod recent_events;
 pub mod repeats;
 pub(super) mod streams;
+mod ticks;
 pub mod tokens;
 pub(super) mod upcalls;

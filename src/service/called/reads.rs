@@ -161,6 +161,12 @@ impl<R: Replicator> Service<R> {
         self.replicator.with_machine(|machine| machine.wanted(name))
     }
 
+    /// Whether this node knows that the log is still written below this feature level. A node that
+    /// has applied nothing yet does not, and leaves the decision to the leader.
+    pub fn is_below_level(&self, level: u16) -> bool {
+        (1..level).contains(&self.replicator.with_machine(Machine::level))
+    }
+
     /// Whether the log is written at this behaviour level or a later one, as far as this node has applied it.
     pub fn is_at_level(&self, level: u16) -> bool {
         self.replicator.with_machine(Machine::level) >= level

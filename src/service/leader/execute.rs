@@ -1,10 +1,12 @@
 //! Proposes commands, and waits while an acquire stands in the queue of a lock.
 
+use std::time::Duration;
+
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{EndReason, Ended, Grant, Outcome, Rejection};
 use oarlock_core::query::LeaseView;
-use oarlock_core::time::LeaseTime;
+use oarlock_core::time::{LeaseTime, ms};
 
 use crate::call::{Reply, ReplyBody};
 use crate::descriptor::Descriptor;
@@ -16,9 +18,15 @@ use crate::replicator::{ProposeError, Replicator};
 use crate::trace_facts;
 use crate::traces::{Fact, TraceStep};
 
+/// By how much the wait of a kept lease has to exceed that of a request before the request times
+/// out by itself. Also the time between two such checks.
+const OUTWAITED_SLACK: Duration = Duration::from_millis(250);
+
 /// Why a wait in a queue is over.
 enum WaitEnd {
     Woken(Wake),
+    /// The request's own wait is over, and its lease waits on for another client of the holder.
+    Outwaited(Box<Ended>),
     LeaderLost,
     Draining,
 }
@@ -29,6 +37,7 @@ impl WaitEnd {
             Self::Woken(Wake::Granted(_)) => "granted",
             Self::Woken(Wake::Ended(_)) => "ended",
             Self::Woken(Wake::AttachFirst) => "attach",
+            Self::Outwaited(_) => "outwaited",
             Self::LeaderLost => "leader-lost",
             Self::Draining => "draining",
         }
@@ -40,7 +49,9 @@ impl<R: Replicator> LeaderService<R> {
     /// is granted or ended. The waiter is registered before the proposal, because the event that
     /// wakes it may come before the outcome.
     pub(super) async fn execute(&self, command: &Command) -> Result<Reply, ServiceError> {
-        let Descriptor { lock, queueing, .. } = Descriptor::of(command);
+        let Descriptor { lock, queueing, keeper, .. } = Descriptor::of(command);
+        let own_wait = keeper.and(queueing).map(|queueing| ms(queueing.at_most));
+        let own_deadline = own_wait.map(|wait_ms| self.replicator.lease_now().plus_ms(wait_ms));
         let term = self.leadership.borrow().term;
         let mut registered = match queueing {
             Some(queueing) => Some(self.register_waiter(queueing.lease_id)?),
@@ -80,7 +91,7 @@ impl<R: Replicator> LeaderService<R> {
                     continue;
                 }
             };
-            match self.wait(&mut waiter, lock, queued.position, term).await {
+            match self.wait(&mut waiter, lock, queued.position, term, own_deadline).await {
                 WaitEnd::Woken(Wake::Granted(grant)) => {
                     waiter.settle();
                     if let Some(estimate_ms) = estimate_ms {
@@ -93,6 +104,11 @@ impl<R: Replicator> LeaderService<R> {
                     let gone = Outcome::Rejected(Rejection::LeaseGone(ended));
                     self.observer.outcome(&gone);
                     return self.reply(gone).await;
+                }
+                WaitEnd::Outwaited(ended) => {
+                    // Detaches the lease unless another request waits for it here.
+                    drop(waiter);
+                    return self.reply(Outcome::Rejected(Rejection::LeaseGone(*ended))).await;
                 }
                 WaitEnd::Woken(Wake::AttachFirst) => {
                     waiter.register_again();
@@ -197,6 +213,7 @@ impl<R: Replicator> LeaderService<R> {
         lock: Option<&LockName>,
         position: u64,
         term: u64,
+        own_deadline: Option<LeaseTime>,
     ) -> WaitEnd {
         let span = trace_facts::step(TraceStep::Wait, &self.leadership);
         span.record(Fact::Position(position));
@@ -205,6 +222,14 @@ impl<R: Replicator> LeaderService<R> {
         }
         let mut leadership = self.replicator.leadership();
         let mut draining = self.draining.clone();
+        let lease_id = waiter.lease_id;
+        let outwaited = async {
+            match own_deadline {
+                // Boxed, because few requests need it.
+                Some(deadline) => Box::pin(self.outwaited(lease_id, deadline)).await,
+                None => std::future::pending().await,
+            }
+        };
         let end = tokio::select! {
             biased;
             wake = waiter.woken() => wake.map_or(WaitEnd::LeaderLost, WaitEnd::Woken),
@@ -212,9 +237,30 @@ impl<R: Replicator> LeaderService<R> {
                 WaitEnd::LeaderLost
             }
             _ = draining.wait_for(|draining| *draining) => WaitEnd::Draining,
+            ended = outwaited => WaitEnd::Outwaited(ended),
         };
         span.record(Fact::Outcome(end.label()));
         end
+    }
+
+    /// Returns once `deadline` has passed and the lease still has longer to wait. The clients of a
+    /// named holder share one kept lease, whose wait is the longest of theirs, so the log does not
+    /// report the timeouts of the others.
+    async fn outwaited(&self, lease_id: LeaseId, deadline: LeaseTime) -> Box<Ended> {
+        let left = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
+        tokio::time::sleep(left).await;
+        loop {
+            let (view, until) = self
+                .replicator
+                .with_machine(|machine| (machine.lease(lease_id), machine.waits_until(lease_id)));
+            if let LeaseView::Waiting { name, .. } = view
+                && until > Some(deadline.plus_ms(ms(OUTWAITED_SLACK)))
+            {
+                let how = EndReason::WaitTimeout;
+                return Box::new(Ended { lease_id, name, token: None, how, ended_at: deadline });
+            }
+            tokio::time::sleep(OUTWAITED_SLACK).await;
+        }
     }
 
     /// Adds the lease clock to an outcome. A grant that has expired by now becomes `LeaseGone`.

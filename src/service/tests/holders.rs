@@ -3,7 +3,8 @@
 use oarlock_core::command::{AcquireAs, AcquireMany, Claim, LEVEL_OF_TERMS};
 use oarlock_core::ids::HolderName;
 use oarlock_core::named::{
-    AcquireWith, AsHolder, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder,
+    AcquireWith, AsHolder, HolderAction, HolderId, HolderRequest, LeaseKind, NewHolderTtl,
+    ReleaseHolder,
 };
 use oarlock_core::terms::Terms;
 
@@ -76,7 +77,7 @@ async fn a_cancelled_request_gives_back_its_inside_lease_and_never_a_kept_one() 
             let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
             let cancellation = Cancellation::default();
             let request = Request::default().until(&cancellation);
-            let call = near.call_as(&request, acquire_as(lease_id, kind));
+            let call = near.call_as(&request, acquire_as(lease_id, kind.clone()));
             let _ = tokio::join!(call, async { cancellation.cancel() });
             assert_eq!(lease_count(&pair.far_solo), 1, "{kind:?} {lease_id}");
         }
@@ -84,7 +85,24 @@ async fn a_cancelled_request_gives_back_its_inside_lease_and_never_a_kept_one() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_by_name_whose_answer_is_lost_is_not_repeated() {
+async fn release_by_name_with_request_id_is_retried_after_lost_response() {
+    let pair = follower_of(&[ForwardFailure::BrokenAfter]);
+    let Call::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
+    pair.far_solo.apply(acquire).expect("the pipeline holds the lock");
+    let follower = Arc::clone(&pair.follower);
+    let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
+    let action = HolderAction::Release(ReleaseHolder { holder: holder(), lock: None });
+    let request = HolderRequest { request_id: RequestId(7), action };
+    let call = Call::Propose(Command::HolderRequest(Box::new(request)));
+    let reply = near.call_as(&Request::default(), call).await.expect("a reply");
+    let ReplyBody::Outcome(Outcome::HolderReleased { ended, .. }) = reply.body else {
+        panic!("{reply:?}")
+    };
+    assert_eq!((ended.len(), pair.follower.sent().len()), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_by_name_without_request_id_is_not_retried() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
     let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());

@@ -5,7 +5,7 @@ use oarlock_client::wire::Freeze;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::outcome::{Contention, EndReason, Ended, Rejection};
+use oarlock_core::outcome::{Contention, EndReason, Ended, Holder, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
@@ -109,9 +109,17 @@ impl<R: Replicator> App<R> {
         now: LeaseTime,
     ) -> Refusal {
         let grants = self.service.grants_before(holder, &contention.name).await;
-        let last = grants.iter().find(|grant| named::was_of(grant, holder));
-        let refusal = Refusal::not_held(contention, last, now);
-        refusal.because(self.why(contention, now).await)
+        let last = grants.iter().find(|grant| named::is_of(&grant.metadata, holder));
+        let refusal =
+            Refusal::not_held(contention, last, now).because(self.why(contention, now).await);
+        let is_namesake = |it: &Holder| {
+            named::has_name_of(&it.metadata, holder) && !named::is_of(&it.metadata, holder)
+        };
+        if contention.holders.iter().any(is_namesake) {
+            return refusal
+                .and("that holder has the same name but another identity; use its access token");
+        }
+        refusal
     }
 
     /// The refusal of a call with a lease that has ended, with the reason or the newer build that ended it.

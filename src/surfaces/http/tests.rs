@@ -29,6 +29,7 @@ mod records;
 mod rights;
 mod shared;
 mod streams;
+mod ticks;
 mod tls;
 
 use std::sync::{Arc, Weak};

@@ -50,7 +50,7 @@ impl Together {
                 .is_some_and(|first| !first.request.caller.is_same(&request.caller));
             let may_be_repeated = Descriptor::of(command).retry == Retry::Repeat;
             // The leader checks more of these commands than it does for a batch.
-            let is_of_level_6 = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
+            let is_of_level_6 = call.level_of_feature() >= Some(LEVEL_OF_NAMED_HOLDERS);
             if is_of_another || !may_be_repeated || is_of_level_6 {
                 return None;
             }

@@ -111,6 +111,7 @@ impl Witness {
                     Chargeable::Transact(it) => Command::Transact(it),
                     Chargeable::OpenSession(_) | Chargeable::SetValue { .. } => return,
                     Chargeable::AcquireWith(_)
+                    | Chargeable::AcquireOnce(_)
                     | Chargeable::HandOverTo(_)
                     | Chargeable::TransactAs(_) => unreachable!("these runs use no names"),
                 };

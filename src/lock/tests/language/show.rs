@@ -2,7 +2,7 @@
 //! goes unseen.
 
 use oarlock_core::command::Mode;
-use oarlock_core::event::{Event, EventKind};
+use oarlock_core::event::{Event, EventKind, NoticeKind};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LockName, Metadata, Payload, Revision};
 use oarlock_core::named::{HolderView, Role};
@@ -248,6 +248,11 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         Rejection::Superseded { build } => ("Superseded", format!("by build {build}")),
         Rejection::FreezesFull { limit } => ("FreezesFull", limit.to_string()),
         Rejection::TtlNeeded => ("TtlNeeded", String::new()),
+        Rejection::TickTaken { name, run } => {
+            let how = run.how.map_or("running", end_reason);
+            let (owner, token, at) = (&run.owner, run.token.0, run.started_wall_ms);
+            ("TickTaken", format!("{name} by {owner}, token {token}, started {at}, {how}"))
+        }
         Rejection::HolderUnknown => ("HolderUnknown", String::new()),
         Rejection::NotHeld(others) => ("NotHeld", contention(others)),
         Rejection::HeldInOtherMode { name, mode: held } => {
@@ -258,7 +263,7 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
 }
 
 /// Every name that [`rejection`] gives; some script must show each.
-pub(crate) const REJECTIONS: [&str; 34] = [
+pub(crate) const REJECTIONS: [&str; 35] = [
     "LockHeld",
     "QueueFull",
     "HoldersFull",
@@ -293,6 +298,7 @@ pub(crate) const REJECTIONS: [&str; 34] = [
     "HeldInOtherMode",
     "MetadataFull",
     "TtlNeeded",
+    "TickTaken",
 ];
 
 /// Every name that [`end_reason`] gives; some script must show each.
@@ -320,7 +326,9 @@ fn named_holder(view: &HolderView) -> Vec<String> {
     for lease in &view.leases {
         let role = match lease.role {
             Role::Kept { .. } => "kept",
-            Role::Inside => "inside",
+            Role::Pinned { .. } => "pinned",
+            Role::Inside | Role::JoinOnly => "inside",
+            Role::Inherited { .. } => "inherited",
             Role::Bound { .. } => "bound",
         };
         lines.push(format!("{role} {}", grant(&lease.grant)));
@@ -390,8 +398,10 @@ pub(crate) fn event(event: &Event) -> String {
             let reason = reason.as_ref().map(|text| format!(", {text}")).unwrap_or_default();
             format!("ended {} by {owner}, held {held_ms}{reason}", ended(end))
         }
-        EventKind::LeaseChanged { lease_id, name } => {
-            format!("lease {} of {name} changed", { lease_id.0 })
+        EventKind::LeaseChanged { lease_id, name, notice } => {
+            let is_lost = notice.as_ref().is_some_and(|it| it.kind == NoticeKind::CommandExpired);
+            let what = if is_lost { "expired under its grant" } else { "changed" };
+            format!("lease {} of {name} {what}", { lease_id.0 })
         }
         EventKind::Reopened { name } => format!("{name} reopened"),
         EventKind::ValueChanged { name, token: Some(token) } => {

@@ -276,6 +276,8 @@ impl Naive {
             | Command::TransactAs(_)
             | Command::RenewHolder(_)
             | Command::ReleaseHolder(_)
+            | Command::HolderRequest(_)
+            | Command::AcquireOnce(_)
             | Command::Edit(_) => unreachable!("the model of named holders is in `named`"),
             Command::DetachAll => self.lose(None),
             Command::Renew { lease_id } => self.renew(*lease_id),
@@ -809,13 +811,14 @@ impl Naive {
             let claim = self.find(*id).expect("a holder");
             let delayed = self.clock.plus_ms(claim.asked.lock_delay.ms());
             let deadline = self.effective_deadline(claim).unwrap_or(delayed);
-            match (&claim.asked.term, &claim.written) {
+            let trusted = match (&claim.asked.term, &claim.written) {
                 (LeaseTerm::Forever, None) if self.level >= 6 => delayed,
                 (LeaseTerm::Forever, Some(_)) if self.level >= 6 => {
                     deadline.min(self.clock.plus_ms(3_600_000))
                 }
                 _ => deadline,
-            }
+            };
+            if self.level >= 7 { trusted.max(delayed) } else { trusted }
         });
         let left = left.max().unwrap_or(self.clock);
         let account_of = |id: LeaseId| {

@@ -177,7 +177,10 @@ fn plain(request: &Chargeable) -> (Command, Option<RequestId>, Vec<Known>) {
         Chargeable::OpenSession(it) => {
             (Command::OpenSession(it.clone()), it.request_id, vec![Known::Session(it.session_id)])
         }
-        Chargeable::AcquireWith(_) | Chargeable::HandOverTo(_) | Chargeable::TransactAs(_) => {
+        Chargeable::AcquireWith(_)
+        | Chargeable::AcquireOnce(_)
+        | Chargeable::HandOverTo(_)
+        | Chargeable::TransactAs(_) => {
             unreachable!("the model of named holders is in `named`")
         }
         Chargeable::Transact(it) => {

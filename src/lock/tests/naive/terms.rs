@@ -338,6 +338,12 @@ impl Naive {
             if !takes_one && let Some(rejection) = refusals.next() {
                 return Some(rejection);
             }
+            if !takes_one
+                && !fits
+                && let Some(rejection) = self.full_queue(claims)
+            {
+                return Some(rejection);
+            }
             if !terms.is_any
                 && !fits
                 && let Some(circle) = self.circle(claims, Some(self.rank(claims, terms)))

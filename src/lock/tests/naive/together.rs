@@ -125,6 +125,13 @@ impl Naive {
         if at_once { Outcome::GrantedMany(grants) } else { Outcome::QueuedMany(places) }
     }
 
+    /// From level 7 on, a request that waits needs room in all its queues.
+    pub(super) fn full_queue(&self, claims: &[Acquire]) -> Option<Rejection> {
+        let limit = self.limits.queue_length_max;
+        let is_full = claims.iter().any(|claim| self.queue_of(&claim.name).count() >= limit);
+        (is_full && self.level >= 7).then_some(Rejection::QueueFull { limit: limit as u64 })
+    }
+
     fn refusal_of_many(&self, many: &AcquireMany, claims: &[Acquire]) -> Option<Rejection> {
         let limits = &self.limits;
         if many.request_id.is_some() && self.request_count() >= limits.answers_max {
@@ -147,9 +154,11 @@ impl Naive {
         if let Some(rejection) = refused.next() {
             return Some(rejection);
         }
-        if !claims.iter().all(|claim| self.fits_now(claim, &none))
-            && let Some(circle) = self.circle(claims, None)
-        {
+        let waits = !claims.iter().all(|claim| self.fits_now(claim, &none));
+        if waits && let Some(rejection) = self.full_queue(claims) {
+            return Some(rejection);
+        }
+        if waits && let Some(circle) = self.circle(claims, None) {
             return Some(Rejection::Deadlock(circle));
         }
         let per_session = limits.leases_per_session_max;

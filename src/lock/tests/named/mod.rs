@@ -1,11 +1,12 @@
-//! Random scripts with named holders. Each step is checked as a step of a recorded script is: every invariant, the rows, and a
-//! machine made of them. A failure prints its script.
+//! Random scripts with named holders and ticks. Each step is checked like a step of a golden script:
+//! all invariants, the rows, and a state machine rebuilt from them. A failure prints its script.
 //!
 //! `OARLOCK_RUNS=2000 cargo test -p oarlock-core --release --test scripts` makes more of them.
 
 mod naive;
 mod pool;
 mod stored;
+mod ticks;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -30,6 +31,8 @@ struct Author {
     lines: Vec<String>,
     now_ms: u64,
     last_id: u64,
+    /// The last operation by name that had a request id, and when it was sent.
+    retried: Option<(String, u64)>,
 }
 
 impl Author {
@@ -69,26 +72,58 @@ impl Author {
         (command, answer[0].clone())
     }
 
-    /// A request for these claims, with what the naive model knows.
-    fn request(&mut self, claims: &str) -> String {
+    /// The kind of a request for these claims, and its holder.
+    fn kind(&mut self, claims: &str, may_keep: bool) -> String {
         let holder = self.pick(&HOLDERS);
-        let held = self.rarely(8, &["held=yes"]);
-        let start = match self.below(5) {
+        let held = self.rarely(6, &["held=yes"]);
+        match self.below(if may_keep { 8 } else { 5 }) {
             0 => format!("with {claims} ttl=6s"),
             1 | 2 => format!("inside {claims} as={holder} ttl=4s {held}"),
+            3 | 4 => {
+                let enclosing = [self.recent_id(), self.recent_id(), self.recent_id()];
+                let enclosing = enclosing.map(|id| id.to_string()).join(",");
+                format!("inherit {claims} as={holder} ttl=4s in={enclosing}")
+            }
             _ => {
-                let ttl = self.pick(&["2s", "9s", "none", "keep"]);
+                let ttl =
+                    self.pick(&["2s", "9s", "none", "keep", "default", "exempt", "2s+", "7s+"]);
                 let background = self.rarely(4, &["background=yes"]);
                 format!("keep {claims} as={holder} ttl={ttl} {background} {held}")
             }
-        };
+        }
+    }
+
+    /// A request for these claims. It takes the lock over, or has one of the options in `instead`.
+    fn request(&mut self, claims: &str, instead: &[&str]) -> String {
+        let take_over = self.rarely(8, &["take-over=why", "take-over=why now=yes"]);
         let options = [
             self.pick(&["", "wait=3s", "wait=20s"]),
-            self.rarely(4, &["delay=2s"]),
+            self.rarely(4, &["delay=2s", "delay=5s"]),
             self.rarely(5, &["max=3s"]),
-            self.rarely(8, &["take-over=why", "take-over=why now=yes"]),
+            if take_over.is_empty() { self.rarely(3, instead) } else { take_over },
         ];
-        format!("{start} {}", options.join(" "))
+        format!("{} {}", self.kind(claims, true), options.join(" "))
+    }
+
+    /// An operation by name, which may be the retry of an earlier one.
+    fn by_name(&mut self, holder: &str) -> String {
+        let recent = self.retried.clone().filter(|(_, at_ms)| self.now_ms < at_ms + 30_000);
+        if let Some((line, _)) = recent.filter(|_| self.below(4) == 0) {
+            return line;
+        }
+        let line = if self.below(2) == 0 {
+            let options = self.rarely(2, &["lock=a", "lock=b", "abandoned=yes"]);
+            format!("release-holder as={holder} {options}")
+        } else {
+            format!("renew-holder as={holder} ttl={}", self.pick(&["keep", "1s", "none"]))
+        };
+        if self.below(3) == 0 {
+            return line;
+        }
+        // Request ids are also keys of the deduplication table, so they differ from all lease ids.
+        let line = format!("{line} request={}", 1_000 + self.new_id());
+        self.retried = Some((line.clone(), self.now_ms));
+        line
     }
 
     fn claim(&mut self, lock: &str) -> String {
@@ -96,24 +131,35 @@ impl Author {
         format!("{lock}:{}{mode}", self.new_id())
     }
 
-    /// A command that the naive model knows.
+    /// A command that the reference model knows.
     fn simple(&mut self) -> String {
         let lock = self.pick(&LOCKS);
         let holder = self.pick(&HOLDERS);
-        match self.below(24) {
+        match self.below(31) {
             0..11 => {
                 let claim = self.claim(lock);
-                self.request(&claim)
+                let is_exclusive = claim.matches(':').count() == 1;
+                let builds = ["build=1", "build=2", "build=3", "build=4"];
+                self.request(&claim, if is_exclusive { &builds } else { &[""] })
             }
             11..14 => format!("release {}", self.recent_id()),
             14 => format!("renew {}", self.recent_id()),
             15 | 16 => format!("attach {}", self.recent_id()),
             17 => format!("detach {}", self.recent_id()),
             18 => self.pick(&["detach-all", "advance"]).to_owned(),
-            19 => format!("release-holder as={holder} {}", self.rarely(2, &["lock=a", "lock=b"])),
-            20 => format!("renew-holder as={holder} ttl={}", self.pick(&["keep", "1s", "none"])),
+            19 | 20 | 23 => self.by_name(holder),
             21 => format!("force {lock} delay={}", self.pick(&["remaining", "0s"])),
             22 => format!("edit {} for={}", self.recent_id(), self.pick(&["none", "2s"])),
+            24 | 25 => {
+                let pool = LOCKS.map(|lock| format!("{lock}:{}", self.new_id())).join(" ");
+                format!("{} any=yes", self.kind(&pool, false))
+            }
+            26 if self.below(2) == 0 => format!("with freeze:{lock}:{} ttl=2s", self.new_id()),
+            26 => format!("keep freeze:{lock}:{} as={holder} ttl=keep max=3s", self.new_id()),
+            27 | 28 => {
+                let at_ms = self.now_ms + self.below(4_000);
+                format!("once {lock}:{} period=10s at={at_ms}ms ttl=500ms", self.new_id())
+            }
             _ => format!("bind {lock}:free:put/{}/doc/never as={holder}", self.new_id()),
         }
     }
@@ -165,7 +211,7 @@ impl Author {
             self.rarely(4, &["account=1:6:2"]),
             self.rarely(4, &[&request_id]),
         ];
-        format!("{} {}", self.request(&claims), terms.join(" "))
+        format!("{} {}", self.request(&claims, &[""]), terms.join(" "))
     }
 }
 
@@ -178,6 +224,7 @@ fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
             lines: vec![limits.to_owned()],
             now_ms: 0,
             last_id: 0,
+            retried: None,
         };
         let ran = catch_unwind(AssertUnwindSafe(|| test(&mut author)));
         assert!(ran.is_ok(), "seed {seed}:\n{}", author.lines.join("\n"));
@@ -188,7 +235,7 @@ fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
 const FORGETFUL: &str = "limits history_max=4 recent_ends_max=8 answers_per_chunk=2";
 
 #[test]
-fn the_machine_and_a_naive_model_of_holders_agree() {
+fn state_machine_agrees_with_reference_model_of_holders() {
     let limits = format!(
         "{FORGETFUL} expiries_per_command_max=64 grants_per_command_max=128 deadlock_walk_max=0"
     );
@@ -198,7 +245,7 @@ fn the_machine_and_a_naive_model_of_holders_agree() {
             let line = author.simple();
             let (command, answer) = author.write(&line);
             let is_accepted = naive.apply(LeaseTime::default().plus_ms(author.now_ms), &command);
-            // A repeated release is answered only while its end is remembered.
+            // A retried release succeeds only while the lease's tombstone is retained.
             if !line.starts_with("release ") {
                 assert_eq!(!answer.contains("-> rejected"), is_accepted, "{answer}");
             }
@@ -208,7 +255,7 @@ fn the_machine_and_a_naive_model_of_holders_agree() {
 }
 
 #[test]
-fn holders_keep_every_invariant_beside_all_other_rules() {
+fn holders_preserve_invariants_under_all_other_rules() {
     let limits = format!(
         "{FORGETFUL} expiries_per_command_max=2 grants_per_command_max=2 grants_per_advance_max=3 \
          leases_per_session_max=8 queue_length_max=8 sessions_max=4 forced_per_command_max=2"

@@ -26,9 +26,13 @@ fn hex<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(value: &T)
 }
 
 fn after(lines: &[&str]) -> Machine {
+    after_level(LEVEL, lines)
+}
+
+fn after_level(level: u16, lines: &[&str]) -> Machine {
     let commands = lines.iter().map(|line| parse::command(line)).collect();
     let mut machine = Machine::new();
-    machine.apply(&Entry { level: LEVEL, wall_ms: 250, commands }).expect("a known level");
+    machine.apply(&Entry { level, wall_ms: 250, commands }).expect("a known level");
     machine
 }
 
@@ -65,11 +69,46 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
                 | RowKey::Minimum(_)
         )
     };
-    let machine = after(&lines);
+    let machine = after_level(6, &lines);
     let rows =
         machine.rows().filter(is_new).map(|(key, row)| format!("{} {}", hex(&key), hex(&row)));
     let bytes: Vec<String> = commands.iter().map(hex).chain(rows).collect();
     assert_eq!(bytes, include_str!("stored.txt").lines().collect::<Vec<_>>());
+}
+
+/// A change here is a change of the stored format.
+#[test]
+fn commands_and_rows_of_level_7_have_fixed_bytes() {
+    let lines = [
+        "1 keep a:1 as=run ttl=exempt",
+        "1 keep b:2 as=run ttl=default",
+        "1 keep c:3 as=run ttl=2s+ delay=5s",
+        "2 inherit d:4 as=run",
+        "2 inherit d:5 as=run in=4",
+        "2 inherit c:6 as=run ttl=1s",
+        "3 once job:7 period=10s at=20s account=3:-:-",
+        "3 acquire job id=8 wait=2h",
+        "4 renew-holder as=run ttl=1h request=101",
+        "4 release-holder as=run lock=b request=102",
+        "4 release-holder as=run abandoned=yes request=103",
+    ];
+    let commands = lines.map(|line| parse::command(line).1);
+    assert!(commands.iter().all(|command| command.level() == 7));
+    let machine = after(&[&lines[..], &["2000 inside c:9 as=run held=yes wait=1m"]].concat());
+    let is_new = |key: &RowKey| {
+        matches!(
+            key,
+            RowKey::Lease(_)
+                | RowKey::Answers(_)
+                | RowKey::LockDelay(_)
+                | RowKey::Tick(_)
+                | RowKey::TickAccount(_)
+        )
+    };
+    let rows = machine.rows().filter(|(key, _)| is_new(key));
+    let rows = rows.map(|(key, row)| format!("{} {}", hex(&key), hex(&row)));
+    let bytes: Vec<String> = commands.iter().map(hex).chain(rows).collect();
+    assert_eq!(bytes, include_str!("stored_level_7.txt").lines().collect::<Vec<_>>());
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Requests as commands of the core.
 
-use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, WithTerms};
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, ONCE_KEY, WithTerms};
 use oarlock_core::command::{
-    Acquire, AcquireAs, AcquireMany, Claim, Command, LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
+    Acquire, AcquireAs, AcquireMany, AcquireOnce, Claim, Command, LEVEL_OF_HOLDER_RULES,
+    LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Reason, RequestId};
@@ -14,6 +15,7 @@ use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs
 use oarlock_service::replicator::Replicator;
 
 use super::named::{self, LeaseFields};
+use super::ticks;
 use crate::http::app::App;
 use crate::http::wire::error::Refusal;
 use crate::http::wire::name;
@@ -33,7 +35,8 @@ pub(crate) async fn one<R: Replicator>(
         return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
     }
     // Boxed, because most requests have no terms and need not have room for this.
-    Ok(oldest_form(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
+    let once = wanted.terms.once;
+    scheduled(app, Box::pin(one_with_terms(app, lock, wanted, key)).await?, once)
 }
 
 /// A request for one lock in the form that can say everything.
@@ -50,7 +53,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = named::holder(app.caller(), &terms, fields)?;
+    let holder = named::holder(app, &terms, fields)?;
     with_terms(alone(acquire(app, lock, request, key).await?), &terms, holder)
 }
 
@@ -67,12 +70,25 @@ pub(crate) async fn many<R: Replicator>(
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = named::holder(app.caller(), &terms, fields)?;
+    let holder = named::holder(app, &terms, fields)?;
     let many = acquire_many(app, request, key).await?;
     if terms == wire::Terms::default() {
         return Ok(Command::AcquireMany(many));
     }
-    Ok(oldest_form(with_terms(many, &terms, holder)?))
+    scheduled(app, with_terms(many, &terms, holder)?, terms.once)
+}
+
+/// The command for a request that may be the start of a scheduled job.
+pub(crate) fn scheduled<R: Replicator>(
+    app: &App<R>,
+    mut with: AcquireWith,
+    once: Option<wire::Once>,
+) -> Result<Command, Refusal> {
+    let Some(once) = once else { return Ok(oldest_form(with)) };
+    Ok(match ticks::job_start(app, &mut with, once)? {
+        Some(start) => Command::AcquireOnce(Box::new(AcquireOnce { asked: with.asked, start })),
+        None => oldest_form(with),
+    })
 }
 
 /// The command for a request that the oldest nodes know.
@@ -88,7 +104,7 @@ pub(crate) fn oldest_form(with: AcquireWith) -> Command {
 /// Gives a request for kept leases a request id if it has none. The service repeats it after a lost answer, and by its name
 /// alone a late copy would undo a newer request of the holder.
 fn with_request_id(mut with: AcquireWith) -> AcquireWith {
-    let is_kept = with.holder.as_ref().is_some_and(|holder| holder.kind != LeaseKind::Inside);
+    let is_kept = with.holder.as_ref().is_some_and(|it| matches!(it.kind, LeaseKind::Kept { .. }));
     let request = &mut with.asked.request;
     if let Some(first) = request.claims.first()
         && is_kept
@@ -110,7 +126,7 @@ async fn acquire<R: Replicator>(
         name: lock,
         term,
         request_id: request_id(request.request_id.as_deref(), key)?,
-        wait: WaitMs::new(request.wait_ms.unwrap_or(0))?,
+        wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         metadata: metadata_of(request.metadata)?,
         mode: mode_of(request.mode, request.permits, request.limit)?,
@@ -144,12 +160,21 @@ async fn acquire_many<R: Replicator>(
     Ok(AcquireMany {
         claims: request.locks.iter().map(claim).collect::<Result<_, _>>()?,
         term,
-        wait: WaitMs::new(request.wait_ms.unwrap_or(0))?,
+        wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         request_id: request_id(request.request_id.as_deref(), key)?,
         metadata: metadata_of(request.metadata)?,
         owner: owner(app, request.owner.as_deref(), term).await?,
     })
+}
+
+/// The wait of a request, shortened to one hour while the cluster cannot store a longer one.
+fn wait<R: Replicator>(app: &App<R>, wait_ms: Option<u64>) -> Result<WaitMs, Refusal> {
+    let wait = WaitMs::new(wait_ms.unwrap_or(0))?;
+    if wait.ms() > limits::WAIT_MS_MAX && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) {
+        return Ok(WaitMs::new(limits::WAIT_MS_MAX)?);
+    }
+    Ok(wait)
 }
 
 /// A request for one lock as one for several.
@@ -329,7 +354,7 @@ pub(crate) fn request_id(
 pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, Refusal> {
     let mut map = map.unwrap_or_default();
     map.retain(|key, _| {
-        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY]
+        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY, ONCE_KEY]
             .contains(&key.as_str())
     });
     Ok(Metadata::try_from(map)?)

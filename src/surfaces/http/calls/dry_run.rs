@@ -34,8 +34,10 @@ pub(crate) async fn acquire<R: Replicator>(
     lock: LockName,
     body: &[u8],
 ) -> Result<Vec<u8>, Refusal> {
-    let with = command::one_with_terms(app, lock.clone(), body::parse(body)?, None).await?;
-    let command = command::oldest_form(with.clone());
+    let wanted: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
+    let once = wanted.terms.once;
+    let with = command::one_with_terms(app, lock.clone(), wanted, None).await?;
+    let command = command::scheduled(app, with.clone(), once)?;
     let terms = &with.asked.terms;
     let mut obstacles = rights(app, &lock, &command);
     let view = match seen(app, &lock).await {
@@ -49,6 +51,15 @@ pub(crate) async fn acquire<R: Replicator>(
     if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
         // A cluster that knows no holders yet refuses this read, as it would the request.
         app.ask(ask::holder(holder.id.clone())).await?;
+    }
+    if obstacles.is_empty() && with.holder.is_some() && app.service.is_below_level(command.level())
+    {
+        return Err(ServiceError::NotUpgraded.into());
+    }
+    if let Command::AcquireOnce(once) = &command
+        && let Err(taken) = app.service.tick_is_new(&lock, once.start)
+    {
+        obstacles.push(Refusal::of_rejection(&taken, view.now).as_obstacle());
     }
     if app.service.would_grant(app.caller(), &with) != Ok(true) {
         match app.service.would_grant(app.caller(), &passing(with.clone())) {

@@ -26,14 +26,17 @@ pub(crate) struct AskedFor {
     /// The locks, if there are several.
     locks: Vec<LockName>,
     holder: Option<HolderId>,
+    takes_over: bool,
+    is_scheduled: bool,
 }
 
 impl AskedFor {
     pub(crate) fn of(acquire: &Command) -> Self {
-        let Descriptor { claims, holder, .. } = Descriptor::of(acquire);
+        let Descriptor { claims, holder, takes_over, .. } = Descriptor::of(acquire);
         let several = if claims.len() > 1 { claims } else { &[] };
         let locks = several.iter().map(|claim| claim.name.clone()).collect();
-        Self { locks, holder: holder.cloned() }
+        let is_scheduled = matches!(acquire, Command::AcquireOnce(_));
+        Self { locks, holder: holder.cloned(), takes_over: takes_over.is_some(), is_scheduled }
     }
 
     /// The answer to a request that waits in the background, if this is the outcome of one.
@@ -82,6 +85,9 @@ async fn refused<R: Replicator>(
 ) -> Refusal {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
+        Rejection::LockHeld(found) if asked.takes_over && found.closed_until.is_some() => {
+            return wait_too_short(app, found, now).await;
+        }
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
@@ -98,10 +104,32 @@ async fn refused<R: Replicator>(
     };
     let why = app.why(contention, now).await;
     let refusal = Refusal::of_rejection(&rejection, now).because(why);
-    if matches!(rejection, Rejection::LockHeld(_)) && is_in_shortest_hold(app, contention).await {
-        return refusal.in_shortest_hold();
+    if !matches!(rejection, Rejection::LockHeld(_)) {
+        return refusal;
     }
-    refusal
+    if asked.is_scheduled {
+        if let Some(run) = app.service.last_tick(&contention.name).filter(|it| it.how.is_none()) {
+            return refusal.with_tick(&run);
+        }
+        if app.service.is_held_for_minimum(&contention.name) {
+            return refusal.in_shortest_hold();
+        }
+    }
+    if is_in_shortest_hold(app, contention).await { refusal.in_shortest_hold() } else { refusal }
+}
+
+/// The rejection of a take-over whose wait would end before the former holders have stopped. The
+/// state machine reports when the lock would open, although the lock may not be closed now.
+async fn wait_too_short<R: Replicator>(
+    app: &App<R>,
+    found: &Contention,
+    now: LeaseTime,
+) -> Refusal {
+    let opens_in_ms = found.closed_until.map_or(0, |until| until.ms_since(now));
+    let seen = app.service.read_stale(app.caller(), ask::lock(found.name.clone(), 0)).await;
+    let closed_until = seen.ok().and_then(|(reply, _)| reply.body.closed_until);
+    let actual = Contention { closed_until, ..found.clone() };
+    Refusal::take_over_too_short(&actual, opens_in_ms, now).because(app.why(&actual, now).await)
 }
 
 /// Whether a lock is closed only because its last holder released it early, as far as this node knows.
@@ -111,6 +139,10 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
     }
     let seen = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
     let Ok((Reply { body: view, .. }, _)) = seen else { return false };
+    if view.closed_until.is_none() {
+        // The lock is closed only for this request, because a tick ran within its minimum hold.
+        return app.service.last_tick(&view.name).is_some_and(|run| !run.has_failed());
+    }
     view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
 }
 

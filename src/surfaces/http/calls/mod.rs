@@ -22,6 +22,7 @@ pub(super) mod plans;
 pub(super) mod records;
 pub(super) mod sessions;
 pub(super) mod sse;
+pub(super) mod ticks;
 pub(super) mod tokens;
 pub(super) mod wait;
 pub(super) mod watch;

@@ -3,14 +3,18 @@
 //! The identity of a holder comes from the credential, never from the request. Its name is also written into the metadata of
 //! each lease, where people read it.
 
-use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs};
-use oarlock_core::history::PastGrant;
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs, TtlScope};
+use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::ids::{HolderName, Metadata, Reason};
+use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
 use oarlock_core::time::HolderTtl;
 use oarlock_service::caller::Caller;
+use oarlock_service::replicator::Replicator;
 
+use crate::http::app::App;
 use crate::http::wire::error::Refusal;
+use crate::http::wire::name;
 use crate::http::wire::translate::{self, IDENTITY_KEY};
 
 /// The fields of a request that say how long its lease lives, and whose it is.
@@ -29,8 +33,8 @@ pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, Refusal
 
 /// The holder that a request names. Leaves the fields as those of an ordinary request for the new lease: with an owner, and
 /// without the TTL if that belongs to the holder.
-pub(crate) fn holder(
-    caller: &Caller,
+pub(crate) fn holder<R: Replicator>(
+    app: &App<R>,
     terms: &wire::Terms,
     fields: LeaseFields<'_>,
 ) -> Result<Option<AsHolder>, Refusal> {
@@ -38,14 +42,26 @@ pub(crate) fn holder(
     let is_inside = terms.inside == Some(true);
     let only_if_held = terms.held == Some(true);
     let is_background = terms.background == Some(true);
+    let is_inherited = terms.inherited == Some(true);
+    if terms.enclosing.is_some() && !is_inherited {
+        return refused("`enclosing` needs `inherited`");
+    }
+    if is_inherited && (!is_inside || only_if_held) {
+        return refused("`inherited` needs `inside`, and cannot be combined with `held`");
+    }
     let Some(name) = &terms.holder else {
-        let flags = [("inside", is_inside), ("held", only_if_held), ("background", is_background)];
+        let flags = [
+            ("inside", is_inside),
+            ("held", only_if_held),
+            ("background", is_background),
+            ("ttl_scope", terms.ttl_scope.is_some()),
+        ];
         return match flags.iter().find(|(_, is_set)| *is_set) {
             Some((field, _)) => refused(&format!("`{field}` needs `as` with the name of a holder")),
             None => Ok(None),
         };
     };
-    let id = holder_id(caller, name)?;
+    let id = holder_id(app.caller(), name)?;
     let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
     if session_id.is_some() {
         return refused("send either `as` or `session_id`: each of them keeps the lease alive");
@@ -59,22 +75,43 @@ pub(crate) fn holder(
         );
     }
     let kind = match (is_inside, *ttl_ms) {
+        (true, _) if terms.ttl_scope.is_some() => {
+            return refused("send either `inside` or `ttl_scope`: an inside lease has its own TTL");
+        }
+        (true, TtlMs::Ms(_)) if is_inherited => inherited(terms)?,
         (true, TtlMs::Ms(_)) => LeaseKind::Inside,
         (true, TtlMs::Absent | TtlMs::Forever) => {
             return refused("`inside` needs `ttl_ms` with a number of milliseconds");
         }
-        (false, TtlMs::Absent) if !only_if_held => {
-            return refused(
-                "`ttl_ms` is missing: send how long the holder lives without a use of its name, or null for no expiry",
-            );
-        }
         (false, ttl) => {
             *ttl_ms = TtlMs::Forever;
-            LeaseKind::Kept { ttl: holder_ttl(ttl)?, is_background }
+            let ttl = match (ttl, terms.ttl_scope) {
+                // Level 6 supports only this case without a TTL.
+                (TtlMs::Absent, _)
+                    if only_if_held && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) =>
+                {
+                    NewHolderTtl::Keep
+                }
+                (TtlMs::Absent, _) => NewHolderTtl::Default,
+                (TtlMs::Forever, Some(TtlScope::Lock)) => NewHolderTtl::Exempt,
+                (TtlMs::Ms(ms), Some(TtlScope::Lock)) => NewHolderTtl::AtLeast(HolderTtl::new(ms)?),
+                (ttl, _) => holder_ttl(ttl)?,
+            };
+            LeaseKind::Kept { ttl, is_background }
         }
     };
     owner.get_or_insert_with(|| name.clone());
     Ok(Some(AsHolder { id, kind, only_if_held }))
+}
+
+fn inherited(terms: &wire::Terms) -> Result<LeaseKind, Refusal> {
+    let ids = terms.enclosing.as_deref().unwrap_or_default();
+    if ids.len() > ENCLOSING_LEASES_MAX {
+        let detail = format!("`enclosing` has more than {ENCLOSING_LEASES_MAX} lease ids");
+        return Err(Refusal::bad_request(detail));
+    }
+    let enclosing = ids.iter().map(|id| name::lease_id(id)).collect::<Result<_, _>>()?;
+    Ok(LeaseKind::Inherited { enclosing })
 }
 
 pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, Refusal> {
@@ -121,11 +158,16 @@ pub(crate) fn labelled(metadata: Metadata, holder: &AsHolder) -> Result<Metadata
     })
 }
 
-/// Whether a grant in the history was that of this holder, and not of another identity that used the same name.
-pub(crate) fn was_of(grant: &PastGrant, holder: &HolderId) -> bool {
-    let text = |key| translate::text_of(&grant.metadata, key);
-    text(HOLDER_KEY).as_deref() == Some(holder.name.as_str())
-        && text(IDENTITY_KEY) == identity_mark(holder)
+/// Whether a lease with this metadata belongs to the holder, and not to another identity that uses
+/// the same name.
+pub(crate) fn is_of(metadata: &Metadata, holder: &HolderId) -> bool {
+    has_name_of(metadata, holder)
+        && translate::text_of(metadata, IDENTITY_KEY) == identity_mark(holder)
+}
+
+/// Whether a lease with this metadata belongs to any holder with the same name.
+pub(crate) fn has_name_of(metadata: &Metadata, holder: &HolderId) -> bool {
+    translate::text_of(metadata, HOLDER_KEY).as_deref() == Some(holder.name.as_str())
 }
 
 fn identity_mark(holder: &HolderId) -> Option<String> {

@@ -1,19 +1,31 @@
-//! The script lines of named holders, take-overs and edits.
+//! The script lines of named holders, take-overs, edits and ticks.
 
-use oarlock_core::command::{AcquireAs, Command, LeaseTerm};
-use oarlock_core::ids::{AccountId, HolderName, LeaseId, Reason, Token};
+use oarlock_core::command::{AcquireAs, AcquireOnce, Command, JobStart, LeaseTerm};
+use oarlock_core::ids::{AccountId, HolderName, LeaseId, Reason, RequestId, Token};
 use oarlock_core::named::{
-    AcquireWith, AsHolder, Edit, EditTarget, HandOverTo, HolderId, LeaseKind, NewEnd, NewHolderTtl,
-    ReleaseHolder, RenewHolder, TakeOver, TransactAs,
+    AcquireWith, AsHolder, Edit, EditTarget, HandOverTo, HolderAction, HolderId, HolderRequest,
+    LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder, TakeOver, TransactAs,
 };
-use oarlock_core::time::{HolderTtl, MaxHold};
+use oarlock_core::time::{HolderTtl, MaxHold, Period};
 
 use super::{Words, duration_ms, hand_over, many, name, number, terms, transact};
 
-/// `keep db:1 as=run …`, `inside db:2 as=run …` and `with db:3 …` read as `as` does. The last one has no holder.
+/// `keep db:1 as=run …`, `inside db:2 as=run …`, `inherit db:3 as=run in=2 …`, `with db:4 …` and
+/// `once db:5 period=10s at=12s …` take the same options as `as`. The last two have no holder.
 pub(super) fn command(words: &mut Words) -> Command {
     match words.plain(0) {
-        "keep" | "inside" | "with" => Command::AcquireWith(Box::new(acquire_with(words))),
+        "keep" | "inside" | "inherit" | "with" => {
+            Command::AcquireWith(Box::new(acquire_with(words)))
+        }
+        "once" => {
+            let mut ms = |name| duration_ms(words.take(name).expect("a period and a start"));
+            let start = JobStart {
+                period: Period::new(ms("period")).expect("a period"),
+                wall_ms: ms("at"),
+            };
+            let asked = AcquireAs { terms: terms(words), request: many(words) };
+            Command::AcquireOnce(Box::new(AcquireOnce { asked, start }))
+        }
         "hand-over-to" => {
             let ttl = holder_ttl(words.take("ttl").unwrap_or("10s"));
             let mut hand_over = hand_over(words);
@@ -24,18 +36,31 @@ pub(super) fn command(words: &mut Words) -> Command {
             transact: transact(words),
             holder: holder(words),
         })),
-        "renew-holder" => Command::RenewHolder(Box::new(RenewHolder {
-            holder: holder(words),
-            ttl: holder_ttl(words.take("ttl").unwrap_or("keep")),
-            lock: words.take("lock").map(name),
-        })),
-        "release-holder" => Command::ReleaseHolder(Box::new(ReleaseHolder {
-            holder: holder(words),
-            lock: words.take("lock").map(name),
-        })),
+        "renew-holder" => {
+            let ttl = holder_ttl(words.take("ttl").unwrap_or("keep"));
+            let renew =
+                RenewHolder { holder: holder(words), ttl, lock: words.take("lock").map(name) };
+            match words.take("request") {
+                Some(id) => with_id(id, HolderAction::Renew(renew)),
+                None => Command::RenewHolder(Box::new(renew)),
+            }
+        }
+        "release-holder" => {
+            let release =
+                ReleaseHolder { holder: holder(words), lock: words.take("lock").map(name) };
+            match (words.take("request"), words.take("abandoned")) {
+                (Some(id), None) => with_id(id, HolderAction::Release(release)),
+                (Some(id), Some(_)) => with_id(id, HolderAction::ReleaseAbandoned(release)),
+                (None, _) => Command::ReleaseHolder(Box::new(release)),
+            }
+        }
         "edit" => Command::Edit(Box::new(edit(words))),
         other => panic!("unknown command {other}: {}", words.line),
     }
+}
+
+fn with_id(id: &str, action: HolderAction) -> Command {
+    Command::HolderRequest(Box::new(HolderRequest { request_id: RequestId(number(id)), action }))
 }
 
 /// `run` without access control, `7/run` for identity 7.
@@ -51,11 +76,16 @@ fn holder(words: &mut Words) -> HolderId {
     holder_id(words.take("as").expect("a holder"))
 }
 
+/// `5s` and `none` are explicit. `5s+` and `exempt` apply to the requested locks.
 fn holder_ttl(text: &str) -> NewHolderTtl {
-    match text {
-        "keep" => NewHolderTtl::Keep,
-        "none" => NewHolderTtl::Never,
-        ttl => NewHolderTtl::Ms(HolderTtl::new(duration_ms(ttl)).expect("a valid TTL")),
+    let ttl = |text| HolderTtl::new(duration_ms(text)).expect("a valid TTL");
+    match (text, text.strip_suffix('+')) {
+        ("keep", _) => NewHolderTtl::Keep,
+        ("none", _) => NewHolderTtl::Never,
+        ("default", _) => NewHolderTtl::Default,
+        ("exempt", _) => NewHolderTtl::Exempt,
+        (_, Some(least)) => NewHolderTtl::AtLeast(ttl(least)),
+        (_, None) => NewHolderTtl::Ms(ttl(text)),
     }
 }
 
@@ -71,6 +101,10 @@ fn acquire_with(words: &mut Words) -> AcquireWith {
             is_background: words.take("background").is_some(),
         }),
         "inside" => Some(LeaseKind::Inside),
+        "inherit" => {
+            let ids = words.take("in").into_iter().flat_map(|ids| ids.split(','));
+            Some(LeaseKind::Inherited { enclosing: ids.map(|id| LeaseId(number(id))).collect() })
+        }
         _ => None,
     };
     let mut asked = AcquireAs { terms: terms(words), request: many(words) };

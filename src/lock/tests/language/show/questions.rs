@@ -31,6 +31,11 @@ fn records(machine: &Machine, prefix: &str) -> Vec<String> {
     lines.chain([last]).collect()
 }
 
+fn lock_delay(machine: &Machine, lock: &str) -> String {
+    let until = machine.lock_delay_until(&name(lock));
+    until.map_or_else(|| "none".to_string(), |until| format!("until {}", stamp(until)))
+}
+
 fn holder_named(machine: &Machine, name: &str) -> Vec<String> {
     let view = machine.named_holder(&holder_id(name));
     view.map_or_else(|| vec!["unknown".to_string()], |view| named_holder(&view))
@@ -65,6 +70,7 @@ pub(crate) fn answer(machine: &Machine, question: &str) -> Vec<String> {
             let waiters_max = words.take("waiters").map_or(100, number);
             lock(&machine.lock(&name(words.plain(1)), holders_max, waiters_max))
         }
+        "delay" => vec![lock_delay(machine, words.plain(1))],
         "minimum" => {
             vec![machine.is_in_shortest_hold(&name(words.plain(1)), machine.now()).to_string()]
         }

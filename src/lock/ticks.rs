@@ -1,0 +1,190 @@
+//! Ticks: several machines start a job on one schedule, and one of them runs each tick.
+//!
+//! A cooldown cannot do this. After a late start it is still running when the next tick is due, and
+//! it stands still with the lease clock during an outage. A lock therefore remembers when its last
+//! run started by the scheduler's wall clock, and [`JobStart::is_new_tick`] compares the two times.
+//! The lock itself is not closed between runs, so a request without a schedule can rerun a failed
+//! job, and does not affect the next tick.
+//!
+//! The record is kept for one period of lease time, or while the run lasts. That bounds the damage
+//! of a wrong clock.
+
+use alloc::boxed::Box;
+
+use crate::command::{AcquireOnce, Claim, JobStart, Mode};
+use crate::deadlines::Due;
+use crate::ids::LockName;
+use crate::limits::count;
+use crate::lock_request::LockRequest;
+use crate::machine::{ApplyStep, Machine};
+use crate::outcome::{Contention, EndReason, Rejection, Ruling, TickRun};
+use crate::row_key::RowKey;
+use crate::table::Seat;
+use crate::time::Wait;
+use crate::usage::Counted;
+
+/// The shortest period for which the hour that daylight saving time skips is not a tick of its own.
+const CLOCK_CHANGE_PERIOD_MS_MIN: u64 = 2 * 3_600_000;
+/// That hour, and five minutes for a late start before it.
+const CLOCK_CHANGE_MS: u64 = 65 * 60_000;
+
+/// By how much the record of a run is extended each time that it would expire while the run lasts.
+const RUNNING_KEPT_MS: u64 = 60_000;
+
+impl JobStart {
+    /// Whether this start belongs to a later tick than the run that started at `last_ms`.
+    ///
+    /// Periods are aligned to the Unix epoch, as most schedules are. A start in the same period as
+    /// the last run is a new tick only if almost a whole period has passed. A start in a later
+    /// period is one unless it follows the last run so closely that both could be starts of one tick
+    /// which lies near the boundary.
+    pub fn is_new_tick(self, last_ms: u64) -> bool {
+        let period = self.period.ms();
+        let Some(gap) = self.wall_ms.checked_sub(last_ms) else { return false };
+        let offset = self.wall_ms.checked_rem(period).unwrap_or(0);
+        let tenth = period / 10;
+        let half = period / 2;
+        let gap_min = if gap <= offset {
+            let has_clock_change = period >= CLOCK_CHANGE_PERIOD_MS_MIN;
+            let skipped = if has_clock_change { CLOCK_CHANGE_MS.min(half) } else { 0 };
+            period.saturating_sub(tenth.max(skipped))
+        } else if offset <= tenth {
+            // The start is punctual, so the last run was a late start of the previous tick.
+            tenth
+        } else {
+            half
+        };
+        gap >= gap_min
+    }
+}
+
+impl Machine {
+    /// Grants the locks to a start whose tick has not run, and records the run.
+    pub(crate) fn acquire_once(&mut self, once: &AcquireOnce, step: &mut ApplyStep) -> Ruling {
+        let request = LockRequest { wait: Wait::NONE, ..LockRequest::from(&once.asked) };
+        let is_valid =
+            request.claims().iter().all(|claim| claim.mode == Mode::Exclusive) && !request.is_any();
+        let (Some(first), true) = (request.claims().first(), is_valid) else {
+            return Err(Rejection::ClaimsInvalid);
+        };
+        let LockRequest { request_id, fingerprint, .. } = request;
+        if let Some(outcome) = self.repeat(request_id, first.lease_id, fingerprint, step)? {
+            return Ok(outcome);
+        }
+        for claim in request.claims() {
+            self.tick_is_new(&claim.name, once.start)?;
+        }
+        if self.tick_count.saturating_add(self.new_ticks(once)) > self.limits.leases_max {
+            return Err(Rejection::LeasesFull { limit: count(self.limits.leases_max) });
+        }
+        let ruling = self.acquire(&request, step);
+        match &ruling {
+            Ok(_) => request.claims().iter().for_each(|claim| self.begin_tick(claim, once.start)),
+            // A start never waits. As for any acquire, a wait makes the rejection final: a delayed
+            // copy of the request cannot take the lock, and the tick, without its client.
+            Err(Rejection::LockHeld(_) | Rejection::Frozen(_))
+                if once.asked.request.wait > Wait::NONE =>
+            {
+                self.remember_without_lease(&request, first, EndReason::WaitTimeout);
+            }
+            Err(_) => {}
+        }
+        ruling
+    }
+
+    /// The run of the last tick of a lock, while the lock remembers it.
+    pub fn last_tick(&self, name: &LockName) -> Option<&TickRun> {
+        self.table.locks.get(name)?.rare().tick.as_deref()
+    }
+
+    /// Rejects a start whose tick another start has taken.
+    pub fn tick_is_new(&self, name: &LockName, start: JobStart) -> Result<(), Rejection> {
+        match self.last_tick(name).filter(|run| !start.is_new_tick(run.started_wall_ms)) {
+            Some(run) => {
+                Err(Rejection::TickTaken { name: name.clone(), run: Box::new(run.clone()) })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The number of locks of a request that do not remember a tick yet.
+    pub(crate) fn new_ticks(&self, once: &AcquireOnce) -> usize {
+        let claims = once.asked.request.claims.iter();
+        claims.filter(|claim| self.last_tick(&claim.name).is_none()).count()
+    }
+
+    /// Clients of earlier releases implement a schedule with a minimum hold time. This rejects them
+    /// as if the last run had used that minimum too, so that a job does not run twice while its
+    /// machines are being upgraded.
+    pub(crate) fn no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+        let Some(min_hold) = request.terms.and_then(|terms| terms.min_hold) else { return Ok(()) };
+        if request.may_wait() || request.link.is_some() {
+            return Ok(());
+        }
+        for claim in request.claims() {
+            let lock = self.lock_of(claim, None);
+            let run = lock.rare().tick.as_deref();
+            let closed_until = run.map(|run| run.granted_at.plus_ms(min_hold.ms()));
+            let is_available = lock.holders.is_empty() && lock.rare().closed_until.is_none();
+            if is_available && closed_until > Some(self.clock) {
+                let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
+                return Err(Rejection::LockHeld(Box::new(found)));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_tick(&mut self, claim: &Claim, start: JobStart) {
+        let Some(lease) = self.table.leases.get(&claim.lease_id) else { return };
+        let Some((token, lock)) = lease.token().zip(self.table.locks.at_mut(lease.lock)) else {
+            return;
+        };
+        let kept_until = self.clock.plus_ms(start.period.ms());
+        let run = TickRun {
+            owner: lease.owner.clone(),
+            token,
+            started_wall_ms: start.wall_ms,
+            granted_at: self.clock,
+            kept_until,
+            how: None,
+        };
+        match lock.change_rare(|rare| rare.tick.replace(Box::new(run))) {
+            Some(before) => self.deadlines.remove(before.kept_until, Due::Tick(claim.name.clone())),
+            None => self.tick_count = self.tick_count.saturating_add(1),
+        }
+        self.deadlines.add(kept_until, Due::Tick(claim.name.clone()));
+        self.changes.changed(RowKey::Tick(claim.name.clone()));
+    }
+
+    /// Records how a grant ended, if it was the run of the last tick.
+    pub(crate) fn end_tick(&mut self, ended: &Seat, how: EndReason) {
+        if let Some(lock) = self.table.locks.at_mut(ended.lock)
+            && lock.rare().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
+        {
+            lock.change_rare(|rare| rare.tick.iter_mut().for_each(|run| run.how = Some(how)));
+            self.changes.changed(RowKey::Tick(ended.name.clone()));
+        }
+    }
+
+    /// Forgets the last tick of a lock, unless its run still holds the lock: later starts have to
+    /// learn that it is the previous tick which blocks them. The caller has removed the deadline.
+    pub(crate) fn expire_tick(&mut self, name: &LockName) {
+        let Some(place) = self.table.locks.find(name) else { return };
+        let Some(lock) = self.table.locks.at_mut(place) else { return };
+        let kept_until = self.clock.plus_ms(RUNNING_KEPT_MS);
+        if lock.rare().tick.as_ref().is_some_and(|run| run.how.is_none()) {
+            lock.change_rare(|rare| {
+                rare.tick.iter_mut().for_each(|run| run.kept_until = kept_until)
+            });
+            self.deadlines.add(kept_until, Due::Tick(name.clone()));
+            self.changes.changed(RowKey::Tick(name.clone()));
+            return;
+        }
+        if lock.change_rare(|rare| rare.tick.take()).is_some() {
+            self.tick_count = self.tick_count.saturating_sub(1);
+            self.changes.deleted(RowKey::Tick(name.clone()));
+            self.discharge(&Counted::Tick(name.clone()));
+        }
+        self.forget_if_idle(place, name);
+    }
+}
