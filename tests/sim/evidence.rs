@@ -19,7 +19,7 @@ pub(crate) const BUSY: [&str; 4] =
     ["a waiter queued", "an expiry pending", "a renewal in flight", "a snapshot in flight"];
 
 /// Events that must occur somewhere in a range of seeds, besides the faults.
-pub(crate) const REACHED: [&str; 24] = [
+pub(crate) const REACHED: [&str; 27] = [
     "a late piece of an old connection",
     "an old request answered again",
     "a request over two nodes at once",
@@ -40,6 +40,9 @@ pub(crate) const REACHED: [&str; 24] = [
     "a session closed",
     "a lease that joined the grant of its holder",
     "a holder that expired after a renewal",
+    "a command of a holder lost with a lock-delay",
+    "a nested command that joined the enclosing one",
+    "a start skipped because its tick had run",
     "a watcher told of a gap",
     "a leader replaced with all else healthy",
     "a member removed",

@@ -135,7 +135,10 @@ impl Client {
     /// reopens a closed lock. Sometimes deletes the value of a lock instead.
     pub(super) async fn operate(&mut self) {
         if self.random.per_mille(200) {
-            return self.freeze().await;
+            let one = name_of(self.random.within(0, self.locks));
+            let all = LockName::new("lock/").expect("a prefix");
+            let covered = if self.random.per_mille(500) { all } else { one };
+            return self.freeze(covered).await;
         }
         let name = name_of(self.random.within(0, self.locks));
         if self.random.per_mille(300) {
@@ -164,13 +167,10 @@ impl Client {
         self.ask(Call::Propose(command), PATIENT, conclude).await;
     }
 
-    /// Freezes one lock or all of them for a moment.
-    async fn freeze(&mut self) {
+    /// Freezes a lock or a prefix for a moment.
+    pub(super) async fn freeze(&mut self, covered: LockName) {
         self.claims += 1;
         let label = format!("c{}-{}", self.id, self.claims);
-        let one = name_of(self.random.within(0, self.locks));
-        let all = LockName::new("lock/").expect("a prefix");
-        let covered = if self.random.per_mille(500) { all } else { one };
         let request = AcquireMany {
             claims: vec![Claim {
                 lease_id: LeaseId(self.random.next_u128()),

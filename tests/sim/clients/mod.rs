@@ -8,6 +8,7 @@ mod holding;
 mod named;
 mod probe;
 mod sessions;
+mod ticks;
 mod watcher;
 mod work;
 

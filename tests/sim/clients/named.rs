@@ -1,4 +1,5 @@
-//! Jobs that share the names of a few holders. They keep locks, work inside them, renew and release by name, and vanish.
+//! Jobs that share the names of a few holders. They keep locks, run commands under them with an
+//! explicit or an inherited name, use a pool, renew and release by name, and crash.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use oarlock_core::ids::{
     HolderName, LeaseId, LockName, Metadata, Owner, Payload, Reason, RequestId,
 };
 use oarlock_core::named::{
-    AcquireWith, AsHolder, HOLDER_KEY, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder,
-    RenewHolder, Role, TakeOver, TransactAs,
+    AcquireWith, AsHolder, HOLDER_KEY, HolderAction, HolderId, HolderRequest, LeaseKind,
+    NewHolderTtl, ReleaseHolder, RenewHolder, Role, TakeOver, TransactAs,
 };
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
 use oarlock_core::terms::Terms;
@@ -23,63 +24,101 @@ use tokio::time::sleep;
 use super::Outside;
 use super::conclude::outcome;
 use super::work::{Client, PATIENT};
-use crate::invariants::{ByName, HOLDER_TTL_MS, NAMED, Told};
+use crate::invariants::joins::{BUILD_KEY, ENCLOSING_KEY, JOB_LOCK, KIND_KEY, POOL};
+use crate::invariants::{ByName, DELAY_KEY, HOLDER_TTL_MS, NAMED, Told};
 use crate::random::Random;
 use crate::trace::lock;
 
 const HOLDERS: [&str; 3] = ["run-1", "run-2", "run-3"];
 const LOCKS: [&str; 2] = ["a", "b"];
+/// A lock that is kept with a short TTL, which must not apply to the other locks of its holder.
+const BRIEF_LOCK: &str = "brief";
+const BRIEF_TTL_MS: u64 = 300;
 
 impl Client {
     pub(crate) async fn run_by_name(mut self) {
         while !self.stop.load(Ordering::Relaxed) {
-            sleep(Duration::from_millis(self.random.within(50, 900))).await;
+            sleep(Duration::from_millis(self.random.within(50, 600))).await;
             let name = *self.random.pick(&HOLDERS);
-            let holder = holder_id(name);
-            let command = match self.random.within(0, 20) {
-                0..6 => {
-                    let kind = kept(self.random.per_mille(250));
-                    self.acquire_by_name(name, kind)
+            match self.random.within(0, 20) {
+                0..2 => self.start_tick().await,
+                2 => self.freeze(lock_name(LOCKS[0])).await,
+                3..5 => self.run_nested(name).await,
+                _ => {
+                    let command = self.command_by_name(name);
+                    let is_inside = matches!(&command, Command::AcquireWith(with)
+                        if with.asked.request.term != LeaseTerm::Forever);
+                    let grants = self.send_by_name(name, command).await;
+                    if is_inside {
+                        self.work_inside(grants).await;
+                    }
                 }
-                6..12 => self.acquire_by_name(name, LeaseKind::Inside),
-                12..16 => {
-                    let renew = RenewHolder { holder, ttl: NewHolderTtl::Keep, lock: None };
-                    Command::RenewHolder(Box::new(renew))
-                }
-                16..18 => Command::ReleaseHolder(Box::new(ReleaseHolder { holder, lock: None })),
-                _ => bind(holder, &mut self.random),
-            };
-            let is_inside = matches!(&command, Command::AcquireWith(with)
-                if with.asked.request.term != LeaseTerm::Forever);
-            let hangs_up = self.random.per_mille(100);
-            let patience = if hangs_up {
-                Duration::from_millis(self.random.within(1, 1_500))
-            } else {
-                PATIENT
-            };
-            let told =
-                self.ask(Call::Propose(command), patience, |reply| conclude(name, reply)).await;
-            if let (true, Told::ByName { what: ByName::Granted(grants), .. }) = (is_inside, told) {
-                self.work_inside(grants).await;
             }
         }
     }
 
-    fn acquire_by_name(&mut self, name: &str, kind: LeaseKind) -> Command {
+    fn command_by_name(&mut self, name: &str) -> Command {
+        let holder = holder_id(name);
         let random = &mut self.random;
-        let locks = if random.per_mille(200) { LOCKS.to_vec() } else { vec![*random.pick(&LOCKS)] };
-        let mode = if random.per_mille(400) { Mode::Shared } else { Mode::Exclusive };
-        let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
-        let mut with = request(name, kind, &locks, mode, wait_ms, random);
-        if locks.len() == 1 && random.per_mille(80) {
-            let reason = Reason::new("outage").expect("a reason");
-            with.take_over = Some(TakeOver { reason, is_now: random.per_mille(500) });
-        }
+        let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
+        let with = match random.within(0, 26) {
+            0..6 => deployment(name, kept(random.per_mille(250)), self.outside.now.ms(), random),
+            6..10 => deployment(name, LeaseKind::Inside, self.outside.now.ms(), random),
+            10..13 => deployment(name, inherited, self.outside.now.ms(), random),
+            13..17 => {
+                let kind = if random.per_mille(300) { kept(false) } else { inherited };
+                let mut with = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
+                with.asked.terms.is_any = true;
+                with
+            }
+            17 => {
+                let ttl = NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("a TTL"));
+                let kind = LeaseKind::Kept { ttl, is_background: false };
+                request(name, kind, &[BRIEF_LOCK], Mode::Shared, 0, random)
+            }
+            18..22 => {
+                let renew = RenewHolder { holder, ttl: NewHolderTtl::Keep, lock: None };
+                return Command::RenewHolder(Box::new(renew));
+            }
+            22..24 => {
+                let action = HolderAction::Release(ReleaseHolder { holder, lock: None });
+                let request_id = RequestId(random.next_u128());
+                return Command::HolderRequest(Box::new(HolderRequest { request_id, action }));
+            }
+            _ => return bind(holder, random),
+        };
         Command::AcquireWith(Box::new(with))
     }
 
-    /// Holds inside leases for a moment, and mostly releases them.
-    async fn work_inside(&mut self, grants: Vec<Grant>) {
+    /// Sends a command, sometimes without waiting for its response. Returns the leases that it got.
+    async fn send_by_name(&mut self, name: &str, command: Command) -> Vec<Grant> {
+        let hangs_up = self.random.per_mille(100);
+        let patience =
+            if hangs_up { Duration::from_millis(self.random.within(1, 1_500)) } else { PATIENT };
+        match self.ask(Call::Propose(command), patience, |reply| conclude(name, reply)).await {
+            Told::ByName { what: ByName::Granted(grants), .. } => grants,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Runs a command with an inherited name, whose script asks for the same lock again.
+    async fn run_nested(&mut self, name: &str) {
+        let mut grants: Vec<Grant> = Vec::new();
+        for _ in 0..2 {
+            let enclosing = grants.iter().map(|grant| grant.lease_id).collect();
+            let kind = LeaseKind::Inherited { enclosing };
+            let mut with =
+                request(name, kind, &[JOB_LOCK], Mode::Exclusive, 1_500, &mut self.random);
+            if let Some(outer) = grants.first() {
+                note(&mut with, ENCLOSING_KEY, outer.token.0);
+            }
+            grants.extend(self.send_by_name(name, Command::AcquireWith(Box::new(with))).await);
+        }
+        self.work_inside(grants).await;
+    }
+
+    /// Holds leases for a moment, and usually releases them.
+    pub(super) async fn work_inside(&mut self, grants: Vec<Grant>) {
         sleep(Duration::from_millis(self.random.within(0, 600))).await;
         for grant in grants {
             if self.random.per_mille(800) {
@@ -94,7 +133,7 @@ impl Client {
 
 /// Takes all locks of the holders. After healing they come free, because no holder outlives its TTL.
 pub(crate) async fn probe_by_name(outside: Outside, mut random: Random) {
-    let locks = [LOCKS[0], LOCKS[1], "state"];
+    let locks = [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, "state"];
     let with = request("probe", kept(false), &locks, Mode::Exclusive, 20_000, &mut random);
     let node = *random.pick(&outside.nodes);
     let call = Call::Propose(Command::AcquireWith(Box::new(with)));
@@ -109,7 +148,7 @@ fn holder_id(name: &str) -> HolderId {
     HolderId { identity: None, name: HolderName::new(name).expect("a name") }
 }
 
-fn lock_name(lock: &str) -> LockName {
+pub(super) fn lock_name(lock: &str) -> LockName {
     LockName::new(&format!("{NAMED}{lock}")).expect("a name")
 }
 
@@ -118,7 +157,38 @@ fn kept(is_background: bool) -> LeaseKind {
     LeaseKind::Kept { ttl, is_background }
 }
 
-fn request(
+/// A request for one or both of [`LOCKS`], sometimes with a lock-delay, a build or a take-over.
+fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> AcquireWith {
+    let locks = if random.per_mille(200) { LOCKS.to_vec() } else { vec![*random.pick(&LOCKS)] };
+    let mode = if random.per_mille(400) { Mode::Shared } else { Mode::Exclusive };
+    let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
+    let mut with = request(name, kind, &locks, mode, wait_ms, random);
+    if random.per_mille(400) {
+        let delay_ms = random.within(200, 1_200);
+        for claim in &mut with.asked.request.claims {
+            claim.lock_delay = LockDelay::new(delay_ms).expect("a delay");
+        }
+        note(&mut with, DELAY_KEY, delay_ms);
+    }
+    if locks.len() == 1 && mode == Mode::Exclusive && random.per_mille(500) {
+        let build = now_ms / 1_000 + random.within(0, 5);
+        with.asked.terms.build = Some(build);
+        note(&mut with, BUILD_KEY, build);
+    }
+    if locks.len() == 1 && random.per_mille(80) {
+        let reason = Reason::new("outage").expect("a reason");
+        with.take_over = Some(TakeOver { reason, is_now: random.per_mille(500) });
+    }
+    with
+}
+
+/// Stores a fact about a request where the invariants find it.
+pub(super) fn note(with: &mut AcquireWith, key: &str, fact: impl std::fmt::Display) {
+    let metadata = &mut with.asked.request.metadata;
+    *metadata = metadata.with(key, &fact.to_string()).expect("metadata");
+}
+
+pub(super) fn request(
     name: &str,
     kind: LeaseKind,
     locks: &[&str],
@@ -132,24 +202,29 @@ fn request(
         mode,
         lock_delay: LockDelay::NONE,
     });
+    let ttl = LeaseTerm::Ttl(Ttl::new(1_500).expect("a TTL"));
+    let (term, kind_name) = match kind {
+        LeaseKind::Kept { .. } => (LeaseTerm::Forever, "kept"),
+        LeaseKind::Inside => (ttl, "inside"),
+        LeaseKind::Inherited { .. } => (ttl, "inherited"),
+    };
     let request = AcquireMany {
         claims: claims.collect(),
         owner: Owner::new(name).expect("an owner"),
-        term: match kind {
-            LeaseKind::Kept { .. } => LeaseTerm::Forever,
-            LeaseKind::Inside => LeaseTerm::Ttl(Ttl::new(1_500).expect("a TTL")),
-        },
+        term,
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: Some(RequestId(random.next_u128())),
         metadata: Metadata::default().with(HOLDER_KEY, name).expect("metadata"),
     };
-    AcquireWith {
+    let mut with = AcquireWith {
         asked: AcquireAs { request, terms: Terms::default() },
         holder: Some(AsHolder { id: holder_id(name), kind, only_if_held: false }),
         take_over: None,
         any_count: None,
-    }
+    };
+    note(&mut with, KIND_KEY, kind_name);
+    with
 }
 
 fn bind(holder: HolderId, random: &mut Random) -> Command {
@@ -170,7 +245,9 @@ fn conclude(name: &str, reply: &Reply) -> Told {
         Some(Outcome::GrantedMany(grants)) => ByName::Granted(grants.clone()),
         Some(Outcome::HolderRenewed(view)) => {
             let kept = view.leases.iter().filter(|lease| {
-                matches!(lease.role, Role::Kept { .. }) && lease.grant.deadline == view.deadline
+                matches!(lease.role, Role::Kept { .. })
+                    && lease.grant.deadline == view.deadline
+                    && lease.grant.name != lock_name(BRIEF_LOCK)
             });
             ByName::Has {
                 all: view.leases.iter().map(|lease| lease.grant.token).collect(),

@@ -25,6 +25,10 @@ impl Invariant for Frozen {
         "frozen"
     }
 
+    fn judges_holders(&self) -> bool {
+        true
+    }
+
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         let mut goes_on: Option<&LockName> = None;
         for event in entry.events {

@@ -12,6 +12,7 @@ mod forced;
 mod freezes;
 mod frozen;
 mod handover;
+pub(crate) mod joins;
 mod late;
 mod metadata;
 mod named;
@@ -19,6 +20,7 @@ mod once;
 mod reads;
 mod refusals;
 mod sessions;
+pub(crate) mod ticks;
 mod tokens;
 mod values;
 mod votes;
@@ -61,6 +63,12 @@ impl<'a> Entry<'a> {
             EventKind::Ended { ended, .. } => Some(ended),
             _ => None,
         })
+    }
+
+    /// Whether the entry ends the lock-delay of a lock.
+    pub(crate) fn reopens(&self, lock: &LockName) -> bool {
+        let mut kinds = self.events.iter().map(|event| &event.kind);
+        kinds.any(|kind| matches!(kind, EventKind::Reopened { name } if name == lock))
     }
 
     pub(crate) fn expiries(&self) -> impl Iterator<Item = &'a Ended> {
@@ -150,6 +158,11 @@ pub(crate) enum Told {
     ByName {
         holder: String,
         what: ByName,
+    },
+    /// A start of this tick was skipped because of the run with this token.
+    TickTaken {
+        tick: u64,
+        token: Token,
     },
     /// A force release ended these grants.
     Forced {
@@ -263,6 +276,8 @@ pub(crate) fn all(evidence: &Evidence) -> Vec<Box<dyn Invariant>> {
         Box::new(values::Values::new(evidence.clone())),
         Box::new(counts::Counts::new(evidence.clone())),
         Box::new(named::Named::new(evidence.clone())),
+        Box::new(joins::Joins::new(evidence.clone())),
+        Box::new(ticks::Ticks::new(evidence.clone())),
         Box::new(watch::Watch::new(evidence.clone())),
     ]
 }

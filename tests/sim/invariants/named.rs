@@ -1,5 +1,6 @@
-//! Named holders: a name has one grant of a lock, and all its clients get that one. The name finds all its grants, whatever
-//! nodes restarted meanwhile. A renewed holder lives for its whole TTL (P3).
+//! Named holders. Apart from commands with an inherited name, a holder has one grant of a lock, and
+//! all its clients get that one. The name finds all its grants, whatever nodes have restarted. A
+//! renewed holder lives for its whole TTL (P3), also if a job keeps another lock for a shorter one.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use oarlock_core::ids::{LockName, Token};
 use oarlock_core::named::HOLDER_KEY;
 use oarlock_core::outcome::{EndReason, Grant};
 
+use super::joins::is_inherited;
 use super::{Answer, Entry, Invariant, Told, noted};
 use crate::evidence::Evidence;
 
@@ -50,6 +52,7 @@ pub(crate) fn is_of_holders(event: &Event) -> bool {
 struct Held {
     holder: String,
     lock: LockName,
+    is_inherited: bool,
     since_ms: u64,
     trusted_until_ms: u64,
 }
@@ -70,7 +73,8 @@ impl Named {
         let holder = noted(grant, HOLDER_KEY).ok_or(format!("{grant:?} has no holder"))?;
         let mut others = self.held.iter();
         if let Some((other, _)) =
-            others.find(|(_, it)| it.holder == holder && it.lock == grant.name)
+            others.find(|(_, it)| it.holder == holder && it.lock == grant.name && !it.is_inherited)
+            && !is_inherited(grant)
         {
             return Err(format!(
                 "{holder} has {} under {other:?} and {:?}",
@@ -80,6 +84,7 @@ impl Named {
         let held = Held {
             holder: holder.to_owned(),
             lock: grant.name.clone(),
+            is_inherited: is_inherited(grant),
             since_ms: at_ms,
             trusted_until_ms: 0,
         };

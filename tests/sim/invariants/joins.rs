@@ -1,0 +1,156 @@
+//! The rules for commands that work under a holder's lock:
+//!
+//! - A command with an inherited name shares the grant of another command only if that encloses it.
+//! - No command starts during the lock-delay of a lost one, or with an older build than has run.
+//! - Two commands never get the same lock of a pool.
+//!
+//! The event of a join does not describe its lease. So this records the state of the lock at the
+//! first event of each lease, and checks it when an outcome shows the lease's metadata.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oarlock_core::event::{EventKind, NoticeKind};
+use oarlock_core::ids::{LeaseId, LockName};
+use oarlock_core::outcome::{EndReason, Grant, Outcome};
+
+use super::{DELAY_KEY, Entry, Invariant, NAMED, is_of_holders, noted};
+use crate::evidence::Evidence;
+
+/// A lock that no holder keeps, and that only commands with an inherited name ask for.
+pub(crate) const JOB_LOCK: &str = "job";
+/// Locks that are only requested as a pool.
+pub(crate) const POOL: [&str; 2] = ["phone-1", "phone-2"];
+
+/// Metadata keys: the kind of the lease, its build, and the token of its enclosing command.
+pub(crate) const KIND_KEY: &str = "kind";
+pub(crate) const BUILD_KEY: &str = "build";
+pub(crate) const ENCLOSING_KEY: &str = "enclosing";
+
+pub(super) fn is_inherited(grant: &Grant) -> bool {
+    noted(grant, KIND_KEY) == Some("inherited")
+}
+
+fn number(grant: &Grant, key: &str) -> Option<u64> {
+    noted(grant, key)?.parse().ok()
+}
+
+/// The state of a lock when a lease began to hold it.
+struct Admission {
+    is_join: bool,
+    in_lock_delay: bool,
+    newest_build: Option<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Joins {
+    evidence: Evidence,
+    admissions: BTreeMap<LeaseId, Admission>,
+    /// The leases that have had a second event, which for a command is its end.
+    ended: BTreeSet<LeaseId>,
+    /// The commands that have received their lease and still hold it.
+    running: BTreeMap<LeaseId, Grant>,
+    in_lock_delay: BTreeSet<LockName>,
+    newest_builds: BTreeMap<LockName, u64>,
+}
+
+impl Joins {
+    pub(super) fn new(evidence: Evidence) -> Self {
+        Self { evidence, ..Self::default() }
+    }
+
+    fn admit(&mut self, lease_id: LeaseId, name: &LockName, is_join: bool) {
+        let in_lock_delay = self.in_lock_delay.contains(name);
+        let newest_build = self.newest_builds.get(name).copied();
+        self.admissions.insert(lease_id, Admission { is_join, in_lock_delay, newest_build });
+    }
+
+    fn end(&mut self, lease_id: LeaseId, has_expired: bool) {
+        self.ended.insert(lease_id);
+        if let Some(grant) = self.running.remove(&lease_id)
+            && has_expired
+            && number(&grant, DELAY_KEY).is_some()
+        {
+            self.evidence.reach("a command of a holder lost with a lock-delay");
+            self.in_lock_delay.insert(grant.name);
+        }
+    }
+
+    fn received(&mut self, grant: &Grant) -> Result<(), String> {
+        let Some(kind) = noted(grant, KIND_KEY) else { return Ok(()) };
+        let build = number(grant, BUILD_KEY);
+        if let Some(build) = build {
+            let newest = self.newest_builds.entry(grant.name.clone()).or_default();
+            *newest = build.max(*newest);
+        }
+        if kind == "kept" {
+            return Ok(());
+        }
+        let admission =
+            self.admissions.get(&grant.lease_id).ok_or(format!("no event: {grant:?}"))?;
+        if admission.in_lock_delay {
+            return Err(format!("a command started during a lock-delay: {grant:?}"));
+        }
+        if build.is_some() && build < admission.newest_build {
+            return Err(format!("build {:?} was followed by {grant:?}", admission.newest_build));
+        }
+        let lock = grant.name.as_str().trim_start_matches(NAMED);
+        if lock == JOB_LOCK && admission.is_join {
+            self.evidence.reach("a nested command that joined the enclosing one");
+            if number(grant, ENCLOSING_KEY) != Some(grant.token.0) {
+                return Err(format!("a command joined a parallel one: {grant:?}"));
+            }
+        }
+        if self.ended.contains(&grant.lease_id) {
+            return Ok(());
+        }
+        self.running.insert(grant.lease_id, grant.clone());
+        let users = self.running.values().filter(|other| other.name == grant.name).count();
+        if POOL.contains(&lock) && users > 1 {
+            return Err(format!("two commands use one lock of a pool: {grant:?}"));
+        }
+        Ok(())
+    }
+}
+
+impl Invariant for Joins {
+    fn name(&self) -> &'static str {
+        "joins"
+    }
+
+    fn judges_holders(&self) -> bool {
+        true
+    }
+
+    fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        for event in entry.events.iter().filter(|event| is_of_holders(event)) {
+            match &event.kind {
+                // A take-over with `now` is granted first, and then opens the lock.
+                EventKind::Granted { grant, queued: false, .. } if entry.reopens(&grant.name) => {
+                    self.in_lock_delay.remove(&grant.name);
+                    self.admit(grant.lease_id, &grant.name, false);
+                }
+                EventKind::Granted { grant, .. } => self.admit(grant.lease_id, &grant.name, false),
+                EventKind::LeaseChanged { lease_id, notice, .. }
+                    if self.admissions.contains_key(lease_id) =>
+                {
+                    let kind = notice.as_ref().map(|notice| notice.kind);
+                    self.end(*lease_id, kind == Some(NoticeKind::CommandExpired));
+                }
+                EventKind::LeaseChanged { lease_id, name, .. } => self.admit(*lease_id, name, true),
+                EventKind::Ended { ended, .. } => {
+                    self.end(ended.lease_id, ended.how == EndReason::Expired);
+                }
+                EventKind::Reopened { name } => drop(self.in_lock_delay.remove(name)),
+                _ => {}
+            }
+        }
+        for outcome in entry.outcomes {
+            match outcome {
+                Outcome::Granted(grant) => self.received(grant)?,
+                Outcome::GrantedMany(all) => all.iter().try_for_each(|it| self.received(it))?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
