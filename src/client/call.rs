@@ -176,14 +176,14 @@ impl Client {
             && call.may_share.load(Relaxed)
             && let Some(answer) = self.ask_shared(call, turn.node, &turn.sent).await
         {
-            let answer = answer.and_then(useful);
+            let answer = answer.and_then(|it| self.useful(it));
             call.may_share.store(answer.is_ok(), Relaxed);
             return answer;
         }
         let (connection, response) = self.begin(call, Purpose::Answers, &turn).await?;
         let answer = whole(response).await?;
         self.nodes.keep(turn.node, connection);
-        useful(answer)
+        self.useful(answer)
     }
 
     /// Sends a request over the connection that calls to the node share. `None` if there is none, or it does not
@@ -241,6 +241,15 @@ impl Client {
         race(&self.nodes, pace, report, attempt).await
     }
 
+    /// Applies [`useful`], but returns `not-upgraded` as final if this client does not wait for it.
+    pub(crate) fn useful(&self, answer: Answer) -> Result<Answer, Lost> {
+        let (status, body) = &answer;
+        let is_final = !self.waits_for_upgrade
+            && *status == StatusCode::SERVICE_UNAVAILABLE
+            && refusal(*status, body).may_be_unsupported();
+        if is_final { Ok(answer) } else { useful(answer) }
+    }
+
     async fn sign_of_life(&self, call: &HttpCall<'_>, turn: Turn) -> Result<HttpConnection, Lost> {
         let (connection, response) = self.begin(call, Purpose::Answers, &turn).await?;
         useful(whole(response).await?)?;
@@ -259,7 +268,7 @@ impl Client {
             let asked =
                 async { whole(connection.send(call.head(), &call.body, &sent).await?).await };
             let answer = match timeout_at(until, asked).await {
-                Ok(answer) => answer.and_then(useful),
+                Ok(answer) => answer.and_then(|it| self.useful(it)),
                 Err(_) => Err(Lost::InDoubt(silent_since(began))),
             };
             match answer {

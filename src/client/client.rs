@@ -58,6 +58,8 @@ pub struct Client {
     pub(crate) renewal_stagger_ms: Arc<AtomicU64>,
     /// How many things are being given back.
     pub(crate) returns: Arc<watch::Sender<usize>>,
+    /// Whether a request that is rejected with `not-upgraded` is retried until its deadline.
+    pub(crate) waits_for_upgrade: bool,
 }
 
 /// A fresh request id. A program that gives its acquire one can repeat it after an unknown outcome, also
@@ -85,7 +87,24 @@ impl Client {
         let renewal_stagger_ms = Arc::new(AtomicU64::new(ms(STAGGER)));
         let options = Arc::new(options);
         let nodes = Arc::new(nodes);
-        Self { options, nodes, renewal_stagger_ms, returns: Arc::default() }
+        Self {
+            options,
+            nodes,
+            renewal_stagger_ms,
+            returns: Arc::default(),
+            waits_for_upgrade: true,
+        }
+    }
+
+    /// Returns a clone that reports `not-upgraded` immediately, as [`ClientError::Refused`]. By
+    /// default, such a request is retried until its deadline. Use the clone for a request that has
+    /// a fallback for older clusters; see [`ClientError::may_be_unsupported`].
+    ///
+    /// [`ClientError::Refused`]: crate::ClientError::Refused
+    /// [`ClientError::may_be_unsupported`]: crate::ClientError::may_be_unsupported
+    #[must_use]
+    pub fn without_upgrade_wait(&self) -> Self {
+        Self { waits_for_upgrade: false, ..self.clone() }
     }
 }
 

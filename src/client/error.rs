@@ -46,6 +46,13 @@ impl ClientError {
         matches!(self, Self::Unreachable(why) if why.contains(NOT_UPGRADED))
     }
 
+    /// Whether the cluster may be too old for a field of the request. An old node responds with
+    /// `bad-request`, and a new node in a cluster with old members with `not-upgraded`. Nothing was
+    /// applied, so the caller can send an older form of the request.
+    pub fn may_be_unsupported(&self) -> bool {
+        matches!(self, Self::Refused(it) if ["bad-request", "not-upgraded"].contains(&it.kind.as_str()))
+    }
+
     /// Whether no repetition can succeed with the certificate that this client has.
     pub(crate) fn is_uncertified(&self) -> bool {
         matches!(self, Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED)

@@ -4,23 +4,27 @@ use std::fmt;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use oarlock_core::limits::WAIT_MS_MAX;
+use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use percent_encoding::utf8_percent_encode;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::call::{HttpCall, Repeat, encode, read};
-use crate::client::{Client, IdFrom, QUERY, request_id};
+use crate::client::{Client, IdFrom, PATH, QUERY, parameter, request_id};
 use crate::error::{AcquireError, ClientError};
 use crate::owner;
 use crate::time::{Trust, ms, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{
-    self, AcquireManyRequest, ClaimRequest, HolderReleased, Lease, Leases, NamedHolder,
+    self, AcquireManyRequest, ClaimRequest, History, HolderReleased, Lease, Leases, NamedHolder,
     ReleaseHolderRequest, RenewHolderRequest, Terms, TtlMs, WhoAmI, WithTerms,
 };
 
-/// Time after which a wait is repeated. Nodes accept waits of an hour, and a repeat before then keeps the place.
+/// Time after which a wait is sent again. Below feature level 7, a wait ends after an hour, and a
+/// new request of the holder before then keeps the queue position.
 const REPEAT_AFTER: Duration = Duration::from_mins(50);
+const RELEASE_PATH: &str = "/v1/holders/release";
 
 /// The calls of one holder with a name. Made by [`Client::holder`].
 ///
@@ -106,27 +110,35 @@ impl HolderClient {
         granted.leases.pop().ok_or_else(|| ClientError::Protocol("no lease in it".to_owned()))
     }
 
-    /// Takes one lock or several, with any terms, and calls `on_queued` with each new place. `wait_ms` may be longer than
-    /// an hour, and the request keeps its place.
+    /// Acquires one or more locks with any terms, and calls `on_queued` with each new queue
+    /// position. The request keeps its position however long it waits. If it has a request id, a
+    /// retry with that id has no second effect.
     pub async fn acquire_locks(
         &self,
         request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        let wait = Duration::from_millis(request.request.wait_ms.unwrap_or_default());
-        let until = since_boot().saturating_add(wait);
+        let mut left_ms = request.request.wait_ms.unwrap_or_default();
+        let until = since_boot().saturating_add(Duration::from_millis(left_ms));
+        // With the caller's id, an ended lease may be the result of an earlier call.
+        let mut may_requeue = request.request.request_id.is_none();
+        let mut named = self.named(request);
+        named.request.grace_ms.get_or_insert(GRACE_MS);
         loop {
-            let left_ms = ms(until.saturating_sub(since_boot()));
-            let mut named = self.named(request.clone());
-            named.request.wait_ms = Some(left_ms.min(WAIT_MS_MAX));
-            named.request.grace_ms.get_or_insert(GRACE_MS);
+            // The server reads a take-over that waits for exactly one hour as one without a limit.
+            let extra_ms = u64::from(left_ms == WAIT_MS_MAX && named.terms.take_over.is_some());
+            named.request.wait_ms = Some(left_ms.min(LONG_WAIT_MS_MAX) + extra_ms);
             let patience = if left_ms > WAIT_MS_MAX { REPEAT_AFTER } else { Duration::MAX };
-            let asking = self.client.acquire_all(&named, IdFrom::Program, &mut on_queued);
-            match timeout(patience, asking).await {
-                Ok(Err(failed)) if since_boot() < until && has_lost_its_place(&failed) => {}
-                Ok(answer) => return answer,
+            let acquiring = self.client.acquire_all(&named, IdFrom::Program, &mut on_queued);
+            match timeout(patience, acquiring).await {
+                Ok(Err(failed))
+                    if may_requeue && since_boot() < until && has_lost_its_place(&failed) => {}
+                Ok(result) => return result,
                 Err(_elapsed) => {}
             }
+            left_ms = ms(until.saturating_sub(since_boot()));
+            named.request.request_id = Some(request_id());
+            may_requeue = true;
         }
     }
 
@@ -163,9 +175,28 @@ impl HolderClient {
         let mut request = RenewHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);
         request.ttl_ms = ttl_ms;
-        // A late copy must not bring an old TTL back.
-        let repeat = if ttl_ms == TtlMs::Absent { Repeat::Freely } else { Repeat::AfterLoss };
-        self.client.send(Method::POST, "/v1/holders/renew", encode(&request)?, repeat).await
+        let path = "/v1/holders/renew";
+        if ttl_ms == TtlMs::Absent {
+            return self.client.send(Method::POST, path, encode(&request)?, Repeat::Freely).await;
+        }
+        // A delayed duplicate must not restore an old TTL.
+        let identified = RenewHolderRequest { request_id: Some(request_id()), ..request.clone() };
+        self.send_once(path, &identified, &request, Repeat::AfterLoss).await
+    }
+
+    /// Returns the grants to this holder among the latest `limit` grants of a lock, newest first.
+    /// Grants to the same name under another identity are left out. Nodes that do not support
+    /// feature level 7 reject the query.
+    pub async fn history(
+        &self,
+        lock: &str,
+        before: Option<u64>,
+        limit: u32,
+    ) -> Result<History, ClientError> {
+        let lock = utf8_percent_encode(lock, PATH);
+        let name = utf8_percent_encode(&self.name, QUERY);
+        let before = parameter("before", before);
+        self.client.get(&format!("/v1/history/{lock}?as={name}&limit={limit}{before}")).await
     }
 
     /// Returns the leases and places of the holder without renewing it; `None` if it has none.
@@ -178,8 +209,8 @@ impl HolderClient {
     }
 
     /// Releases one lock, or without one all locks and freezes of the holder, and leaves their queues. Programs that work
-    /// under them lose them, and such a lock stays closed while they may still be at work. After [`ClientError::Unknown`] the
-    /// caller may repeat it.
+    /// under them lose them, and such a lock stays closed while they may still be at work. The request is
+    /// retried during a failover. After [`ClientError::Unknown`] the caller may repeat it.
     pub async fn release(&self, lock: Option<&str>) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);
@@ -193,18 +224,46 @@ impl HolderClient {
         self.send_release(&request).await
     }
 
+    /// Cleans up after the future of an acquire was dropped. Ends the waits for `lock` that have no
+    /// connection, and a grant that no client has received. Needs feature level 7.
+    pub async fn release_abandoned(&self, lock: &str) -> Result<HolderReleased, ClientError> {
+        let mut request = ReleaseHolderRequest::new(self.name.clone());
+        request.lock = Some(lock.to_owned());
+        request.abandoned = true;
+        request.request_id = Some(request_id());
+        let client = self.client.without_upgrade_wait();
+        client.send(Method::POST, RELEASE_PATH, encode(&request)?, Repeat::Freely).await
+    }
+
     async fn send_release(
         &self,
         request: &ReleaseHolderRequest,
     ) -> Result<HolderReleased, ClientError> {
-        // A second copy could end a lock that the name has taken anew.
-        let body = encode(request)?;
-        self.client.send(Method::POST, "/v1/holders/release", body, Repeat::Never).await
+        // Without the id, a duplicate could end a lock that the holder has acquired since.
+        let identified = ReleaseHolderRequest { request_id: Some(request_id()), ..request.clone() };
+        self.send_once(RELEASE_PATH, &identified, request, Repeat::Never).await
+    }
+
+    /// Sends a request with a request id, which makes it safe to retry. If the cluster is below
+    /// feature level 7, sends `legacy`, the same request without an id, under a stricter policy.
+    async fn send_once<B: Serialize + Sync, T: DeserializeOwned>(
+        &self,
+        path: &str,
+        identified: &B,
+        legacy: &B,
+        legacy_policy: Repeat,
+    ) -> Result<T, ClientError> {
+        let client = self.client.without_upgrade_wait();
+        match client.send(Method::POST, path, encode(identified)?, Repeat::Freely).await {
+            Err(error) if error.may_be_unsupported() => {}
+            result => return result,
+        }
+        self.client.send(Method::POST, path, encode(legacy)?, legacy_policy).await
     }
 
     fn named(&self, mut request: WithTerms<AcquireManyRequest>) -> WithTerms<AcquireManyRequest> {
         request.terms.holder = Some(self.name.clone());
-        request.request.request_id = Some(request_id());
+        request.request.request_id.get_or_insert_with(request_id);
         request
     }
 }

@@ -426,6 +426,36 @@ mod tests {
         assert_eq!(problem.kind, "lease-gone");
     }
 
+    const BAD_REQUEST: &str =
+        r#"{"type":"bad-request","title":"t","status":400,"detail":"d","outcome":"not_done"}"#;
+
+    fn body(request: &str) -> serde_json::Value {
+        serde_json::from_str(request.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
+    }
+
+    #[tokio::test]
+    async fn long_wait_is_one_request_and_is_shortened_for_old_node() {
+        let (address, node) = node(vec![(400, BAD_REQUEST.into()), (200, GRANT.into())]).await;
+        let client = client(vec![address]);
+        let lock = client.lock("a").ttl(Duration::from_secs(1)).wait(Duration::from_hours(3));
+        let acquiring = tokio::spawn(lock.acquire());
+        let requests = node.await.expect("it ended");
+        acquiring.abort();
+        assert!(body(&requests[0])["wait_ms"].as_u64() > Some(2 * 3_600_000), "{requests:?}");
+        assert_eq!(body(&requests[1])["wait_ms"], 3_600_000);
+    }
+
+    #[tokio::test]
+    async fn once_falls_back_to_minimum_hold_on_old_node() {
+        let done = r#"{"type":"lock-held","title":"t","status":409,"detail":"d","outcome":"not_done","in_shortest_hold":true}"#;
+        let (address, node) = node(vec![(400, BAD_REQUEST.into()), (409, done.into())]).await;
+        let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
+        assert!(matches!(result, Ok(None)), "{result:?}");
+        let requests = node.await.expect("it ended");
+        assert_eq!(body(&requests[0])["once"]["period_ms"], 10_000);
+        assert_eq!(body(&requests[1])["min_hold_ms"], 9_000);
+    }
+
     fn with_token(endpoints: Vec<String>, identity: fn(Identity) -> Identity) -> Client {
         let token = Identity::default().with_token("oarkey1-secret").expect("a token");
         Client::new(Options { endpoints, identity: identity(token), ..Options::default() })

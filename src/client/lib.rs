@@ -52,7 +52,7 @@ pub use holder::{Enqueued, HolderClient};
 pub use identity::Identity;
 pub use keeper::Loss;
 pub use lock::LockBuilder;
-pub use once::shortest_hold;
+pub use once::{is_tick_taken, shortest_hold, tick_of_now};
 pub use socket::Socket;
 pub use time::{Trust, since_boot, sleep_until};
 pub use tls::Certified;

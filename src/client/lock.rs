@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use oarlock_core::limits::WAIT_MS_MAX;
+use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use tokio::time::sleep;
 
 use crate::client::{Client, IdFrom, STAGGER, request_id};
@@ -18,8 +18,6 @@ use crate::wire::{AcquireManyRequest, ClaimRequest, Metadata, Mode, Terms, TtlMs
 
 /// How long a lock lives without a renewal if the program does not say.
 pub(crate) const TTL: Duration = Duration::from_secs(30);
-/// Longest wait that nodes accept. A longer one stands in the queue again.
-const WAIT_MAX: Duration = Duration::from_millis(WAIT_MS_MAX);
 
 /// What is called with each new place in a queue.
 type OnQueued = Box<dyn FnMut(Queued) + Send>;
@@ -81,7 +79,8 @@ impl LockBuilder {
         self
     }
 
-    /// How long to wait while others hold the lock. After an hour the request goes to the end of the queue.
+    /// How long to wait while others hold the lock. The request keeps its queue position; below
+    /// feature level 7 only for an hour at a time.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
@@ -219,10 +218,11 @@ impl LockBuilder {
         let until = since_boot().saturating_add(self.wait);
         loop {
             let left = until.saturating_sub(since_boot());
-            let answer = self.ask(left.min(WAIT_MAX)).await;
+            let answer = self.ask(left.min(Duration::from_millis(LONG_WAIT_MS_MAX))).await;
             let Err(ClientError::Refused(problem)) = &answer else { return answer };
             let is_over = match problem.kind.as_str() {
-                "wait-timeout" => left <= WAIT_MAX,
+                // Below feature level 7, a wait ends after an hour.
+                "wait-timeout" => ms(left) <= WAIT_MS_MAX,
                 // The program gave up its place, which it knows from `on_queued`.
                 "lease-gone" if problem.how.as_deref() == Some("released") => true,
                 // No node could be reached for longer than the place in the queue lasted.

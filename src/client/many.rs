@@ -126,6 +126,15 @@ impl Client {
     ) -> Result<(Lease, Trust), ClientError> {
         let mut request = WithTerms { request, terms: Terms::default() };
         request.terms.holder = holder.map(str::to_owned);
+        self.hand_over_with_terms(lease_id, request).await
+    }
+
+    /// Does what [`Client::hand_over_to`] does. Of the terms, `holder` and `ttl_scope` apply.
+    pub async fn hand_over_with_terms(
+        &self,
+        lease_id: &str,
+        mut request: WithTerms<HandOverRequest>,
+    ) -> Result<(Lease, Trust), ClientError> {
         request.request.request_id.get_or_insert_with(request_id);
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));

@@ -1,6 +1,6 @@
-//! A job that one of several programs does in each period.
+//! A scheduled job that several programs start, and that runs once per tick.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
@@ -8,14 +8,21 @@ use crate::guard::LockGuard;
 use crate::lock::TTL;
 use crate::owner;
 use crate::time::ms;
-use crate::wire::{AcquireManyRequest, Cause, ClaimRequest, Terms, TtlMs, WithTerms};
+use crate::wire::{
+    AcquireManyRequest, ClaimRequest, HOLDER_KEY, ONCE_KEY, Once, Problem, ProblemExtensions,
+    Terms, TtlMs, WithTerms,
+};
 
 impl Client {
-    /// Returns a lock to the first program that asks in a period, and `None` to the others: the job runs, or is done.
+    /// Returns the lock to the first program that starts a tick of this period. Returns `None` if
+    /// another program runs or ran this tick, or still runs the previous one.
     ///
-    /// The lock stays closed for nine tenths of `every` after its grant, however short the job is, and for as long as the
-    /// job runs. The last tenth keeps a timer that drifts from missing its next tick. A frozen lock is an error, because
-    /// no program does the job then.
+    /// The cluster decides which starts belong to one tick, so a late start or an outage does not
+    /// cancel the next tick. The result is an error if no program does the job: the lock is
+    /// frozen, reserved or in its lock-delay, or the run of this tick lost it (`tick-failed`). To
+    /// rerun a failed tick, take the lock with [`Client::lock`]; that does not count as a tick.
+    ///
+    /// A cluster below feature level 7 keeps the lock closed for [`shortest_hold`] instead.
     ///
     /// ```no_run
     /// # async fn clean_up(token: u64) {}
@@ -38,23 +45,52 @@ impl Client {
             ..AcquireManyRequest::default()
         };
         owner::sign(&mut request, false, &self.options.identity);
-        let terms = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
-        match self.acquire_locks(WithTerms { request, terms }, |_| {}).await {
+        let terms = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
+        let by_tick = WithTerms { request: request.clone(), terms };
+        let mut result = self.without_upgrade_wait().acquire_locks(by_tick, |_| {}).await;
+        let is_legacy = result.as_ref().is_err_and(|failed| failed.error.may_be_unsupported());
+        if is_legacy {
+            let terms = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
+            result = self.acquire_locks(WithTerms { request, terms }, |_| {}).await;
+        }
+        match result {
             Ok((granted, trust)) => self.keep(granted.leases, trust, None).await.map(Some),
-            Err(failed) if is_done_by_another(&failed) => Ok(None),
+            Err(AcquireError { error: ClientError::Refused(problem), extensions })
+                if is_tick_taken(&problem, &extensions, is_legacy) =>
+            {
+                Ok(None)
+            }
             Err(failed) => Err(failed.error),
         }
     }
 }
 
-/// The shortest hold with which a job runs once in each period of this length, as [`Client::once`] sets it.
+/// The value of [`Terms::once`] for a job with this period that starts now. Retries of the request
+/// must send the same value.
+pub fn tick_of_now(every: Duration) -> Once {
+    #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
+    let now = SystemTime::now();
+    Once::new(ms(every), now.duration_since(UNIX_EPOCH).ok().map(ms))
+}
+
+/// The minimum hold time that replaces ticks below feature level 7: 90 % of the period. The rest
+/// allows for a timer that fires early.
 pub fn shortest_hold(every: Duration) -> Duration {
     every / 10 * 9
 }
 
-/// A lock that is closed because its holder was lost says nothing about the job.
-fn is_done_by_another(failed: &AcquireError) -> bool {
-    let ClientError::Refused(problem) = &failed.error else { return false };
-    let is_closed = problem.why.as_ref().is_some_and(|why| why.cause == Cause::LockDelay);
-    problem.kind == "lock-held" && (!is_closed || failed.extensions.in_shortest_hold)
+/// Whether the rejection of a scheduled job means that another client runs or ran the job.
+///
+/// `is_legacy` says that the request had a minimum hold time instead of [`Terms::once`]. Nodes that
+/// need this form do not mark scheduled runs, so any holder without a name is taken for one.
+pub fn is_tick_taken(problem: &Problem, extensions: &ProblemExtensions, is_legacy: bool) -> bool {
+    let is_scheduled_run = problem.holders.iter().flatten().any(|holder| {
+        holder.metadata.contains_key(ONCE_KEY)
+            || is_legacy && !holder.metadata.contains_key(HOLDER_KEY)
+    });
+    match problem.kind.as_str() {
+        "tick-done" => true,
+        "lock-held" => extensions.tick.is_some() || extensions.in_shortest_hold || is_scheduled_run,
+        _ => false,
+    }
 }

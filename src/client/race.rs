@@ -101,8 +101,9 @@ impl TryReport {
 
 /// A moment that far from now; a span that no clock can hold is as good as none.
 pub(crate) fn after(span: Duration) -> Instant {
-    const YEAR: Duration = Duration::from_hours(365 * 24);
-    Instant::now() + span.min(YEAR)
+    // Longer than the longest wait in a queue, and short enough not to overflow.
+    const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
+    Instant::now() + span.min(TWENTY_YEARS)
 }
 
 /// The reason of a node that is silent since then.

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use oarlock_core::limits::WAIT_MS_MAX;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::call::{HttpCall, Repeat, encode, is_stranger, read, useful};
+use crate::call::{HttpCall, Repeat, encode, is_stranger, read};
 use crate::client::{Client, IdFrom, STAGGER};
 use crate::connection::{Answer, HttpConnection, Lost, Purpose, Sent, is_events, whole};
 use crate::error::{ClientError, refusal};
@@ -70,8 +71,28 @@ enum Begun {
 }
 
 impl Client {
-    /// Sends an acquire, and waits for its answer as long as it asks for.
+    /// Sends an acquire and waits for its response.
+    ///
+    /// Below feature level 7, a wait ends with `wait-timeout` after an hour. New nodes shorten a
+    /// longer wait themselves. Old nodes reject it, so it is shortened here and sent again.
     pub(crate) async fn acquired(
+        &self,
+        path: &str,
+        body: Bytes,
+        wait: Duration,
+        on_queued: OnQueued<'_>,
+        id_from: IdFrom,
+    ) -> Result<Answer, ClientError> {
+        let answer = self.acquired_as_is(path, body.clone(), wait, on_queued, id_from).await?;
+        if answer.0 != StatusCode::BAD_REQUEST || ms(wait) <= WAIT_MS_MAX {
+            return Ok(answer);
+        }
+        let shortened = with_wait(&body, WAIT_MS_MAX)?;
+        let hour = Duration::from_millis(WAIT_MS_MAX);
+        Box::pin(self.acquired_as_is(path, shortened, hour, on_queued, id_from)).await
+    }
+
+    async fn acquired_as_is(
         &self,
         path: &str,
         body: Bytes,
@@ -150,9 +171,8 @@ impl Client {
     /// to the leader when the lock is free again, for a client that has given up. The cluster remembers the id of
     /// a request that waited, however briefly, and answers all copies alike.
     async fn settled(&self, call: &HttpCall<'_>, refused: Answer) -> Result<Answer, ClientError> {
-        let mut body: Value = read(StatusCode::OK, &call.body)?;
-        body["wait_ms"] = SHORTEST_WAIT_MS.into();
-        let mut again = HttpCall::new(Method::POST, call.path, encode(&body)?, Repeat::Freely);
+        let body = with_wait(&call.body, SHORTEST_WAIT_MS)?;
+        let mut again = HttpCall::new(Method::POST, call.path, body, Repeat::Freely);
         again.may_share = false.into();
         match self.answered(&again).await {
             Ok(answer) if answer.0.is_success() => Ok(answer),
@@ -169,7 +189,7 @@ impl Client {
         let node = self.nodes.first(|_| true)?;
         let sent = Sent::default();
         let answer = match timeout(STAGGER, self.ask_shared(call, node, &sent)).await {
-            Ok(answer) => answer?.and_then(useful),
+            Ok(answer) => answer?.and_then(|it| self.useful(it)),
             Err(_) => Err(Lost::InDoubt("no answer".to_owned())),
         };
         if answer.is_ok() {
@@ -210,7 +230,7 @@ impl Client {
                 Begun::Waits(begun) => *begun,
             };
             let answer = match timeout_at(until, last_event(&mut events, &mut *on_queued)).await {
-                Ok(answer) => answer.and_then(useful),
+                Ok(answer) => answer.and_then(|it| self.useful(it)),
                 Err(_) => Err(Lost::InDoubt("no answer when the wait was over".to_owned())),
             };
             match answer {
@@ -247,14 +267,21 @@ impl Client {
             [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&answer.0);
         if !has_no_room {
             self.nodes.keep(turn.node, connection);
-            return useful(answer).map(Begun::Over);
+            return self.useful(answer).map(Begun::Over);
         }
         // A proxy may have passed the request on.
-        if matches!(useful(answer), Err(Lost::InDoubt(_))) {
+        if matches!(self.useful(answer), Err(Lost::InDoubt(_))) {
             turn.sent.lose();
         }
         self.ask(call, turn).await.map(Begun::Over)
     }
+}
+
+/// The body of an acquire with another `wait_ms`.
+fn with_wait(body: &[u8], wait_ms: u64) -> Result<Bytes, ClientError> {
+    let mut request: Value = read(StatusCode::OK, body)?;
+    request["wait_ms"] = wait_ms.into();
+    encode(&request)
 }
 
 /// Whether a refusal leaves open what becomes of the request.
