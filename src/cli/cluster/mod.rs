@@ -5,6 +5,7 @@ pub(super) mod deployment;
 pub(super) mod diagnosis;
 pub(super) mod holder;
 mod job;
+pub(super) mod legacy;
 pub(super) mod level;
 pub(super) mod probe;
 pub(super) mod target;

@@ -113,6 +113,19 @@ impl LockRequest {
         }
     }
 
+    /// Whether freezes leave the request fewer locks than it needs.
+    fn is_frozen(&self, places: &BTreeMap<String, QueuePlace>) -> bool {
+        let terms = &self.with.terms;
+        // `--under` bypasses one freeze. Events do not contain the lease ids that would say which.
+        let bypassed = usize::from(terms.under.is_some());
+        let is_blocked = |place: &&QueuePlace| {
+            place.queued.freezes.as_ref().is_some_and(|freezes| freezes.len() > bypassed)
+        };
+        let blocked = places.values().filter(is_blocked).count() as u64;
+        let spare = self.choice().map_or(0, |it| (it.offered as u64).saturating_sub(it.needed));
+        terms.overrides.is_none() && blocked > spare
+    }
+
     /// A copy of this request with a wait, however short. The cluster remembers its id, so that no copy of it that is still
     /// on the way takes a lock later.
     fn remembered(&self) -> Self {
@@ -167,28 +180,29 @@ async fn report(places: &Places, wanted: &LockRequest) -> Infallible {
 
 /// Asks for locks and waits for the answer. A signal that interrupts it takes the request back, so that the next in line
 /// need not wait for its grace. The request has a request id; with `is_new`, no other command uses it.
-/// `on_queued` is called when the request has its first place.
+/// `on_queued` is called whenever the queue position changes, with whether a freeze blocks the request.
 pub(crate) async fn acquire(
     client: &Client,
     wanted: &LockRequest,
     is_new: bool,
-    on_queued: impl FnOnce(),
+    on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Signal>,
 ) -> WaitEnd {
     let places = Places::default();
     let began = Instant::now();
     let remembered = is_new.then(|| wanted.remembered());
     let last = remembered.as_ref().unwrap_or(wanted);
-    let reporting_first_place = async {
-        if places.subscribe().wait_for(|places| !places.is_empty()).await.is_ok() {
-            on_queued();
+    let reporting_places = async {
+        let mut changes = places.subscribe();
+        while changes.changed().await.is_ok() {
+            on_queued(wanted.is_frozen(&changes.borrow_and_update()));
         }
         std::future::pending::<Infallible>().await
     };
     let signal = tokio::select! {
         biased;
         signal = interrupted => signal,
-        never = reporting_first_place => match never {},
+        never = reporting_places => match never {},
         answer = wanted.ask(client, &places) => {
             clear(&places);
             return match answer {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, TtlMs, WithTerms,
-    who,
+    AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, Terms, TtlMs,
+    TtlScope, WithTerms, who,
 };
 use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
@@ -16,10 +16,10 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, default_owner, settle_owner};
-use crate::cli::cluster::deployment;
-use crate::cli::cluster::holder::{OtherLeases, enclosing_leases};
+use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited};
 use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
+use crate::cli::cluster::{deployment, legacy};
 use crate::cli::commands::kept;
 use crate::cli::flags::checks;
 use crate::cli::flags::holder::{OfHolder, needed_by, quoted};
@@ -41,8 +41,9 @@ const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// With --as, a holder with that name keeps the lock: later commands with the name work under it (`oarlock run`), renew
 /// it and release it. A repeat returns the same lease. Each use of the name renews all its locks for --ttl.
 ///
-/// With a name from `OARLOCK_AS`, a new lock never shortens the TTL of the holder. Below an `oarlock run` such a name only
-/// joins the locks that the holder has, with a lease of its own; other locks are taken without the name.
+/// With a name from `OARLOCK_AS`, --ttl and --forever do not shorten the holder's other locks or remove their TTL. Parallel
+/// calls with one name share the lock, so clear the variable for a script that relies on exclusion. Below an `oarlock run`,
+/// such a name only joins the locks that the holder has, with a separate lease; other locks are acquired without the name.
 ///
 /// Example: oarlock acquire deploy/prod --ttl 30s --wait 5m
 ///
@@ -54,7 +55,7 @@ pub(crate) struct Acquire {
     names: Vec<String>,
     #[command(flatten)]
     term: Term,
-    /// Wait in the queue for at most this long; without --as at most 1h
+    /// Wait in the queue for at most this long
     #[arg(short, long, default_value = "0s", default_value_ifs = [("held", "true", "0s"), ("background", "true", "0s"), ("ci", "true", CI_WAIT)], value_parser = time::parse)]
     wait: Duration,
     /// With --as: fail unless the holder still has the lock, instead of taking it anew
@@ -173,21 +174,12 @@ pub(crate) async fn acquire(target: &Target, mut acquire: Acquire) -> Result<(),
     // A script below `oarlock run` may know nothing of the name, and releases what it takes.
     let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
     if !only_joins && let Some(name) = &name {
-        let holder = client.holder(name);
-        let caller = Caller::new(target, acquire.owner.clone(), Some(name.clone()));
-        let ttl_ms = acquire.term.ttl_ms(true)?;
-        let mut wanted = acquire.wanted(ttl_ms);
-        kept::settle_ttl(&holder, &mut wanted, is_inherited).await?;
-        caller.sign(&mut wanted);
-        return kept::take(target, &holder, wanted, |it| kept::granted(it, holder.name())).await;
+        return acquire_kept(target, &client, acquire, name).await;
     }
     if needs_name {
         return Err(needed_by(if acquire.held { "--held" } else { "--background" }));
     }
-    if ms(acquire.wait) > limits::WAIT_MS_MAX {
-        let max = compact(limits::WAIT_MS_MAX);
-        return Err(Failure::usage(format!("--wait is at most {max}; with --as it may be longer")));
-    }
+    acquire.wait = acquire.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
     let ttl_ms = acquire.term.ttl_ms(false)?;
     let wanted = LockRequest { with: acquire.wanted(ttl_ms) };
     let joined = match name {
@@ -205,7 +197,34 @@ pub(crate) async fn acquire(target: &Target, mut acquire: Acquire) -> Result<(),
     Ok(())
 }
 
-/// Takes inside leases, by the rule of `oarlock run` for an inherited name. Returns `None` if the command has to ask without it.
+/// Acquires locks that the holder keeps after this process has ended.
+async fn acquire_kept(
+    target: &Target,
+    client: &Client,
+    acquire: Acquire,
+    name: &str,
+) -> Result<(), Failure> {
+    let caller = Caller::new(target, acquire.owner.clone(), Some(name.to_owned()));
+    let ttl_ms = acquire.term.ttl_ms(true)?;
+    // A script that only inherits the name does not know the holder's other locks.
+    let is_for_lock_only = acquire.term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
+    let mut wanted = acquire.wanted(ttl_ms);
+    wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
+    caller.sign(&mut wanted);
+
+    let describe = |lease: &Lease| kept::granted(lease, name);
+    let holder = client.without_upgrade_wait().holder(name);
+    match kept::take(target, &holder, wanted.clone(), describe).await {
+        Err(failure) if failure.may_be_unsupported() => {}
+        result => return result,
+    }
+    let holder = client.holder(name);
+    legacy::choose_ttl(&holder, &mut wanted).await?;
+    kept::take(target, &holder, wanted, describe).await
+}
+
+/// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
+/// none of them: the leases must then outlive the pipeline, so they are acquired without its name.
 async fn join(
     target: &Target,
     client: &Client,
@@ -223,15 +242,21 @@ async fn join(
     if request.ttl_ms == TtlMs::Forever {
         request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
     }
+    let mut inherited = wanted.clone();
+    mark_inherited(&mut inherited.with.terms);
+    match acquire_lease(target, &client.without_upgrade_wait(), inherited).await {
+        Err(failure) if failure.may_be_unsupported() => {}
+        result => return result.map(Some),
+    }
     let leases = acquire_lease(target, client, wanted).await?;
-    let others = OtherLeases::read(&holder, &leases).await;
-    if others.as_ref().is_ok_and(|others| !others.are_parallel_to(&leases)) {
+    let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
+    if matches!(is_shared, Ok(false)) {
         return Ok(Some(leases));
     }
     for lease in &leases {
         client.release(&lease.lease_id).await?;
     }
-    Ok(others.map(|_| None)?)
+    Ok(is_shared.map(|_| None)?)
 }
 
 /// Takes leases that no holder keeps.
@@ -256,7 +281,7 @@ async fn acquire_lease(
     let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
     let mut signals = Signals::of(&TO_END);
     let answer = tokio::select! {
-        answer = waiting::acquire(client, &wanted, is_new, || {}, signals.next()) => answer,
+        answer = waiting::acquire(client, &wanted, is_new, |_| {}, signals.next()) => answer,
         never = keep_alive(client, session) => match never {},
     };
     match answer {
@@ -336,23 +361,31 @@ pub(crate) async fn hand_over(target: &Target, hand_over: HandOver) -> Result<()
     if name.is_none() && hand_over.owner.is_none() && term.session.is_none() {
         return Err(Failure::usage("name who gets the lock: --owner, --as or --session"));
     }
-    let ttl_ms = match (term.ttl_ms(name.is_some())?, &name) {
-        (TtlMs::Absent, Some(name)) => {
-            kept::default_ttl(client.holder(name).inspect().await?.as_ref(), name)?
-        }
-        (ttl_ms, _) => ttl_ms,
-    };
-    let request_id = hand_over.term.request_id.clone().unwrap_or_else(request_id);
+    let ttl_ms = term.ttl_ms(name.is_some())?;
+    let is_for_lock_only = name.is_some() && term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
+    let request_id = term.request_id.clone().unwrap_or_else(request_id);
     let request = HandOverRequest {
         ttl_ms,
-        metadata: Some(hand_over.term.metadata()),
+        metadata: Some(term.metadata()),
         owner: hand_over.owner,
         session_id: hand_over.term.session,
         request_id: Some(request_id.clone()),
     };
-    let asked = client.hand_over_to(&hand_over.lease_id, name.as_deref(), request).await;
+    let mut wanted = WithTerms { request: request.clone(), terms: Terms::default() };
+    wanted.terms.holder.clone_from(&name);
+    wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
+    let lease_id = &hand_over.lease_id;
+    let mut result = client.without_upgrade_wait().hand_over_with_terms(lease_id, wanted).await;
+    if result.as_ref().is_err_and(ClientError::may_be_unsupported) {
+        let mut request = request;
+        if let (TtlMs::Absent, Some(name)) = (ttl_ms, &name) {
+            let state = client.holder(name).inspect().await?;
+            request.ttl_ms = legacy::default_ttl(state.as_ref(), name)?;
+        }
+        result = client.hand_over_to(lease_id, name.as_deref(), request).await;
+    }
     let (lease, _) =
-        asked.map_err(|error| repeatable(error, &format!("--request-id {request_id}")))?;
+        result.map_err(|error| repeatable(error, &format!("--request-id {request_id}")))?;
     target.show(&lease, |lease| {
         described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
     });

@@ -256,7 +256,8 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
         return Ok(());
     };
     if let Some(holder) = thaw.holder {
-        target.show(&client.holder(holder).lift(&name).await?, holders::released);
+        let lifted = client.holder(holder).lift(&name).await?;
+        target.show(&lifted, |lifted| holders::released(target, lifted));
         return Ok(());
     }
     let reason = thaw.reason.unwrap_or_default();

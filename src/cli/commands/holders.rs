@@ -117,17 +117,23 @@ pub(crate) async fn release(target: &Target, of: Release) -> Result<(), Failure>
             target.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
         }
         Subject::Holder { name, lock } => {
-            target.show(&client.holder(name).release(lock.as_deref()).await?, released);
+            let ended = client.holder(name).release(lock.as_deref()).await?;
+            target.show(&ended, |ended| released(target, ended));
         }
     }
     Ok(())
 }
 
 /// What a release by name ended.
-pub(crate) fn released(ended: &HolderReleased) -> String {
+pub(crate) fn released(target: &Target, ended: &HolderReleased) -> String {
     let holder = &ended.holder;
     if ended.released.is_empty() {
-        return format!("{holder} had nothing to release\n");
+        let hint = if target.is_anonymous() {
+            ""
+        } else {
+            "; the same name with an access token of another name is another holder"
+        };
+        return format!("{holder} had nothing to release{hint}\n");
     }
     let line = |ReleasedLock { lock, freeze, token, .. }: &ReleasedLock| match (freeze, token) {
         (Some(_), _) => format!("{lock} is no longer frozen by {holder}\n"),

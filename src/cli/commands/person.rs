@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, Metadata, NamedHolder, Terms, TtlMs, WithTerms,
+    AcquireManyRequest, ClaimRequest, Lease, Metadata, Terms, TtlMs, TtlScope, WithTerms,
 };
 use oarlock_client::{Client, HolderClient};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{self, Caller};
+use crate::cli::cluster::legacy;
 use crate::cli::cluster::target::Target;
 use crate::cli::commands::{holders, kept};
 use crate::cli::flags::checks::lock_name;
@@ -59,6 +60,9 @@ pub(crate) struct OfLock {
     /// With --take-over: do not wait, because you know that no former holder is at work
     #[arg(long, requires = "take_over")]
     now: bool,
+    /// Bypass all freezes for this reason; needs the right `force`
+    #[arg(long = "override", value_name = "REASON")]
+    overrides: Option<String>,
     #[command(flatten)]
     holder: OfHolder,
 }
@@ -76,14 +80,17 @@ pub(crate) struct OfUnlock {
 }
 
 pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
-    let holder = holder(target, &target.client(), &of.holder).await?;
-    let state = holder.inspect().await?;
-    refuse_to_drop_a_ttl(state.as_ref(), &of.name)?;
-    let reason = of.reason.or_else(|| present_reason(state.as_ref()?, &of.name));
+    let client = target.client();
+    let holder = holder(target, &client, &of.holder).await?;
+    let reason = match of.reason {
+        Some(reason) => Some(reason),
+        None => present_reason(&holder, &of.name).await?,
+    };
     // A take-over that gave up its place would have ended the holders for nothing.
-    let default_wait = if of.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
+    let is_take_over = of.take_over.is_some();
+    let default_wait = if is_take_over { Duration::MAX } else { Duration::ZERO };
     let request = AcquireManyRequest {
-        locks: vec![ClaimRequest { name: of.name, ..ClaimRequest::default() }],
+        locks: vec![ClaimRequest { name: of.name.clone(), ..ClaimRequest::default() }],
         ttl_ms: TtlMs::Forever,
         wait_ms: Some(ms(of.wait.unwrap_or(default_wait))),
         metadata: reason.map(|reason| Metadata::from([("reason".to_owned(), reason)])),
@@ -92,6 +99,7 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
     let mut terms = Terms::default();
     terms.max_hold_ms = of.span.map(ms);
     terms.take_over = of.take_over;
+    terms.overrides = of.overrides;
     terms.now = of.now.then_some(true);
     terms.background = of.background.then_some(true);
     let mut wanted = WithTerms { request, terms };
@@ -99,7 +107,7 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
 
     let name = quoted(holder.name());
     let flag = if of.holder.given.is_some() { format!(" --as {name}") } else { String::new() };
-    let taken = kept::take(target, &holder, wanted, |lease| {
+    let describe = |lease: &Lease| {
         let end = lease
             .remaining_ms
             .map_or_else(|| "until you unlock it".to_owned(), |ms| Clock::local().until(ms));
@@ -111,10 +119,18 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
             holder.name(),
             lease.token
         )
-    });
-    taken.await.map_err(|failure| match failure.kind() {
-        // The advice for a lock that a failed job keeps is complete.
-        Some("lock-held") if !failure.problem.as_deref().is_some_and(is_kept) => {
+    };
+    let mut scoped = wanted.clone();
+    scoped.terms.ttl_scope = Some(TtlScope::Lock);
+    let sender = client.without_upgrade_wait().holder(holder.name());
+    let mut result = kept::take(target, &sender, scoped, describe).await;
+    if result.as_ref().is_err_and(Failure::may_be_unsupported) {
+        legacy::protect_ttl(&holder, &of.name).await?;
+        result = kept::take(target, &holder, wanted, describe).await;
+    }
+    result.map_err(|failure| match failure.kind() {
+        // The advice for a take-over, and for a lock that a failed job keeps, is complete.
+        Some("lock-held") if !is_take_over && !failure.problem.as_deref().is_some_and(is_kept) => {
             let text =
                 format!("{}, --background to be notified, or --take-over REASON", failure.text);
             failure.saying(text)
@@ -126,7 +142,7 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
 pub(crate) async fn unlock(target: &Target, of: OfUnlock) -> Result<(), Failure> {
     let client = target.client();
     let ended = holder(target, &client, &of.holder).await?.release(Some(&of.name)).await?;
-    let mut text = holders::released(&ended);
+    let mut text = holders::released(target, &ended);
     // The person may have locked it under another name.
     if ended.released.is_empty()
         && let Ok(lock) = client.inspect(&of.name, false).await
@@ -153,22 +169,10 @@ pub(super) async fn holder(
     Ok(client.holder(name))
 }
 
-/// A repeat replaces the metadata, so it has to carry the reason on.
-fn present_reason(state: &NamedHolder, lock: &str) -> Option<String> {
-    let own = state.leases.iter().find(|it| !it.inside && it.lease.lock == lock)?;
-    own.lease.metadata.get("reason").cloned()
-}
-
-/// A holder has one TTL for all its locks. Without it, those of a pipeline that dies would stay forever.
-fn refuse_to_drop_a_ttl(state: Option<&NamedHolder>, lock: &str) -> Result<(), Failure> {
-    let Some(state) = state.filter(|state| state.ttl_ms.is_some()) else {
-        return Ok(());
-    };
-    let Some(other) = state.leases.iter().find(|it| !it.inside && it.lease.lock != lock) else {
-        return Ok(());
-    };
-    Err(Failure::usage(format!(
-        "{} holds {} with a TTL, which `oarlock lock` would remove: use `oarlock acquire`, or another name with --as",
-        state.holder, other.lease.lock
-    )))
+/// The reason of the current reservation. A repeated request replaces the metadata, so it has to
+/// send the reason again.
+async fn present_reason(holder: &HolderClient, lock: &str) -> Result<Option<String>, Failure> {
+    let leases = holder.inspect().await?.map(|state| state.leases).unwrap_or_default();
+    let own = leases.into_iter().find(|it| !it.inside && it.lease.lock == lock);
+    Ok(own.and_then(|mut own| own.lease.metadata.remove("reason")))
 }

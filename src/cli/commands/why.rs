@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::cli::Failure;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::deployment;
+use crate::cli::cluster::holder::mark_inherited;
 use crate::cli::cluster::target::Target;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::OfHolder;
@@ -60,12 +61,14 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
     let Caller { owner, holder, .. } = Caller::new(target, None, of.holder.name()?);
     let mut terms = of.terms.into_terms(&mut Metadata::new());
     terms.inside = holder.is_some().then_some(true);
+    let is_inherited = holder.is_some() && of.holder.given.is_none();
     terms.holder = holder;
     let mut names = of.names;
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let count = usize::try_from(terms.count.take().unwrap_or(1)).unwrap_or(usize::MAX);
-    let needed = if terms.any.take() == Some(true) { count } else { names.len() };
+    let is_pool = terms.any.take() == Some(true);
+    let needed = if is_pool { count } else { names.len() };
     if needed > names.len() {
         return Err(Failure::usage(format!(
             "--any {needed} needs the names of at least {needed} locks"
@@ -79,11 +82,20 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
         limit: of.mode.limit,
         ..AcquireRequest::default()
     };
-    let wanted = WithTerms { request, terms };
+    let legacy = WithTerms { request, terms };
+    let mut wanted = legacy.clone();
+    wanted.terms.any = is_pool.then_some(true);
+    if is_inherited {
+        mark_inherited(&mut wanted.terms);
+    }
     let client = target.client();
     let mut locks = Vec::new();
     for name in &names {
-        locks.push(client.dry_run(name, wanted.clone()).await.map_err(unchanged)?);
+        let mut result = client.without_upgrade_wait().dry_run(name, wanted.clone()).await;
+        if result.as_ref().is_err_and(ClientError::may_be_unsupported) {
+            result = client.dry_run(name, legacy.clone()).await;
+        }
+        locks.push(result.map_err(unchanged)?);
     }
     if target.screen().is_some() {
         for lock in &mut locks {

@@ -107,6 +107,11 @@ impl Failure {
         self.problem.as_ref().map(|problem| problem.kind.as_str())
     }
 
+    /// Whether the cluster may be too old for the request; see [`ClientError::may_be_unsupported`].
+    pub(crate) fn may_be_unsupported(&self) -> bool {
+        self.problem.clone().is_some_and(|it| ClientError::Refused(it).may_be_unsupported())
+    }
+
     /// Whether the nodes gave no usable answer.
     pub(crate) fn is_without_answer(&self) -> bool {
         self.problem.is_none() && matches!(self.code, NOT_DONE | UNKNOWN)
@@ -183,8 +188,7 @@ impl From<AcquireError> for Failure {
                 Self::unreachable(format!("{error}; check --endpoint, and `oarlock status`"))
             }
             ClientError::Unknown(_) => Self::unknown(format!(
-                "{error}; look with `oarlock inspect`, or repeat the command, with the same \
-                 --request-id if it had one"
+                "{error}; check with `oarlock inspect`, or repeat the command"
             )),
             ClientError::Insecure(_) => Self::usage(error.to_string()),
             ClientError::Protocol(_) => {

@@ -101,6 +101,14 @@ fn fixed(kind: &str) -> Option<&'static str> {
 fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
     let lock = problem.lock.as_deref();
     Some(match problem.kind.as_str() {
+        "lock-held" if extensions.take_over_in_ms.is_some() => format!(
+            "{}: {}; nothing was taken over, because its holder may still be working for {}: add a longer --wait, \
+             or --now if you know that it has stopped",
+            lock?,
+            in_the_way(problem, extensions)?,
+            span_ms(extensions.take_over_in_ms?)
+        ),
+        "tick-failed" => format!("{}; to rerun it, leave out --once-per", problem.detail),
         "lock-held" => {
             let why = in_the_way(problem, extensions)?;
             let advice =
@@ -114,7 +122,7 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
         ),
         "superseded" => format!(
             "build {} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
-             --build out, or add --override REASON",
+             out --ci and --build, or add --override REASON",
             extensions.newer_build?
         ),
         "wait-timeout" => {
@@ -268,6 +276,8 @@ mod tests {
         "session-gone",
         "session-leases-full",
         "sessions-full",
+        "tick-done",
+        "tick-failed",
         "token-stale",
         "token-unknown",
         "values-full",

@@ -1,7 +1,12 @@
-//! `oarlock run --freeze`: the command runs while no new client gets one of the frozen locks, and with `--drain` once
-//! they have no holder.
+//! `oarlock run --freeze` blocks new grants of other locks while the command runs. With `--drain`,
+//! the command starts only when no other work can be running under those locks.
+//!
+//! A drain polls the frozen locks, so its result is valid only if the freeze was in force during
+//! the whole poll. The freeze is therefore renewed once more after the last poll: a lease that has
+//! ended never comes back, so a successful renewal proves that there was no gap.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,18 +16,20 @@ use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
 use crate::cli::Failure;
+use crate::cli::cluster::caller::Caller;
+use crate::cli::cluster::holder::enclosing_leases;
 use crate::cli::flags::checks;
 use crate::cli::flags::time::ms;
-use crate::cli::run::finish::release;
+use crate::cli::run::finish::{as_end, release};
 use crate::cli::run::ready::interruption;
-use crate::cli::run::take::{Asking, TakenLocks};
-use crate::cli::run::{Run, say};
+use crate::cli::run::take::Asking;
+use crate::cli::run::{HELD, Run, say};
 
-/// Time between two checks for holders of frozen locks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Time between two polls of the frozen locks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Locks in one page of a listing.
 const PAGE: u32 = 1_000;
-/// Holders that a message names.
+/// Maximum number of holders that a message lists.
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug, Args)]
@@ -31,29 +38,32 @@ pub(super) struct OfFreeze {
     /// While the command runs, keep new clients away from this lock, or with a slash at its end from all below it
     #[arg(long = "freeze", value_name = "NAME", value_parser = checks::covered)]
     covers: Option<String>,
-    /// Start the command once no other client holds a frozen lock, within --wait. Take a lock outside of --freeze: two
-    /// that hold frozen ones would wait for each other
+    /// Start the command once no other client holds a frozen lock, within --wait. If the freeze is
+    /// lifted, the command does not start, or is treated as if it had lost its lock. Take a lock
+    /// outside of --freeze: two commands that hold frozen locks would wait for each other
     #[arg(long, requires = "covers")]
-    drain: bool,
+    pub(super) drain: bool,
 }
 
 impl OfFreeze {
-    /// Freezes what the command needs. The guard keeps it frozen, and lifts it.
+    /// Creates the freeze and waits for the drain. The returned guard renews the freeze.
     pub(super) async fn begin(
         &self,
         run: &Run,
-        taken: &TakenLocks,
+        lock: &LockGuard,
+        caller: &Caller,
         asking: &mut Asking<'_>,
     ) -> Result<Option<LockGuard>, Failure> {
         let Some(covers) = &self.covers else { return Ok(None) };
         let client = asking.client;
         let mut request = FreezeRequest::default();
         request.name.clone_from(covers);
-        // The freeze ends with this command, so it belongs to no holder with a name.
-        request.owner = taken.caller.without_holder().owner.unwrap_or_default();
+        // The freeze ends with this command, so it does not belong to a named holder.
+        request.owner = caller.without_holder().owner.unwrap_or_default();
         request.reason.clone_from(&run.terms.reason);
         request.metadata = Some(run.metadata.iter().cloned().collect());
-        // It is renewed at other moments than the locks, and has to last for as long as the command may run without them.
+        // The freeze and the locks are renewed at different times. The longer TTL keeps the freeze
+        // in force for as long as the command may run after this machine is cut off.
         let ttl = (run.ttl * 3 / 2).min(Duration::from_millis(TTL_MS_MAX));
         request.for_ms = TtlMs::Forever;
         request.ttl_ms = Some(ms(ttl));
@@ -63,12 +73,14 @@ impl OfFreeze {
         if !self.drain {
             return Ok(Some(freeze));
         }
+        let drain = Drain { client, covers, lock, holder: caller.holder.as_deref() };
         let drained = tokio::select! {
             biased;
             signal = interruption(asking.signals, asking.terminal) => {
                 Err(Failure::exit(0, "interrupted; the command did not run").by_signal(signal))
             }
-            drained = drained(client, covers, &taken.own_tokens, asking.until) => drained,
+            loss = freeze.lost() => Err(drain.freeze_ended(loss)),
+            drained = drain.wait(&frozen.lease_id, asking.until) => drained,
         };
         if let Err(failure) = drained {
             release(freeze).await;
@@ -78,74 +90,113 @@ impl OfFreeze {
     }
 }
 
-/// Waits until others hold none of the frozen locks, and none is closed because its holder was lost.
-async fn drained(
-    client: &Client,
-    covers: &str,
-    own_tokens: &[u64],
-    until: Duration,
-) -> Result<(), Failure> {
-    let mut reported = BTreeSet::new();
-    loop {
-        let held = in_use(client, covers, own_tokens).await?;
-        if held.is_empty() {
-            return Ok(());
-        }
-        let named = held.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-        let more = held.len().saturating_sub(NAMED_MAX);
-        let others = if more > 0 { format!(" and {more} more") } else { String::new() };
-        if since_boot() >= until {
-            let text = format!("{covers} was not free within --wait: {named}{others}");
-            return Err(Failure::exit(super::HELD, text));
-        }
-        if reported != held {
-            say(&format!("{covers} is frozen; waiting for {named}{others}"));
-            reported = held;
-        }
-        sleep(LOOK_EVERY).await;
-    }
+/// The wait for other work under the frozen locks.
+struct Drain<'a> {
+    client: &'a Client,
+    covers: &'a str,
+    /// The locks of this command.
+    lock: &'a LockGuard,
+    holder: Option<&'a str>,
 }
 
-/// The frozen locks that others may still use, each with who does. What a lost holder started may run on for as long as its
-/// lock is closed.
-async fn in_use(
-    client: &Client,
-    covers: &str,
-    own_tokens: &[u64],
-) -> Result<BTreeSet<String>, ClientError> {
-    let other = |lock: &Lock| {
-        let mut others = lock.holders.iter().filter(|it| !own_tokens.contains(&it.token));
-        others
-            .next()
-            .map(|holder| format!("{} ({})", lock.lock, who(&holder.owner, &holder.metadata)))
-    };
-    let mut held = BTreeSet::new();
-    let mut free = Vec::new();
-    if covers.ends_with('/') {
-        let prefix = if covers == "/" { "" } else { covers };
-        let mut cursor = None;
+impl Drain<'_> {
+    /// Waits until no frozen lock is held by another client or is in its lock-delay.
+    async fn wait(&self, freeze_lease: &str, until: Duration) -> Result<(), Failure> {
+        let covers = self.covers;
+        let mut reported = BTreeSet::new();
         loop {
-            let page = client.list(prefix, PAGE, cursor.as_deref()).await?;
-            held.extend(page.locks.iter().filter_map(other));
-            free.extend(page.locks.into_iter().filter(|it| !it.held).map(|it| it.lock));
-            cursor = page.cursor;
-            if cursor.is_none() {
-                break;
+            let busy = self.busy_locks().await?;
+            if busy.is_empty() {
+                return self.confirm_freeze(freeze_lease).await;
+            }
+            let named = busy.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
+            let more = busy.len().saturating_sub(NAMED_MAX);
+            let others = if more > 0 { format!(" and {more} more") } else { String::new() };
+            if since_boot() >= until {
+                let text = format!("{covers} was not free within --wait: {named}{others}");
+                return Err(Failure::exit(HELD, text));
+            }
+            if reported != busy {
+                say(&format!("{covers} is frozen; waiting for {named}{others}"));
+                reported = busy;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn confirm_freeze(&self, freeze_lease: &str) -> Result<(), Failure> {
+        let Err(error) = self.client.renew(freeze_lease).await else { return Ok(()) };
+        Err(as_end(error.clone()).map_or_else(|| error.into(), |end| self.freeze_ended(end.detail)))
+    }
+
+    /// Freezing again would undo the decision of the operator who lifted the freeze.
+    fn freeze_ended(&self, why: impl Display) -> Failure {
+        let covers = self.covers;
+        Failure::exit(
+            HELD,
+            format!("the freeze of {covers} ended, so the command did not run: {why}"),
+        )
+    }
+
+    /// The tokens of the grants that the drain does not wait for: those of this command, and those
+    /// of its named holder under which no parallel command runs.
+    async fn own_tokens(&self) -> Result<BTreeSet<u64>, ClientError> {
+        let mut tokens = BTreeSet::new();
+        if let Some(name) = self.holder
+            && let Some(holder) = self.client.holder(name).inspect().await?
+        {
+            let enclosing = enclosing_leases();
+            tokens.extend(holder.leases.iter().map(|it| it.lease.token));
+            for inside in holder.leases.iter().filter(|it| it.inside) {
+                if !enclosing.contains(&inside.lease.lease_id) {
+                    tokens.remove(&inside.lease.token);
+                }
             }
         }
-    } else {
-        free.push(covers.to_owned());
+        tokens.extend(self.lock.leases().iter().map(|lease| lease.token));
+        Ok(tokens)
     }
-    // Lists do not say why a lock is closed.
-    for name in &free {
-        if !held.is_empty() {
-            break;
+
+    /// Describes each frozen lock under which other work may be running. That includes a lock in
+    /// its lock-delay, because the work of a lost holder can outlive its lease.
+    async fn busy_locks(&self) -> Result<BTreeSet<String>, ClientError> {
+        let own_tokens = self.own_tokens().await?;
+        let other_holder = |lock: &Lock| {
+            let holder = lock.holders.iter().find(|it| !own_tokens.contains(&it.token))?;
+            Some(format!("{} ({})", lock.lock, who(&holder.owner, &holder.metadata)))
+        };
+        let mut busy = BTreeSet::new();
+        let mut names = Vec::new();
+        if self.covers.ends_with('/') {
+            let prefix = if self.covers == "/" { "" } else { self.covers };
+            let mut cursor = None;
+            loop {
+                let page = self.client.list(prefix, PAGE, cursor.as_deref()).await?;
+                busy.extend(page.locks.iter().filter_map(other_holder));
+                names.extend(page.locks.into_iter().map(|it| it.lock));
+                cursor = page.cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+        } else {
+            names.push(self.covers.to_owned());
         }
-        let inspected = client.inspect_all(name, false).await?;
-        let lock = inspected.lock;
-        let is_closed = lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some())
-            && !inspected.in_shortest_hold;
-        held.extend(other(&lock).or_else(|| is_closed.then(|| format!("{name} (still closed)"))));
+        // A listing does not show lock-delays.
+        for name in &names {
+            if !busy.is_empty() {
+                break;
+            }
+            let inspected = self.client.inspect_all(name, false).await?;
+            let lock = inspected.lock;
+            // Below feature level 7, the reason for a closed lock is not stored.
+            let is_closed = lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some());
+            let is_delayed = inspected
+                .lock_delay_ms
+                .map_or(is_closed && !inspected.in_shortest_hold, |left_ms| left_ms > 0);
+            let delayed = is_delayed.then(|| format!("{name} (still closed)"));
+            busy.extend(other_holder(&lock).or(delayed));
+        }
+        Ok(busy)
     }
-    Ok(held)
 }

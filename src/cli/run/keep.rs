@@ -3,7 +3,9 @@
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, Problem, TtlMs};
+use oarlock_client::wire::{
+    BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, HolderLease, Problem, TtlMs,
+};
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
@@ -50,8 +52,13 @@ pub(super) async fn keep(
         None => None,
     };
     for lease in lock.leases() {
-        if let Some(others) = &others {
-            others.release_kept(client, &lease.lock).await;
+        // While a parallel command shares the grant, the hand-over fails and the holder keeps the lock.
+        let is_parallel = |it: &HolderLease| it.inside && it.lease.token == lease.token;
+        if let Some(others) = &others
+            && !others.on(&lease.lock).any(is_parallel)
+        {
+            // If this fails, so does the hand-over, which reports it.
+            let _ = others.release_kept(client, &lease.lock).await;
         }
         let mut metadata = lease.metadata.clone();
         metadata.retain(|key, _| ![HOLDER_KEY, BACKGROUND_KEY].contains(&key.as_str()));
@@ -72,6 +79,9 @@ pub(super) async fn keep(
         match handed_over(client, &lease.lease_id, keeper.as_deref(), &request).await {
             Ok(id) => say(&format!(
                 "{name} stays locked, because {why}; release it: oarlock release {id}"
+            )),
+            Err(Some(problem)) if problem.kind == "grant-shared" => say(&format!(
+                "{name} could not be kept, because its holder still uses it; it is free once the holder releases it"
             )),
             Err(Some(problem)) => {
                 say(&format!("{name} could not be kept, and is released: {}", problem.detail));

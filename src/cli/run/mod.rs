@@ -23,7 +23,9 @@ mod others;
 mod probe;
 mod program;
 mod ready;
+mod rejected;
 mod sidecar;
+mod skip;
 mod supervise;
 mod take;
 mod terminal;
@@ -58,7 +60,7 @@ use others::OfOthers;
 use probe::OfProbe;
 use ready::Ready;
 use supervise::{CommandEnd, Job, names};
-use take::{Asking, TakenLocks};
+use take::Asking;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -88,9 +90,9 @@ Exit codes:
   SIGQUIT or SIGTERM), or with a line on standard error:
     2  wrong usage
    69  no node could be reached, or none confirmed the lock; the command did not run
-   75  another client holds the lock, or it is frozen; the command did not run
+   75  another client holds the lock, it is frozen, or this tick failed elsewhere; the command did not run
    77  the cluster does not allow it; the command did not run
-   79  the lock was lost before the command had ended; with --held also before it began
+   79  the lock, or the freeze of --drain, was lost before the command had ended; with --held also before it began
    80  a newer build was granted the lock or waits for it; the command did not run
   124  the command ran for longer than --at-most, and was ended
   126  the command cannot be executed
@@ -117,7 +119,7 @@ Only the token protects then: let what the command writes to refuse smaller ones
 ///
 /// With --as, the command works under the lock of that holder if it has one, and releases only its own share. Commands
 /// with the same --as do not exclude each other. With a name from `OARLOCK_AS` they still do, unless `oarlock acquire` or
-/// an `oarlock run` around them holds the lock for that name.
+/// an enclosing `oarlock run` holds the lock for that name.
 ///
 /// Example: oarlock run deploy/prod --wait 5m -- ./deploy.sh
 ///
@@ -138,15 +140,14 @@ pub(super) struct Run {
     /// The command and its arguments
     #[arg(required_unless_present = "probe", last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-    /// Wait for the lock for at most this long. After each hour the request goes to the end of the queue. With --probe the
-    /// default is to wait without an end
+    /// Wait for the lock for at most this long. With --probe the default is to wait without an end
     #[arg(short, long, default_value = "0s", default_value_if("probe", ArgPredicate::IsPresent, "10years"), default_value_ifs = [("held", "true", "0s"), ("ci", "true", CI_WAIT)], value_name = "TIME", value_parser = time::parse, help_heading = WAITING)]
     wait: Duration,
     /// What to do if others hold the lock, after --wait
     #[arg(long, value_enum, default_value_t = IfHeld::Fail, help_heading = WAITING)]
     if_held: IfHeld,
-    /// Let one machine run the command in each period of this length; the others exit with 0. The lock stays closed for
-    /// nine tenths of it, however short the command is
+    /// Run a job that several machines start with this period once per tick. The other starts print
+    /// who ran it, and exit with 0. To rerun a failed tick, leave this option out
     #[arg(long, value_name = "TIME", value_parser = time::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "ci", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"], help_heading = WAITING)]
     once_per: Option<Duration>,
     /// How long others wait after this machine died
@@ -160,27 +161,27 @@ pub(super) struct Run {
     #[arg(long, help_heading = LOCK)]
     held: bool,
     /// Name that other clients see as the owner [env: `OARLOCK_OWNER`]
-    #[arg(long, help_heading = LOCK, hide_short_help = true)]
+    #[arg(long, help_heading = LOCK)]
     owner: Option<String>,
     /// Show this to others, such as a link to the job; may be repeated
-    #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value, help_heading = LOCK, hide_short_help = true)]
+    #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value, help_heading = LOCK)]
     metadata: Vec<(String, String)>,
     /// Keep the lock closed for this long if this machine dies
-    #[arg(long, value_name = "TIME", value_parser = time::between(0, LOCK_DELAY_MS_MAX), help_heading = LOCK, hide_short_help = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::between(0, LOCK_DELAY_MS_MAX), help_heading = LOCK)]
     lock_delay: Option<Duration>,
     /// End the command after this long
     #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     at_most: Option<Duration>,
-    /// Keep the lock for at least this long, so that a short job does not run again on a machine whose clock
-    /// is behind; a signal to `oarlock run` ends that
+    /// Keep running, and keep the lock, until this long after the grant; a signal ends that. Prefer
+    /// --min-hold, which needs no running process, or --once-per for a scheduled job
     #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     at_least: Option<Duration>,
     /// What to do with the command if the lock is lost
-    #[arg(long, value_enum, default_value_t = OnLost::End, help_heading = COMMAND, hide_short_help = true)]
+    #[arg(long, value_enum, default_value_t = OnLost::End, help_heading = COMMAND)]
     on_lost: OnLost,
     /// Time between SIGTERM and the end of the lock, if it is lost; a third of --ttl, or of a shorter --max-hold, if
     /// not given
-    #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND, hide_short_help = true)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     stop_before: Option<Duration>,
     #[command(flatten)]
     terms: OfTerms,
@@ -260,13 +261,13 @@ pub(super) async fn run(target: &Target, mut run: Run) -> Result<(), Failure> {
     let mut asking =
         Asking { client: &client, until, stop_before, signals, terminal: terminal.as_ref(), probe };
     let taking = diagnosis::explained(target, Box::pin(run.take(caller, &mut asking)));
-    let taken = match children.beside(taking).await {
+    let (lock, caller) = match children.beside(taking).await {
         Ok(taken) => taken,
         Err(failure) => return Err(run.not_taken(&client, failure).await),
     };
     let taken_at = since_boot();
-    let freezing = children.beside(Box::pin(run.freeze.begin(&run, &taken, &mut asking))).await;
-    let TakenLocks { lock, caller, .. } = taken;
+    let freezing = Box::pin(run.freeze.begin(&run, &lock, &caller, &mut asking));
+    let freezing = children.beside(freezing).await;
     let freeze = match freezing {
         Ok(freeze) => freeze,
         Err(failure) => {
@@ -293,16 +294,20 @@ pub(super) async fn run(target: &Target, mut run: Run) -> Result<(), Failure> {
     if let Some(name) = run.names.first() {
         drop(tokio::spawn(plans::warn_of_next(client.clone(), name.clone())));
     }
+    // With `--on-lost warn`, the report of a lost freeze must not hide a later loss of the lock.
+    let needs_freeze = run.freeze.drain && run.on_lost == OnLost::End;
+    let (needed, optional) =
+        if needs_freeze { (freeze.as_ref(), None) } else { (None, freeze.as_ref()) };
     let ended = tokio::select! {
         biased;
-        ended = job.supervise(&lock) => ended,
-        never = report_thaw(freeze.as_ref()) => match never {},
+        ended = job.supervise(&lock, needed) => ended,
+        never = report_thaw(optional) => match never {},
         never = probe.lead(&lock) => match never {},
     };
     probe.leave();
     let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
-    lift(freeze).await;
-    Err(result)
+    let was_lifted = lift(freeze).await;
+    Err(if was_lifted && needs_freeze && result.code == 0 { Failure::status(LOST) } else { result })
 }
 
 /// Keeps or releases the locks of a command that has ended, and returns how this process ends.
@@ -325,6 +330,9 @@ async fn conclude(
     let gone = if let Some(why) = failure {
         children.beside(keep::keep(client, lock, caller.holder.as_deref(), &why)).await
     } else {
+        if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
+            children.beside(others::release_kept(client, holder, &lock)).await;
+        }
         let give_back = give_back(client, lock, keep_until, &mut signals, terminal.as_ref());
         children.beside(give_back).await
     };
@@ -342,13 +350,18 @@ async fn report_thaw(freeze: Option<&LockGuard>) -> Infallible {
     std::future::pending().await
 }
 
-async fn lift(freeze: Option<LockGuard>) {
-    // Once it counts as lost, that was said.
-    if let Some(freeze) = freeze.filter(LockGuard::is_held)
-        && release(freeze).await.is_some()
-    {
+/// Lifts the freeze. Returns whether it had ended before.
+async fn lift(freeze: Option<LockGuard>) -> bool {
+    let Some(freeze) = freeze else { return false };
+    // A loss that the guard has noticed was already reported.
+    if !freeze.is_held() {
+        return true;
+    }
+    let had_ended = release(freeze).await.is_some();
+    if had_ended {
         say("the freeze ended before the command");
     }
+    had_ended
 }
 
 /// What the command learns about its locks, beside the variables that both processes have.

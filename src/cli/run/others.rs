@@ -2,8 +2,10 @@
 
 use clap::{Args, ValueEnum};
 use oarlock_client::wire::{Wanted, who};
+use oarlock_client::{Client, ClientError, LockGuard};
 
 use crate::cli::Failure;
+use crate::cli::cluster::holder::OtherLeases;
 use crate::cli::output::visible::in_one_line;
 use crate::cli::run::say;
 
@@ -63,5 +65,21 @@ impl OfOthers {
     /// Whether the lock is kept if the command fails.
     pub(super) fn keeps_after_failure(&self) -> bool {
         self.on_failure == OnFailure::Keep
+    }
+}
+
+/// Releases the leases with which a named holder keeps the locks of a command that gave way.
+/// Otherwise the command would have been ended, and the waiting client would still not get the lock.
+pub(super) async fn release_kept(client: &Client, holder: &str, lock: &LockGuard) {
+    let released: Result<(), ClientError> = async {
+        let others = OtherLeases::read(&client.holder(holder), lock.leases()).await?;
+        for lease in lock.leases() {
+            others.release_kept(client, &lease.lock).await?;
+        }
+        Ok(())
+    }
+    .await;
+    if let Err(error) = released {
+        say(&format!("{holder} may still keep the lock: {error}"));
     }
 }

@@ -4,10 +4,12 @@
 //! |---|---|---|---|
 //! | no node has queued the request yet | 200 | 503 | 503 |
 //! | waits in the queue | 200 | 200 | 503 |
+//! | waits in the queue, and a freeze blocks it | 200 | 503 | 503 |
 //! | holds the lock | 200 | 200 once the command is ready | 200 |
 //! | the lock is lost or released | 200 | 503 | 503 |
 //!
-//! An instance that waits counts as ready, because a rolling update ends the old leader only after that.
+//! A standby reports ready, because a rolling update stops the old leader only after that. During a
+//! freeze the standby could not take over, so it is not ready and the old leader keeps running.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -46,7 +48,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "The one active instance")]
 pub(super) struct OfProbe {
-    /// Answer HTTP at this address, such as 0.0.0.0:8081: /ready while it waits in the queue, or leads with a command
+    /// Answer HTTP at this address, such as 0.0.0.0:8081: /ready while it waits and is not frozen, or leads with a command
     /// that is ready; /leader while it leads; /live always. Without a command it only holds the lock
     #[arg(long, value_name = "IP:PORT", value_parser = address, conflicts_with = "as")]
     pub(super) probe: Option<SocketAddr>,
@@ -78,6 +80,7 @@ fn http_url(given: &str) -> Result<Uri, String> {
 enum ProbePhase {
     Away,
     Waiting,
+    Frozen,
     Leading(Trust),
 }
 
@@ -113,9 +116,9 @@ impl OfProbe {
 }
 
 impl Probe {
-    /// The request stands in the queue.
-    pub(super) fn wait(&self) {
-        self.0.send_replace(ProbePhase::Waiting);
+    /// The request is queued. `is_frozen` says whether a freeze would block its grant.
+    pub(super) fn wait(&self, is_frozen: bool) {
+        self.0.send_replace(if is_frozen { ProbePhase::Frozen } else { ProbePhase::Waiting });
     }
 
     /// The instance neither leads nor waits.
@@ -160,6 +163,7 @@ impl Responder {
             ("/live", _) => (StatusCode::OK, "live\n"),
             ("/leader", ProbePhase::Leading(_)) => (StatusCode::OK, "leader\n"),
             ("/leader", ProbePhase::Waiting) => (NO, "standby\n"),
+            ("/ready" | "/leader", ProbePhase::Frozen) => (NO, "standby, and the lock is frozen\n"),
             ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
             ("/ready", ProbePhase::Leading(_)) => {
                 match timeout(CHECK_DEADLINE, self.flags.is_command_ready()).await {

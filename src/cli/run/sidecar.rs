@@ -40,7 +40,7 @@ pub(super) async fn stand(
         };
         let taking = diagnosis::explained(target, Box::pin(run.take(caller.clone(), &mut asking)));
         let lock = match taking.await {
-            Ok(taken) => taken.lock,
+            Ok((lock, _)) => lock,
             Err(failure) => return run.not_taken(&client, failure).await,
         };
         say(&format!("{}: this instance leads, with token {}", names(&lock), lock.token()));

@@ -142,9 +142,14 @@ impl<'a> Job<'a> {
     }
 
     /// Waits for the end of the command, and of what it leaves behind if it was asked to end.
-    pub(super) async fn supervise(&mut self, lock: &LockGuard) -> CommandEnd {
+    /// Losing `freeze`, the freeze of a `--drain`, has the same effect as losing the lock.
+    pub(super) async fn supervise(
+        &mut self,
+        lock: &LockGuard,
+        freeze: Option<&LockGuard>,
+    ) -> CommandEnd {
         let mut renewals = lock.renewals();
-        let mut lost = lock.lost();
+        let mut lost = std::pin::pin!(first_loss(lock, freeze));
         let mut requests = lock.requests();
         let mut is_lost = false;
         let too_long_at = self.run.at_most.map(|span| since_boot().saturating_add(span));
@@ -172,9 +177,9 @@ impl<'a> Job<'a> {
                         self.ask(Signal::TERM);
                     }
                 }
-                why = &mut lost, if !is_lost => {
+                (what, why) = &mut lost, if !is_lost => {
                     is_lost = true;
-                    self.heed_loss(&why, lock).await;
+                    self.heed_loss(&what, &why, lock).await;
                 }
                 () = moment(too_long_at), if self.ending == Ending::ByItself && self.asked_by.is_none() => {
                     self.ending = Ending::TooLong;
@@ -293,14 +298,13 @@ impl<'a> Job<'a> {
         }
     }
 
-    async fn heed_loss(&mut self, loss: &Loss, lock: &LockGuard) {
+    async fn heed_loss(&mut self, what: &str, loss: &Loss, lock: &LockGuard) {
         self.is_reason_reported = true;
-        let names = names(lock);
         let why = why(loss);
         if self.run.on_lost == OnLost::Warn {
-            return say(&format!("{names}: the lock is lost, and the command runs on: {why}"));
+            return say(&format!("{what} is lost, and the command runs on: {why}"));
         }
-        say(&format!("{names}: the lock is lost, and the command is ended: {why}"));
+        say(&format!("{what} is lost, and the command is ended: {why}"));
         if self.ending == Ending::ByItself {
             self.ending = Ending::Lost;
         }
@@ -395,6 +399,19 @@ impl<'a> Job<'a> {
             }
         };
         timeout(MOMENT, returned).await.is_ok()
+    }
+}
+
+/// Completes when the lock or the freeze is lost, with the subject for a message about it.
+async fn first_loss(lock: &LockGuard, freeze: Option<&LockGuard>) -> (String, Loss) {
+    let thawed = async {
+        let freeze = freeze?;
+        Some((format!("{}: the freeze", names(freeze)), freeze.lost().await))
+    };
+    tokio::select! {
+        biased;
+        loss = lock.lost() => (format!("{}: the lock", names(lock)), loss),
+        Some(thawed) = thawed => thawed,
     }
 }
 

@@ -1,33 +1,38 @@
-//! How `oarlock run` takes its locks, and which exit code a refusal has.
+//! How `oarlock run` acquires its locks.
+//!
+//! It sends one request, and the server decides whether that joins a grant of the named holder,
+//! queues, or belongs to a tick that already ran. Only if the cluster is below feature level 7 and
+//! rejects the request does it fall back to [`Form::Legacy`].
 
 use std::time::Duration;
 
-use oarlock_client::stream::Cause;
-use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs, WithTerms};
-use oarlock_client::{Client, ClientError, LockGuard, request_id, shortest_hold, since_boot};
-use oarlock_core::limits::WAIT_MS_MAX;
+use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Once, TtlMs, WithTerms};
+use oarlock_client::{
+    Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold, since_boot,
+    tick_of_now,
+};
+use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
+use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, settle_owner};
-use crate::cli::cluster::deployment;
-use crate::cli::cluster::holder::{OtherLeases, enclosing_leases};
+use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited, report_losses};
 use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
+use crate::cli::cluster::{deployment, legacy};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::ms;
-use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN, is_kept};
+use crate::cli::output::refusal::{NOT_NOW, is_kept};
 use crate::cli::output::when::span;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
 use crate::cli::run::ready::interruption;
 use crate::cli::run::terminal::Terminal;
-use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, say};
+use crate::cli::run::{Run, say, skip};
 use crate::cli::signals::Signals;
 
-/// Why `--ci` fails a job that it would skip otherwise.
-const UNKNOWN_PIPELINE: &str = "--ci skips only for a newer build of the same pipeline, and finds none. Run the job again if \
-                                another pipeline shares the lock. If the access token lacks the right `inspect`, grant it, \
-                                or add --if-superseded skip";
+/// Longest time between two attempts of a tick that waits for the previous run.
+const TICK_RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// What all requests of one `oarlock run` share.
 pub(super) struct Asking<'a> {
@@ -40,34 +45,28 @@ pub(super) struct Asking<'a> {
     pub(super) probe: &'a Probe,
 }
 
-/// The locks of the command.
-pub(super) struct TakenLocks {
-    pub(super) lock: LockGuard,
-    /// Who took them, which is not always who asked first.
-    pub(super) caller: Caller,
-    /// The tokens of these locks, and of all that their holder has for the command to work under.
-    pub(super) own_tokens: Vec<u64>,
-}
-
-impl TakenLocks {
-    fn new(lock: LockGuard, caller: Caller) -> Self {
-        let own_tokens = lock.leases().iter().map(|lease| lease.token).collect();
-        Self { lock, caller, own_tokens }
-    }
+/// Which fields a request uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// With the tick of `--once-per`, which all attempts share.
+    Current(Option<Once>),
+    /// Only the fields of feature level 6.
+    Legacy,
 }
 
 impl Run {
-    /// Adds what `--ci` stands for.
+    /// Adds the options that `--ci` stands for.
     pub(super) async fn complete(&mut self, client: &Client) -> Result<(), Failure> {
         let Self { names, mode, held, owner, terms, metadata, .. } = self;
         let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
-        let completed =
-            deployment::complete(client, ordered, owner.as_deref(), terms, metadata).await;
-        completed.map_err(|it| if it.code == NOT_NOW { self.superseded(it) } else { it })
+        match deployment::complete(client, ordered, owner.as_deref(), terms, metadata).await {
+            Err(failure) if failure.code == NOT_NOW => Err(self.superseded(client, failure).await),
+            completed => completed,
+        }
     }
 
     pub(super) fn caller(&self, target: &Target) -> Result<Caller, Failure> {
-        // Instances that shared a name would all work.
+        // Instances that shared a name would all run.
         let is_singleton = self.once_per.is_some() || self.probe.probe.is_some();
         let holder = if is_singleton { None } else { self.holder.name()? };
         if self.held && holder.is_none() {
@@ -76,71 +75,144 @@ impl Run {
         Ok(Caller::new(target, self.owner.clone(), holder))
     }
 
-    /// Takes the locks, as the holder with a name where that lets no two commands work at once by surprise.
+    /// Acquires the locks. Also returns the caller that holds them, which has no holder name if the
+    /// legacy form had to queue without it.
     pub(super) async fn take(
         &self,
-        caller: Caller,
+        mut caller: Caller,
         asking: &mut Asking<'_>,
-    ) -> Result<TakenLocks, Failure> {
-        if let Some(name) = &caller.holder
-            && let Some(taken) = self.take_as(name, &caller, asking).await?
-        {
-            return Ok(taken);
-        }
-        let mut caller = caller.without_holder();
-        if let Some(owner) = &mut caller.owner
+    ) -> Result<(LockGuard, Caller), Failure> {
+        if let Some(name) = &caller.holder {
+            self.reject_nested_keep(asking.client, name).await?;
+        } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
             settle_owner(asking.client, owner).await;
         }
-        Ok(TakenLocks::new(self.wait_for_locks(&caller, asking).await?, caller))
-    }
-
-    /// Takes the locks under a name. Returns `None` if the command has to ask without it.
-    async fn take_as(
-        &self,
-        name: &str,
-        caller: &Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<Option<TakenLocks>, Failure> {
-        let holder = asking.client.holder(name);
-        // A grant is handed over whole, and the outer command would still have its share.
-        if self.others.keeps_after_failure() && !enclosing_leases().is_empty() {
-            let others = OtherLeases::read(&holder, &[]).await?;
-            if let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) {
-                return Err(Failure::usage(format!(
-                    "an `oarlock run` around this one holds {lock}: put --on-failure keep on the outer `oarlock run`"
-                )));
-            }
+        let mut result = match self.once_per {
+            Some(period) => self.take_tick(period, &caller, asking).await,
+            None => self.wait_for_locks(Form::Current(None), &caller, asking).await,
+        };
+        let is_legacy = result.as_ref().is_err_and(Failure::may_be_unsupported);
+        if is_legacy {
+            result = self.take_legacy(&mut caller, asking).await;
         }
-        let is_inherited = self.holder.given.is_none() && !self.held;
-        // Two commands that both gave a shared grant back would leave the lock closed, and the work undone.
-        if is_inherited && self.terms.min_hold.is_some() {
-            let others = OtherLeases::read(&holder, &[]).await?;
-            if !self.names.iter().any(|lock| others.cover(lock)) {
-                return Ok(None);
-            }
-        }
-        let lock = self.wait_for_locks(caller, asking).await?;
-        // Of two commands that share a grant, at least the later one sees the other.
-        let others = match OtherLeases::read(&holder, lock.leases()).await {
-            Ok(others) if is_inherited && others.are_parallel_to(lock.leases()) => {
-                release(lock).await;
-                return Ok(None);
-            }
-            Ok(others) => others,
-            Err(error) => {
-                release(lock).await;
-                return Err(error.into());
+        let lock = match result {
+            Ok(lock) => lock,
+            Err(failure) => {
+                return Err(self.skip_taken_tick(asking.client, failure, is_legacy).await);
             }
         };
-        others.report_losses(asking.client, name, &lock).await;
-        let mut taken = TakenLocks::new(lock, caller.clone());
-        taken.own_tokens.extend(others.covering_tokens());
-        Ok(Some(taken))
+        if let Some(name) = &caller.holder
+            && !self.held
+        {
+            report_losses(asking.client, name, lock.leases()).await;
+        }
+        Ok((lock, caller))
     }
 
-    fn request(&self, caller: &Caller, wait: Duration) -> WithTerms<AcquireManyRequest> {
+    /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`.
+    fn is_inherited(&self) -> bool {
+        self.holder.given.is_none() && !self.held
+    }
+
+    /// `--on-failure keep` hands the whole grant over, which fails while an enclosing command
+    /// shares it.
+    async fn reject_nested_keep(&self, client: &Client, name: &str) -> Result<(), Failure> {
+        if !self.others.keeps_after_failure() || enclosing_leases().is_empty() {
+            return Ok(());
+        }
+        let others = OtherLeases::read(&client.holder(name), &[]).await?;
+        let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) else { return Ok(()) };
+        Err(Failure::usage(format!(
+            "an `oarlock run` around this one holds {lock}: put --on-failure keep on the outer `oarlock run`"
+        )))
+    }
+
+    /// Acquires the locks for the current tick. A previous run that started late may still hold
+    /// them, so this retries for half a period. A later start could cancel the next tick.
+    async fn take_tick(
+        &self,
+        period: Duration,
+        caller: &Caller,
+        asking: &mut Asking<'_>,
+    ) -> Result<LockGuard, Failure> {
+        let form = Form::Current(Some(tick_of_now(period)));
+        let backoff = (period / 20).min(TICK_RETRY_MAX);
+        let until = since_boot() + period / 2;
+        let mut is_reported = false;
+        loop {
+            let result = self.wait_for_locks(form, caller, asking).await;
+            let Err(failure) = &result else { return result };
+            let is_behind =
+                failure.kind() == Some("lock-held") && failure.extensions.tick.is_some();
+            if !is_behind || since_boot() + 2 * backoff >= until {
+                return result;
+            }
+            if !std::mem::replace(&mut is_reported, true) {
+                say(&format!(
+                    "waiting up to {} for the run of the previous tick",
+                    span(period / 2)
+                ));
+            }
+            tokio::select! {
+                () = sleep(backoff) => {}
+                signal = interruption(asking.signals, asking.terminal) => {
+                    let text = "interrupted; the command did not run";
+                    return Err(Failure::exit(0, text).by_signal(signal));
+                }
+            }
+        }
+    }
+
+    /// Turns the rejection of `--once-per` into a skip if another machine does the job.
+    async fn skip_taken_tick(&self, client: &Client, failure: Failure, is_legacy: bool) -> Failure {
+        let Some(problem) = failure.problem.as_deref() else { return failure };
+        let is_taken = self.once_per.is_some()
+            && !is_kept(problem)
+            && (is_tick_taken(problem, &failure.extensions, is_legacy)
+                || is_legacy && skip::is_in_minimum_hold(client, problem).await);
+        if !is_taken {
+            return failure;
+        }
+        skip::skipped(&match &failure.extensions.tick {
+            Some(tick) => skip::tick_of(problem, tick),
+            None => skip::held_by(client, problem).await,
+        })
+    }
+
+    /// Acquires the locks from a cluster below feature level 7. Removes an inherited name from
+    /// `caller` where it would let two commands run at the same time.
+    async fn take_legacy(
+        &self,
+        caller: &mut Caller,
+        asking: &mut Asking<'_>,
+    ) -> Result<LockGuard, Failure> {
+        if let Some(name) = &caller.holder
+            && self.is_inherited()
+        {
+            let holder = asking.client.holder(name);
+            // If two commands both released a shared grant, its minimum hold would close the lock
+            // although neither ran.
+            let may_use_name = self.terms.min_hold.is_none() || {
+                let others = OtherLeases::read(&holder, &[]).await?;
+                self.names.iter().any(|lock| others.cover(lock))
+            };
+            if may_use_name {
+                let lock = self.wait_for_locks(Form::Legacy, caller, asking).await?;
+                let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
+                if matches!(is_shared, Ok(false)) {
+                    return Ok(lock);
+                }
+                release(lock).await;
+                is_shared?;
+            }
+            *caller = caller.without_holder();
+        }
+        self.wait_for_locks(Form::Legacy, caller, asking).await
+    }
+
+    fn request(&self, form: Form, caller: &Caller, wait: Duration) -> LockRequest {
         let mode = self.mode.mode();
         let claim = |name: &String| ClaimRequest {
             name: name.clone(),
@@ -152,13 +224,21 @@ impl Run {
         let mut metadata = self.metadata.iter().cloned().collect();
         let mut terms = self.terms.clone().into_terms(&mut metadata);
         terms.inside = caller.holder.is_some().then_some(true);
-        terms.min_hold_ms = terms.min_hold_ms.or(self.once_per.map(shortest_hold).map(ms));
         terms.held = self.held.then_some(true);
+        match form {
+            Form::Current(_) if caller.holder.is_some() && self.is_inherited() => {
+                mark_inherited(&mut terms);
+            }
+            Form::Current(tick) => terms.once = tick,
+            Form::Legacy => {
+                terms.min_hold_ms = terms.min_hold_ms.or(self.once_per.map(shortest_hold).map(ms));
+            }
+        }
         let request = AcquireManyRequest {
             locks: self.names.iter().map(claim).collect(),
             owner: None,
             ttl_ms: TtlMs::Ms(ms(self.ttl)),
-            wait_ms: Some(ms(wait)),
+            wait_ms: terms.once.is_none().then_some(ms(wait).min(LONG_WAIT_MS_MAX)),
             session_id: None,
             request_id: Some(request_id()),
             grace_ms: None,
@@ -166,28 +246,30 @@ impl Run {
         };
         let mut wanted = WithTerms { request, terms };
         caller.sign(&mut wanted);
-        wanted
+        LockRequest { with: wanted }
     }
 
-    /// Nodes accept waits of an hour; a longer one stands in the queue again.
+    /// Sends the request, and sends it again if it leaves the queue before `--wait` is over.
     async fn wait_for_locks(
         &self,
+        form: Form,
         caller: &Caller,
         asking: &mut Asking<'_>,
     ) -> Result<LockGuard, Failure> {
         let Asking { client, until, stop_before, terminal, probe, .. } = *asking;
+        let sender =
+            if form == Form::Legacy { client.clone() } else { client.without_upgrade_wait() };
         loop {
             let left = until.saturating_sub(since_boot());
-            let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let wanted = LockRequest { with: self.request(caller, wait) };
-            let asked = waiting::acquire(
-                client,
+            let wanted = self.request(form, caller, left);
+            let acquiring = waiting::acquire(
+                &sender,
                 &wanted,
                 true,
-                || probe.wait(),
+                |is_frozen| probe.wait(is_frozen),
                 interruption(asking.signals, terminal),
             );
-            let failed = match asked.await {
+            let failed = match acquiring.await {
                 WaitEnd::Granted(leases, trust) => {
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
                 }
@@ -195,14 +277,16 @@ impl Run {
                 WaitEnd::Interrupted(failure) => return Err(failure),
             };
             match &failed.error {
-                // A release by the name of the holder ends its waits.
+                // A release by name also ends the waits of the holder.
                 ClientError::Refused(problem) if problem.how.as_deref() == Some("released") => {
                     return Err(wanted.failure(failed));
                 }
+                // Below feature level 7, a wait ends after an hour.
                 ClientError::Refused(problem)
-                    if problem.kind == "wait-timeout" && wait < left
-                    // No node could be reached for longer than the place in the queue lasted.
-                    || problem.kind == "lease-gone" && since_boot() < until => {}
+                    if problem.kind == "wait-timeout" && ms(left) > WAIT_MS_MAX => {}
+                // No node was reachable for longer than the grace period of the waiter.
+                ClientError::Refused(problem)
+                    if problem.kind == "lease-gone" && since_boot() < until => {}
                 ClientError::Unknown(why) => {
                     let ttl = span(self.ttl);
                     let text = format!("{why}; if the lock was granted, it is free after {ttl}");
@@ -212,56 +296,4 @@ impl Run {
             }
         }
     }
-
-    /// How a build ends that a newer one came before.
-    fn superseded(&self, failure: Failure) -> Failure {
-        let default = if self.terms.ci { IfHeld::Skip } else { IfHeld::Fail };
-        if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
-            return Failure { code: SUPERSEDED, ..failure };
-        }
-        // A person who runs an old job again has to see that it did nothing.
-        say(&format!("the command did not run: {}", failure.text));
-        Failure::status(0)
-    }
-
-    /// Gives a failure to take the locks the exit code that `run` has for it, apart from those of the command.
-    pub(super) async fn not_taken(&self, client: &Client, failure: Failure) -> Failure {
-        let is_held = matches!(failure.kind(), Some("lock-held" | "wait-timeout"));
-        // While the lock of a lost holder is closed, or kept after a failure, no other machine does the job.
-        let why = failure.problem.as_ref().and_then(|problem| problem.why.as_deref());
-        let is_closed = why.is_some_and(|why| why.cause == Cause::LockDelay);
-        let is_kept = failure.problem.as_deref().is_some_and(is_kept);
-        if is_held && !is_kept && (self.if_held == IfHeld::Skip || self.once_per.is_some()) {
-            let lock = failure.problem.as_ref().and_then(|problem| problem.lock.clone());
-            if !is_closed || failure.extensions.in_shortest_hold || is_done(client, lock).await {
-                return Failure::status(0);
-            }
-        }
-        if failure.kind() == Some("superseded") {
-            let metadata = self.metadata.iter().cloned().collect();
-            if let (true, None, [lock]) = (self.terms.ci, self.if_superseded, &self.names[..])
-                && !deployment::is_outdated(client, lock, &metadata).await
-            {
-                let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
-                return Failure { code: SUPERSEDED, ..failure.saying(text) };
-            }
-            return self.superseded(failure);
-        }
-        let is_forbidden = matches!(failure.kind(), Some("forbidden" | "unauthenticated"));
-        let code = match failure.code {
-            _ if is_forbidden => NOT_ALLOWED,
-            _ if failure.kind() == Some("not-held") => LOST,
-            NOT_NOW => HELD,
-            NOT_DONE | UNKNOWN => NO_CLUSTER,
-            code => code,
-        };
-        Failure { code, ..failure }
-    }
-}
-
-/// Whether a closed lock was given back by a machine that has done the work. Nodes of earlier releases do not say so in
-/// their refusal.
-async fn is_done(client: &Client, lock: Option<String>) -> bool {
-    let Some(lock) = lock else { return false };
-    client.inspect_all(&lock, false).await.is_ok_and(|lock| lock.in_shortest_hold)
 }

@@ -1,0 +1,65 @@
+//! The exit code of `oarlock run` when it does not get its locks.
+
+use oarlock_client::Client;
+use oarlock_client::stream::Cause;
+
+use crate::cli::Failure;
+use crate::cli::cluster::deployment;
+use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN, is_kept};
+use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, skip};
+
+/// Why `--ci` fails a job that it would otherwise skip.
+const UNKNOWN_PIPELINE: &str = "--ci skips only for a newer build of the same pipeline, and finds none. Run the job again if \
+                                another pipeline shares the lock. If the access token lacks the right `inspect`, grant it, \
+                                or add --if-superseded skip";
+
+impl Run {
+    /// Maps a failure to an exit code of `run`. These codes differ from those of other commands, so
+    /// that scripts can tell them from the usual exit codes of the command itself.
+    pub(super) async fn not_taken(&self, client: &Client, failure: Failure) -> Failure {
+        if self.if_held == IfHeld::Skip
+            && let Some(problem) = failure.problem.as_deref()
+            && ["lock-held", "wait-timeout"].contains(&problem.kind.as_str())
+            && !is_kept(problem)
+        {
+            // While a lock is frozen or in its lock-delay, no other machine does the job.
+            let is_closed = problem.why.as_ref().is_some_and(|why| why.cause == Cause::LockDelay);
+            if !is_closed
+                || failure.extensions.in_shortest_hold
+                || skip::is_in_minimum_hold(client, problem).await
+            {
+                return skip::skipped(&skip::held_by(client, problem).await);
+            }
+        }
+        if failure.kind() == Some("superseded") {
+            let metadata = self.metadata.iter().cloned().collect();
+            if let (true, None, [lock]) = (self.terms.ci, self.if_superseded, &self.names[..])
+                && !deployment::is_outdated(client, lock, &metadata).await
+            {
+                let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
+                return Failure { code: SUPERSEDED, ..failure.saying(text) };
+            }
+            return self.superseded(client, failure).await;
+        }
+        let code = match (failure.kind(), failure.code) {
+            (Some("forbidden" | "unauthenticated"), _) => NOT_ALLOWED,
+            (Some("not-held"), _) => LOST,
+            (_, NOT_NOW) => HELD,
+            (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
+            (_, code) => code,
+        };
+        Failure { code, ..failure }
+    }
+
+    /// Fails or skips a build that a newer one has replaced.
+    pub(super) async fn superseded(&self, client: &Client, failure: Failure) -> Failure {
+        let default = if self.terms.ci { IfHeld::Skip } else { IfHeld::Fail };
+        if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
+            return Failure { code: SUPERSEDED, ..failure };
+        }
+        skip::skipped(&match (self.names.first(), failure.extensions.newer_build) {
+            (Some(lock), Some(build)) => skip::superseded_by(client, lock, build).await,
+            _ => failure.text,
+        })
+    }
+}
