@@ -5,6 +5,8 @@ metadata:
   name: nightly
 spec:
   schedule: "0 3 * * *"
+  # Use the same zone wherever this job is scheduled.
+  timeZone: Etc/UTC
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
@@ -24,7 +26,7 @@ spec:
               # Your image. This line of its Dockerfile adds the program, which needs no libraries:
               # COPY --from=oarlock:0.2.0 /usr/bin/oarlock /usr/bin/oarlock
               image: nightly:1
-              command: [oarlock, run, nightly/report, --if-held, skip, --at-least, 5m, --at-most, 2h, --, nightly]
+              command: [oarlock, run, nightly/report, --once-per, 24h, --at-most, 2h, --, nightly]
               env:
                 - name: OARLOCK_ENDPOINTS
                   value: oarlock:7400

@@ -8,6 +8,7 @@ env:
   OARLOCK_CA: ${{ vars.OARLOCK_CA }}
   OARLOCK_ACCESS_TOKEN: ${{ secrets.OARLOCK_ACCESS_TOKEN }}
   # All jobs of this run are one holder.
+  # Parallel `oarlock acquire` calls with this name share the lock: use `oarlock run`, or clear the variable.
   OARLOCK_AS: ${{ github.repository }} run ${{ github.run_id }}
 jobs:
   lock:

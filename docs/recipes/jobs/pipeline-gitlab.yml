@@ -6,6 +6,7 @@ workflow:
     - if: $CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH
 variables:
   # All jobs of this pipeline are one holder.
+  # Parallel `oarlock acquire` calls with this name share the lock: use `oarlock run`, or clear the variable.
   OARLOCK_AS: $CI_PROJECT_PATH pipeline $CI_PIPELINE_ID
 default:
   # Runners that have `oarlock` and reach the cluster. A job that waits occupies one, so have more runners than

@@ -8,6 +8,7 @@ pipeline {
         OARLOCK_CA = '/etc/oarlock/ca.crt'
         OARLOCK_ACCESS_TOKEN = credentials('oarlock-access-token')
         // All stages of this build are one holder. Commands stand in single quotes, so no name becomes part of one.
+        // Parallel `oarlock acquire` calls with this name share the lock: use `oarlock run`, or clear the variable.
         OARLOCK_AS = "${env.BUILD_TAG}"
     }
     stages {
