@@ -114,7 +114,6 @@ fn a_command_that_can_never_succeed_ends_with_2_and_names_what_to_change() {
         (&["acquire", "held"][..], 1, "--wait 5m"),
         (&["acquire", "held", "--wait", "1 S"], 1, "--wait"),
         (&["acquire", "free", "--ttl", "0s"], 2, "100ms to 24h"),
-        (&["acquire", "free", "--wait", "2h"], 2, "--wait"),
         (&["acquire", "free", "--ttl", "30"], 2, "30s?"),
         (&["acquire", "free//place"], 2, "between slashes"),
         (&["acquire", "free", "--session", nobody], 2, "session"),

@@ -88,6 +88,8 @@ fn a_pull_request_has_its_environment_until_it_is_closed_and_its_title_stays_tex
         command.env("OARLOCK_AS", format!("acme/shop PR {number}")).env("TITLE", title);
         said(code, command.output().expect("it runs"))
     };
+    // GitHub sends no `pull_request` event when a pull request with a conflict is closed.
+    assert_eq!(workflow["on"]["pull_request_target"]["types"][0], "closed");
     let title = "--fix \"$(touch ran-as-a-command)\" `x` 'y'";
     let first = run(0, "deploy", 12, "first title");
     assert_eq!(run(0, "deploy", 12, title).lines().last(), first.lines().last(), "the same token");

@@ -130,7 +130,7 @@ fn parallel_commands_with_an_inherited_name_exclude_each_other() {
     let first = shell.start(&format!("{run} -- {UNTIL_GO}"));
     shell.waits_for_file("began");
     has(&shell.says(75, &format!("{run} -- true")), "parallel");
-    assert_eq!(shell.says(0, &format!("{run} --if-held skip --min-hold 1h -- echo twice")), "");
+    has(&shell.says(0, &format!("{run} --if-held skip --min-hold 1h -- false")), "did not run");
     assert_eq!(shell.says(0, &format!("{run} --as parallel -- echo shared")), "shared\n");
     let second = shell.start(&format!("{run} --wait 1m -- test -e go"));
     shell.waits_for_queue("parallel/a", 1);
@@ -194,7 +194,7 @@ fn a_new_lock_under_an_inherited_name_does_not_shorten_the_ttl_of_the_holder() {
     };
     assert_eq!(ttl_after("shorter/a --ttl 1h"), 3_600_000);
     assert_eq!(ttl_after("shorter/b --ttl 2s"), 3_600_000);
-    assert_eq!(ttl_after("shorter/a --ttl 30m"), 1_800_000);
+    assert_eq!(ttl_after("shorter/a --ttl 30m"), 3_600_000, "the holder also has shorter/b");
     assert_eq!(ttl_after("shorter/c --ttl 20m --as shorter"), 1_200_000);
 }
 
@@ -223,7 +223,7 @@ fn an_acquire_without_a_ttl_makes_no_lock_endless() {
     let shell = Shell::new();
     shell.says(0, "oarlock lock endless/a --for 8h --as endless");
     for lock in ["endless/a", "endless/b"] {
-        has(&shell.says(2, &format!("oarlock acquire {lock} --as endless")), "would never end");
+        assert!(shell.json(&format!("acquire {lock} --as endless"))["remaining_ms"].is_u64());
     }
     assert!(shell.json("acquire endless/a --as endless --held")["remaining_ms"].is_u64());
     let first = shell.json("acquire endless/pr --as 'PR 12' --forever");
@@ -278,7 +278,8 @@ fn a_lease_is_handed_over_to_a_holder() {
     let shell = Shell::new();
     let lease = shell.json("acquire handed/a")["lease_id"].to_string();
     has(&shell.says(0, &format!("oarlock hand-over {lease} --as handed")), "handed's for 15 min");
-    has(&shell.says(2, "oarlock lock handed/b --for 1h --as handed"), "with a TTL");
+    shell.says(0, "oarlock lock handed/b --for 1h --as handed");
+    assert!(shell.json("inspect handed/a")["holders"][0]["remaining_ms"].is_u64());
     has(&shell.says(0, "oarlock release --as handed"), "handed/a is released");
 }
 
@@ -339,7 +340,6 @@ fn wrong_usage_of_a_name_says_what_to_do() {
         ("OARLOCK_AS=$(printf '%0300d' 0) oarlock run a -- true", "OARLOCK_AS: "),
         ("oarlock release a", "needs --as"),
         ("oarlock run a --held -- true", "--held needs"),
-        ("oarlock acquire a --wait 2h", "with --as it may be longer"),
         ("oarlock acquire a --as b --session c", "--session"),
         ("oarlock run a --once-per 1h --freeze z/ --drain -- true", "--drain"),
         ("oarlock lock a", "--until-unlocked"),

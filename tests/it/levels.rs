@@ -21,7 +21,7 @@ fn one_node_holds_the_level_until_its_setting_is_gone_and_never_lowers_it() {
     cluster.variables.clone_from(&holding);
     cluster.start_all();
     assert_eq!(cluster.acquire("plain", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
-    let line = "behaviour level 5 of 6, held by `behaviour_level_max` of node 3";
+    let line = "behaviour level 5 of 7, held by `behaviour_level_max` of node 3";
     eventually("status shows it", || status(&cluster).contains(line).then_some(()));
     let refused = ask(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
     assert!(refused.expect("an answer").text("detail").contains("behaviour_level_max"));
@@ -32,8 +32,8 @@ fn one_node_holds_the_level_until_its_setting_is_gone_and_never_lowers_it() {
         cluster.restart(3);
         cluster.wait_ready(3);
         eventually("it is granted", || (cluster.acquire("new", named).status == 200).then_some(()));
-        eventually("node 3 has level 6", || {
-            (cluster.get(3, "/v1/cluster/level").ok()?.body["level"] == 6).then_some(())
+        eventually("node 3 has level 7", || {
+            (cluster.get(3, "/v1/cluster/level").ok()?.body["level"] == 7).then_some(())
         });
         assert!(!status(&cluster).contains("held by"));
     }

@@ -41,17 +41,17 @@ impl Machine {
         Self { cluster }
     }
 
-    /// Runs a command with the addresses of this cluster. Shortens the minimum time for which short
-    /// jobs hold their lock.
+    /// Runs a command with the addresses of this cluster. Each nightly job gets a different lock,
+    /// because only one of them would run under a common lock.
     fn run(&self, line: &[&str]) {
         let dir = self.cluster.dir.path();
         let path = std::env::var("PATH").expect("a path");
+        let nightly = format!("nightly/report/{}", oarlock_client::request_id());
         let line = line.iter().map(|word| {
             let here = format!("{}/nightly", dir.display());
-            word.replace("--at-least 5m", "--at-least 1ms").replace("/usr/local/bin/nightly", &here)
+            word.replace("nightly/report", &nightly).replace("/usr/local/bin/nightly", &here)
         });
-        let line: Vec<String> =
-            line.map(|word| if word == "5m" { "1ms".to_owned() } else { word }).collect();
+        let line: Vec<String> = line.collect();
         let output = Command::new(&line[0])
             .args(&line[1..])
             .current_dir(dir)
@@ -66,7 +66,7 @@ impl Machine {
     /// Checks that three jobs ran, each under this lock and with a higher token.
     fn ran_three_times(&self, lock: &str) {
         let ran = fs::read_to_string(self.cluster.dir.path().join("ran")).unwrap_or_default();
-        let token = |line: &str| line.strip_prefix(lock)?.trim().parse::<u64>().ok();
+        let token = |line: &str| line.strip_prefix(lock)?.split_once(' ')?.1.parse::<u64>().ok();
         let tokens: Vec<Option<u64>> = ran.lines().map(token).collect();
         let are_all = tokens.len() == 3 && tokens[0].is_some();
         assert!(are_all && tokens.is_sorted_by(|one, next| one < next), "{ran}");

@@ -117,7 +117,8 @@ fn a_second_command_waits_fails_or_is_skipped_while_the_first_runs() {
         code_of(&mut oarlock_run(cluster.api(3), &["run/turns", "--wait", "1500ms"], &never));
     assert_eq!((code, why.lines().count()), (Some(75), 1), "{why}");
     let skip = ["run/turns", "--if-held", "skip"];
-    assert_eq!(code_of(&mut oarlock_run(cluster.api(3), &skip, &never)), (Some(0), String::new()));
+    let (code, why) = code_of(&mut oarlock_run(cluster.api(3), &skip, &never));
+    assert_eq!((code, why.lines().count()), (Some(0), 1), "{why}");
     fs::write(&go, "").expect("go");
     assert!(first.wait().expect("it ends").success() && second.wait().expect("it ends").success());
     assert_eq!(

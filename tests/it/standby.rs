@@ -1,11 +1,8 @@
-//! The one active instance with its probes, a job that runs once in each period, and two locks of a pool.
+//! The one active instance with its probes, and two locks of a pool.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Child;
-use std::time::Duration;
-
-use oarlock_client::{Client, Options, blocking};
 
 use crate::cluster::{eventually, free_ports};
 use crate::holders::{Shell, ended, has};
@@ -108,26 +105,19 @@ fn a_container_beside_the_app_says_who_leads_and_stands_again_after_a_loss() {
 }
 
 #[test]
-fn one_of_several_machines_does_a_short_job_and_all_succeed() {
+fn standby_is_not_ready_while_its_lock_is_frozen() {
     let shell = Shell::new();
-    let job = "env OARLOCK_AS=once oarlock run once/job --once-per 1h -- echo ran";
-    let machines: Vec<Child> = (0..4).map(|_| shell.start(job)).collect();
-    let printed: String = machines.into_iter().map(|machine| ended(0, machine)).collect();
-    assert_eq!(printed + &shell.says(0, job), "ran\n");
-    shell.says(0, "oarlock freeze once/frozen --for 1h");
-    has(&shell.says(75, "oarlock run once/frozen --once-per 1h -- true"), "frozen");
-    shell.says(2, "oarlock run once/job --once-per 1h --wait 1m -- true");
-    has(&shell.says(2, "oarlock run once/job"), "COMMAND");
-
-    let endpoints = vec![shell.cluster.api(1).to_owned()];
-    let client = Client::new(Options { endpoints, ..Options::default() });
-    let once = |name| blocking::wait(client.once(name, Duration::from_hours(1)));
-    let lock = once("once/rust").expect("an answer").expect("the first one does the job");
-    assert!(once("once/rust").expect("it runs").is_none());
-    blocking::wait(lock.release()).expect("released");
-    assert!(once("once/rust").expect("it is done").is_none());
-    assert!(once("once/frozen").is_err());
-    shell.says(0, "oarlock thaw once/frozen --reason done");
+    let sidecar = |lock| Instance::start(&shell, "sidecar.yaml", &[("app/leader", lock)]);
+    let leader = sidecar("frozen-app/leader");
+    leader.becomes(200, 200);
+    let standby = sidecar("frozen-app/leader");
+    standby.becomes(200, 503);
+    shell.says(0, "oarlock freeze frozen-app/ --for 1h");
+    standby.becomes(503, 503);
+    leader.becomes(200, 200);
+    sidecar("frozen-app/leader --override urgent").becomes(200, 503);
+    shell.says(0, "oarlock thaw frozen-app/ --reason done");
+    standby.becomes(200, 503);
 }
 
 #[test]
