@@ -174,7 +174,7 @@ impl Machine {
         let kept_until = self.clock.plus_ms(RUNNING_KEPT_MS);
         if lock.rare().tick.as_ref().is_some_and(|run| run.how.is_none()) {
             lock.change_rare(|rare| {
-                rare.tick.iter_mut().for_each(|run| run.kept_until = kept_until)
+                rare.tick.iter_mut().for_each(|run| run.kept_until = kept_until);
             });
             self.deadlines.add(kept_until, Due::Tick(name.clone()));
             self.changes.changed(RowKey::Tick(name.clone()));
