@@ -65,7 +65,7 @@ impl Invariant for Delay {
         let has_force = entry.outcomes.iter().any(forced);
         for event in entry.events {
             match &event.kind {
-                EventKind::Granted { grant, attached, .. } => {
+                EventKind::Granted { grant, attached, queued, in_group } => {
                     let closed = self.closed.get(&grant.name);
                     let by_holder = self.handed_over.take().as_ref() == Some(&grant.name);
                     if closed.is_some_and(|until| grant.granted_at < *until) && !by_holder {
@@ -76,7 +76,9 @@ impl Invariant for Delay {
                     }
                     let delay = noted(grant, DELAY_KEY).and_then(|text| text.parse().ok());
                     let (delay_ms, deadline) = (delay.unwrap_or(0), grant.deadline);
-                    let held = Held { delay_ms, deadline, is_claimed: *attached };
+                    // A waiter for several locks claims them by an attach.
+                    let is_claimed = *attached && !(*queued && *in_group);
+                    let held = Held { delay_ms, deadline, is_claimed };
                     self.held.entry(grant.token).or_insert(held);
                 }
                 EventKind::Ended { ended, reason, .. } => {
@@ -98,10 +100,13 @@ impl Invariant for Delay {
             }
         }
         for outcome in entry.outcomes {
-            if let Outcome::Granted(grant) | Outcome::Renewed(grant) = outcome
-                && let Some(held) = self.held.get_mut(&grant.token)
-            {
-                held.is_claimed = true;
+            let claimed = match outcome {
+                Outcome::Granted(grant) | Outcome::Renewed(grant) => std::slice::from_ref(&**grant),
+                Outcome::GrantedMany(grants) => grants,
+                _ => &[],
+            };
+            for grant in claimed {
+                self.held.entry(grant.token).and_modify(|held| held.is_claimed = true);
             }
         }
         Ok(())
