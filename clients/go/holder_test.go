@@ -5,61 +5,67 @@ import (
 	"errors"
 	"reflect"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
 
-// withHolder grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`.
-func withHolder(request *received) reply {
-	if request.method != "GET" {
-		return healthy(request)
-	}
-	return sends(200, "application/json", fields{
-		"leases": []fields{{"lock": "a"}, {"lock": "c", "freeze": "c"}}, "waiting": []fields{{"lock": "b"}}})
-}
-
-func TestInheritedNameCountsOnlyForLocksOfItsHolder(t *testing.T) {
+func TestInheritedNameIsOneRequestThatListsEnclosingLeases(t *testing.T) {
 	t.Setenv("OARLOCK_AS", "run 7")
-	node := newNode(t, withHolder)
-	for lock, want := range map[string]any{"a": "run 7", "b": "run 7", "c": nil, "d": nil} {
-		err := newClient(t, node.endpoint).Do(ctx, lock, func(*Lock) error { return nil })
-		if err != nil || node.asked("POST", "/locks/"+lock)[0].body["as"] != want {
-			t.Fatal(lock, err)
-		}
+	t.Setenv("OARLOCK_ENCLOSING_LEASES", "1e\n2e")
+	node := newNode(t, healthy)
+	mustLock(t, newClient(t, node.endpoint))
+	sent := node.requests("POST", "/locks/")
+	if len(node.requests("GET", "")) > 0 || len(sent) != 1 || !reflect.DeepEqual(sent[0].body["enclosing"], []any{"1e", "2e"}) {
+		t.Fatalf("sent %v", sent)
 	}
 }
 
-func TestWithAFixedTokenTheDefaultOwnerLeavesTheNameToTheNode(t *testing.T) {
+func TestJoinedLockReservesTimeToStopBeforeMaxHoldOfHolder(t *testing.T) {
+	node := newNode(t, func(request *received) responder {
+		if strings.Contains(request.path, "renew") {
+			return sends(200, "application/json", grant(300_000))
+		}
+		return sends(200, "application/json", grant(1))
+	})
+	// The 300 s that remain, minus a third of the TTL.
+	left := mustLock(t, newClient(t, node.endpoint), As("b"), TTL(10*time.Minute)).Remaining()
+	if left <= 0 || left >= 100*time.Second {
+		t.Fatal(left)
+	}
+}
+
+func TestDefaultOwnerOmitsTheUserWithAFixedToken(t *testing.T) {
 	t.Setenv("USER", "anna")
 	for token, want := range map[string]string{"": "anna@", "oarkey1-a": "@"} {
 		t.Setenv("OARLOCK_ACCESS_TOKEN", token)
 		node := newNode(t, healthy)
 		mustLock(t, newClient(t, node.endpoint))
-		if owner := node.asked("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
+		if owner := node.requests("POST", "/locks/a")[0].body["owner"].(string); !strings.HasPrefix(owner, want) {
 			t.Fatal(owner)
 		}
 	}
 }
 
-func TestOptionWinsOverItsVariable(t *testing.T) {
-	node := newNode(t, withHolder)
+func TestOptionOverridesItsEnvironmentVariable(t *testing.T) {
+	node := newNode(t, healthy)
 	for _, one := range []struct {
 		as, owner string
 		options   []LockOption
 		sent      fields
 	}{
 		{"run 7", "", []LockOption{Held()}, fields{"as": "run 7", "inside": true, "held": true}},
-		{"run 7\r\n", "anna", nil, fields{"as": "run 7", "inside": true, "owner": "anna"}},
+		{"run 7\r\n", "anna", nil, fields{"as": "run 7", "inside": true, "inherited": true, "owner": "anna"}},
 		{"run 7", "anna", []LockOption{Unnamed()}, fields{"owner": "anna"}},
 		{"run 7", "anna", []LockOption{As("b"), Owner("ben")}, fields{"as": "b", "inside": true, "owner": "ben"}},
 	} {
 		t.Setenv("OARLOCK_AS", one.as)
 		t.Setenv("OARLOCK_OWNER", one.owner)
 		mustLock(t, newClient(t, node.endpoint), one.options...)
-		asked := node.asked("POST", "/v1/locks/a")
+		requests := node.requests("POST", "/v1/locks/a")
 		found := fields{}
-		for _, name := range []string{"as", "inside", "held", "owner"} {
-			if value, ok := asked[len(asked)-1].body[name]; ok {
+		for _, name := range []string{"as", "inside", "inherited", "held", "owner"} {
+			if value, ok := requests[len(requests)-1].body[name]; ok {
 				found[name] = value
 			}
 		}
@@ -69,7 +75,7 @@ func TestOptionWinsOverItsVariable(t *testing.T) {
 	}
 }
 
-func TestBadCallsOfAHolderAreRefusedBeforeAnythingIsSent(t *testing.T) {
+func TestInvalidHolderArgumentsAreRejectedLocally(t *testing.T) {
 	node := newNode(t, healthy)
 	client := newClient(t, node.endpoint)
 	_, err := client.Lock(ctx, "a", As(""))
@@ -89,11 +95,11 @@ func TestBadCallsOfAHolderAreRefusedBeforeAnythingIsSent(t *testing.T) {
 	}
 }
 
-func TestWaitOfHoursIsRepeatedBeforeItEnds(t *testing.T) {
-	defer func(usual time.Duration) { repeatAfter = usual }(repeatAfter)
-	repeatAfter = 200 * time.Millisecond
+func TestLongWaitOfANamedHolderIsResentBeforeItTimesOut(t *testing.T) {
+	defer func(usual time.Duration) { resendAfter = usual }(resendAfter)
+	resendAfter = 200 * time.Millisecond
 	node := newNode(t, nil)
-	node.set(func(*received) reply {
+	node.set(func(*received) responder {
 		if len(requestIDs(node)) < 3 {
 			return node.queues(placeOne)
 		}
@@ -103,50 +109,62 @@ func TestWaitOfHoursIsRepeatedBeforeItEnds(t *testing.T) {
 	if err != nil || *got != (Grant{Lock: "a", Token: 7}) {
 		t.Fatal(got, err)
 	}
-	for _, request := range node.asked("POST", "") {
+	for _, request := range node.requests("POST", "") {
 		if ttl, ok := request.body["ttl_ms"]; !ok || ttl != nil || request.body["wait_ms"] != 3_600_000.0 {
 			t.Fatalf("sent %v", request.body)
 		}
 	}
 }
 
-func TestCancelledAcquireOfAHolderReleasesNothing(t *testing.T) {
+func TestCancelledNamedAcquireReleasesNothing(t *testing.T) {
 	node := newNode(t, nil)
-	node.set(func(*received) reply { return node.queues(placeOne) })
+	node.set(func(*received) responder { return node.queues(placeOne) })
 	waiting, cancel := context.WithCancel(ctx)
 	defer cancel()
 	holder := newClient(t, node.endpoint).Holder("b")
 	_, err := holder.Acquire(waiting, "a", time.Hour, Wait(time.Hour), OnWait(func(Place) { cancel() }))
 	wants(t, err, context.Canceled, "gave up")
-	if len(node.asked("DELETE", "")) > 0 {
+	if len(node.requests("DELETE", "")) > 0 {
 		t.Fatal("the lease may be that of an earlier job")
 	}
 }
 
-func TestReleaseAndNewTTLAreSentOnce(t *testing.T) {
-	node := newNode(t, func(*received) reply { return cut })
+func TestReleaseAndNewTTLAreRetriedWithSameRequestID(t *testing.T) {
+	var count atomic.Int32
+	node := newNode(t, func(*received) responder {
+		if count.Add(1)%3 != 0 {
+			return rejects(problem("timeout", 504).with(fields{"outcome": "unknown"}))
+		}
+		return sends(200, "application/json", fields{"released": []fields{}, "leases": []fields{}})
+	})
 	holder := newClient(t, node.endpoint).Holder("b")
-	_, err := holder.ReleaseAll(ctx)
-	wants(t, err, ErrUnknown, "lost")
-	_, err = holder.Renew(ctx, Renewal{TTL: time.Hour})
-	wants(t, err, ErrUnknown, "lost")
-	if count := len(node.asked("POST", "")); count != 2 {
-		t.Fatal(count, "requests")
+	if _, err := holder.ReleaseAll(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := holder.Renew(ctx, Renewal{TTL: time.Hour}); err != nil {
+		t.Fatal(err)
+	}
+	ids := map[any]bool{}
+	for _, request := range node.requests("POST", "") {
+		ids[request.body["request_id"]] = true
+	}
+	if len(ids) != 2 || ids[nil] {
+		t.Fatalf("want one id per call, got %v", ids)
 	}
 }
 
-func TestRefusalNamesHolders(t *testing.T) {
+func TestRejectionListsHolderNames(t *testing.T) {
 	named := fields{nameKey: "b"}
 	holders := []fields{{"owner": "b", "metadata": named}, {"owner": "ben", "metadata": named}, {"owner": "c"}}
-	node := newNode(t, func(*received) reply {
-		return refuses(problem(typeNotHeld, 409).with(fields{"holders": holders}))
+	node := newNode(t, func(*received) responder {
+		return rejects(problem(typeNotHeld, 409).with(fields{"holders": holders}))
 	})
 	_, err := newClient(t, node.endpoint).Lock(ctx, "a", As("d"), Held())
-	var refused *Refused
-	if !errors.Is(err, ErrNotHeld) || errors.Is(err, ErrHeld) || !errors.As(err, &refused) {
+	var rejection *Refused
+	if !errors.Is(err, ErrNotHeld) || errors.Is(err, ErrHeld) || !errors.As(err, &rejection) {
 		t.Fatal(err)
 	}
-	if owners := refused.Owners(); !reflect.DeepEqual(owners, []string{"b", "b (ben)", "c"}) {
+	if owners := rejection.Owners(); !reflect.DeepEqual(owners, []string{"b", "b (ben)", "c"}) {
 		t.Fatal(owners)
 	}
 }

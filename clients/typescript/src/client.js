@@ -1,6 +1,5 @@
-// The calls of a program.
+// The `Client` class. Its methods are documented in index.d.ts.
 
-import { LockHeld, NotHeld } from "./errors.js";
 import { NamedHolder } from "./holder.js";
 import { Lock } from "./lock.js";
 import { acquire, placeOf } from "./locking.js";
@@ -10,32 +9,34 @@ import {
   claimsOf,
   forceRelease,
   holderName,
-  holderState,
   inspection,
   milliseconds,
-  oncePer,
+  multiLockSpec,
+  onceSpec,
   page,
-  wishOfOne,
-  wishOfSeveral,
+  singleLockSpec,
 } from "./requests.js";
 import { clean, readSettings } from "./settings.js";
+import { TickTakenError } from "./ticks.js";
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
 /** @typedef {import("./index.js").ClusterState} ClusterState */
 /** @typedef {import("./index.js").LockOptions} LockOptions */
 /** @typedef {import("./index.js").LockState} LockState */
-/** @typedef {import("./requests.js").Wish} Wish */
+/** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
 const OPTIONS = ["endpoints", "token", "ca", "cert", "key", "insecure", "timeout"];
-/** A node that is asked for the state of the cluster answers at once, or not at all. */
-const STATUS_MOST = 3_000;
+/** Timeout of a status request. A node responds from local state, so a slow one is down. */
+const STATUS_TIMEOUT = 3_000;
+/** The number of enclosing leases that one request can list. */
+const ENCLOSING_MAX = 256;
 
 export class Client {
   #nodes;
   #timeout;
-  /** What `OARLOCK_OWNER` and `OARLOCK_AS` say. */
-  #who;
+  /** The default identity, from `OARLOCK_OWNER` and `OARLOCK_AS`. */
+  #identity;
 
   /** @param {import("./index.js").ClientOptions} [options] */
   constructor(options = {}) {
@@ -43,9 +44,10 @@ export class Client {
     this.#timeout = milliseconds(options.timeout ?? 15, "timeout", 0.001, 86_400);
     const settings = readSettings(options, process.env);
     this.#nodes = new Nodes(settings);
-    this.#who = {
+    this.#identity = {
       owner: clean(process.env.OARLOCK_OWNER ?? "") || undefined,
       as: clean(process.env.OARLOCK_AS ?? "") || undefined,
+      enclosing: process.env.OARLOCK_ENCLOSING_LEASES?.match(/\S+/g)?.slice(-ENCLOSING_MAX) ?? [],
       hasFixedToken: settings.token !== undefined && settings.source.tokenFile === undefined,
     };
   }
@@ -79,7 +81,7 @@ export class Client {
    * @param {LockOptions} [options]
    */
   async acquire(name, options = {}) {
-    return await this.#acquire((who) => wishOfOne(name, options, who), options);
+    return await this.#acquire(singleLockSpec(name, options, this.#identity), options);
   }
 
   /**
@@ -88,7 +90,7 @@ export class Client {
    */
   async acquireAll(names, options = {}) {
     const claims = claimsOf(names);
-    return await this.#acquire((who) => wishOfSeveral(claims, options, who), options);
+    return await this.#acquire(multiLockSpec(claims, options, this.#identity), options);
   }
 
   /**
@@ -98,12 +100,12 @@ export class Client {
    * @param {(lock: Lock) => unknown} [work]
    */
   async once(name, every, options, work) {
-    const [given, run] = workOf(options, work);
+    const [given = {}, run] = workOf(options, work);
     let lock;
     try {
-      lock = await this.acquire(name, oncePer(every, given));
+      lock = await this.#acquire(onceSpec(name, every, given, this.#identity), given);
     } catch (error) {
-      if (error instanceof LockHeld && error.type === "lock-held") {
+      if (error instanceof TickTakenError) {
         return false;
       }
       throw error;
@@ -113,11 +115,11 @@ export class Client {
   }
 
   /** @param {string | undefined} [name] */
-  holder(name = this.#who.as) {
+  holder(name = this.#identity.as) {
     if (name === undefined) {
       throw new TypeError("pass the name of the holder, or set OARLOCK_AS");
     }
-    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#who, as: holderName(name) });
+    return new NamedHolder(this.#nodes, this.#timeout, { ...this.#identity, as: holderName(name) });
   }
 
   /**
@@ -126,7 +128,7 @@ export class Client {
    * @returns {Promise<LockState>}
    */
   async inspect(name, options = {}) {
-    return (await this.#nodes.ask(inspection(name, options), this.#timeout)).data;
+    return (await this.#nodes.send(inspection(name, options), this.#timeout)).data;
   }
 
   /**
@@ -138,9 +140,9 @@ export class Client {
     let cursor = null;
     do {
       /** @type {import("./nodes.js").Result} */
-      const answer = await this.#nodes.ask(page(prefix, cursor), this.#timeout);
-      yield* answer.data.locks;
-      cursor = answer.data.cursor ?? null;
+      const reply = await this.#nodes.send(page(prefix, cursor), this.#timeout);
+      yield* reply.data.locks;
+      cursor = reply.data.cursor ?? null;
     } while (cursor !== null);
   }
 
@@ -150,47 +152,23 @@ export class Client {
    * @returns {Promise<number[]>}
    */
   async forceRelease(name, options) {
-    const { data } = await this.#nodes.ask(forceRelease(name, options), this.#timeout);
+    const { data } = await this.#nodes.send(forceRelease(name, options), this.#timeout);
     return data.released.map((/** @type {{ token: number }} */ taken) => taken.token);
   }
 
   /** @returns {Promise<ClusterState>} */
   async status() {
     const request = { method: "GET", path: "/v1/cluster", expects: "members" };
-    const states = await this.#nodes.each(request, Math.min(this.#timeout, STATUS_MOST));
+    const states = await this.#nodes.each(request, Math.min(this.#timeout, STATUS_TIMEOUT));
     return states.find((state) => state.ready && state.leader_id) ?? states[0];
   }
 
   /**
-   * Returns whether a holder has one of the locks, or waits for it. Only then an inherited name
-   * counts: tasks that used it for other locks would share them.
-   * @param {string} as
-   * @param {string[]} locks
-   */
-  async #canJoin(as, locks) {
-    try {
-      const { data } = await this.#nodes.ask(holderState(as), this.#timeout);
-      return [...data.leases, ...data.waiting].some((it) => !it.freeze && locks.includes(it.lock));
-    } catch (error) {
-      if (error instanceof NotHeld) {
-        return false;
-      }
-      throw error;
-    }
-  }
-
-  /**
-   * @param {(usual: import("./who.js").Who) => Wish} wishOf
+   * @param {AcquireSpec} spec
    * @param {AcquireOptions} options
    */
-  async #acquire(wishOf, options) {
-    let wish = wishOf(this.#who);
-    const { as, held, isInherited } = wish.who;
-    if (as !== undefined && isInherited && !held && !await this.#canJoin(as, wish.locks)) {
-      wish = wishOf({ ...this.#who, as: undefined });
-    }
-    const { signal, onWait } = options;
-    const holding = await acquire(this.#nodes, wish, this.#timeout, signal, (event) => {
+  async #acquire(spec, { signal, onWait }) {
+    const holding = await acquire(this.#nodes, spec, this.#timeout, signal, (event) => {
       return onWait?.(placeOf(event));
     });
     return new Lock(holding, this.#timeout);
@@ -198,7 +176,7 @@ export class Client {
 }
 
 /**
- * Returns the options, which may be left out, and the work.
+ * Separates the optional options argument from the work function.
  * @template T, O
  * @param {O | ((lock: Lock) => Promise<T> | T)} options
  * @param {((lock: Lock) => Promise<T> | T) | undefined} work
@@ -213,7 +191,7 @@ function workOf(options, work) {
 }
 
 /**
- * Works under a lock, and gives it back.
+ * Runs the work under a lock, and releases the lock.
  * @template T
  * @param {Lock} lock
  * @param {(lock: Lock) => Promise<T> | T} work
@@ -223,9 +201,9 @@ async function within(lock, work) {
   try {
     result = await work(lock);
   } catch (error) {
-    // The error of the work says more than that of the release.
+    // Do not mask the error of the work with that of the release.
     await lock.release().catch(() => {});
-    // Functions of Node wrap the reason of a signal into an error of their own.
+    // Node's APIs wrap the abort reason of a signal in an `AbortError`. Unwrap it.
     const { reason } = lock.signal;
     throw reason !== undefined && /** @type {Error} */ (error)?.cause === reason ? reason : error;
   }

@@ -1,13 +1,13 @@
-// Holders with a name: what the client sends, and pipelines against a real cluster.
+// Named holders: the requests that the client sends, and pipelines against a real cluster.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";
 
-import { repeat } from "../src/holder.js";
+import { resend } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.js";
 import { needsCluster, startCluster } from "./cluster.js";
-import { CUT, events, eventually, healthy, lease, problem, start } from "./mock-node.js";
+import { CUT, events, eventually, lease, problem, start } from "./mock-node.js";
 
 const endpoints = await startCluster();
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
@@ -20,7 +20,7 @@ function pipeline() {
   return { client, name, holder: client.holder(`run ${name}`) };
 }
 
-/** Returns a client that was made while these variables were set. */
+/** Returns a client that was created with these environment variables. */
 function clientWith(variables, endpoints) {
   Object.assign(process.env, variables);
   const client = new Client({ endpoints, timeout: 60 });
@@ -28,45 +28,52 @@ function clientWith(variables, endpoints) {
   return client;
 }
 
-/** Grants every lock, and knows a holder that has `a`, waits for `b` and freezes `c`. */
-function withHolder(heard) {
-  const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
-  return heard.method === "GET" ? { status: 200, body } : healthy(heard);
-}
-
-test("an inherited name counts only for locks of its holder", async (t) => {
-  const node = await start(t, withHolder);
-  for (const lock of "abcd") {
-    await clientWith({ OARLOCK_AS: "run 7" }, node.endpoint).lock(lock, nothing);
-  }
-  const names = node.asked("POST", "/locks/").map(({ body }) => body.as);
-  assert.deepEqual(names, ["run 7", "run 7", undefined, undefined]);
+test("inherited name is one request that lists the enclosing leases", async (t) => {
+  const node = await start(t);
+  const variables = { OARLOCK_AS: "run 7", OARLOCK_ENCLOSING_LEASES: "1e\n2e" };
+  await clientWith(variables, node.endpoint).lock("a", nothing);
+  assert.deepEqual(node.received.map(({ method }) => method), ["POST", "DELETE"]);
+  assert.deepEqual(node.received[0].body.enclosing, ["1e", "2e"]);
 });
 
-test("with a fixed token the default owner leaves the name to the node", async (t) => {
+test("joined lock reserves time to stop before the maxHold of its holder", async (t) => {
+  const capped = ({ path }) => ({ status: 200, body: lease(path.includes("renew") ? 300_000 : 1) });
+  const client = new Client({ endpoints: (await start(t, capped)).endpoint });
+  // The 300 s that remain, minus a third of the TTL.
+  const left = (await client.acquire("a", { as: "b", ttl: 600 })).remaining();
+  assert.ok(left > 0 && left < 100, String(left));
+});
+
+test("default owner omits the user with a fixed token", async (t) => {
   const node = await start(t);
   await clientWith({ OARLOCK_ACCESS_TOKEN: "oarkey1-a" }, node.endpoint).lock("a", nothing);
-  assert.match(node.heard[0].body.owner, /^@.+:\d+$/);
+  assert.match(node.received[0].body.owner, /^@.+:\d+$/);
 });
 
-test("an option wins over its variable", async (t) => {
-  const node = await start(t, withHolder);
+test("option overrides its environment variable", async (t) => {
+  const node = await start(t);
   const sent = async (OARLOCK_AS, OARLOCK_OWNER, options) => {
     const client = clientWith({ OARLOCK_AS, OARLOCK_OWNER }, node.endpoint);
     await client.lock("a", options, nothing);
-    const fields = Object.entries(node.asked("POST", "/locks/a").at(-1).body);
-    return Object.fromEntries(fields.filter(([name]) => /^(as|inside|held|owner)$/.test(name)));
+    const fields = Object.entries(node.requests("POST", "/locks/a").at(-1).body);
+    return Object.fromEntries(
+      fields.filter(([name]) => /^(as|inside|inherited|held|owner)$/.test(name)),
+    );
   };
   const inside = { as: "run 7", inside: true };
   assert.deepEqual(await sent("run 7", "", { held: true }), { ...inside, held: true });
-  assert.deepEqual(await sent("run 7\r\n", "anna", {}), { ...inside, owner: "anna" });
+  assert.deepEqual(await sent("run 7\r\n", "anna", {}), {
+    ...inside,
+    inherited: true,
+    owner: "anna",
+  });
   assert.deepEqual(await sent("run 7", "anna", { as: false }), { owner: "anna" });
   const ben = { as: "b", owner: "ben" };
   assert.deepEqual(await sent("run 7", "anna", ben), { ...ben, inside: true });
   assert.deepEqual(Object.keys(await sent("", "", {})), ["owner"]);
 });
 
-test("bad calls of a holder are refused before anything is sent", async (t) => {
+test("invalid holder arguments are rejected locally", async (t) => {
   const node = await start(t);
   const client = new Client({ endpoints: node.endpoint });
   const holder = client.holder("b");
@@ -78,42 +85,48 @@ test("bad calls of a holder are refused before anything is sent", async (t) => {
   await assert.rejects(holder.acquire("a", { ttl: 60, as: false }), /no `as`/);
   await assert.rejects(holder.renew({ ttl: 0 }), /ttl/);
   await assert.rejects(holder.release(""), /empty/);
-  assert.deepEqual(node.heard, []);
+  assert.deepEqual(node.received, []);
 });
 
-test("a wait of hours is repeated before it ends", async (t) => {
-  const usual = repeat.after;
-  repeat.after = 200;
-  t.after(() => repeat.after = usual);
-  const node = await start(t, () => node.heard[2] ? events([["granted", lease()]]) : QUEUED);
+test("long wait of a named holder is resent before it times out", async (t) => {
+  const defaults = resend.after;
+  resend.after = 200;
+  t.after(() => resend.after = defaults);
+  const node = await start(t, () => node.received[2] ? events([["granted", lease()]]) : QUEUED);
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   const grant = await holder.acquire("a", { ttl: Infinity, wait: Infinity });
   assert.deepEqual(grant, { lock: "a", token: 7 });
-  for (const { body } of node.heard) {
+  for (const { body } of node.received) {
     assert.deepEqual([body.wait_ms, body.ttl_ms], [3_600_000, null]);
   }
-  assert.equal(new Set(node.heard.map(({ body }) => body.request_id)).size, node.heard.length);
+  assert.equal(
+    new Set(node.received.map(({ body }) => body.request_id)).size,
+    node.received.length,
+  );
 });
 
-test("an acquire of a holder that is given up releases nothing", async (t) => {
+test("aborted named acquire releases nothing", async (t) => {
   const node = await start(t, () => QUEUED);
   const holder = new Client({ endpoints: node.endpoint }).holder("b");
   const stop = new AbortController();
   const onWait = () => stop.abort(new Error("given up"));
   const options = { ttl: 60, wait: 60, signal: stop.signal, onWait };
   await assert.rejects(holder.acquire("a", options), /given up/);
-  assert.deepEqual(node.asked("DELETE", ""), []);
+  assert.deepEqual(node.requests("DELETE", ""), []);
 });
 
-test("a release and a new TTL are sent once", async (t) => {
-  const node = await start(t, () => CUT);
-  const holder = new Client({ endpoints: node.endpoint }).holder("b");
-  await assert.rejects(holder.release(), { name: "UnknownOutcome" });
-  await assert.rejects(holder.renew({ ttl: 60 }), { name: "UnknownOutcome" });
-  assert.equal(node.heard.length, 2);
+test("release and new TTL are retried with the same request id", async (t) => {
+  const done = { status: 200, body: { released: [], leases: [] } };
+  const replies = [CUT, problem("timeout", 504, { outcome: "unknown" }), done];
+  const node = await start(t, () => replies[(node.received.length - 1) % 3]);
+  const holder = new Client({ endpoints: node.endpoint, timeout: 60 }).holder("b");
+  await holder.release();
+  await holder.renew({ ttl: 60 });
+  const ids = node.received.map(({ body }) => body.request_id);
+  assert.deepEqual(ids.map((id) => ids.indexOf(id)), [0, 0, 0, 3, 3, 3]);
 });
 
-test("a refusal names holders", async (t) => {
+test("rejection lists holder names", async (t) => {
   const named = ["b", "ben"].map((owner) => ({ owner, metadata: { "oarlock.as": "b" } }));
   const holders = [...named, { owner: "c" }];
   const node = await start(t, () => problem("not-held", 409, { holders }));
@@ -121,7 +134,7 @@ test("a refusal names holders", async (t) => {
   await assert.rejects(refused, { name: "NotHeld", owners: ["b", "b (ben)", "c"] });
 });
 
-test("jobs go on under one lock, and the last releases it", needsCluster, async () => {
+test("jobs share a lock until the last releases it", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   const grant = await holder.acquire(name, { ttl: 900, wait: 60 });
   assert.deepEqual(await holder.acquire(name, { ttl: Infinity }), grant);
@@ -134,7 +147,7 @@ test("jobs go on under one lock, and the last releases it", needsCluster, async 
   await client.lock(name, nothing);
 });
 
-test("an inherited name joins its holder, and shares no other lock", needsCluster, async () => {
+test("inherited name joins only locks of its holder", needsCluster, async () => {
   const { name, holder } = pipeline();
   const client = clientWith({ OARLOCK_AS: holder.name }, endpoints);
   await client.lock(name, () => assert.rejects(client.acquire(name), { name: "LockHeld" }));
@@ -143,7 +156,17 @@ test("an inherited name joins its holder, and shares no other lock", needsCluste
   assert.equal(await client.locks(names, (locks) => locks.tokens[name]), token);
 });
 
-test("a later job learns that the holder has expired", needsCluster, async () => {
+test("inherited name joins an enclosing run but not a parallel job", needsCluster, async () => {
+  const { client, name, holder } = pipeline();
+  await client.lock(name, { as: holder.name }, async (outer) => {
+    const parallel = { OARLOCK_AS: holder.name };
+    await assert.rejects(clientWith(parallel, endpoints).acquire(name), { name: "LockHeld" });
+    const nested = clientWith({ ...parallel, OARLOCK_ENCLOSING_LEASES: outer.leaseId }, endpoints);
+    assert.equal(await nested.lock(name, (lock) => lock.token), outer.token);
+  });
+});
+
+test("later job detects an expired holder", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   await holder.acquire(name, { ttl: 900 });
   await holder.renew({ ttl: 0.1 });
@@ -154,7 +177,7 @@ test("a later job learns that the holder has expired", needsCluster, async () =>
   });
 });
 
-test("a release by name ends the work under the lock", needsCluster, async () => {
+test("release by name revokes joined leases", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   const lock = await client.acquire(name, { as: holder.name, ttl: 15 });
   await holder.release(name);
@@ -162,7 +185,7 @@ test("a release by name ends the work under the lock", needsCluster, async () =>
   await assert.rejects(lock.release(), LockLost);
 });
 
-test("a release by name ends a wait", needsCluster, async () => {
+test("release by name ends a wait", needsCluster, async () => {
   const { client, name, holder } = pipeline();
   await client.lock(name, async () => {
     const options = { ttl: 900, wait: 60, onWait: () => holder.release() };

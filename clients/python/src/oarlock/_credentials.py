@@ -1,0 +1,60 @@
+"""Reloads the access token and the certificates when their files change, so that both can be
+rotated while a program runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from functools import partial
+from typing import cast
+
+from ._errors import SettingsError
+from ._log import warn
+from ._loop import BackgroundLoop
+from ._settings import Settings
+
+#: While requests are being sent, the files are reloaded at this interval. Nodes reload theirs at
+#: the same interval.
+RELOAD_SECONDS = 5.0
+
+
+class CredentialReloader:
+    """Holds the current settings and reloads their files. Used only on the background event
+    loop.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self._read_at = settings.read_at
+        self._reading = asyncio.Lock()
+        self._reload: asyncio.Future[None] | None = None
+
+    def offer(self, settings: Settings) -> None:
+        """Adopts settings that a client read from the same source, if they are more recent."""
+        if settings.read_at > self.settings.read_at and settings != self.settings:
+            self.settings = settings
+
+    def reload_if_due(self) -> None:
+        """Starts a reload in the background if the last one is older than `RELOAD_SECONDS`."""
+        if time.monotonic() - self._read_at > RELOAD_SECONDS and not self._reading.locked():
+            self._reload = asyncio.ensure_future(self._read(time.monotonic()))
+
+    async def has_changed(self, used: Settings) -> bool:
+        """Reloads the files, and returns whether the current settings now differ from `used`."""
+        if self.settings is used:
+            await self._read(time.monotonic())
+        return self.settings is not used
+
+    async def _read(self, requested_at: float) -> None:
+        """Reloads the files, unless a concurrent reload started after `requested_at`."""
+        async with self._reading:
+            if not self.settings.contents or self._read_at > requested_at:
+                return
+            self._read_at = time.monotonic()
+            loop = cast(BackgroundLoop, asyncio.get_running_loop())
+            try:
+                last = self.settings
+                self.offer(await loop.in_thread(partial(last.source.read, last)))
+            except SettingsError as error:
+                warn("a renewed token or certificate is not used: %s", error)

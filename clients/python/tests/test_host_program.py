@@ -1,0 +1,333 @@
+"""Robustness against the host program: a blocked log, a stuck renewal thread, an exited main
+thread, signal handlers that raise, and forks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import unittest
+import uuid
+import warnings
+
+from mock_node import (
+    HANG,
+    Node,
+    ReceivedRequest,
+    Reply,
+    events,
+    eventually,
+    lease,
+    problem,
+    with_escalation,
+)
+from test_faults import HELD, PLACE, WithNodes, healthy
+
+from oarlock import AsyncClient, Client, LockLost, WaitEnded
+from oarlock._engine import engine
+
+
+class Interrupted(Exception):
+    """The exception that the signal handler raises."""
+
+
+class Leases:
+    """A handler that grants every lock, and tracks the leases that were not released."""
+
+    def __init__(self) -> None:
+        self.held: set[str] = set()
+
+    def __call__(self, request: ReceivedRequest) -> Reply:
+        if request.method == "DELETE":
+            self.held.discard(request.path.rpartition("/")[2])
+            return Reply(200, {"released": True})
+        if request.path.endswith("/renew"):
+            return healthy(request)
+        # A retry with the same request id gets the same lease.
+        lease_id = uuid.uuid5(uuid.NAMESPACE_OID, request.body["request_id"]).hex
+        self.held.add(lease_id)
+        return Reply(200, {**lease(request.ttl_ms), "lease_id": lease_id})
+
+
+class BlockedLog(logging.Handler):
+    """A log handler that blocks, like a terminal after Ctrl-S."""
+
+    def __init__(self, test: unittest.TestCase) -> None:
+        super().__init__()
+        self.entered, self.resume = threading.Event(), threading.Event()
+        log = logging.getLogger("oarlock")
+        level = log.level
+        log.addHandler(self)
+        log.setLevel(logging.WARNING)
+        test.addCleanup(log.setLevel, level)
+        test.addCleanup(log.removeHandler, self)
+        test.addCleanup(self.resume.set)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.entered.set()
+        self.resume.wait(60)
+
+
+def run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Runs a Python program in a subprocess."""
+    command = [sys.executable, "-c", program, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+
+
+class Log(WithNodes):
+    """Logging of warnings."""
+
+    @with_escalation(1.5, 6, 24)
+    def test_blocked_log_does_not_stop_renewals(self, ttl: float) -> None:
+        node = self.node(
+            lambda request: healthy(request) if "/bad" not in request.path else problem("x", 400)
+        )
+        log = BlockedLog(self)
+        with Client(node.endpoint).lock("a", ttl=ttl) as lock:
+            node.handler = lambda _: problem("quota-exceeded", 429)
+            self.assertTrue(log.entered.wait(30))
+            node.handler = healthy
+            count = len(node.received)
+            eventually("it is renewed", lambda: len(node.received) > count + 3, lock)
+            lock.raise_if_lost()
+
+    @with_escalation(0.3, 2, 10)
+    def test_release_in_a_signal_handler_does_not_wait_for_the_log(self, timeout: float) -> None:
+        # The main thread holds the handler's mutex, as it does while it logs a line itself.
+        node = self.node()
+        log = BlockedLog(self)
+        lock = Client(node.endpoint, timeout=timeout).lock("a").acquire()
+        node.handler = lambda _: HANG
+        with log.lock:
+            lock.release()
+
+    @with_escalation(0.3, 2, 10)
+    def test_warning_is_flushed_at_exit(self, timeout: float) -> None:
+        program = (
+            "import sys; from oarlock import Client\n"
+            f"lock = Client(sys.argv[1], timeout={timeout}).lock('a').acquire()\n"
+            "lock.release()\n"
+        )
+        node = self.node(lambda request: HANG if request.method == "DELETE" else healthy(request))
+        ended = run(program, node.endpoint)
+        self.assertEqual(ended.returncode, 0, ended.stderr)
+        self.assertIn("held until the TTL ends", ended.stderr)
+
+
+class Background(WithNodes):
+    """The renewal thread is stuck."""
+
+    def setUp(self) -> None:
+        self.resume = threading.Event()
+        self.addCleanup(self.resume.set)
+
+    def stop_renewals(self) -> None:
+        engine().loop.call_soon_threadsafe(self.resume.wait, 60)
+
+    @with_escalation(1.5, 6, 24)
+    def test_blocking_client_detects_the_loss_by_the_clock(self, ttl: float) -> None:
+        notified = threading.Event()
+        lock = Client(self.node().endpoint).lock("a", ttl=ttl, on_lost=notified.set).acquire()
+        self.stop_renewals()
+        self.assertTrue(lock.lost.wait(30))
+        self.assertTrue(notified.wait(30))
+        with self.assertRaises(LockLost):
+            lock.release()
+        self.assertFalse(self.resume.is_set())
+
+    @with_escalation(1.5, 6, 24)
+    def test_async_client_detects_the_loss_by_the_clock(self, ttl: float) -> None:
+        async def hold() -> None:
+            notified, count = asyncio.Event(), []
+
+            async def on_lost() -> None:
+                count.append(1)
+                notified.set()
+
+            client = AsyncClient(self.node().endpoint)
+            lock = await client.lock("a", ttl=ttl, on_lost=on_lost).acquire()
+            waiting = asyncio.ensure_future(lock.lost.wait())
+            self.stop_renewals()
+            self.assertTrue(await asyncio.wait_for(waiting, 30))
+            await asyncio.wait_for(notified.wait(), 30)
+            self.resume.set()
+            with self.assertRaises(LockLost):
+                await lock.release()
+            self.assertEqual(count, [1])
+
+        asyncio.run(hold())
+
+
+class Processes(WithNodes):
+    """Forks, and the exit of the main thread."""
+
+    @unittest.skipUnless(hasattr(os, "fork"), "this system has no fork")
+    def test_forked_child_sees_inherited_locks_as_lost(self) -> None:
+        notified = threading.Event()
+        node = self.node()
+        with Client(node.endpoint).lock("a", on_lost=notified.set) as lock:
+            with warnings.catch_warnings():
+                # Python warns about forking a process that has threads.
+                warnings.simplefilter("ignore", DeprecationWarning)
+                child = os.fork()
+            if child == 0:
+                code = 1
+                try:
+                    seen = (bool(lock.lost), lock.lost.wait(), lock.remaining(), notified.is_set())
+                    try:
+                        lock.raise_if_lost()
+                    except LockLost as error:
+                        code = (
+                            0 if seen == (True, True, 0.0, False) and "parent" in str(error) else 2
+                        )
+                    lock.release()
+                    # The child can use the object to acquire the lock itself.
+                    with lock:
+                        lock.raise_if_lost()
+                finally:
+                    os._exit(code)
+            self.assertEqual(os.waitpid(child, 0)[1], 0)
+            lock.raise_if_lost()
+            self.assertEqual(len(node.requests("DELETE", "")), 1, "the child released its own lock")
+
+    @with_escalation(1.5, 6, 18)
+    def test_threads_use_locks_after_the_main_thread_exits(self, ttl: float) -> None:
+        program = (
+            "import sys, threading, time; from oarlock import Client\n"
+            "client, ttl = Client(sys.argv[1]), float(sys.argv[2])\n"
+            "def work():\n"
+            "    threading.main_thread().join()\n"
+            "    with client.lock('a', ttl=ttl) as lock:\n"
+            "        began = time.monotonic()\n"
+            "        while time.monotonic() < began + 2 * ttl:\n"
+            "            lock.raise_if_lost()\n"
+            "            time.sleep(0.05)\n"
+            "    print('done')\n"
+            "lock = client.lock('b', ttl=ttl).acquire()\n"
+            "threading.Thread(target=work).start()\n"
+        )
+
+        def cuts(request: ReceivedRequest) -> Reply:
+            # Each request needs a new connection, and therefore a DNS lookup.
+            return Reply(**{**vars(healthy(request)), "then": "cut"})
+
+        port = self.node(cuts).endpoint.rpartition(":")[2]
+        ended = run(program, f"localhost:{port}", str(ttl))
+        self.assertEqual((ended.returncode, ended.stdout, ended.stderr), (0, "done\n", ""))
+
+
+class Release(WithNodes):
+    """`release()` during a wait for the lock."""
+
+    def queue(self) -> Node:
+        def handler(request: ReceivedRequest) -> Reply:
+            if request.headers.get("accept") == "text/event-stream":
+                return events(("queued", PLACE), then="hang")
+            return HELD if request.path == "/v1/locks/a" else healthy(request)
+
+        return self.node(handler)
+
+    def test_release_ends_the_wait_of_another_thread(self) -> None:
+        node = self.queue()
+        lock = Client(node.endpoint).lock("a", wait=60, on_wait=lambda _: release.start())
+        release = threading.Thread(target=lambda: lock.release())
+        with self.assertRaises(WaitEnded):
+            lock.acquire()
+        release.join(30)
+        self.assertEqual(len(node.requests("DELETE", PLACE["lease_id"])), 1)
+        # The object can be used again.
+        node.handler = healthy
+        with lock:
+            lock.raise_if_lost()
+
+    @unittest.skipUnless(hasattr(signal, "SIGUSR1"), "this system has no such signal")
+    def test_release_in_a_signal_handler_ends_the_wait(self) -> None:
+        node = self.queue()
+        main = threading.main_thread().ident
+
+        def handle(*_: object) -> None:
+            lock.release()
+            released.append(len(node.requests("DELETE", PLACE["lease_id"])))
+
+        released: list[int] = []
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
+        kill = threading.Thread(target=lambda: signal.pthread_kill(main, signal.SIGUSR1))
+        lock = Client(node.endpoint).lock("a", wait=60, on_wait=lambda _: kill.start())
+        with self.assertRaises(WaitEnded):
+            with lock:
+                self.fail("the lock is not there")
+        self.assertEqual(released, [1], "the place is gone when `release` returns")
+
+    def test_release_ends_the_wait_of_another_task(self) -> None:
+        node = self.queue()
+
+        async def wait() -> None:
+            queued = asyncio.Event()
+            lock = AsyncClient(node.endpoint).lock("a", wait=60, on_wait=lambda _: queued.set())
+            waiting = asyncio.ensure_future(lock.acquire())
+            await queued.wait()
+            await lock.release()
+            with self.assertRaises(WaitEnded):
+                await waiting
+
+        asyncio.run(wait())
+        self.assertEqual(len(node.requests("DELETE", PLACE["lease_id"])), 1)
+
+    def test_grant_concurrent_with_release_is_not_leaked(self) -> None:
+        leases = Leases()
+        client = Client(self.node(leases).endpoint)
+        ended = 0
+        for pause in range(200):
+            lock = client.lock("a")
+            release = threading.Timer(pause / 1e5, lock.release)
+            release.start()
+            try:
+                lock.acquire()
+            except WaitEnded:
+                ended += 1
+            release.join(30)
+            lock.release()
+            self.assertEqual(leases.held, set())
+        self.assertGreater(ended, 0)
+
+
+@unittest.skipUnless(hasattr(signal, "setitimer"), "this system has no interval timer")
+class Interrupts(WithNodes):
+    """Signal handlers that raise at any point, as Ctrl-C does."""
+
+    def setUp(self) -> None:
+        self.armed = False
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, self.handle))
+        self.leases = Leases()
+        self.client = Client(self.node(self.leases).endpoint)
+
+    def handle(self, *_: object) -> None:
+        if self.armed:
+            self.armed = False
+            raise Interrupted
+
+    def test_interrupts_leak_no_lock(self) -> None:
+        interrupts = 0
+        for turn in range(1500):
+            try:
+                self.armed = True
+                signal.setitimer(signal.ITIMER_REAL, 1e-5 + turn % 300 * 1e-5)
+                with self.client.lock("a"):
+                    pass
+                self.armed = False
+            except Interrupted:
+                interrupts += 1
+        self.assertGreater(interrupts, 100)
+        # The last exception may still reference the last lock object.
+        gc.collect()
+        eventually("all are given back", lambda: not self.leases.held)
+
+
+if __name__ == "__main__":
+    unittest.main()

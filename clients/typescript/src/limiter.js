@@ -1,0 +1,48 @@
+// A semaphore that limits concurrent requests. Without it, a burst would open more connections than
+// a busy host can serve.
+
+/** A lower limit would throttle clients with a long round-trip time. */
+export const CALLS_MAX = 100;
+
+export class Limiter {
+  #free = CALLS_MAX;
+  /** @type {Set<() => void>} */
+  #waiting = new Set();
+
+  /**
+   * Acquires a slot, and returns whether that succeeded within `span` milliseconds.
+   * @param {number} span
+   * @param {boolean} isBackground Does not keep the process alive.
+   * @returns {Promise<boolean>}
+   */
+  acquire(span, isBackground) {
+    if (this.#free > 0) {
+      this.#free -= 1;
+      return Promise.resolve(true);
+    }
+    return new Promise((resolve) => {
+      const acquire = () => {
+        clearTimeout(timer);
+        resolve(true);
+      };
+      const timer = setTimeout(() => {
+        this.#waiting.delete(acquire);
+        resolve(false);
+      }, Math.max(span, 0));
+      if (isBackground) {
+        timer.unref();
+      }
+      this.#waiting.add(acquire);
+    });
+  }
+
+  release() {
+    const [next] = this.#waiting;
+    if (next === undefined) {
+      this.#free += 1;
+    } else {
+      this.#waiting.delete(next);
+      next();
+    }
+  }
+}

@@ -1,0 +1,107 @@
+// Pipelines many requests over one connection. The node processes them concurrently.
+
+import { AttemptError } from "./attempt.js";
+import { clock } from "./clock.js";
+
+/** @typedef {import("./attempt.js").Reply} Reply */
+/** @typedef {import("./connection.js").Connections} Connections */
+/** @typedef {import("./requests.js").Request} Request */
+/** @typedef {import("./settings.js").Endpoint} Endpoint */
+
+/** Upgrades a connection to one that carries pipelined requests. */
+const UPGRADE = { method: "GET", path: "/v1/calls", expects: "" };
+
+/**
+ * Sends requests without bodies, and calls `listener` with each reply in order. A rejected request
+ * is reported as `undefined`.
+ *
+ * Fails if the node sends nothing for `hedgeDelay` milliseconds, or does not support the upgrade.
+ * @param {Connections} connections
+ * @param {Endpoint} endpoint
+ * @param {readonly Request[]} requests
+ * @param {number} hedgeDelay
+ * @param {(reply: Reply | undefined) => void} listener
+ * @param {(address: string) => void} onAddress
+ * @returns {Promise<void>}
+ */
+export function runPipelined(connections, endpoint, requests, hedgeDelay, listener, onAddress) {
+  return new Promise((resolve, reject) => {
+    const how = { accept: "*/*", isBackground: true, isFresh: true, isUpgrade: true, onAddress };
+    const sent = connections.send(endpoint, UPGRADE, how);
+    const silent = () => sent.destroy(new Error("no answer in time"));
+    let watchdog = setTimeout(silent, hedgeDelay).unref();
+    const end = (/** @type {Error | undefined} */ error) => {
+      clearTimeout(watchdog);
+      sent.destroy();
+      error === undefined ? resolve() : reject(error);
+    };
+    sent.on("error", end);
+    sent.on("response", ({ statusCode = 0 }) => {
+      const isForeign = statusCode < 500 && ![401, 403, 429].includes(statusCode);
+      end(new AttemptError(`${endpoint.text} takes one call at a time`, { isForeign }));
+    });
+    sent.on("upgrade", (_response, socket, head) => {
+      const sentAt = clock.now();
+      const replies = new PipelineParser();
+      let count = 0;
+      const read = (/** @type {Buffer} */ part) => {
+        clearTimeout(watchdog);
+        watchdog = setTimeout(() => socket.destroy(new Error("no answer in time")), hedgeDelay);
+        watchdog.unref();
+        try {
+          for (const { status, body } of replies.feed(part)) {
+            const data = status === 200 ? JSON.parse(body) : {};
+            listener((requests[count++]?.expects ?? "") in data ? { data, sentAt } : undefined);
+          }
+        } catch (error) {
+          socket.destroy(/** @type {Error} */ (error));
+          return;
+        }
+        if (count >= requests.length) {
+          socket.destroy();
+          end(undefined);
+        }
+      };
+      socket.on("error", end);
+      socket.on("close", () => end(new Error("the connection was closed")));
+      socket.on("data", read);
+      socket.write(
+        requests.map(({ method, path }) => {
+          return `${method} ${path} HTTP/1.1\r\nHost: oarlock\r\nContent-Length: 0\r\n\r\n`;
+        }).join(""),
+      );
+      read(head);
+    });
+  });
+}
+
+/** Incremental parser for the responses on a pipelined connection. */
+class PipelineParser {
+  #rest = Buffer.alloc(0);
+
+  /**
+   * Consumes bytes, and returns the responses that they complete.
+   * @param {Buffer} part
+   */
+  feed(part) {
+    const data = Buffer.concat([this.#rest, part]);
+    const found = [];
+    let begins = 0;
+    for (let ends; (ends = data.indexOf("\r\n\r\n", begins)) >= 0;) {
+      const head = data.toString("latin1", begins, ends);
+      const status = /^HTTP\/1\.1 (\d{3})/.exec(head)?.[1];
+      const length = /\r\ncontent-length: *(\d+)/i.exec(head)?.[1];
+      if (status === undefined || length === undefined) {
+        throw new Error("the answer is no HTTP/1.1, or has no length");
+      }
+      const next = ends + 4 + Number(length);
+      if (data.length < next) {
+        break;
+      }
+      found.push({ status: Number(status), body: data.toString("utf8", ends + 4, next) });
+      begins = next;
+    }
+    this.#rest = data.subarray(begins);
+    return found;
+  }
+}

@@ -1,0 +1,114 @@
+// Connection use when one program holds many locks.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { timeouts } from "../src/attempt.js";
+import { clock } from "../src/clock.js";
+import { HEDGE_DELAY, HeldLeases, heldUntil } from "../src/renewal.js";
+import { Client } from "../src/index.js";
+import { CALLS_MAX } from "../src/limiter.js";
+import { eventually, healthy, lease, start } from "./mock-node.js";
+
+/** In seconds. Long enough that no renewal is due until a test advances the clock. */
+const TTL = 3_000;
+
+// On a slow host, a hedged request would open an additional connection.
+Object.assign(timeouts, { hedgeDelay: 60_000, attempt: 60_000, connect: 60_000 });
+HEDGE_DELAY.max = 60_000;
+
+/** The milliseconds by which the tests have advanced the lease clock. */
+let ahead = 0;
+const now = clock.now.bind(clock);
+clock.now = () => now() + ahead;
+
+/** Makes the node accept pipelined connections, and respond to their renewals. */
+function upgrade(node) {
+  node.server.on("upgrade", (_request, socket) => {
+    node.upgrades = (node.upgrades ?? 0) + 1;
+    socket.on("error", () => {});
+    socket.write("HTTP/1.1 101 x\r\nConnection: upgrade\r\nUpgrade: oarlock-calls\r\n\r\n");
+    let rest = "";
+    socket.on("data", (part) => {
+      const requests = (rest + part).split("\r\n\r\n");
+      rest = requests.pop();
+      for (const text of requests) {
+        node.received.push({ method: text.split(" ")[0], path: text.split(" ")[1], body: {} });
+        const body = JSON.stringify(lease(TTL * 1_000));
+        // A response may arrive in multiple parts.
+        socket.write(
+          `HTTP/1.1 200 OK\r\ncontent-length: ${body.length}\r\n\r\n${body.slice(0, 9)}`,
+        );
+        socket.write(body.slice(9));
+      }
+    });
+  });
+}
+
+/** Acquires `count` locks concurrently. */
+async function hold(client, count) {
+  return await Promise.all(Array.from({ length: count }, () => client.acquire("a", { ttl: TTL })));
+}
+
+function clientOf(node) {
+  return new Client({ endpoints: node.endpoint, timeout: 120 });
+}
+
+/** Advances the clock until all renewals are due, and waits for their responses. */
+async function renew(locks) {
+  ahead += TTL * 1_000 / 3;
+  await eventually("they are renewed", () => locks.every((lock) => lock.remaining() > TTL / 2));
+}
+
+async function release(locks) {
+  await Promise.all(locks.map((lock) => lock.release()));
+}
+
+test("connections of a burst are reused", async (t) => {
+  const waiting = [];
+  const node = await start(t, (received) => {
+    return new Promise((resolve) => {
+      if (waiting.push(() => resolve(healthy(received))) === CALLS_MAX) {
+        waiting.splice(0).forEach((handler) => handler());
+      }
+    });
+  });
+  const client = clientOf(node);
+  for (const count of [CALLS_MAX, 2 * CALLS_MAX]) {
+    await release(await hold(client, count));
+    assert.equal(node.connections, CALLS_MAX);
+  }
+});
+
+test("concurrent renewals are pipelined", async (t) => {
+  const node = await start(t);
+  upgrade(node);
+  const locks = await hold(clientOf(node), 300);
+  const taken = node.connections;
+  for (const rounds of [1, 2]) {
+    await renew(locks);
+    assert.equal(node.requests("POST", "renew").length, 300 * rounds);
+    assert.deepEqual([node.upgrades, node.connections], [rounds, taken + rounds]);
+  }
+  await release(locks);
+});
+
+test("locks with equal TTL share few renewal times", () => {
+  const nodes = { scheduler: { checkWithin() {} } };
+  const moments = Array.from({ length: 300 }, () => {
+    const held = { name: "a", id: "1e", token: 7, until: heldUntil(clock.now(), TTL * 1_000) };
+    const holding = new HeldLeases(nodes, [held], { ttl: TTL * 1_000, identity: {} });
+    holding.scheduleRenewal();
+    return Math.round(holding.due);
+  });
+  assert.ok(new Set(moments).size < 10 && moments.every(Number.isFinite));
+});
+
+test("renewals fall back to individual requests", async (t) => {
+  const node = await start(t);
+  const locks = await hold(clientOf(node), 50);
+  await renew(locks);
+  await renew(locks);
+  assert.equal(node.requests("GET", "/v1/calls").length, 1, "it is not asked each time");
+  await release(locks);
+});

@@ -1,0 +1,194 @@
+"""The context of a scenario: the clients of one driver, the cluster, and the faults that all
+drivers share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from random import Random
+
+from .api import RejectedError
+from .client import Client, Lock
+from .cluster import Cluster, until
+from .drivers import Driver
+from .failure import ConformanceError, TimingError
+from .proxy import Proxy
+
+#: A TTL in seconds that outlasts a scenario, so that a missing release is not hidden by an expiry.
+LONG = 180.0
+#: A lock without a live holder must be free within this many seconds. That is far less than `LONG`,
+#: and more than the grace period of a disconnected waiter.
+LEFT_SECONDS_MAX = 90.0
+#: A cancelled request must leave the queue within this many seconds. That is less than the grace
+#: period of 20 s, after which the cluster would remove it anyway.
+LEAVE_SECONDS_MAX = 15.0
+
+
+class FaultBarrier:
+    """Synchronizes the drivers of a scenario, so that one fault affects all of them."""
+
+    def __init__(self, parties: int) -> None:
+        self._parties = parties
+        self._arrived = 0
+        self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._action: Callable[[], Awaitable[object]] | None = None
+
+    async def arrive(self, action: Callable[[], Awaitable[object]]) -> None:
+        """Waits for all drivers, and runs the action of the last one to arrive."""
+        self._action = action
+        self._arrived += 1
+        over = self._over
+        await self._act_if_complete()
+        await asyncio.shield(over)
+
+    async def leave(self) -> None:
+        """Removes a driver, so that the others no longer wait for it."""
+        self._parties -= 1
+        await self._act_if_complete()
+
+    async def _act_if_complete(self) -> None:
+        if self._action is None or self._arrived < self._parties:
+            return
+        action, over = self._action, self._over
+        self._action, self._arrived = None, 0
+        self._over = asyncio.get_running_loop().create_future()
+        try:
+            await action()
+        finally:
+            over.set_result(None)
+
+
+class Context:
+    """The state of one scenario for one driver."""
+
+    def __init__(self, driver: Driver, cluster: Cluster, barrier: FaultBarrier, seed: str, ttl: float) -> None:
+        self.cluster = cluster
+        #: The TTL for locks that the scenario loses or renews under faults.
+        self.ttl = ttl
+        #: Has the same seed for all drivers, because they share the faults.
+        self.random = Random(seed)
+        self.clients: list[Client] = []
+        self._driver = driver
+        self._barrier = barrier
+        self._proxies: list[Proxy] = []
+
+    async def client(self, endpoints: str | None = None, **variables: str) -> Client:
+        """Starts a client. The keyword arguments are environment variables without the `OARLOCK_`
+        prefix.
+        """
+        variables["ENDPOINTS"] = endpoints or self.cluster.endpoints
+        named = {f"OARLOCK_{name}": text for name, text in variables.items()}
+        named["OARLOCK_BIN"] = self.cluster.program
+        letter = "ABCDEFGHIJ"[len(self.clients)]
+        client = await Client.start(self._driver, f"{self._driver.name} {letter}", named)
+        self.clients.append(client)
+        return client
+
+    async def proxy(self, port: int, host: str = "127.0.0.1") -> tuple[Proxy, str]:
+        """Starts a proxy in front of a port, and returns it with its endpoint."""
+        proxy = Proxy(port)
+        self._proxies.append(proxy)
+        return proxy, await proxy.start(host)
+
+    @property
+    def locks(self) -> list[Lock]:
+        """All locks that the clients were told to acquire."""
+        return [lock for client in self.clients for lock in client.locks]
+
+    def name(self, part: str = "lock") -> str:
+        """Returns a lock name that no other driver uses."""
+        return f"{self._driver.name.replace(':', '-')}/{id(self)}/{part}"
+
+    async def shared_fault(self, action: Callable[[], Awaitable[object]]) -> None:
+        """Waits for the other drivers, and then runs the action once for all of them."""
+        await self._barrier.arrive(action)
+
+    async def until_queue(self, name: str, length: int) -> None:
+        """Waits until the queue of a lock has this length."""
+
+        async def is_so() -> bool:
+            self._check()
+            return bool((await self.cluster.lock(name))["queue_length"] == length)
+
+        await until(is_so)
+
+    async def until_left(self, name: str, length: int) -> None:
+        """Waits until a cancelled request has left the queue, which must happen before its grace
+        period ends.
+        """
+        try:
+            async with asyncio.timeout(LEAVE_SECONDS_MAX):
+                await self.until_queue(name, length)
+        except TimeoutError:
+            raise TimingError(f"`{name}`: a request that was given up is still in the queue") from None
+
+    def _check(self) -> None:
+        """Raises if a client has lost its lock, because the awaited condition may then never
+        hold.
+        """
+        for lock in self.locks:
+            lock.check()
+
+    async def until_free(self, name: str) -> None:
+        """Waits until a lock has no holder and no waiters. Raises after `LEFT_SECONDS_MAX`."""
+
+        async def is_so() -> bool:
+            state = await self.cluster.lock(name)
+            return not state["held"] and not state["queue_length"]
+
+        try:
+            async with asyncio.timeout(LEFT_SECONDS_MAX):
+                await until(is_so)
+        except TimeoutError:
+            text = (await self.cluster.lock(name))["why"]["text"]
+            raise ConformanceError(f"`{name}`: {text}, although no client holds it or waits for it") from None
+
+    async def end(self) -> None:
+        """Stops the clients, and checks that they leave no lock or waiter behind."""
+        for client in self.clients:
+            if client.killed_at is None:
+                await client.quit()
+        names = {name for lock in self.locks for name in lock.names}
+        for name in sorted(names):
+            # Some scenarios use invalid lock names, which the cluster rejects.
+            with contextlib.suppress(RejectedError):
+                await self.until_free(name)
+
+    async def clean_up(self) -> None:
+        """Stops all processes and proxies of this context, and unblocks the other drivers."""
+        await self._barrier.leave()
+        for client in self.clients:
+            await client.clean_up()
+        for proxy in self._proxies:
+            await proxy.end()
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A test that runs against every client."""
+
+    title: str
+    act: Callable[[Context], Awaitable[None]]
+    #: The name of its cluster. Scenarios with the same fault share a cluster.
+    cluster: str
+
+
+#: The clusters without node faults: one in plaintext, and one with TLS and access control.
+SHARED, SECURE = "shared", "certified"
+
+SCENARIOS: list[Scenario] = []
+
+
+def scenario(
+    title: str, cluster: str = SHARED
+) -> Callable[[Callable[[Context], Awaitable[None]]], Callable[[Context], Awaitable[None]]]:
+    """Registers a function as a scenario."""
+
+    def add(act: Callable[[Context], Awaitable[None]]) -> Callable[[Context], Awaitable[None]]:
+        SCENARIOS.append(Scenario(title, act, cluster))
+        return act
+
+    return add
