@@ -5,7 +5,7 @@
 //!     │
 //!  oarlock-node                                        builds the parts of a node, knows all of them
 //!     │                 │
-//!  oarlock-surfaces   oarlock-raft · oarlock-storage   the outside world, and replication with its disk
+//!  oarlock-protocols   oarlock-raft · oarlock-storage   the outside world, and replication with its disk
 //!     └──────┬──────────┘                              they do not know each other
 //!  oarlock-service                                     use cases and access control; owns the port to replication
 //!     │

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use oarlock_protocols::http::MountedProtocols;
+use oarlock_protocols::lockgate::Lockgate;
+use oarlock_protocols::net::http::HttpProtocol;
+use oarlock_protocols::terraform::Terraform;
+use oarlock_protocols::tracker::Tracker;
 use oarlock_raft::clock;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
-use oarlock_surfaces::http::MountedProtocols;
-use oarlock_surfaces::lockgate::Lockgate;
-use oarlock_surfaces::net::http::HttpProtocol;
-use oarlock_surfaces::terraform::Terraform;
-use oarlock_surfaces::tracker::Tracker;
 
 use crate::config::{Config, Protocol};
 

@@ -34,8 +34,8 @@ const TIMERS: &[&str] = &[
     "src/raft/clock.rs",
     "src/service/solo.rs",
     "src/service/called/",
-    "src/surfaces/net/",
-    "src/surfaces/redis/connection.rs",
+    "src/protocols/net/",
+    "src/protocols/redis/connection.rs",
     "src/storage/",
     "src/client/",
     "src/node/config/",
@@ -99,8 +99,8 @@ const BANS: &[Ban] = &[
 fn protocols_do_not_import_each_other() {
     passes(mixed_surfaces(&rust()));
     let surface = |text| {
-        let other = File::new("src/surfaces/redis/mod.rs", "");
-        mixed_surfaces(&[File::new("src/surfaces/http/a/b.rs", text), other])
+        let other = File::new("src/protocols/redis/mod.rs", "");
+        mixed_surfaces(&[File::new("src/protocols/http/a/b.rs", text), other])
     };
     fails(surface("use crate::redis::x;\n"), "imports another surface, `redis`");
     fails(surface("use super::super::super::redis::x;\n"), "imports another surface, `redis`");
@@ -137,15 +137,15 @@ fn stale_prefixes(files: &[File]) -> Vec<String> {
 
 fn mixed_surfaces(files: &[File]) -> Vec<String> {
     let is_surface = |name: &str| {
-        let dir = format!("src/surfaces/{name}/");
+        let dir = format!("src/protocols/{name}/");
         name != "net" && files.iter().any(|file| file.path.starts_with(&dir))
     };
     let mut violations = Vec::new();
-    for file in files.iter().filter(|file| file.path.starts_with("src/surfaces/")) {
+    for file in files.iter().filter(|file| file.path.starts_with("src/protocols/")) {
         let own = file.module();
         for target in imports(&file.code(), &own) {
             if let ([_, surface, ..], [top, other, ..]) = (&own[..], &target[..])
-                && top == "surfaces"
+                && top == "protocols"
                 && other != surface
                 && is_surface(other)
             {

@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     /// Every type that the server can send, as `NAME: "type", status, "title";`.
-    const PUBLISHED: &str = include_str!("../../surfaces/http/wire/problems.rs");
+    const PUBLISHED: &str = include_str!("../../protocols/http/wire/problems.rs");
 
     /// Types after which the same command may succeed later.
     const NOT_NOW_TYPES: &[&str] = &[

@@ -9,8 +9,8 @@ use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, Uri};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
+use oarlock_protocols::http::{Api, App};
 use oarlock_service::solo::{self, Solo};
-use oarlock_surfaces::http::{Api, App};
 use serde_json::Value;
 
 /// Longer than any request can take, including lock waits. Time is paused, so the test does not

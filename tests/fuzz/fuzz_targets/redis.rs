@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use oarlock_protocols::net::protocol::{CloseReason, Peer, Protocol as _};
+use oarlock_protocols::redis::Redis;
 use oarlock_service::solo::{self, Solo};
-use oarlock_surfaces::net::protocol::{CloseReason, Peer, Protocol as _};
-use oarlock_surfaces::redis::Redis;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 /// Longer than a connection can last after its client has finished sending. Time is paused, so the
@@ -48,7 +48,7 @@ async fn run_connection(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
         local_address: None,
         certificate: None,
         is_over_limit: false,
-        write_timeout: oarlock_surfaces::net::slow_reader::WriteTimeoutMode::default(),
+        write_timeout: oarlock_protocols::net::slow_reader::WriteTimeoutMode::default(),
     };
     let never = std::future::pending::<CloseReason>();
     let serve = redis.connection(Box::new(server), peer, never);

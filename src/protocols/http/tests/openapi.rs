@@ -236,7 +236,7 @@ fn committed_openapi_document_is_up_to_date() {
     assert!(
         made == committed,
         "docs/api/openapi.json is not what the code says; write it anew with \
-         `OARLOCK_WRITE_OPENAPI=1 cargo test -p oarlock-surfaces openapi` and read the difference"
+         `OARLOCK_WRITE_OPENAPI=1 cargo test -p oarlock-protocols openapi` and read the difference"
     );
 }
 
