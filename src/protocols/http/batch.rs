@@ -58,7 +58,7 @@ impl CommandBatch {
             let is_idempotent = Descriptor::of(command).retry == Retry::Repeat;
             // The leader runs additional checks on commands for named holders, which it does not
             // run on a batch.
-            let uses_named_holders = call.level_of_feature() == Some(LEVEL_OF_NAMED_HOLDERS);
+            let uses_named_holders = call.level_of_feature() >= Some(LEVEL_OF_NAMED_HOLDERS);
             if is_other_caller || !is_idempotent || uses_named_holders {
                 return None;
             }

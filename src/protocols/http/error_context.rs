@@ -9,7 +9,7 @@ use oarlock_client::wire::Freeze;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::outcome::{Contention, EndReason, Ended, Rejection};
+use oarlock_core::outcome::{Contention, EndReason, Ended, Holder, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
@@ -123,9 +123,19 @@ impl<R: Replicator> App<R> {
         now: LeaseTime,
     ) -> ApiError {
         let grants = self.service.grants_before(holder, &contention.name).await;
-        let last = grants.iter().find(|grant| holder_fields::belonged_to(grant, holder));
-        let error = ApiError::not_held(contention, last, now);
-        error.with_explanation(self.explain(contention, now).await)
+        let last = grants.iter().find(|grant| holder_fields::belongs_to(&grant.metadata, holder));
+        let error = ApiError::not_held(contention, last, now)
+            .with_explanation(self.explain(contention, now).await);
+        let is_namesake = |it: &Holder| {
+            holder_fields::has_name_of(&it.metadata, holder)
+                && !holder_fields::belongs_to(&it.metadata, holder)
+        };
+        if contention.holders.iter().any(is_namesake) {
+            return error.with_reason(
+                "that holder has the same name but another identity; use its access token",
+            );
+        }
+        error
     }
 
     /// Builds the error for a request whose lease no longer exists. It adds the cause if available:

@@ -31,6 +31,7 @@ mod permits_values_history;
 mod plain_text_hold;
 mod scheduled_freezes;
 mod streams;
+mod ticks;
 mod tls;
 mod ui;
 

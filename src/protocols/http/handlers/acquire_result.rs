@@ -27,14 +27,17 @@ pub(crate) struct AcquireContext {
     /// The requested locks of a multi-lock acquire. Empty for a single lock.
     locks: Vec<LockName>,
     holder: Option<HolderId>,
+    takes_over: bool,
+    is_scheduled: bool,
 }
 
 impl AcquireContext {
     pub(crate) fn of(acquire: &Command) -> Self {
-        let Descriptor { claims, holder, .. } = Descriptor::of(acquire);
+        let Descriptor { claims, holder, takes_over, .. } = Descriptor::of(acquire);
         let multiple = if claims.len() > 1 { claims } else { &[] };
         let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
-        Self { locks, holder: holder.cloned() }
+        let is_scheduled = matches!(acquire, Command::AcquireOnce(_));
+        Self { locks, holder: holder.cloned(), takes_over: takes_over.is_some(), is_scheduled }
     }
 
     /// Returns the body of the 202 response if the request was queued in the background.
@@ -83,6 +86,9 @@ async fn acquire_error<R: Replicator>(
 ) -> ApiError {
     let Outcome::Rejected(rejection) = body else { return unexpected() };
     let contention: &Contention = match &rejection {
+        Rejection::LockHeld(found) if context.takes_over && found.closed_until.is_some() => {
+            return wait_too_short(app, found, now).await;
+        }
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
         Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
@@ -99,10 +105,33 @@ async fn acquire_error<R: Replicator>(
     };
     let why = app.explain(contention, now).await;
     let error = ApiError::from_rejection(&rejection, now).with_explanation(why);
-    if matches!(rejection, Rejection::LockHeld(_)) && is_in_shortest_hold(app, contention).await {
-        return error.in_shortest_hold();
+    if !matches!(rejection, Rejection::LockHeld(_)) {
+        return error;
     }
-    error
+    if context.is_scheduled {
+        if let Some(run) = app.service.last_tick(&contention.name).filter(|it| it.how.is_none()) {
+            return error.with_tick(&run);
+        }
+        if app.service.is_held_for_minimum(&contention.name) {
+            return error.in_shortest_hold();
+        }
+    }
+    if is_in_shortest_hold(app, contention).await { error.in_shortest_hold() } else { error }
+}
+
+/// The rejection of a take-over whose wait would end before the former holders have stopped. The
+/// state machine reports when the lock would open, although the lock may not be closed now.
+async fn wait_too_short<R: Replicator>(
+    app: &App<R>,
+    found: &Contention,
+    now: LeaseTime,
+) -> ApiError {
+    let opens_in_ms = found.closed_until.map_or(0, |until| until.ms_since(now));
+    let local = app.service.read_stale(app.caller(), ask::lock(found.name.clone(), 0)).await;
+    let closed_until = local.ok().and_then(|(reply, _)| reply.body.closed_until);
+    let actual = Contention { closed_until, ..found.clone() };
+    ApiError::take_over_too_short(&actual, opens_in_ms, now)
+        .with_explanation(app.explain(&actual, now).await)
 }
 
 /// Whether a lock is unavailable only because its last holder released it before the minimum hold
@@ -113,6 +142,10 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
     }
     let local = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
     let Ok((Reply { body: view, .. }, _)) = local else { return false };
+    if view.closed_until.is_none() {
+        // The lock is closed only for this request, because a tick ran within its minimum hold.
+        return app.service.last_tick(&view.name).is_some_and(|run| !run.has_failed());
+    }
     view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
 }
 

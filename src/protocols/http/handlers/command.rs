@@ -3,9 +3,10 @@
 //! A cluster that is being upgraded can apply only the commands of its feature level. Each request
 //! is therefore expressed as the oldest command variant that can represent it.
 
-use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, WithTerms};
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, ONCE_KEY, WithTerms};
 use oarlock_core::command::{
-    Acquire, AcquireAs, AcquireMany, Claim, Command, LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
+    Acquire, AcquireAs, AcquireMany, AcquireOnce, Claim, Command, LEVEL_OF_HOLDER_RULES,
+    LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Reason, RequestId};
@@ -17,6 +18,7 @@ use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs
 use oarlock_service::replicator::Replicator;
 
 use super::holder_fields::{self, LeaseFields};
+use super::ticks;
 use crate::http::app::App;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::name;
@@ -37,7 +39,8 @@ pub(crate) async fn one<R: Replicator>(
         return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
     }
     // Boxed to keep this future small: most requests have no options.
-    Ok(oldest_command(Box::pin(one_with_terms(app, lock, wanted, key)).await?))
+    let once = wanted.terms.once;
+    scheduled(app, Box::pin(one_with_terms(app, lock, wanted, key)).await?, once)
 }
 
 /// Builds an acquire of one lock in the most general form, which can express every option.
@@ -54,7 +57,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = holder_fields::holder(app.caller(), &terms, fields)?;
+    let holder = holder_fields::holder(app, &terms, fields)?;
     with_terms(to_multi_lock(acquire(app, lock, request, key).await?), &terms, holder)
 }
 
@@ -71,12 +74,25 @@ pub(crate) async fn many<R: Replicator>(
         session_id: request.session_id.as_deref(),
         wait_ms: request.wait_ms,
     };
-    let holder = holder_fields::holder(app.caller(), &terms, fields)?;
+    let holder = holder_fields::holder(app, &terms, fields)?;
     let many = acquire_many(app, request, key).await?;
     if terms == wire::Terms::default() {
         return Ok(Command::AcquireMany(many));
     }
-    Ok(oldest_command(with_terms(many, &terms, holder)?))
+    scheduled(app, with_terms(many, &terms, holder)?, terms.once)
+}
+
+/// The command for a request that may be the start of a scheduled job.
+pub(crate) fn scheduled<R: Replicator>(
+    app: &App<R>,
+    mut with: AcquireWith,
+    once: Option<wire::Once>,
+) -> Result<Command, ApiError> {
+    let Some(once) = once else { return Ok(oldest_command(with)) };
+    Ok(match ticks::job_start(app, &mut with, once)? {
+        Some(start) => Command::AcquireOnce(Box::new(AcquireOnce { asked: with.asked, start })),
+        None => oldest_command(with),
+    })
 }
 
 /// Returns the oldest command variant that can express an acquire with options.
@@ -94,7 +110,7 @@ pub(crate) fn oldest_command(with: AcquireWith) -> Command {
 /// The service retries such a request after a lost response. If only the holder name identified it,
 /// a delayed duplicate would undo a newer request of the same holder.
 fn with_request_id(mut with: AcquireWith) -> AcquireWith {
-    let is_kept = with.holder.as_ref().is_some_and(|holder| holder.kind != LeaseKind::Inside);
+    let is_kept = with.holder.as_ref().is_some_and(|it| matches!(it.kind, LeaseKind::Kept { .. }));
     let request = &mut with.asked.request;
     if let Some(first) = request.claims.first()
         && is_kept
@@ -116,7 +132,7 @@ async fn acquire<R: Replicator>(
         name: lock,
         term,
         request_id: request_id(request.request_id.as_deref(), key)?,
-        wait: WaitMs::new(request.wait_ms.unwrap_or(0))?,
+        wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         metadata: metadata_of(request.metadata)?,
         mode: mode_of(request.mode, request.permits, request.limit)?,
@@ -150,12 +166,21 @@ async fn acquire_many<R: Replicator>(
     Ok(AcquireMany {
         claims: request.locks.iter().map(claim).collect::<Result<_, _>>()?,
         term,
-        wait: WaitMs::new(request.wait_ms.unwrap_or(0))?,
+        wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         request_id: request_id(request.request_id.as_deref(), key)?,
         metadata: metadata_of(request.metadata)?,
         owner: owner(app, request.owner.as_deref(), term).await?,
     })
+}
+
+/// The wait of a request, shortened to one hour while the cluster cannot store a longer one.
+fn wait<R: Replicator>(app: &App<R>, wait_ms: Option<u64>) -> Result<WaitMs, ApiError> {
+    let wait = WaitMs::new(wait_ms.unwrap_or(0))?;
+    if wait.ms() > limits::WAIT_MS_MAX && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) {
+        return Ok(WaitMs::new(limits::WAIT_MS_MAX)?);
+    }
+    Ok(wait)
 }
 
 /// Converts a single-lock acquire to the multi-lock form.
@@ -343,7 +368,7 @@ pub(crate) fn request_id(
 pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, ApiError> {
     let mut map = map.unwrap_or_default();
     map.retain(|key, _| {
-        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY]
+        ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY, ONCE_KEY]
             .contains(&key.as_str())
     });
     Ok(Metadata::try_from(map)?)

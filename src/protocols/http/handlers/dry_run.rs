@@ -38,8 +38,10 @@ pub(crate) async fn acquire<R: Replicator>(
     lock: LockName,
     body: &[u8],
 ) -> Result<Vec<u8>, ApiError> {
-    let with = command::one_with_terms(app, lock.clone(), body::parse(body)?, None).await?;
-    let command = command::oldest_command(with.clone());
+    let wanted: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
+    let once = wanted.terms.once;
+    let with = command::one_with_terms(app, lock.clone(), wanted, None).await?;
+    let command = command::scheduled(app, with.clone(), once)?;
     let terms = &with.asked.terms;
     let mut obstacles = missing_permissions(app, &lock, &command);
     let view = match synchronized_view(app, &lock).await {
@@ -54,6 +56,15 @@ pub(crate) async fn acquire<R: Replicator>(
         // If the feature level does not support named holders yet, this read fails with the same
         // error as the real request.
         app.call_leader(ask::holder(holder.id.clone())).await?;
+    }
+    if obstacles.is_empty() && with.holder.is_some() && app.service.is_below_level(command.level())
+    {
+        return Err(ServiceError::NotUpgraded.into());
+    }
+    if let Command::AcquireOnce(once) = &command
+        && let Err(taken) = app.service.tick_is_new(&lock, once.start)
+    {
+        obstacles.push(ApiError::from_rejection(&taken, view.now).as_obstacle());
     }
     if app.service.would_grant(app.caller(), &with) != Ok(true) {
         match app.service.would_grant(app.caller(), &with_override(with.clone())) {

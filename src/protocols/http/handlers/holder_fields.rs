@@ -4,14 +4,18 @@
 //! The identity of a named holder comes from the caller's credential, never from the request. The
 //! holder name is also copied into the metadata of each lease, so that users can see it.
 
-use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs};
-use oarlock_core::history::PastGrant;
+use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, TtlMs, TtlScope};
+use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::ids::{HolderName, Metadata, Reason};
+use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, TakeOver};
 use oarlock_core::time::HolderTtl;
 use oarlock_service::caller::Caller;
+use oarlock_service::replicator::Replicator;
 
+use crate::http::app::App;
 use crate::http::wire::error::ApiError;
+use crate::http::wire::name;
 use crate::http::wire::translate::{self, IDENTITY_KEY};
 
 /// The request fields for a lease's owner and lifetime, whose meaning depends on whether the
@@ -35,8 +39,8 @@ pub(crate) fn holder_id(caller: &Caller, name: &str) -> Result<HolderId, ApiErro
 /// `fields` is rewritten so that the rest of the request can be parsed like an ordinary acquire.
 /// The owner defaults to the holder name. For a persistent lease, `ttl_ms` applies to the holder,
 /// so the lease itself gets no TTL.
-pub(crate) fn holder(
-    caller: &Caller,
+pub(crate) fn holder<R: Replicator>(
+    app: &App<R>,
     terms: &wire::Terms,
     fields: LeaseFields<'_>,
 ) -> Result<Option<AsHolder>, ApiError> {
@@ -44,14 +48,26 @@ pub(crate) fn holder(
     let is_inside = terms.inside == Some(true);
     let only_if_held = terms.held == Some(true);
     let is_background = terms.background == Some(true);
+    let is_inherited = terms.inherited == Some(true);
+    if terms.enclosing.is_some() && !is_inherited {
+        return invalid("`enclosing` needs `inherited`");
+    }
+    if is_inherited && (!is_inside || only_if_held) {
+        return invalid("`inherited` needs `inside`, and cannot be combined with `held`");
+    }
     let Some(name) = &terms.holder else {
-        let flags = [("inside", is_inside), ("held", only_if_held), ("background", is_background)];
+        let flags = [
+            ("inside", is_inside),
+            ("held", only_if_held),
+            ("background", is_background),
+            ("ttl_scope", terms.ttl_scope.is_some()),
+        ];
         return match flags.iter().find(|(_, is_set)| *is_set) {
             Some((field, _)) => invalid(&format!("`{field}` needs `as` with the name of a holder")),
             None => Ok(None),
         };
     };
-    let id = holder_id(caller, name)?;
+    let id = holder_id(app.caller(), name)?;
     let LeaseFields { owner, ttl_ms, session_id, wait_ms } = fields;
     if session_id.is_some() {
         return invalid("send either `as` or `session_id`: each of them keeps the lease alive");
@@ -65,22 +81,43 @@ pub(crate) fn holder(
         );
     }
     let kind = match (is_inside, *ttl_ms) {
+        (true, _) if terms.ttl_scope.is_some() => {
+            return invalid("send either `inside` or `ttl_scope`: an inside lease has its own TTL");
+        }
+        (true, TtlMs::Ms(_)) if is_inherited => inherited(terms)?,
         (true, TtlMs::Ms(_)) => LeaseKind::Inside,
         (true, TtlMs::Absent | TtlMs::Forever) => {
             return invalid("`inside` needs `ttl_ms` with a number of milliseconds");
         }
-        (false, TtlMs::Absent) if !only_if_held => {
-            return invalid(
-                "`ttl_ms` is missing: send how long the holder lives without a use of its name, or null for no expiry",
-            );
-        }
         (false, ttl) => {
             *ttl_ms = TtlMs::Forever;
-            LeaseKind::Kept { ttl: holder_ttl(ttl)?, is_background }
+            let ttl = match (ttl, terms.ttl_scope) {
+                // Level 6 supports only this case without a TTL.
+                (TtlMs::Absent, _)
+                    if only_if_held && !app.service.is_at_level(LEVEL_OF_HOLDER_RULES) =>
+                {
+                    NewHolderTtl::Keep
+                }
+                (TtlMs::Absent, _) => NewHolderTtl::Default,
+                (TtlMs::Forever, Some(TtlScope::Lock)) => NewHolderTtl::Exempt,
+                (TtlMs::Ms(ms), Some(TtlScope::Lock)) => NewHolderTtl::AtLeast(HolderTtl::new(ms)?),
+                (ttl, _) => holder_ttl(ttl)?,
+            };
+            LeaseKind::Kept { ttl, is_background }
         }
     };
     owner.get_or_insert_with(|| name.clone());
     Ok(Some(AsHolder { id, kind, only_if_held }))
+}
+
+fn inherited(terms: &wire::Terms) -> Result<LeaseKind, ApiError> {
+    let ids = terms.enclosing.as_deref().unwrap_or_default();
+    if ids.len() > ENCLOSING_LEASES_MAX {
+        let detail = format!("`enclosing` has more than {ENCLOSING_LEASES_MAX} lease ids");
+        return Err(ApiError::bad_request(detail));
+    }
+    let enclosing = ids.iter().map(|id| name::lease_id(id)).collect::<Result<_, _>>()?;
+    Ok(LeaseKind::Inherited { enclosing })
 }
 
 pub(crate) fn holder_ttl(ttl_ms: TtlMs) -> Result<NewHolderTtl, ApiError> {
@@ -130,12 +167,16 @@ pub(crate) fn with_holder_metadata(
     })
 }
 
-/// Whether a past grant belonged to this holder, and not to another identity with the same holder
-/// name.
-pub(crate) fn belonged_to(grant: &PastGrant, holder: &HolderId) -> bool {
-    let text = |key| translate::metadata_value(&grant.metadata, key);
-    text(HOLDER_KEY).as_deref() == Some(holder.name.as_str())
-        && text(IDENTITY_KEY) == identity_mark(holder)
+/// Whether a lease with this metadata belongs to the holder, and not to another identity that uses
+/// the same name.
+pub(crate) fn belongs_to(metadata: &Metadata, holder: &HolderId) -> bool {
+    has_name_of(metadata, holder)
+        && translate::metadata_value(metadata, IDENTITY_KEY) == identity_mark(holder)
+}
+
+/// Whether a lease with this metadata belongs to any holder with the same name.
+pub(crate) fn has_name_of(metadata: &Metadata, holder: &HolderId) -> bool {
+    translate::metadata_value(metadata, HOLDER_KEY).as_deref() == Some(holder.name.as_str())
 }
 
 fn identity_mark(holder: &HolderId) -> Option<String> {

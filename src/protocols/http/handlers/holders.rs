@@ -5,14 +5,19 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::named::{HolderLease, HolderView, ReleaseHolder, RenewHolder, Role};
+use oarlock_core::command::{Command, LEVEL_OF_HOLDER_RULES};
+use oarlock_core::ids::RequestId;
+use oarlock_core::named::{
+    HolderAction, HolderLease, HolderRequest, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder,
+};
 use oarlock_core::outcome::{Ended, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::ask;
 use oarlock_service::call::Reply;
+use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
 
-use super::{freezes, holder_fields};
+use super::{command, freezes, holder_fields};
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
 use crate::http::wire::{name, translate};
@@ -27,7 +32,12 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
         ttl: holder_fields::holder_ttl(wanted.ttl_ms)?,
         lock: wanted.lock.as_deref().map(name::checked).transpose()?,
     };
-    let Reply { now, body } = app.call_leader(ask::renew_holder(renew)).await?;
+    // A renewal that sets no TTL is idempotent by itself.
+    let command = match request_id(&request, wanted.request_id.as_deref())? {
+        Some(id) if renew.ttl != NewHolderTtl::Keep => with_id(id, HolderAction::Renew(renew)),
+        Some(_) | None => Command::RenewHolder(Box::new(renew)),
+    };
+    let Reply { now, body } = app.call_leader(ask::renew_holder(command)).await?;
     match body {
         Ok(view) => Ok(json_response(&shown(&view, now))),
         Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
@@ -55,13 +65,39 @@ pub(crate) async fn release<R: Replicator>(
         (None, Some(frozen)) => Some(freezes::covered(frozen)?.of_freeze()),
         (None, None) => None,
     };
-    let release = ask::release_holder(ReleaseHolder { holder, lock });
-    let (ended, running) = request.app.propose(release).await?.body;
+    let release = ReleaseHolder { holder, lock };
+    let command = match request_id(&request, wanted.request_id.as_deref())? {
+        Some(id) if wanted.abandoned => with_id(id, HolderAction::ReleaseAbandoned(release)),
+        Some(id) => with_id(id, HolderAction::Release(release)),
+        None if wanted.abandoned => return Err(ServiceError::NotUpgraded.into()),
+        None => Command::ReleaseHolder(Box::new(release)),
+    };
+    let (ended, running) = request.app.propose(ask::release_holder(command)).await?.body;
     let mut released = wire::HolderReleased::default();
     released.holder = wanted.holder;
     released.released = ended.iter().map(released_lock).collect();
     released.running = running;
     Ok(json_response(&released))
+}
+
+/// The request id of the client. Without one, the node creates an id if the cluster can store it,
+/// so that the node itself can retry the request after a change of leader.
+fn request_id<R: Replicator>(
+    request: &ApiRequest<R>,
+    in_body: Option<&str>,
+) -> Result<Option<RequestId>, ApiError> {
+    let service = &request.app.service;
+    let given = command::request_id(in_body, request.idempotency_key()?)?;
+    let is_stored = service.is_at_level(LEVEL_OF_HOLDER_RULES);
+    // Earlier releases ignored the header here, so it must not make an older cluster reject.
+    if !is_stored && in_body.is_none() {
+        return Ok(None);
+    }
+    Ok(given.or_else(|| Some(RequestId(service.mint_lease_id().0))))
+}
+
+fn with_id(request_id: RequestId, action: HolderAction) -> Command {
+    Command::HolderRequest(Box::new(HolderRequest { request_id, action }))
 }
 
 pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
@@ -84,7 +120,7 @@ fn shown(view: &HolderView, now: LeaseTime) -> wire::NamedHolder {
     let lease = |HolderLease { grant, role }: &HolderLease| {
         let frozen = grant.name.frozen().map(str::to_owned);
         let mut lease = wire::HolderLease::new(translate::lease(grant, now), frozen);
-        lease.inside = *role == Role::Inside;
+        lease.inside = role.is_inside();
         lease
     };
     let places = view.waiting.iter();

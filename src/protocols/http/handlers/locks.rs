@@ -131,6 +131,8 @@ pub(crate) async fn inspect<R: Replicator>(
         inspected.waiting_build = in_front.filter(|build| Some(*build) > newest_build);
     }
     inspected.in_shortest_hold = app.service.is_in_shortest_hold(view).await;
+    let delay_until = view.closed_until.and_then(|_| app.service.lock_delay_until(&view.name));
+    inspected.lock_delay_ms = translate::remaining(delay_until, reply.now);
     Ok(encode(&inspected))
 }
 

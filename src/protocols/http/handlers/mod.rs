@@ -27,6 +27,7 @@ pub(super) mod plain_text;
 pub(super) mod scheduled_freezes;
 pub(super) mod sessions;
 pub(super) mod sse;
+pub(super) mod ticks;
 pub(super) mod tokens;
 pub(super) mod values_history;
 pub(super) mod wait;

@@ -62,9 +62,10 @@ pub(crate) async fn hand_over<R: Replicator>(
     let app = &request.app;
     let mut only_name = wire::Terms::default();
     only_name.holder.clone_from(&terms.holder);
+    only_name.ttl_scope = terms.ttl_scope;
     if terms != only_name {
         return Err(ApiError::bad_request(
-            "of the terms of an acquire, a hand-over takes only `as`",
+            "of the terms of an acquire, a hand-over takes only `as` and `ttl_scope`",
         ));
     }
     let fields = LeaseFields {
@@ -73,7 +74,7 @@ pub(crate) async fn hand_over<R: Replicator>(
         session_id: params.session_id.as_deref(),
         wait_ms: None,
     };
-    let holder = holder_fields::holder(app.caller(), &terms, fields)?;
+    let holder = holder_fields::holder(app, &terms, fields)?;
     let term = command::term(params.ttl_ms, params.session_id.as_deref())?;
     let mut hand_over = HandOver {
         lease_id,

@@ -9,6 +9,7 @@ use oarlock_core::recent::Asked;
 use oarlock_service::ask;
 use oarlock_service::replicator::Replicator;
 
+use super::holder_fields;
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
@@ -61,7 +62,14 @@ fn deleted(lock: &str, deleted: bool) -> Response {
 
 pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
-    let parameters = request.query(&["limit", "before", "consistency"])?;
+    let parameters = request.query(&["limit", "before", "consistency", "as"])?;
+    let holder = parameters
+        .text("as")
+        .map(|name| holder_fields::holder_id(request.app.caller(), name))
+        .transpose()?;
+    let is_wanted = |grant: &&PastGrant| {
+        holder.as_ref().is_none_or(|id| holder_fields::belongs_to(&grant.metadata, id))
+    };
     let limit = parameters.limit()?;
     let before = parameters.number("before", limits::TOKEN_MAX)?.map(Token);
     let read = ask::history(lock.clone(), before, limit);
@@ -69,7 +77,7 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     let page = &reply.body;
     let body = wire::History {
         lock: lock.to_string(),
-        grants: page.grants.iter().map(translate::past_grant).collect(),
+        grants: page.grants.iter().filter(is_wanted).map(translate::past_grant).collect(),
         next: page.next.map(|token| token.0),
         note: NOTE.to_owned(),
     };

@@ -17,8 +17,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use oarlock_client::stream::{End, Gap, Only, WatchEvent};
-use oarlock_client::wire::BACKGROUND_KEY;
-use oarlock_core::event::{Event, EventKind};
+use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY};
+use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
 use oarlock_core::ids::LockName;
 use oarlock_service::called::reads::concerns_one;
 use oarlock_service::called::recent_events::FoundEvents;
@@ -49,6 +49,35 @@ struct TimedEvent<'a> {
     #[serde(flatten)]
     event: &'a WatchEvent,
     at: String,
+    /// The name of the holder.
+    #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
+    /// Whether the request waits or waited in the background.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    background: bool,
+    /// Of `changed`: the time until the new end, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ends_in_ms: Option<u64>,
+}
+
+impl<'a> TimedEvent<'a> {
+    fn new(shown: &'a WatchEvent, event: &Event) -> Self {
+        let (metadata, ends_in_ms) = match &event.kind {
+            EventKind::Granted { grant, .. } => (Some(&grant.metadata), None),
+            EventKind::Queued { metadata, .. } | EventKind::Ended { metadata, .. } => {
+                (Some(metadata), None)
+            }
+            EventKind::LeaseChanged { notice: Some(notice), .. } => match notice.kind {
+                NoticeKind::Edited { ends_in_ms } => (Some(&notice.metadata), ends_in_ms),
+                NoticeKind::CommandExpired => (Some(&notice.metadata), None),
+            },
+            _ => (None, None),
+        };
+        let text = |key| translate::metadata_value(metadata?, key);
+        let holder = text(HOLDER_KEY);
+        let background = text(BACKGROUND_KEY).is_some();
+        Self { event: shown, at: rfc3339(event.wall_ms), holder, background, ends_in_ms }
+    }
 }
 
 /// The state of one watch stream.
@@ -152,7 +181,7 @@ impl<R: Replicator> Watch<R> {
         for event in batch.iter().filter(|event| event.revision.0 >= self.from) {
             if let Some(shown) = watch_event(event, &self.prefixes) {
                 let id = shown.revision.to_string();
-                let timed = TimedEvent { event: &shown, at: rfc3339(event.wall_ms) };
+                let timed = TimedEvent::new(&shown, event);
                 self.ready.push_back(sse::event(&shown.kind, Some(&id), &timed));
             }
         }
@@ -195,6 +224,7 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
         EventKind::Ended { ended, .. } => Some(&ended.name),
         EventKind::Queued { name, .. }
         | EventKind::Reopened { name }
+        | EventKind::LeaseChanged { name, notice: Some(_), .. }
         | EventKind::ValueChanged { name, .. } => Some(name),
         EventKind::SessionOpened { .. }
         | EventKind::SessionEnded { .. }
@@ -258,6 +288,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
                 ..of_kind(kind)
             }
         }
+        EventKind::LeaseChanged { notice: Some(notice), .. } => noticed(notice, of_kind),
         EventKind::Reopened { .. } => of_kind("reopened"),
         EventKind::ValueChanged { token, .. } => {
             WatchEvent { token: token.map(|token| token.0), ..of_kind("value-changed") }
@@ -267,4 +298,16 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
         | EventKind::LeaseChanged { .. }
         | EventKind::Published(_) => return None,
     })
+}
+
+/// The event for a change of a lease whose grant continues.
+fn noticed(notice: &Notice, of_kind: impl Fn(&str) -> WatchEvent) -> WatchEvent {
+    let (kind, reason) = match notice.kind {
+        NoticeKind::Edited { .. } => {
+            ("changed", translate::metadata_value(&notice.metadata, "reason"))
+        }
+        NoticeKind::CommandExpired => ("command-expired", None),
+    };
+    let owner = Some(translate::who(&notice.owner, &notice.metadata));
+    WatchEvent { token: Some(notice.token.0), owner, reason, ..of_kind(kind) }
 }

@@ -49,7 +49,7 @@ async fn malformed_acquire_bodies_are_rejected() {
         r#"{"owner":"me","ttl_ms":1000,"wait_ms":"5s"}"#,
         r#"{"owner":"me","ttl_ms":1000,"wait_ms":-1}"#,
         r#"{"owner":"me","ttl_ms":1000,"wait_ms":1.5}"#,
-        r#"{"owner":"me","ttl_ms":1000,"wait_ms":3600001}"#,
+        r#"{"owner":"me","ttl_ms":1000,"wait_ms":316224000001}"#,
         r#"{"owner":"me","ttl_ms":1000,"grace_ms":300001}"#,
         r#"{"owner":"me","ttl_ms":1000,"session_id":"00000000000000000000000000000001"}"#,
         r#"{"owner":"me","session_id":"nonsense"}"#,

@@ -20,7 +20,7 @@ pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("no text: {value}"))
 }
 
-async fn seconds(seconds: u64) {
+pub(super) async fn seconds(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
 }
 
@@ -157,7 +157,9 @@ async fn take_over_waits_for_former_lease_to_expire() {
     let former = node.post("/v1/locks/a", OTHER).await.ok();
     let renew = format!("/v1/leases/{}/renew", text(&former["lease_id"]));
     let impatient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage"}"#;
-    node.post("/v1/locks/a", impatient).await.expect_error(409, "lock-held");
+    let rejected = node.post("/v1/locks/a", impatient).await.expect_error(409, "lock-held");
+    assert_eq!(rejected["take_over_in_ms"], 60_000);
+    assert_eq!(rejected["why"]["cause"], "held", "{rejected}");
     node.post(&renew, "").await.ok();
     let patient = r#"{"as":"anna","ttl_ms":null,"take_over":"outage","wait_ms":600000}"#;
     assert_eq!(node.post("/v1/locks/a", patient).await.ok()["waited_ms"], 60_000);
@@ -210,7 +212,11 @@ async fn invalid_holder_request_error_specifies_fields() {
         (json!({ "as": "", "ttl_ms": 5000 }), "`as`"),
         (json!({ "as": "x".repeat(257), "ttl_ms": 5000 }), "`as`"),
         (json!({ "as": "a\nb", "ttl_ms": 5000 }), "`as`"),
-        (json!({ "as": "a" }), "`ttl_ms` is missing"),
+        (json!({ "as": "a", "inherited": true }), "`inherited` needs `inside`"),
+        (json!({ "as": "a", "enclosing": [] }), "`enclosing` needs `inherited`"),
+        (json!({ "as": "a", "inside": true, "ttl_scope": "lock" }), "`ttl_scope`"),
+        (json!({ "as": "a", "once": { "period_ms": 1000 } }), "`once`"),
+        (json!({ "owner": "a", "ttl_ms": 5000, "once": { "period_ms": 0 } }), "period_ms"),
         (json!({ "as": "a", "ttl_ms": 367 * 86_400_000_u64 }), "ttl_ms"),
         (json!({ "as": "a", "session_id": session }), "`as` or `session_id`"),
         (json!({ "as": "a", "ttl_ms": null, "inside": true }), "`inside` needs `ttl_ms`"),
@@ -233,4 +239,144 @@ async fn invalid_holder_request_error_specifies_fields() {
     let both = r#"{"as":"a","lock":"a","freeze":"a"}"#;
     node.post("/v1/holders/release", both).await.expect_error(400, "bad-request");
     assert_eq!(node.get("/v1/locks").await.ok()["locks"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn inherited_name_joins_enclosing_command_but_not_parallel_one() {
+    let node = Node::new();
+    let mut job = json!({ "as": "run 17", "inside": true, "inherited": true, "ttl_ms": 5000 });
+    let outer = node.post("/v1/locks/a", &job.to_string()).await.ok();
+    node.post("/v1/locks/a", &job.to_string()).await.expect_error(409, "lock-held");
+    let dry = node.post("/v1/locks/a?dry_run=true", &job.to_string()).await.ok();
+    assert_eq!(dry["obstacles"][0]["type"], "held", "{dry}");
+    job["enclosing"] = json!([outer["lease_id"]]);
+    assert_eq!(node.post("/v1/locks/a", &job.to_string()).await.ok()["token"], outer["token"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_and_scoped_ttl_leave_freeze_of_holder_without_end() {
+    let node = Node::new();
+    node.post("/v1/freezes", r#"{"name":"prod/","as":"run 17","for_ms":null}"#).await.ok();
+    assert_eq!(node.post("/v1/locks/a", NAME).await.ok()["ttl_ms"], 900_000);
+    node.post("/v1/locks/b", r#"{"as":"run 17","ttl_ms":1000,"ttl_scope":"lock"}"#).await.ok();
+    seconds(899).await;
+    node.post("/v1/locks/a", OTHER).await.expect_error(409, "lock-held");
+    seconds(2).await;
+    node.post("/v1/locks/a", OTHER).await.ok();
+    node.post("/v1/locks/prod/web", OTHER).await.expect_error(409, "frozen");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_waiter_of_holder_times_out_after_its_own_wait() {
+    let node = Node::new();
+    node.post("/v1/locks/a", OTHER).await.ok();
+    let brief = async |after_s| {
+        seconds(after_s).await;
+        let began = tokio::time::Instant::now();
+        let body = r#"{"as":"run 17","wait_ms":3000}"#;
+        node.post("/v1/locks/a", body).await.expect_error(409, "wait-timeout");
+        began.elapsed().as_secs()
+    };
+    let (before, after, patient) = tokio::join!(brief(0), brief(2), async {
+        seconds(1).await;
+        node.post("/v1/locks/a", WAITS).await
+    });
+    assert_eq!((before, after), (3, 3));
+    patient.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_of_several_hours_is_one_request() {
+    let node = Node::new();
+    node.post("/v1/locks/a", r#"{"owner":"ben","ttl_ms":7200000}"#).await.ok();
+    let patient = r#"{"owner":"anna","ttl_ms":5000,"wait_ms":86400000}"#;
+    assert_eq!(node.post("/v1/locks/a", patient).await.ok()["waited_ms"], 7_200_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_release_by_name_spares_lock_of_next_job() {
+    let node = Node::new();
+    node.post("/v1/locks/a", KEPT).await.ok();
+    let release = r#"{"as":"run 17","request_id":"0f8fad5b-d9cb-469f-a165-70867728950e"}"#;
+    let first = node.post("/v1/holders/release", release).await.ok();
+    node.post("/v1/locks/a", KEPT).await.ok();
+    assert_eq!(node.post("/v1/holders/release", release).await.ok(), first);
+    node.post("/v1/locks/a", OTHER).await.expect_error(409, "lock-held");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_command_is_reported_as_lock_delay_despite_minimum_hold() {
+    let node = Node::new();
+    node.post("/v1/locks/a", r#"{"as":"run 17","min_hold_ms":90000}"#).await.ok();
+    let job = r#"{"as":"run 17","inside":true,"ttl_ms":1000,"lock_delay_ms":60000}"#;
+    node.post("/v1/locks/a", job).await.ok();
+    seconds(2).await;
+    node.post("/v1/holders/release", NAME).await.ok();
+    let lock = node.get("/v1/locks/a").await.ok();
+    assert_eq!(lock["in_shortest_hold"], Value::Null, "{lock}");
+    assert!(lock["lock_delay_ms"].as_u64() >= Some(59_000), "{lock}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_reports_holder_name_edits_and_lost_commands() {
+    let node = Node::new();
+    let request = Request::get("/v1/watch").body(Body::empty()).expect("a request");
+    let mut watch = node.api.handle(request).await;
+    node.post("/v1/locks/a", r#"{"as":"run 17","owner":"runner"}"#).await.ok();
+    let edit = r#"{"as":"run 17","max_hold_ms":60000,"metadata":{"reason":"demo"}}"#;
+    node.post("/v1/locks/a", edit).await.ok();
+    node.post("/v1/locks/a", INSIDE).await.ok();
+    let mut events: Vec<Value> = Vec::new();
+    while events.len() < 3 {
+        let frame = watch.frame().await.expect("a frame").expect("no error");
+        let lines = String::from_utf8_lossy(frame.data_ref().expect("data")).into_owned();
+        let data = lines.lines().filter_map(|line| line.strip_prefix("data: "));
+        events.extend(data.map(|json| serde_json::from_str::<Value>(json).expect("JSON")));
+    }
+    let kinds: Vec<&str> = events.iter().map(|event| text(&event["type"])).collect();
+    assert_eq!(kinds, ["granted", "changed", "command-expired"]);
+    assert!(events.iter().all(|event| event["as"] == "run 17"), "{events:?}");
+    assert_eq!((&events[1]["reason"], &events[1]["ends_in_ms"]), (&json!("demo"), &json!(60_000)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_can_be_limited_to_one_holder() {
+    let node = Node::new();
+    node.post("/v1/locks/a", KEPT).await.ok();
+    node.post("/v1/holders/release", NAME).await.ok();
+    node.post("/v1/locks/a", OTHER).await.ok();
+    let grants = node.get("/v1/history/a?as=run+17").await.ok()["grants"].clone();
+    assert_eq!((&grants[0]["owner"], &grants[1]), (&json!("run 17"), &Value::Null));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_at_level_6_degrades_or_rejects_newer_requests() {
+    let node = Node::new();
+    node.solo.pin_level(6);
+    node.post("/v1/locks/a", r#"{"as":"run 17","ttl_ms":86400000}"#).await.ok();
+    node.post("/v1/locks/a", r#"{"as":"run 17","held":true}"#).await.ok();
+    let inherited = r#"{"as":"run 17","inside":true,"inherited":true,"ttl_ms":5000}"#;
+    let with_id = r#"{"as":"run 17","request_id":"0f8fad5b-d9cb-469f-a165-70867728950e"}"#;
+    for (path, body) in [
+        ("/v1/locks/a", inherited),
+        ("/v1/locks/a?dry_run=true", inherited),
+        ("/v1/locks/b", NAME),
+        ("/v1/locks/b", r#"{"as":"run 17","ttl_ms":null,"ttl_scope":"lock"}"#),
+        ("/v1/holders/release", with_id),
+        ("/v1/holders/release", r#"{"as":"run 17","abandoned":true}"#),
+    ] {
+        node.post(path, body).await.expect_error(503, "not-upgraded");
+    }
+
+    let began = tokio::time::Instant::now();
+    let patient = r#"{"owner":"ben","ttl_ms":5000,"wait_ms":7200000}"#;
+    node.post("/v1/locks/a", patient).await.expect_error(409, "wait-timeout");
+    assert_eq!(began.elapsed().as_secs(), 3_600);
+
+    let start = r#"{"owner":"ben","ttl_ms":5000,"once":{"period_ms":60000}}"#;
+    let lease = node.post("/v1/locks/job", start).await.ok();
+    node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
+    let skipped = node.post("/v1/locks/job", start).await.expect_error(409, "lock-held");
+    assert_eq!(skipped["in_shortest_hold"], true, "{skipped}");
+    assert_eq!(node.post("/v1/holders/release", NAME).await.ok()["released"][0]["lock"], "a");
 }

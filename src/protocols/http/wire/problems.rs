@@ -80,6 +80,8 @@ kinds! {
     SESSIONS_FULL: "sessions-full", 429, "A limit is reached";
     SHUTTING_DOWN: "shutting-down", 503, "This node is shutting down";
     SUPERSEDED: "superseded", 412, "A newer build is ahead";
+    TICK_DONE: "tick-done", 409, "Another client runs or ran this tick";
+    TICK_FAILED: "tick-failed", 409, "The run of this tick failed";
     TLS_REQUIRED: "tls-required", 400, "TLS is required";
     TOKEN_EXISTS: "token-exists", 409, "The token exists";
     TOKEN_STALE: "token-stale", 409, "The token does not hold the lock";

@@ -6,7 +6,7 @@ use oarlock_client::wire;
 use oarlock_core::command::Mode;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{Metadata, Owner};
-use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, ValueInfo};
+use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueInfo};
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
 use oarlock_service::called::node_state::NodeState;
@@ -43,6 +43,17 @@ pub(crate) fn metadata(metadata: &Metadata) -> wire::Metadata {
     let mut shown = wire::Metadata::from(metadata.clone());
     shown.remove(IDENTITY_KEY);
     shown
+}
+
+/// The run of a tick as clients see it.
+pub(crate) fn tick(run: &TickRun) -> wire::Tick {
+    let mut tick = wire::Tick::default();
+    tick.owner = run.owner.to_string();
+    tick.token = run.token.0;
+    tick.started = rfc3339(run.started_wall_ms);
+    tick.running = run.how.is_none();
+    tick.how = run.how.map(|how| labels::lease_end(how).to_owned());
+    tick
 }
 
 /// Formats a holder or waiter for display: its owner, and its holder name if it has one.

@@ -6,17 +6,18 @@ use oarlock_core::command::Mode;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::limits;
-use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rejection};
+use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rejection, TickRun};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::labels;
+use oarlock_text::span::span_ms;
 
 use super::{ApiError, unexpected};
 use crate::http::wire::problems::{
     ANSWERS_FULL, DEADLOCK, FREEZES_FULL, FROZEN, GRANT_SHARED, HELD_IN_OTHER_MODE, HOLDER_UNKNOWN,
     HOLDERS_FULL, LEASE_GONE, LEASE_OF_ANOTHER_LOCK, LEASE_UNKNOWN, LEASE_WAITING, LEASES_FULL,
     LOCK_HELD, NOT_HELD, PERMIT_LIMIT_DIFFERS, QUEUE_FULL, REQUEST_ID_REUSED, SESSION_GONE,
-    SESSION_LEASES_FULL, SESSION_UNKNOWN, SESSIONS_FULL, SUPERSEDED, TOKENS_EXHAUSTED, VALUES_FULL,
-    WAIT_TIMEOUT,
+    SESSION_LEASES_FULL, SESSION_UNKNOWN, SESSIONS_FULL, SUPERSEDED, TICK_DONE, TICK_FAILED,
+    TOKENS_EXHAUSTED, VALUES_FULL, WAIT_TIMEOUT,
 };
 use crate::http::wire::{contention, translate};
 
@@ -62,6 +63,7 @@ impl ApiError {
                 "the session or holder has this lock by several leases; release the others before you \
                  hand this one over",
             ),
+            Rejection::TickTaken { name, run } => Self::tick_taken(name, run),
             Rejection::HolderUnknown => Self::holder_unknown(),
             Rejection::NotHeld(contention) => Self::not_held(contention, None, now),
             Rejection::HeldInOtherMode { name, mode } => Self::held_in_other_mode(name, *mode),
@@ -159,6 +161,45 @@ impl ApiError {
             problem.token = ended.map(|(grant, _)| grant.token.0);
             problem.how = ended.map(|(_, end)| labels::lease_end(end.how).to_owned());
         })
+    }
+
+    fn tick_taken(name: &LockName, run: &TickRun) -> Self {
+        let wire::Tick { owner, started, .. } = translate::tick(run);
+        let state = match run.how {
+            None => "is still running".to_owned(),
+            Some(how) if run.has_failed() => format!(
+                "did not release the lock ({}); to rerun the job, acquire the lock without `once`",
+                labels::lease_end(how)
+            ),
+            Some(_) => "has finished".to_owned(),
+        };
+        let kind = if run.has_failed() { TICK_FAILED } else { TICK_DONE };
+        let detail = format!("{owner} started this tick of `{name}` at {started} and {state}");
+        kind.error(detail).with(|problem| problem.lock = Some(name.to_string())).with_tick(run)
+    }
+
+    /// Adds the run of the last tick.
+    pub(in crate::http) fn with_tick(mut self, run: &TickRun) -> Self {
+        self.0.problem.extensions.tick = Some(Box::new(translate::tick(run)));
+        self
+    }
+
+    /// A take-over would get the lock only after `opens_in_ms`, which is longer than its wait.
+    pub(in crate::http) fn take_over_too_short(
+        contention: &Contention,
+        opens_in_ms: u64,
+        now: LeaseTime,
+    ) -> Self {
+        let detail = format!(
+            "the lock `{}` was not taken over: {}. Its holders may keep working for {}; send a \
+             longer wait_ms, or `now` if you know that they have stopped",
+            contention.name,
+            contention::why(contention, now).text,
+            span_ms(opens_in_ms),
+        );
+        let mut error = LOCK_HELD.error(detail).with_contention(contention, now);
+        error.0.problem.extensions.take_over_in_ms = Some(opens_in_ms);
+        error
     }
 
     fn held_in_other_mode(name: &LockName, mode: Mode) -> Self {

@@ -1,0 +1,87 @@
+//! Scheduled jobs that run once in each tick.
+
+use serde_json::{Value, json};
+
+use super::Node;
+use super::holders::{seconds, text};
+
+const START: &str = r#"{"owner":"host-1","ttl_ms":5000,"once":{"period_ms":60000}}"#;
+const RERUN: &str = r#"{"owner":"anna","ttl_ms":5000}"#;
+/// The same start from a client of an earlier release.
+const OLDER_START: &str = r#"{"owner":"host-2","ttl_ms":5000,"min_hold_ms":54000}"#;
+
+async fn release(node: &Node, lease: &Value) {
+    node.delete(&format!("/v1/leases/{}", text(&lease["lease_id"]))).await.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_start_of_tick_learns_who_ran_it() {
+    let node = Node::new();
+    let lease = node.post("/v1/locks/job", START).await.ok();
+    let skipped = node.post("/v1/locks/job", START).await.expect_error(409, "tick-done");
+    assert_eq!(skipped["tick"]["running"], true);
+    release(&node, &lease).await;
+    let skipped = node.post("/v1/locks/job", START).await.expect_error(409, "tick-done");
+    assert_eq!([&skipped["tick"]["owner"], &skipped["tick"]["how"]], ["host-1", "released"]);
+    let dry = node.post("/v1/locks/job?dry_run=true", START).await.ok();
+    assert_eq!(dry["obstacles"][0]["type"], "tick-done", "{dry}");
+    seconds(60).await;
+    node.post("/v1/locks/job", START).await.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_tick_is_rerun_without_once() {
+    let node = Node::new();
+    node.post("/v1/locks/job", START).await.ok();
+    seconds(5).await;
+    let failed = node.post("/v1/locks/job", START).await.expect_error(409, "tick-failed");
+    assert_eq!(failed["tick"]["how"], "expired");
+    node.post("/v1/locks/job", RERUN).await.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_lock_names_previous_tick_only_while_that_runs() {
+    let node = Node::new();
+    let slow = r#"{"owner":"host-1","ttl_ms":600000,"once":{"period_ms":60000}}"#;
+    let lease = node.post("/v1/locks/job", slow).await.ok();
+    seconds(150).await;
+    let overlap = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
+    assert_eq!(overlap["tick"]["token"], lease["token"]);
+    release(&node, &lease).await;
+    node.post("/v1/locks/job", RERUN).await.ok();
+    let blocked = node.post("/v1/locks/job", START).await.expect_error(409, "lock-held");
+    assert_eq!([&blocked["tick"], &blocked["in_shortest_hold"]], [&Value::Null; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_of_both_releases_skip_each_others_tick() {
+    let node = Node::new();
+    for (path, first, second) in
+        [("/v1/locks/a", START, OLDER_START), ("/v1/locks/b", OLDER_START, START)]
+    {
+        release(&node, &node.post(path, first).await.ok()).await;
+        let skipped = node.post(path, second).await.expect_error(409, "lock-held");
+        assert_eq!(skipped["in_shortest_hold"], true, "{skipped}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_clock_far_in_future_does_not_block_next_tick() {
+    let node = Node::new();
+    let once = json!({ "period_ms": 60_000, "started_ms": 9_000_000_000_000_u64 });
+    let start = json!({ "owner": "host-1", "ttl_ms": 5000, "once": once });
+    release(&node, &node.post("/v1/locks/job", &start.to_string()).await.ok()).await;
+    seconds(55).await;
+    node.post("/v1/locks/job", START).await.ok();
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_with_permits_uses_minimum_hold() {
+    let node = Node::new();
+    let start =
+        r#"{"owner":"a","ttl_ms":5000,"mode":"permits","limit":1,"once":{"period_ms":60000}}"#;
+    release(&node, &node.post("/v1/locks/job", start).await.ok()).await;
+    node.post("/v1/locks/job", start).await.expect_error(409, "lock-held");
+    seconds(55).await;
+    node.post("/v1/locks/job", start).await.ok();
+}
