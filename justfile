@@ -152,11 +152,11 @@ ticks count="500" seconds="10":
 
 # Kill the leader every ten seconds while clients of other lock protocols are running.
 surface-kills kills="30":
-    OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it surface_kills -- --nocapture
+    OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it protocols::failover:: -- --nocapture
 
 # Like `surface-kills`, with clients that disconnect after 0.4, 1 and 2 s. Finds orphaned locks.
 hang-ups kills="30":
-    OARLOCK_HANG_UPS={{kills}} cargo test --release --locked --test it hang_ups -- --nocapture
+    OARLOCK_HANG_UPS={{kills}} cargo test --release --locked --test it api::disconnects:: -- --nocapture
 
 # Kill leaders while redis-py clients are running.
 redis-kills kills="30":

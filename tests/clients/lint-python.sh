@@ -21,7 +21,7 @@ if [ "$(cat "$tools/versions" 2>/dev/null)" != "$ruff $mypy" ]; then
 fi
 
 export RUFF_NO_CACHE=true
-"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/clients tests/package tests/kubernetes tests/systemd tests/released jepsen
+"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/api/clients tests/package tests/kubernetes tests/systemd tests/released jepsen
 "$tools/bin/ruff" format --quiet --check clients/python tests/clients/conformance tests/package tests/kubernetes tests/systemd tests/released jepsen
 for project in clients/python tests/clients/conformance tests/released; do
     (cd "$project" && "$tools/bin/mypy" --cache-dir="$tools/mypy-cache")

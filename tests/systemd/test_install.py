@@ -43,7 +43,7 @@ class Install(unittest.TestCase):
 
     def install(self) -> None:
         output = ""
-        blocks = subprocess.check_output("tests/it/first_day/blocks", text=True)
+        blocks = subprocess.check_output("tests/it/docs/install/blocks", text=True)
         for block in blocks.split("\f")[:-1]:
             addresses, commands = block.split("\n", 1)
             if addresses == OPERATOR:

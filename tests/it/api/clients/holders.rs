@@ -1,0 +1,209 @@
+//! Programs that hold one lock in turn, behind links that fail. Each notes from when to when its client said that it
+//! holds the lock, and no two of these times may overlap. A program reads each moment before it asks its client, so the
+//! result does not depend on how quickly the machine lets it run.
+//!
+//! `just holders 300` runs it for so many seconds.
+
+use std::fs::{self, File};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use oarlock_client::{Client, LockGuard, Options, since_boot};
+use oarlock_jepsen::random::Rng;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::time::{sleep, timeout};
+
+use super::links::{Fault, Links};
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::requires::{PYTHON, lacks};
+
+const HOLDERS_EACH: usize = 12;
+const LOCK: &str = "turns";
+const TTL: Duration = Duration::from_secs(3);
+/// How often a program asks whether it still holds the lock.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A client that has lost a lock says so without being asked, long before this.
+const NEWS_MAX: Duration = Duration::from_secs(30);
+/// What `holder.py` does besides.
+const WAYS: [&str; 4] = ["threads", "asyncio", "signals", "forks"];
+
+/// A time in which a client said that its lock is held, in milliseconds since boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Belief {
+    begun_ms: u128,
+    ended_ms: u128,
+    token: u64,
+}
+
+#[test]
+fn of_12_rust_and_12_python_programs_behind_bad_links_never_two_hold_a_lock() {
+    if lacks(&[PYTHON]) {
+        return;
+    }
+    let seconds =
+        std::env::var("OARLOCK_HOLDERS_SECONDS").map_or(20, |it| it.parse().expect("a number"));
+    let cluster = Cluster::start();
+    let runtime = Runtime::new().expect("a runtime");
+    let (mut rust, mut python) = (Vec::new(), Vec::new());
+    // Programs in Python begin later, and queue behind those in Rust. On a slow machine their turn comes after the first
+    // round.
+    for round in 1.. {
+        let (more_rust, more_python) = take_turns(&cluster, &runtime, round * seconds);
+        rust.extend(more_rust);
+        python.extend(more_python);
+        if !rust.is_empty() && !python.is_empty() {
+            break;
+        }
+        assert!(round < 5, "only one of both had the lock: {rust:?} {python:?}");
+    }
+    let is_long = |it: &&Belief| it.ended_ms - it.begun_ms > TTL.as_millis() / 2;
+    let long = rust.iter().chain(&python).filter(is_long).count();
+    eprintln!(
+        "{} grants to Rust, {} to Python, {long} for more than half of the TTL",
+        rust.len(),
+        python.len()
+    );
+    judge([rust, python].concat());
+    eventually("no lock is left behind", || {
+        (cluster.get(1, &format!("/v1/locks/{LOCK}")).ok()?.body["held"] == false).then_some(())
+    });
+}
+
+/// Runs all programs for so many seconds, and returns what those in Rust and those in Python believed.
+fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief>, Vec<Belief>) {
+    let until = since_boot() + Duration::from_secs(seconds);
+    let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let links: Vec<_> =
+        (0..2 * HOLDERS_EACH).map(|_| Arc::new(runtime.block_on(Links::start(&nodes)))).collect();
+    for (number, links) in links.iter().enumerate() {
+        runtime.spawn(disturb(Arc::clone(links), Rng::new(number as u64 + 1), until));
+    }
+    let (for_rust, for_python) = links.split_at(HOLDERS_EACH);
+    let python: Vec<_> = for_python
+        .iter()
+        .enumerate()
+        .map(|(number, links)| start_python(cluster, number, &links.endpoints, until))
+        .collect();
+    let other = runtime.handle();
+    let rust: Vec<Belief> = std::thread::scope(|scope| {
+        let holders: Vec<_> = for_rust
+            .iter()
+            .enumerate()
+            .map(|(number, links)| {
+                scope.spawn(move || hold(number, &links.endpoints, until, other))
+            })
+            .collect();
+        holders.into_iter().flat_map(|holder| holder.join().expect("no panic")).collect()
+    });
+    (rust, python.into_iter().flat_map(|(child, path)| ended(child, &path)).collect())
+}
+
+/// Two programs at once are one too many. A later one has a greater token.
+fn judge(mut beliefs: Vec<Belief>) {
+    beliefs.sort();
+    for pair in beliefs.windows(2) {
+        let [one, next] = pair else { continue };
+        assert!(
+            one.ended_ms <= next.begun_ms && one.token < next.token,
+            "at once: {one:?} and {next:?}"
+        );
+    }
+}
+
+/// Lets the links of one program fail again and again.
+async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
+    while since_boot() < until {
+        sleep(Duration::from_millis(chance.below(20_000))).await;
+        links.set(match chance.below(3) {
+            0 => Fault::Delay(Duration::from_millis(chance.below(800))),
+            1 => Fault::Silence,
+            _ => Fault::Cut,
+        });
+        sleep(Duration::from_millis(chance.below(4_000))).await;
+        links.set(Fault::None);
+    }
+}
+
+/// Holds the lock with the Rust client. In every second program the runtime that renews the lock stands still, and the
+/// loss is awaited in another one.
+fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<Belief> {
+    let client = Client::new(Options { endpoints: endpoints.to_vec(), ..Options::default() });
+    let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let mut chance = Rng::new(number as u64 + 1);
+    let mut beliefs = Vec::new();
+    while since_boot() < until {
+        let wait = until.saturating_sub(since_boot()).min(Duration::from_secs(10));
+        let Ok(lock) = own.block_on(client.lock(LOCK).ttl(TTL).wait(wait).acquire()) else {
+            continue;
+        };
+        // Mostly a moment, and sometimes longer than the TTL.
+        let longest_ms = 2 * TTL.as_millis() as u64;
+        let span =
+            Duration::from_millis(longest_ms * chance.below(1_000).pow(5) / 1_000_u64.pow(5));
+        let work = believe(&lock, span);
+        let belief =
+            if number.is_multiple_of(2) { own.block_on(work) } else { other.block_on(work) };
+        beliefs.extend(belief);
+        let _lost_before = own.block_on(lock.release());
+    }
+    beliefs
+}
+
+/// Works for so long, or until the lock is lost. Returns nothing if the lock was lost before the work began.
+async fn believe(lock: &LockGuard, span: Duration) -> Option<Belief> {
+    let (begun, lost) = (since_boot(), lock.lost());
+    let mut ended = None;
+    loop {
+        let moment = since_boot();
+        if !lock.is_held() {
+            timeout(NEWS_MAX, lost).await.expect("the program learns of the loss");
+            break;
+        }
+        ended = Some(moment);
+        if moment >= begun + span {
+            break;
+        }
+        tokio::select! {
+            _ = lost.clone() => {}
+            () = sleep(LOOK_EVERY) => {}
+        }
+    }
+    let (begun_ms, token) = (begun.as_millis(), lock.token());
+    ended.map(|ended| Belief { begun_ms, ended_ms: ended.as_millis(), token })
+}
+
+fn start_python(
+    cluster: &Cluster,
+    number: usize,
+    endpoints: &[String],
+    until: Duration,
+) -> (Child, std::path::PathBuf) {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let path = cluster.dir.path().join(format!("holder{number}"));
+    let child = Command::new("python3")
+        .arg(format!("{root}/tests/it/api/clients/holder.py"))
+        .args([WAYS[number % WAYS.len()], &endpoints.join(","), LOCK])
+        .args([TTL.as_secs().to_string(), until.as_secs().to_string()])
+        .env("PYTHONPATH", format!("{root}/clients/python/src"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .stdin(Stdio::null())
+        .stdout(File::options().create(true).append(true).open(&path).expect("a file"))
+        .stderr(Stdio::null())
+        .spawn();
+    (child.expect("python3 runs"), path)
+}
+
+/// What a Python program noted, once it has ended.
+fn ended(mut child: Child, path: &std::path::Path) -> Vec<Belief> {
+    let status = child.wait().expect("it ends");
+    let text = fs::read_to_string(path).expect("its notes");
+    fs::remove_file(path).expect("its notes");
+    assert!(status.success(), "{status}: {text}");
+    let belief = |line: &str| {
+        let mut numbers = line.split(' ').map(|it| it.parse::<u64>().expect("a number"));
+        let mut next = || numbers.next().expect("three numbers");
+        Belief { begun_ms: next().into(), ended_ms: next().into(), token: next() }
+    };
+    text.lines().map(belief).collect()
+}

@@ -1,0 +1,233 @@
+//! Leaders are killed while clients hang up that have waited for as long as common libraries do. A client that left
+//! before its command could reach a leader holds nothing; each of the others that may hold a lock is in a log.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::protocols::compatibility::{ALL, TIMEOUT};
+use crate::support::cluster::{Cluster, PATIENCE, eventually, free_ports};
+use crate::support::http::ask;
+use crate::support::stop_guard::Stop;
+
+/// The time-outs of redsync, redis-rb and Jedis, in milliseconds.
+const PATIENCE_MS: [u64; 3] = [400, 1_000, 2_000];
+/// The pace of the long form. The short one kills as soon as enough clients work.
+const KILL_EVERY: Duration = Duration::from_secs(10);
+/// Settings with which an election takes longer than most of these clients wait.
+const SLOW_ELECTIONS: &str = "election_timeout_min_ms = 1500\nelection_timeout_max_ms = 2000\n";
+/// Pause of a client between two locks.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// How a client asks for the lock of a name.
+struct Way {
+    /// What the native API puts before the name.
+    prefix: &'static str,
+    is_redis: bool,
+    /// The request, with `NAME` for the name.
+    path: &'static str,
+    body: &'static str,
+}
+
+const WAYS: [Way; 7] = [
+    Way { prefix: "redis/0/", is_redis: true, path: "", body: "SET NAME me NX PX 3600000\r\n" },
+    Way {
+        prefix: "redis/0/script/",
+        is_redis: true,
+        path: "",
+        body: "EVAL \"return redis.call('set', KEYS[1], 'me', 'nx', 'ex', 3600)\" 1 script/NAME\r\n",
+    },
+    Way {
+        prefix: "native/",
+        is_redis: false,
+        path: "POST /v1/locks/native/NAME",
+        body: r#"{"owner":"me","ttl_ms":3600000}"#,
+    },
+    Way {
+        prefix: "waits/",
+        is_redis: false,
+        path: "POST /v1/locks/waits/NAME",
+        body: r#"{"owner":"me","ttl_ms":3600000,"wait_ms":60000}"#,
+    },
+    Way {
+        prefix: "lockgate/ci/",
+        is_redis: false,
+        path: "POST /lockgate/ci/acquire",
+        body: r#"{"lockName":"NAME","opts":{"shared":false,"acquirerId":""}}"#,
+    },
+    Way {
+        prefix: "terraform/",
+        is_redis: false,
+        path: "LOCK /terraform/NAME",
+        body: r#"{"ID":"me"}"#,
+    },
+    Way {
+        prefix: "tracker/",
+        is_redis: false,
+        path: "POST /api/v1alpha1/lock",
+        body: r#"{"service":"NAME"}"#,
+    },
+];
+
+/// The addresses of a node.
+pub(crate) struct Addresses {
+    api: String,
+    pub(crate) redis: String,
+}
+
+/// A client that hung up without an answer.
+struct Left {
+    lock: String,
+    /// How the logs name the client.
+    address: String,
+    asked_at: Instant,
+    gone_at: Instant,
+}
+
+/// Asks for a lock, and waits for the answer. Returns a client that had to give up.
+fn ask_once(way: &Way, node: &Addresses, name: &str, patience: Duration) -> Option<Left> {
+    let request = if way.is_redis {
+        way.body.replace("NAME", name)
+    } else {
+        let body = way.body.replace("NAME", name);
+        let (path, length) = (way.path.replace("NAME", name), body.len());
+        format!("{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{body}")
+    };
+    let mut stream = TcpStream::connect(if way.is_redis { &node.redis } else { &node.api }).ok()?;
+    let address = stream.local_addr().ok()?.to_string();
+    stream.set_read_timeout(Some(patience)).ok()?;
+    let asked_at = Instant::now();
+    stream.write_all(request.as_bytes()).ok()?;
+    match stream.read(&mut [0; 1024]) {
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
+        // An answer, or the node was killed.
+        Ok(_) | Err(_) => return None,
+    }
+    let gone_at = Instant::now();
+    drop(stream);
+    Some(Left { lock: format!("{}{name}", way.prefix), address, asked_at, gone_at })
+}
+
+/// Takes one lock after the other, at changing nodes.
+fn client(number: usize, nodes: &[Addresses], left: &Mutex<Vec<Left>>, stop: &AtomicBool) {
+    let way = &WAYS[number % WAYS.len()];
+    let patience = Duration::from_millis(PATIENCE_MS[number / WAYS.len()]);
+    for round in 0.. {
+        if stop.load(Ordering::Relaxed) {
+            return;
+        }
+        let node = &nodes[(number + round) % nodes.len()];
+        let name = format!("{number}-{round}");
+        left.lock().expect("no client panicked").extend(ask_once(way, node, &name, patience));
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Kills the leader. Returns a time in which no node could pass a command on to a leader.
+fn without_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
+    let killed = cluster.leader(None);
+    cluster.kill(killed);
+    let begins = Instant::now();
+    let mut ends = begins;
+    eventually("another node leads", || {
+        let asked_at = Instant::now();
+        let others = cluster.nodes.iter().filter(|node| node.id != killed);
+        let found =
+            others.map(|node| ask(&node.api, "GET", "/v1/cluster", "", TIMEOUT)).any(|it| {
+                let leader = it.expect("it runs").body["leader_id"].as_u64();
+                leader.is_some_and(|leader| leader != killed)
+            });
+        if !found {
+            ends = asked_at;
+        }
+        found.then_some(())
+    });
+    (killed, begins, ends)
+}
+
+/// A cluster that serves all protocols.
+pub(crate) fn cluster_of_all() -> (Cluster, Vec<Addresses>) {
+    let mut cluster = Cluster::configured(0, ALL);
+    let mut nodes = Vec::new();
+    for (id, port) in (1..).zip(free_ports(3)) {
+        let redis = format!("127.0.0.1:{port}");
+        let config = std::fs::read_to_string(cluster.config(id)).expect("a configuration");
+        let config = format!("{SLOW_ELECTIONS}redis_address = \"{redis}\"\n{config}");
+        std::fs::write(cluster.config(id), config).expect("written");
+        nodes.push(Addresses { api: cluster.api(id).to_owned(), redis });
+    }
+    cluster.start_all();
+    (cluster, nodes)
+}
+
+#[test]
+fn clients_that_gave_up_while_their_node_was_suspended_hold_nothing() {
+    let (cluster, nodes) = cluster_of_all();
+    let follower = cluster.leader(None) % 3 + 1;
+    let node = &nodes[follower as usize - 1];
+    cluster.signal(follower, "-STOP");
+    let patience = Duration::from_millis(PATIENCE_MS[0]);
+    let left: Vec<_> =
+        WAYS.iter().filter_map(|way| ask_once(way, node, "first", patience)).collect();
+    assert_eq!(left.len(), WAYS.len(), "a suspended node answers nobody");
+    cluster.signal(follower, "-CONT");
+    // The node reads these after the requests that had waited.
+    for way in &WAYS {
+        assert!(ask_once(way, node, "second", PATIENCE).is_none(), "it answers again");
+    }
+    for client in &left {
+        let lock = cluster.insist("GET", &format!("/v1/locks/{}", client.lock), "");
+        assert_eq!(lock.body["held"], false, "{}: {:?}", client.lock, lock.body);
+    }
+}
+
+#[test]
+fn clients_that_hang_up_while_leaders_are_killed_hold_nothing_that_no_log_names() {
+    let kills = std::env::var("OARLOCK_HANG_UPS").ok().map(|it| it.parse().expect("a number"));
+    let (mut cluster, nodes) = cluster_of_all();
+    let (left, stop, mut gaps) = (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());
+    std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
+        for number in 0..WAYS.len() * PATIENCE_MS.len() {
+            let (nodes, left, stop) = (&nodes, &left, &stop);
+            scope.spawn(move || client(number, nodes, left, stop));
+        }
+        for _ in 0..kills.unwrap_or(2) {
+            let next = Instant::now() + KILL_EVERY;
+            let (killed, begins, ends) = without_leader(&mut cluster);
+            gaps.push((begins, ends));
+            cluster.restart(killed);
+            cluster.wait_ready(killed);
+            if kills.is_some() {
+                std::thread::sleep(next.saturating_duration_since(Instant::now()));
+            }
+        }
+    });
+    judge(&cluster, &left.into_inner().expect("no client panicked"), &gaps);
+}
+
+fn judge(cluster: &Cluster, left: &[Left], gaps: &[(Instant, Instant)]) {
+    let is_in_gap =
+        |it: &Left| gaps.iter().any(|(begins, ends)| *begins <= it.asked_at && it.gone_at <= *ends);
+    let (mut certain, mut doubts) = (0, 0);
+    for client in left {
+        let lock = cluster.insist("GET", &format!("/v1/locks/{}", client.lock), "");
+        let is_held = lock.body["held"].as_bool().expect("a lock");
+        if is_in_gap(client) {
+            certain += 1;
+            assert!(!is_held, "{} was taken after its client had left", client.lock);
+        } else if is_held {
+            doubts += 1;
+            let names = [format!("\"{}\"", client.lock), format!("peer={}", client.address)];
+            eventually(&format!("a log has one of {names:?}"), || {
+                let mut logs = (1..=3).map(|id| cluster.log(id));
+                logs.any(|log| names.iter().any(|name| log.contains(name))).then_some(())
+            });
+        }
+    }
+    let count = left.len();
+    eprintln!("{count} clients hung up, {certain} without a leader; {doubts} locks are in doubt");
+    assert!(certain > 0, "the test has to see clients that hang up without a leader");
+}

@@ -1,0 +1,202 @@
+//! Guards refuse a holder that was paused past its TTL: each test pauses a real writer right before it writes, gives
+//! its lock to another one, and wakes it up.
+
+mod databases;
+mod store;
+
+use std::fs;
+use std::net::TcpListener;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::Router;
+use axum::routing::put;
+use oarlock_client::fence::{FenceLayer, Fences};
+use oarlock_jepsen::machine;
+use tokio::runtime::Runtime;
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::requires::{BASH, CURL, FLOCK, lacks};
+
+const FENCED_WRITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/shell/fenced-write");
+
+/// Starts a program that stops itself before its first step, as a machine does that is suspended.
+fn paused(line: &[String]) -> Child {
+    let mut command = Command::new("sh");
+    command.args(["-c", "kill -STOP $$; exec \"$0\" \"$@\""]).args(line);
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = child.spawn().expect("sh runs");
+    eventually("the writer is paused", || {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
+        stat.rsplit_once(") ")?.1.starts_with('T').then_some(())
+    });
+    child
+}
+
+fn run(line: &[String]) -> Output {
+    let mut command = Command::new(&line[0]);
+    command.args(&line[1..]).stdin(Stdio::null()).output().expect("it runs")
+}
+
+/// All that a program said.
+fn said(output: &Output) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    text(&output.stdout) + &text(&output.stderr)
+}
+
+/// Two holders of a lock write with the command that `write` returns for a token. The first is paused
+/// before its second write, and wakes up after the second holder has written. Returns its refusal, and the token of
+/// the second holder.
+fn refusal_of_a_woken_holder(write: impl Fn(u64) -> Vec<String>) -> (Output, u64) {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    let cluster = Cluster::shared();
+    let lock = format!("woken/{}", NEXT.fetch_add(1, Ordering::Relaxed));
+    let first = cluster.acquire(&lock, r#"{"owner": "first", "ttl_ms": 500}"#);
+    let first = first.number("token");
+    let accepted = run(&write(first));
+    assert!(accepted.status.success(), "{}", said(&accepted));
+    let writer = paused(&write(first));
+    let second =
+        cluster.acquire(&lock, r#"{"owner": "second", "ttl_ms": 60000, "wait_ms": 30000}"#);
+    let second = second.number("token");
+    assert!(second > first, "the lock of the paused holder ended");
+    let accepted = run(&write(second));
+    assert!(accepted.status.success(), "{}", said(&accepted));
+    machine::signal(writer.id(), "CONT").expect("it is there");
+    let refused = writer.wait_with_output().expect("it ends");
+    assert!(!refused.status.success(), "{}", said(&refused));
+    assert!(said(&refused).contains(&format!("newest is {second}")), "{}", said(&refused));
+    (refused, second)
+}
+
+fn words(line: &[&str]) -> Vec<String> {
+    line.iter().map(|word| (*word).to_owned()).collect()
+}
+
+/// Serves on a free port for as long as the runtime lives. Returns the address.
+fn serve(runtime: &Runtime, service: Router) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    listener.set_nonblocking(true).expect("a socket for tokio");
+    let address = listener.local_addr().expect("an address").to_string();
+    runtime.spawn(async move {
+        let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
+        axum::serve(listener, service).await
+    });
+    address
+}
+
+#[test]
+fn an_http_service_refuses_a_holder_that_was_paused() {
+    if lacks(&[CURL]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let fences = Fences::in_file(directory.path().join("tokens.json")).expect("a file");
+    let runtime = Runtime::new().expect("a runtime");
+    let service = Router::new().route("/", put(async || "written"));
+    let address = serve(&runtime, service.layer(FenceLayer::new("ledger", fences.clone())));
+    let (refused, second) = refusal_of_a_woken_holder(|token| {
+        let header = format!("Oarlock-Token: {token}");
+        words(&["curl", "-sS", "--fail-with-body", "-X", "PUT", "-H", &header, &address])
+    });
+    assert!(said(&refused).contains("token-stale"), "{}", said(&refused));
+    assert_eq!(fences.newest("ledger"), Some(second));
+}
+
+#[test]
+fn a_script_that_asks_right_before_it_writes_learns_that_its_token_is_stale() {
+    let cluster = Cluster::shared();
+    let endpoint = cluster.api(1).to_owned();
+    let ask = |token: &str| {
+        let program = env!("CARGO_BIN_EXE_oarlock");
+        words(&[program, "--endpoint", &endpoint, "fence", "asked-before", "--token", token])
+    };
+    let first =
+        cluster.acquire("asked-before", r#"{"owner": "first", "ttl_ms": 500}"#).number("token");
+    let script = paused(&ask(&first.to_string()));
+    let next = r#"{"owner": "second", "ttl_ms": 60000, "wait_ms": 30000}"#;
+    let second = cluster.acquire("asked-before", next).number("token");
+    let holds = run(&ask(&second.to_string()));
+    assert!(
+        said(&holds).contains(&format!("token {second} holds asked-before")),
+        "{}",
+        said(&holds)
+    );
+    machine::signal(script.id(), "CONT").expect("it is there");
+    let refused = script.wait_with_output().expect("it ends");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(said(&refused).contains(&format!("newest token is {second}")), "{}", said(&refused));
+    for (token, flaw) in [("", "is missing"), ("x", "is not a whole number"), ("-1", "is not a")] {
+        let refused = run(&ask(token));
+        assert_eq!(refused.status.code(), Some(2), "{token}");
+        let why = said(&refused);
+        assert!(why.contains(flaw) && why.contains(&format!("newest is {second}")), "{why}");
+    }
+}
+
+/// The command that writes its own token to a file or an object.
+fn fenced_write(target: &str, token: &str) -> Vec<String> {
+    words(&["bash", "-c", "echo \"by $2\" | \"$0\" \"$@\"", FENCED_WRITE, target, token])
+}
+
+/// The command that shows a token before it reads.
+fn claim(target: &str, token: &str) -> Vec<String> {
+    words(&["bash", FENCED_WRITE, "--claim", target, token])
+}
+
+/// Token 4 belongs to a holder that was paused before its write. The next one has claimed the target with 5, and has
+/// only read since.
+fn refuses_the_former_holder_after_a_claim(target: &str) {
+    for late in [fenced_write(target, "4"), claim(target, "4")] {
+        let refused = run(&late);
+        assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
+        assert!(said(&refused).contains("is stale, the newest is 5"), "{}", said(&refused));
+    }
+}
+
+#[test]
+fn a_claim_shows_the_token_and_keeps_the_file() {
+    if lacks(&[BASH, FLOCK]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("report.csv");
+    let target = path.display().to_string();
+    assert!(run(&claim(&target, "2")).status.success());
+    assert!(!path.exists(), "a claim makes no file");
+    assert!(run(&fenced_write(&target, "3")).status.success());
+    assert!(run(&claim(&target, "5")).status.success());
+    refuses_the_former_holder_after_a_claim(&target);
+    assert_eq!(fs::read_to_string(&path).expect("a file"), "by 3\n");
+    assert!(run(&fenced_write(&target, "5")).status.success());
+}
+
+#[test]
+fn a_file_keeps_the_text_of_the_newest_holder() {
+    if lacks(&[BASH, FLOCK]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("the report.csv");
+    let target = path.display().to_string();
+    let (refused, second) =
+        refusal_of_a_woken_holder(|token| fenced_write(&target, &token.to_string()));
+    assert_eq!(refused.status.code(), Some(1));
+    refuses_bad_tokens(&target, second);
+    assert_eq!(fs::read_to_string(&path).expect("a file"), format!("by {second}\n"));
+    let left = fs::read_dir(directory.path()).expect("a directory").count();
+    assert_eq!(left, 2, "only the file and its token stay");
+    for bad in [path.join("below/a/file"), directory.path().to_owned()] {
+        let refused = run(&fenced_write(&bad.display().to_string(), "9"));
+        assert_eq!(refused.status.code(), Some(2), "{}: {}", bad.display(), said(&refused));
+    }
+}
+
+fn refuses_bad_tokens(target: &str, newest: u64) {
+    for (token, flaw) in [("", "missing"), ("x", "malformed"), ("9007199254740992", "malformed")] {
+        let refused = run(&fenced_write(target, token));
+        let why = said(&refused);
+        assert_eq!(refused.status.code(), Some(2), "{why}");
+        assert!(why.contains(flaw) && why.contains(&format!("is {newest}")), "{why}");
+    }
+}

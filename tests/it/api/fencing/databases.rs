@@ -1,0 +1,272 @@
+//! The guards of `clients/sql`, in real databases.
+
+use std::fs;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+use oarlock_jepsen::machine;
+
+use super::{refusal_of_a_woken_holder, run, said, words};
+use crate::support::cluster::eventually;
+use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, lacks};
+
+const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
+
+/// A server of its own, at a socket in a temporary directory.
+struct Postgres {
+    directory: tempfile::TempDir,
+    server: Child,
+}
+
+/// Numbers of the user and group that run the server. It refuses to run as root.
+fn user() -> Option<(u32, u32)> {
+    let number = |arguments: &[&str]| {
+        let output = Command::new("id").args(arguments).output().expect("id runs");
+        String::from_utf8_lossy(&output.stdout).trim().parse::<u32>().ok()
+    };
+    if number(&["-u"]) != Some(0) {
+        return None;
+    }
+    number(&["-u", "postgres"]).zip(number(&["-g", "postgres"]))
+}
+
+/// Where Debian keeps the programs of the server, which are not for users.
+fn program(name: &str) -> PathBuf {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let found = versions.map(|version| version.path().join("bin").join(name));
+    found.filter(|path| path.exists()).max().unwrap_or_else(|| name.into())
+}
+
+impl Postgres {
+    fn start() -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let user = user();
+        if let Some((id, group)) = user {
+            chown(directory.path(), Some(id), Some(group)).expect("root may do it");
+        }
+        let command = |name| {
+            let mut command = Command::new(program(name));
+            command.current_dir(directory.path()).arg("-D").arg(directory.path().join("data"));
+            command.stdin(Stdio::null()).stdout(Stdio::null());
+            if let Some((id, group)) = user {
+                command.uid(id).gid(group);
+            }
+            command
+        };
+        let made = command("initdb")
+            .args(["--no-sync", "--auth=trust", "--username=test", "--locale=C", "--encoding=UTF8"])
+            .output()
+            .expect("initdb runs");
+        assert!(made.status.success(), "{}", said(&made));
+        let server = command("postgres")
+            .args(["-c", "listen_addresses=", "-c", "fsync=off", "-k"])
+            .arg(directory.path())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("postgres runs");
+        let postgres = Self { directory, server };
+        eventually("the database answers", || {
+            run(&postgres.line(&["SELECT 1"])).status.success().then_some(())
+        });
+        postgres
+    }
+
+    /// A command that runs these statements in one transaction.
+    fn line(&self, statements: &[&str]) -> Vec<String> {
+        let directory = self.directory.path().display().to_string();
+        let mut line = words(&["psql", "-XAtq1", "-h", &directory, "-U", "test", "-d", "postgres"]);
+        line.extend(words(&["-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=verbose"]));
+        line.extend(statements.iter().flat_map(|statement| words(&["-c", statement])));
+        line
+    }
+
+    fn ask(&self, statement: &str) -> Output {
+        run(&self.line(&[statement]))
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        // The signal for a shutdown that waits for no client. After SIGKILL shared memory would stay.
+        let _may_have_ended = machine::signal(self.server.id(), "INT");
+        let _may_have_ended = self.server.wait();
+    }
+}
+
+#[test]
+fn postgresql_refuses_a_holder_that_was_paused() {
+    if lacks(&[POSTGRESQL]) {
+        return;
+    }
+    let database = Postgres::start();
+    let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
+    for _ in 0..2 {
+        let made = database.ask(&definition);
+        assert!(made.status.success(), "it may run twice: {}", said(&made));
+    }
+    database.ask("CREATE TABLE ledger AS SELECT 0::bigint AS writer");
+    let (refused, second) = refusal_of_a_woken_holder(|token| {
+        let fence = format!("SELECT oarlock_fence('ledger', {token})");
+        database.line(&[&fence, &format!("UPDATE ledger SET writer = {token}")])
+    });
+    assert!(said(&refused).contains("OL001"), "{}", said(&refused));
+    assert_eq!(said(&database.ask("SELECT writer FROM ledger")), format!("{second}\n"));
+    for bad in ["NULL", "''", "'x'", "'1.5'", "0", "-1", "9007199254740992", "NULL::bigint"] {
+        let why = said(&database.ask(&format!("SELECT oarlock_fence('ledger', {bad})")));
+        assert!(why.contains("OL002") && why.contains(&format!("newest is {second}")), "{why}");
+    }
+}
+
+/// Two transactions cannot both pass the check and then write in the wrong order.
+#[test]
+fn postgresql_lets_a_newer_holder_wait_for_the_transaction_of_the_former_one() {
+    if lacks(&[POSTGRESQL]) {
+        return;
+    }
+    let database = Postgres::start();
+    database.ask(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    database.ask("CREATE TABLE ledger AS SELECT 0 AS writer");
+    let writes = |token: u32, between: &str| {
+        let fence = format!("SELECT oarlock_fence('ledger', {token})");
+        database.line(&[&fence, between, &format!("UPDATE ledger SET writer = {token}")])
+    };
+    std::thread::scope(|scope| {
+        let former = scope.spawn(|| run(&writes(1, "SELECT pg_sleep(1)")));
+        eventually("the former holder is inside", || {
+            let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
+            (said(&database.ask(inside)) == "1\n").then_some(())
+        });
+        assert!(run(&writes(2, "SELECT 1")).status.success());
+        assert!(former.join().expect("no panic").status.success());
+    });
+    assert_eq!(said(&database.ask("SELECT writer FROM ledger")), "2\n");
+}
+
+/// The newer holder is in the right, and must not stop.
+#[test]
+fn postgresql_tells_a_newer_holder_to_repeat_where_it_cannot_wait() {
+    if lacks(&[POSTGRESQL]) {
+        return;
+    }
+    let database = Postgres::start();
+    database.ask(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    for (level, former) in [("REPEATABLE READ", 1), ("SERIALIZABLE", 3)] {
+        let level = format!("SET TRANSACTION ISOLATION LEVEL {level}");
+        let shows = |token: u32, then: &str| {
+            let fence = format!("SELECT oarlock_fence('ledger', {token})");
+            database.line(&[&level, &fence, then])
+        };
+        std::thread::scope(|scope| {
+            let inside = scope.spawn(|| run(&shows(former, "SELECT pg_sleep(1)")));
+            eventually("the former holder is inside", || {
+                let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
+                (said(&database.ask(inside)) == "1\n").then_some(())
+            });
+            let newer = run(&shows(former + 1, "SELECT 1"));
+            assert!(said(&newer).contains("40001"), "{}", said(&newer));
+            assert!(inside.join().expect("no panic").status.success());
+        });
+        assert!(run(&shows(former + 1, "SELECT 1")).status.success(), "the repeat succeeds");
+        let stale = run(&shows(former, "SELECT 1"));
+        assert!(said(&stale).contains("OL001"), "{}", said(&stale));
+    }
+}
+
+#[test]
+fn postgresql_uses_one_table_whatever_the_search_path_and_role_of_the_caller() {
+    if lacks(&[POSTGRESQL]) {
+        return;
+    }
+    let database = Postgres::start();
+    let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
+    database.ask(&definition);
+    database.ask("CREATE SCHEMA \"My app\"");
+    database.ask(&format!("SET search_path = \"My app\"; {definition}"));
+    let granted = database.ask(
+        "CREATE ROLE writer; GRANT USAGE ON SCHEMA \"My app\" TO writer; \
+         GRANT SELECT, INSERT, UPDATE ON \"My app\".oarlock_fences TO writer",
+    );
+    assert!(granted.status.success(), "{}", said(&granted));
+    let shows = |path: &str, token: u32| {
+        let fence = format!("SELECT \"My app\".oarlock_fence('ledger', {token})");
+        run(&database.line(&["SET ROLE writer", &format!("SET search_path = {path}"), &fence]))
+    };
+    let accepted = shows("\"My app\", public", 9);
+    assert!(accepted.status.success(), "{}", said(&accepted));
+    for path in ["public, \"My app\"", "''"] {
+        let refused = shows(path, 5);
+        assert!(said(&refused).contains("the newest is 9"), "{path}: {}", said(&refused));
+    }
+}
+
+/// Runs the statements of its third argument with the values of the fourth, in one transaction.
+const SQLITE: &str = "\
+import json, sqlite3, sys
+with sqlite3.connect(sys.argv[1]) as database:
+    for statement in sys.argv[2].split(';'):
+        rows = database.execute(statement, json.loads(sys.argv[3])).fetchall()
+    print(*rows)
+";
+
+#[test]
+fn sqlite_refuses_a_holder_that_was_paused() {
+    if lacks(&[PYTHON]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("app.db").display().to_string();
+    let setup = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])";
+    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let table = "CREATE TABLE IF NOT EXISTS ledger AS SELECT 0 AS writer;";
+    for _ in 0..2 {
+        let made = run(&words(&["python3", "-c", setup, &path, &(definition.clone() + table)]));
+        assert!(made.status.success(), "it may run twice: {}", said(&made));
+    }
+    let line =
+        |statements: &str, value: &str| words(&["python3", "-c", SQLITE, &path, statements, value]);
+    let fence = "INSERT INTO oarlock_fence VALUES ('ledger', :token)";
+    let (refused, second) = refusal_of_a_woken_holder(|token| {
+        let write = format!("{fence}; UPDATE ledger SET writer = :token");
+        line(&write, &format!("{{\"token\": {token}}}"))
+    });
+    assert!(said(&refused).contains("is stale"), "{}", said(&refused));
+    assert_eq!(said(&run(&line("SELECT writer FROM ledger", "{}"))), format!("({second},)\n"));
+    for bad in ["null", "\"\"", "\"x\"", "1.5", "0", "-1", "9007199254740992"] {
+        let why = said(&run(&line(fence, &format!("{{\"token\": {bad}}}"))));
+        let flaw = if matches!(bad, "null" | "\"\"") { "missing" } else { "malformed" };
+        assert!(why.contains(flaw) && why.contains(&format!("newest is {second}")), "{why}");
+    }
+}
+
+/// A shell script writes its statements into the program, which goes on after an error unless it is told not to.
+#[test]
+fn sqlite_refuses_the_whole_script_of_a_former_holder() {
+    if lacks(&[SQLITE3]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("app.db").display().to_string();
+    let pipe = |statements: &str| {
+        run(&words(&[
+            "sh",
+            "-c",
+            "printf '%s\\n' \"$2\" | sqlite3 -bail \"$1\"",
+            "sh",
+            &path,
+            statements,
+        ]))
+    };
+    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let made = pipe(&(definition + "CREATE TABLE ledger AS SELECT 0 AS writer;"));
+    assert!(made.status.success(), "{}", said(&made));
+    let writes = |token: u32| {
+        let fence = format!("INSERT INTO oarlock_fence VALUES ('ledger', {token});");
+        pipe(&format!("BEGIN;\n{fence}\nUPDATE ledger SET writer = {token};\nCOMMIT;"))
+    };
+    assert!(writes(42).status.success());
+    let refused = writes(41);
+    assert!(!refused.status.success() && said(&refused).contains("is stale"), "{}", said(&refused));
+    assert_eq!(said(&pipe("SELECT writer FROM ledger;")), "42\n");
+}

@@ -1,0 +1,196 @@
+//! A store of one object that knows conditional writes, in the way of Amazon S3 or of Google Cloud Storage, and the
+//! writers that use it.
+
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::routing::get;
+use tokio::runtime::Runtime;
+use tokio::sync::Notify;
+
+use super::{
+    claim, fenced_write, refusal_of_a_woken_holder, refuses_bad_tokens,
+    refuses_the_former_holder_after_a_claim, run, said, serve,
+};
+use crate::support::requires::{BASH, CURL, lacks};
+
+const TOKEN: &str = "x-amz-meta-oarlock-token";
+const GOOGLE_TOKEN: &str = "x-goog-meta-oarlock-token";
+const GENERATION: &str = "x-goog-if-generation-match";
+
+#[derive(Default)]
+struct Store {
+    /// Whether it works as Google Cloud Storage does.
+    is_google: bool,
+    object: Mutex<Object>,
+    /// Whether the object is deleted right before the next write.
+    deletes: Mutex<bool>,
+    /// Whether the next look is answered late, with what was there when it came.
+    holds_a_look: Mutex<bool>,
+    looked: Notify,
+    go_on: Notify,
+}
+
+#[derive(Default)]
+struct Object {
+    text: String,
+    token: Option<HeaderValue>,
+    content_type: Option<HeaderValue>,
+    /// The number of writes. The tag of a version is made from it.
+    writes: u64,
+}
+
+impl Object {
+    fn etag(&self) -> String {
+        format!("\"{}\"", self.writes)
+    }
+}
+
+/// Answers `GET`, and `HEAD` without the body.
+async fn look(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String) {
+    let mut headers = HeaderMap::new();
+    let (status, text) = {
+        let object = store.object.lock().expect("no panic");
+        if store.is_google {
+            headers.insert("x-guploader-uploadid", HeaderValue::from_static("x"));
+        }
+        if object.writes > 0 {
+            headers.insert("etag", object.etag().parse().expect("a value"));
+            if store.is_google {
+                headers.insert("x-goog-generation", object.writes.into());
+            }
+        }
+        if let Some(token) = &object.token {
+            headers.insert(if store.is_google { GOOGLE_TOKEN } else { TOKEN }, token.clone());
+        }
+        if let Some(content_type) = &object.content_type {
+            headers.insert("content-type", content_type.clone());
+        }
+        let status = if object.writes > 0 { StatusCode::OK } else { StatusCode::NOT_FOUND };
+        (status, object.text.clone())
+    };
+    let is_held = std::mem::take(&mut *store.holds_a_look.lock().expect("no panic"));
+    if is_held {
+        store.looked.notify_one();
+        store.go_on.notified().await;
+    }
+    (status, headers, text)
+}
+
+async fn write(State(store): State<Arc<Store>>, headers: HeaderMap, text: String) -> StatusCode {
+    let mut object = store.object.lock().expect("no panic");
+    if std::mem::take(&mut *store.deletes.lock().expect("no panic")) {
+        *object = Object::default();
+    }
+    let condition = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    // Google ignores the conditions of S3 for writes, and refuses its headers beside its own.
+    let is_met = if store.is_google {
+        if headers.keys().any(|name| name.as_str().starts_with("x-amz-")) {
+            return StatusCode::BAD_REQUEST;
+        }
+        condition(GENERATION).is_none_or(|generation| generation == object.writes.to_string())
+    } else {
+        match (condition("if-match"), condition("if-none-match")) {
+            (Some(_), None) if object.writes == 0 => return StatusCode::NOT_FOUND,
+            (Some(etag), None) => etag == object.etag(),
+            (None, Some("*")) => object.writes == 0,
+            _ => return StatusCode::BAD_REQUEST,
+        }
+    };
+    if !is_met {
+        return StatusCode::PRECONDITION_FAILED;
+    }
+    let token = headers.get(if store.is_google { GOOGLE_TOKEN } else { TOKEN }).cloned();
+    let content_type = headers.get("content-type").cloned();
+    *object = Object { text, token, content_type, writes: object.writes + 1 };
+    StatusCode::OK
+}
+
+fn started(runtime: &Runtime, is_google: bool) -> (Arc<Store>, String) {
+    let store = Arc::new(Store { is_google, ..Store::default() });
+    let service = Router::new().route("/report", get(look).put(write));
+    let address = serve(runtime, service.with_state(Arc::clone(&store)));
+    (store, format!("http://{address}/report"))
+}
+
+#[test]
+fn an_object_keeps_the_text_of_the_newest_holder() {
+    if lacks(&[BASH, CURL]) {
+        return;
+    }
+    let runtime = Runtime::new().expect("a runtime");
+    let (store, url) = started(&runtime, false);
+    let (refused, second) =
+        refusal_of_a_woken_holder(|token| fenced_write(&url, &token.to_string()));
+    assert_eq!(refused.status.code(), Some(1));
+    refuses_bad_tokens(&url, second);
+    assert_eq!(store.object.lock().expect("no panic").text, format!("by {second}\n"));
+}
+
+/// The case that a check before the write misses.
+#[test]
+fn a_holder_that_was_paused_between_its_look_and_its_write_is_refused() {
+    if lacks(&[BASH, CURL]) {
+        return;
+    }
+    let runtime = Runtime::new().expect("a runtime");
+    for is_google in [false, true] {
+        let (store, url) = started(&runtime, is_google);
+        refuses_between_look_and_write(&runtime, &store, &url);
+    }
+}
+
+fn refuses_between_look_and_write(runtime: &Runtime, store: &Store, url: &str) {
+    assert!(run(&fenced_write(url, "3")).status.success());
+    *store.holds_a_look.lock().expect("no panic") = true;
+    let refused = std::thread::scope(|scope| {
+        let late = scope.spawn(|| run(&fenced_write(url, "4")));
+        runtime.block_on(store.looked.notified());
+        assert!(run(&fenced_write(url, "5")).status.success());
+        store.go_on.notify_one();
+        late.join().expect("no panic")
+    });
+    assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
+    assert!(said(&refused).contains("is stale, the newest is 5"), "{}", said(&refused));
+    assert_eq!(store.object.lock().expect("no panic").text, "by 5\n");
+}
+
+#[test]
+fn an_object_that_was_deleted_between_look_and_write_is_written_anew() {
+    if lacks(&[BASH, CURL]) {
+        return;
+    }
+    let runtime = Runtime::new().expect("a runtime");
+    for is_google in [false, true] {
+        let (store, url) = started(&runtime, is_google);
+        assert!(run(&fenced_write(&url, "3")).status.success());
+        *store.deletes.lock().expect("no panic") = true;
+        let written = run(&fenced_write(&url, "4"));
+        assert!(written.status.success(), "{}", said(&written));
+        assert_eq!(store.object.lock().expect("no panic").text, "by 4\n");
+    }
+}
+
+#[test]
+fn a_claim_shows_the_token_and_keeps_the_object() {
+    if lacks(&[BASH, CURL]) {
+        return;
+    }
+    let runtime = Runtime::new().expect("a runtime");
+    for is_google in [false, true] {
+        let (store, url) = started(&runtime, is_google);
+        assert!(run(&claim(&url, "2")).status.success(), "there is no object yet");
+        assert!(run(&fenced_write(&url, "3")).status.success());
+        store.object.lock().expect("no panic").content_type = Some(HeaderValue::from_static("a/b"));
+        for _ in 0..2 {
+            let claimed = run(&claim(&url, "5"));
+            assert!(claimed.status.success(), "{}", said(&claimed));
+        }
+        refuses_the_former_holder_after_a_claim(&url);
+        let object = store.object.lock().expect("no panic");
+        assert_eq!((object.text.as_str(), object.writes), ("by 3\n", 3), "one claim writes once");
+        assert_eq!(object.content_type.as_ref().expect("it is kept"), "a/b");
+    }
+}

@@ -1,0 +1,70 @@
+//! Clients that know one address, with the load balancer that `cluster/haproxy.cfg` describes before the nodes.
+
+use std::fs;
+use std::process::{Child, Command, Stdio};
+
+use crate::protocols::compatibility::{ALL, Client, Lockgate, TIMEOUT, Terraform, Tracker};
+use crate::support::cluster::{Cluster, eventually, free_ports};
+use crate::support::http::ask;
+use crate::support::requires::{HAPROXY, lacks};
+
+/// A running balancer. Dropping it kills it.
+struct Balancer(Child);
+
+impl Drop for Balancer {
+    fn drop(&mut self) {
+        let _may_have_ended = self.0.kill();
+        let _may_have_ended = self.0.wait();
+    }
+}
+
+/// Starts the balancer as the file describes it, with the ports of this cluster.
+fn balance(cluster: &Cluster, port: u16) -> Balancer {
+    let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
+    let mut text = fs::read_to_string(shipped).expect("a configuration");
+    for node in &cluster.nodes {
+        let documented = format!("10.0.0.{}:7400", node.id);
+        assert!(text.contains(&documented), "{documented} is in the file");
+        text = text.replace(&documented, &node.api);
+    }
+    text = text.replace("bind :7400", &format!("bind 127.0.0.1:{port}"));
+    // This cluster has no port for clients of Redis.
+    let end = text.find("# Clients of Redis.").expect("a second part");
+    let config = cluster.dir.path().join("haproxy.cfg");
+    fs::write(&config, &text[..end]).expect("written");
+    let mut haproxy = Command::new("haproxy");
+    haproxy.arg("-f").arg(&config).stdin(Stdio::null()).stderr(Stdio::null());
+    Balancer(haproxy.stdout(Stdio::null()).spawn().expect("it runs"))
+}
+
+#[test]
+fn behind_a_balancer_clients_with_one_address_keep_their_locks_while_each_node_dies() {
+    if lacks(&[HAPROXY]) {
+        return;
+    }
+    let mut cluster = Cluster::with(ALL);
+    let port = free_ports(1)[0];
+    let _balancer = balance(&cluster, port);
+    let address = format!("127.0.0.1:{port}");
+    let ready = || ask(&address, "GET", "/readyz", "", TIMEOUT).ok().filter(|it| it.status == 200);
+    eventually("the balancer finds a node", ready);
+    let systems: [&dyn Client; 3] = [&Lockgate, &Terraform, &Tracker];
+    for id in 1..=3 {
+        let take = |system: &&dyn Client| {
+            eventually("it takes its lock", || system.acquire(&address, "me"))
+        };
+        let held: Vec<String> = systems.iter().map(take).collect();
+        cluster.kill(id);
+        for (system, held) in systems.iter().zip(&held) {
+            // No call fails for want of a node, and no lock is lost.
+            assert_eq!(
+                system.release(&address, held),
+                Some(()),
+                "{} without node {id}",
+                system.lock()
+            );
+        }
+        cluster.restart(id);
+        cluster.wait_ready(id);
+    }
+}

@@ -1,0 +1,9 @@
+//! Tests of the HTTP API and the client libraries against running nodes.
+
+mod clients;
+pub(crate) mod disconnects;
+mod fencing;
+mod load_balancer;
+mod python;
+mod streams;
+mod waits;

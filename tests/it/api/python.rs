@@ -1,0 +1,65 @@
+//! Runs the tests of the Python client against clusters of the program that was just built.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, thread};
+
+use crate::support::requires::{PYTHON, SIGNALS, lacks};
+
+#[test]
+fn the_python_client_passes_its_tests() -> Result<(), &'static str> {
+    if lacks(&[PYTHON, SIGNALS]) {
+        return Ok(());
+    }
+    let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python");
+    let files = fs::read_dir(client.join("tests")).expect("its tests");
+    let files = files.map(|file| file.expect("a file").file_name());
+    let tests = files.filter(|name| name.to_string_lossy().starts_with("test_"));
+    // Most of them wait for a node or a deadline, so all files run at the same time.
+    let reports: Vec<(OsString, String)> = thread::scope(|scope| {
+        let client = &client;
+        let runs =
+            tests.map(|file| scope.spawn(move || failure(client, &file).map(|it| (file, it))));
+        let runs: Vec<_> = runs.collect();
+        runs.into_iter().filter_map(|run| run.join().expect("it ends")).collect()
+    });
+    let mut summary = Vec::new();
+    for (file, report) in &reports {
+        eprintln!("{report}");
+        summary.push(format!("{} failed:", file.display()));
+        summary.extend(headlines(report).map(|line| format!("  {line:.200}")));
+    }
+    // An error prints no backtrace, so the summary stays at the end of a log that is cut.
+    eprintln!("{}", summary.join("\n"));
+    if reports.is_empty() { Ok(()) } else { Err("tests of the Python client failed") }
+}
+
+/// The lines of a report of `unittest` that name a failed test or its exception, and the verdict.
+fn headlines(report: &str) -> impl Iterator<Item = &str> {
+    let failures = report.split_once("\n======").map_or(report, |(_, failures)| failures);
+    let starts_with_word = |line: &&str| line.starts_with(char::is_alphabetic);
+    failures.lines().filter(starts_with_word).filter(|line| !line.starts_with("Traceback"))
+}
+
+/// Runs the tests of one file, and returns their report if one failed or was skipped.
+fn failure(client: &Path, file: &OsStr) -> Option<String> {
+    let mut tests = Command::new("python3");
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("OARLOCK_") {
+            tests.env_remove(name);
+        }
+    }
+    let output = tests
+        .args(["-m", "unittest", "discover", "tests", "-p"])
+        .arg(file)
+        .current_dir(client)
+        .env("PYTHONPATH", client.join("src"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env("OARLOCK_BIN", env!("CARGO_BIN_EXE_oarlock"))
+        .stdin(Stdio::null())
+        .output()
+        .expect("python3 runs");
+    let report = String::from_utf8_lossy(&output.stderr);
+    (!output.status.success() || report.contains("skipped=")).then(|| report.into_owned())
+}

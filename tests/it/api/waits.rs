@@ -1,0 +1,189 @@
+//! Clients that wait: many tasks of one program, beside a suspended node, and `oarlock acquire` when a signal
+//! ends it.
+
+use std::net::TcpListener;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use oarlock_client::wire::AcquireRequest;
+use oarlock_client::{Client, ClientError, Options};
+use oarlock_jepsen::machine;
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::support::cluster::{Cluster, PATIENCE, eventually};
+use crate::support::http::{ask, page};
+use crate::support::requires::{SIGNALS, lacks};
+
+fn endpoints(cluster: &Cluster) -> Vec<String> {
+    cluster.nodes.iter().map(|node| node.api.clone()).collect()
+}
+
+fn acquire(endpoints: &[String], arguments: &[&str]) -> Child {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.arg("acquire").args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn().expect("it runs")
+}
+
+fn signalled(child: Child, signal: &str) -> Output {
+    machine::signal(child.id(), signal).expect("it runs");
+    child.wait_with_output().expect("it ends")
+}
+
+/// Takes the lock five times, and notes each token while it holds the lock. The first task holds it for longer than a wait on a
+/// shared connection lasts; some others give a wait up.
+async fn take_turns(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
+    let turn = || client.lock("waits/turns").ttl(10 * PATIENCE).wait(PATIENCE).acquire();
+    for round in 0..5 {
+        if task % 4 == 1 {
+            drop(timeout(Duration::from_millis(round), turn()).await);
+        }
+        let guard = turn().await.expect("the lock is granted");
+        tokens.lock().expect("no panic").push(guard.token());
+        if task == 0 && round % 2 == 1 {
+            sleep(Duration::from_millis(400)).await;
+        }
+        tokens.lock().expect("no panic").push(guard.token());
+        guard.release().await.expect("the lock is released");
+    }
+}
+
+#[test]
+fn tasks_of_one_program_take_turns_over_short_and_long_waits_and_leave_nothing() {
+    let cluster = Cluster::shared();
+    // Each node in turn, so that followers forward the waits.
+    for endpoint in endpoints(&cluster) {
+        let client = Client::new(Options { endpoints: vec![endpoint], ..Options::default() });
+        let tokens = Arc::<Mutex<Vec<u64>>>::default();
+        Runtime::new().expect("a runtime").block_on(async {
+            let tasks = (0..16).map(|task| take_turns(client.clone(), task, Arc::clone(&tokens)));
+            tasks.collect::<JoinSet<_>>().join_all().await;
+            client.given_back().await;
+        });
+        let tokens = tokens.lock().expect("no panic");
+        assert!(tokens.len() == 2 * 16 * 5 && tokens.is_sorted(), "{tokens:?}");
+        let lock = cluster.insist("GET", "/v1/locks/waits/turns", "");
+        assert!(lock.body["held"] == false && lock.number("queue_length") == 0, "{}", lock.body);
+    }
+}
+
+#[test]
+fn a_session_lives_while_an_acquire_waits_with_it() {
+    let cluster = Cluster::shared();
+    let held = cluster.acquire("waits/session", r#"{"owner":"one","ttl_ms":3000}"#);
+    assert_eq!(held.status, 200);
+    let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"run 18","ttl_ms":1000}"#);
+    let arguments = ["waits/session", "--session", &session.text("session_id"), "--wait", "1m"];
+    let output = acquire(&endpoints(&cluster), &arguments).wait_with_output().expect("it ends");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_signal_takes_a_waiting_acquire_out_of_the_queue_at_once() {
+    if lacks(&[SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let held = cluster.acquire("waits/busy", r#"{"owner":"one","ttl_ms":600000}"#);
+    assert_eq!(held.status, 200);
+    let length = || cluster.insist("GET", "/v1/locks/waits/busy", "").number("queue_length");
+    // Without the release by the signal, the place in the queue would outlive the test.
+    let waits = ["--wait", "1h", "--grace", "5m"];
+    for (signal, code, names) in [
+        ("-INT", 130, ["waits/busy"].as_slice()),
+        ("-TERM", 143, ["waits/busy"].as_slice()),
+        ("-HUP", 129, ["waits/free", "waits/busy"].as_slice()),
+    ] {
+        let child = acquire(&endpoints(&cluster), &[names, &waits].concat());
+        eventually("it waits", || (length() == 1).then_some(()));
+        let output = signalled(child, signal);
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(output.stdout.is_empty(), "{output:?}");
+        assert_eq!(length(), 0, "{signal} leaves the queue");
+    }
+    let released = cluster.insist("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
+    assert_eq!(released.status, 200);
+    assert_eq!(cluster.insist("GET", "/v1/locks/waits/busy", "").body["held"], false);
+}
+
+#[test]
+fn an_acquire_whose_outcome_is_unknown_prints_how_to_repeat_it() {
+    // This listener accepts connections and never replies.
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = silent.local_addr().expect("an address").to_string();
+    for names in [["a"].as_slice(), ["a", "b"].as_slice()] {
+        let id = "7f2c1d8e-0b1a-4c7d-9e55-1a2b3c4d5e6f";
+        for given in [[].as_slice(), ["--request-id", id].as_slice()] {
+            let arguments = [names, &["--timeout", "1s"], given].concat();
+            let output = acquire(std::slice::from_ref(&address), &arguments).wait_with_output();
+            let output = output.expect("it ends");
+            assert_eq!(output.status.code(), Some(4), "{output:?}");
+            let text = String::from_utf8_lossy(&output.stderr).into_owned();
+            let (_, rest) = text.split_once("--request-id ").expect("it names the request id");
+            assert!(given.is_empty() || rest.starts_with(id), "{text}");
+            assert_eq!(rest.split_whitespace().next().map(str::len), Some(id.len()), "{text}");
+            assert!(rest.contains("--owner '"), "the default owner names a process: {text}");
+            assert!(text.contains(&address), "{text}");
+        }
+    }
+}
+
+/// A client that asks this node first.
+fn client_of(cluster: &Cluster, first: u64) -> Client {
+    let mut endpoints = endpoints(cluster);
+    endpoints.rotate_left(first as usize - 1);
+    Client::new(Options { endpoints, ..Options::default() })
+}
+
+#[test]
+fn a_request_that_was_refused_takes_no_lock_when_a_suspended_node_continues() {
+    let cluster = Cluster::start();
+    let leader = cluster.leader(None);
+    let follower = leader % 3 + 1;
+    let client = client_of(&cluster, follower);
+    let runtime = Runtime::new().expect("a runtime");
+    let held = r#"{"owner":"one","ttl_ms":600000}"#;
+    let held = ask(cluster.api(leader), "POST", "/v1/locks/a", held, PATIENCE).expect("granted");
+    cluster.signal(follower, "-STOP");
+    let request = r#"{"owner":"two","ttl_ms":600000}"#;
+    let request: AcquireRequest = serde_json::from_str(request).expect("a request");
+    runtime.block_on(async {
+        match client.acquire("a", request).await {
+            Err(ClientError::Refused(why)) => assert_eq!(why.kind, "lock-held"),
+            other => panic!("{other:?}"),
+        }
+        client.release(&held.text("lease_id")).await.expect("released");
+    });
+    cluster.signal(follower, "-CONT");
+    eventually("the follower answers the request that it had", || {
+        let metrics = page(cluster.api(follower), "/metrics", PATIENCE).ok()?;
+        metrics.contains(r#"http_requests_total{route="/v1/locks/{name}""#).then_some(())
+    });
+    let lock = cluster.get(leader, "/v1/locks/a").expect("an answer");
+    assert_eq!(lock.body["held"], false, "{:?}", lock.body);
+}
+
+#[test]
+fn a_lease_is_renewed_past_suspended_nodes() {
+    let cluster = Cluster::start();
+    let leader = cluster.leader(None);
+    let follower = leader % 3 + 1;
+    let client = client_of(&cluster, follower);
+    let runtime = Runtime::new().expect("a runtime");
+    let request = r#"{"owner":"me","ttl_ms":10000}"#;
+    let request: AcquireRequest = serde_json::from_str(request).expect("a request");
+    runtime.block_on(async {
+        let (lease, _) = client.acquire("a", request).await.expect("granted");
+        cluster.signal(follower, "-STOP");
+        for _ in 0..10 {
+            let (renewed, trust) = client.renew(&lease.lease_id).await.expect("renewed");
+            assert_eq!(renewed.token, lease.token);
+            assert!(trust.left().is_some_and(|left| left > Duration::from_secs(1)), "{trust:?}");
+        }
+        let released = client.release(&lease.lease_id).await.expect("released");
+        assert_eq!(released.token, Some(lease.token));
+    });
+}

@@ -1,0 +1,66 @@
+//! Credentials that are renewed while commands run.
+
+use std::fs;
+use std::process::{Child, Command, Output, Stdio};
+
+use serde_json::Value;
+
+use crate::support::cluster::{Cluster, eventually};
+
+fn oarlock(cluster: &Cluster, token: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.args(arguments).env("OARLOCK_TOKEN_FILE", cluster.dir.path().join(token));
+    command.env("OARLOCK_ENDPOINTS", cluster.api(1)).stdin(Stdio::null());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// The answer to a command of the administrator.
+fn answer(cluster: &Cluster, arguments: &[&str]) -> Option<Value> {
+    let ran = oarlock(cluster, "admin", &[&["--output", "json"], arguments].concat()).output();
+    let Output { status, stdout, .. } = ran.expect("it runs");
+    status.success().then(|| serde_json::from_slice(&stdout).expect("JSON"))
+}
+
+/// Puts a new token for the jobs into their file, and returns its id.
+fn renew(cluster: &Cluster, name: &str) -> String {
+    let made = answer(cluster, &["tokens", "create", name, "--right", "acquire"]).expect("a token");
+    let text = |field: &str| made[field].as_str().expect("a text").to_owned();
+    fs::write(cluster.dir.path().join("job"), text("access_token")).expect("written");
+    text("token_id")
+}
+
+fn code(child: Child) -> (Option<i32>, String) {
+    let Output { status, stderr, .. } = child.wait_with_output().expect("it ends");
+    (status.code(), String::from_utf8_lossy(&stderr).into_owned())
+}
+
+#[test]
+fn a_renewed_token_keeps_the_lock_of_a_command_and_the_place_of_the_next_one() {
+    let cluster = Cluster::start();
+    let at = |name: &str| cluster.dir.path().join(name);
+    fs::write(at("admin"), "").expect("written");
+    let first = eventually("the first token", || answer(&cluster, &["tokens", "init"]));
+    fs::write(at("admin"), first["access_token"].as_str().expect("a secret")).expect("written");
+    let old = renew(&cluster, "old");
+    let work = format!("until [ -e {} ]; do sleep 0.05; done", at("done").display());
+    let job = ["run", "web", "--ttl", "3s", "--wait", "1m", "--", "sh", "-c", &work];
+    let lock = || answer(&cluster, &["inspect", "web"]);
+    let holder = oarlock(&cluster, "job", &job).spawn().expect("it runs");
+    let held = eventually("the first job works", || lock().filter(|it| it["held"] == true));
+    let next = oarlock(&cluster, "job", &job).spawn().expect("it runs");
+    eventually("the next one waits", || lock().filter(|it| it["queue_length"] == 1));
+
+    renew(&cluster, "new");
+    answer(&cluster, &["tokens", "revoke", &old]).expect("revoked");
+    let outlived = eventually("the lock outlives its last renewal with the old token", || {
+        lock().filter(|it| it["holders"][0]["held_ms"].as_u64().is_none_or(|ms| ms > 8_000))
+    });
+    assert_eq!(outlived["holders"][0]["token"], held["holders"][0]["token"]);
+    assert_eq!(outlived["queue_length"], 1);
+    fs::write(at("done"), "").expect("written");
+    for job in [holder, next] {
+        let (code, why) = code(job);
+        assert_eq!(code, Some(0), "{why}");
+    }
+}

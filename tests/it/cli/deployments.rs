@@ -1,0 +1,182 @@
+//! A team's day on the command line: deploy, freeze, an urgent fix, a newer build.
+
+use std::process::{Command, Output};
+use std::time::{Duration, SystemTime};
+
+use crate::support::cluster::{Cluster, eventually};
+
+struct Team {
+    cluster: Cluster,
+}
+
+impl Team {
+    fn run(&self, arguments: &[&str]) -> Output {
+        let endpoints: Vec<&str> =
+            self.cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
+        command.output().expect("it runs")
+    }
+
+    /// Runs a command that ends with this code, and returns all that it said.
+    fn says(&self, code: i32, arguments: &[&str]) -> String {
+        let output = self.run(arguments);
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
+        let text = [output.stdout, output.stderr].concat();
+        String::from_utf8(text).expect("text")
+    }
+}
+
+#[test]
+fn a_freeze_keeps_deployments_out_until_it_is_lifted() {
+    let team = Team { cluster: Cluster::start() };
+    team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--reason", "version 1.4"]);
+    let held = team.says(1, &["acquire", "prod/api"]);
+    assert!(held.contains("build 41") && held.contains("version 1.4"), "{held}");
+    let frozen = team.says(0, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
+    assert!(frozen.contains("still held: prod/api (build 41)"), "{frozen}");
+    let lease = frozen.lines().find_map(|line| line.split_once("--lease ")).expect("its lease").1;
+
+    let refused =
+        team.says(75, &["run", "prod/web", "--if-held", "skip", "--", "echo", "deployed"]);
+    assert!(refused.contains("migration") && !refused.contains("deployed"), "{refused}");
+    let waited = ["run", "prod/web", "--wait", "1s", "--if-held", "skip", "--", "echo", "deployed"];
+    assert!(team.says(75, &waited).contains("migration"), "nobody else deploys");
+    assert!(team.says(0, &["inspect", "prod/web"]).contains("frozen: "));
+    let problem = team.run(&["--output", "json", "acquire", "prod/web"]).stdout;
+    let problem: serde_json::Value = serde_json::from_slice(&problem).expect("a problem");
+    assert_eq!(problem["freezes"][0]["reason"], "migration", "{problem}");
+    let run =
+        |flag, value| team.says(0, &["run", "prod/web", flag, value, "--", "echo", "deployed"]);
+    assert_eq!(run("--under", lease), "deployed\n");
+    assert_eq!(run("--override", "INC-42"), "deployed\n");
+    assert!(team.says(0, &["thaw", "--lease", lease]).contains("no longer frozen"));
+    assert_eq!(team.says(0, &["freezes"]), "nothing is frozen\n");
+    team.says(2, &["freeze", "prod/"]);
+}
+
+#[test]
+fn an_older_build_never_follows_a_newer_one() {
+    let team = Team { cluster: Cluster::start() };
+    team.says(0, &["run", "web", "--build", "12", "--", "true"]);
+    let old = ["run", "web", "--build", "11", "--", "echo", "deployed"];
+    let refused = team.says(80, &old);
+    assert!(refused.contains("build 12") && !refused.contains("deployed"), "{refused}");
+    let skipped = team.says(0, &[&old[..4], &["--if-superseded", "skip"], &old[4..]].concat());
+    assert!(skipped.contains("did not run") && !skipped.contains("deployed"), "{skipped}");
+    assert_eq!(team.says(0, &["run", "web", "--", "echo", "rollback"]), "rollback\n");
+}
+
+#[test]
+fn a_planned_freeze_begins_at_its_time_and_ends_with_its_plan() {
+    let team = Team { cluster: Cluster::start() };
+    let at = |seconds| {
+        let at = SystemTime::now() + Duration::from_secs(seconds);
+        humantime::format_rfc3339_seconds(at).to_string()
+    };
+    let (from, until) = (at(3), at(3_600));
+    let planned = team.says(0, &["freeze", "prod/", "--from", &from, "--until", &until]);
+    let plan = planned.lines().find_map(|line| line.split_once("--plan ")).expect("its id").1;
+    assert!(team.says(0, &["freezes"]).contains("prod/  planned by "));
+    let refused = eventually("the freeze begins", || {
+        let output = team.run(&["run", "prod/web", "--", "true"]);
+        (output.status.code() == Some(75)).then_some(output.stderr)
+    });
+    assert!(String::from_utf8_lossy(&refused).contains("frozen"), "{refused:?}");
+    team.says(0, &["thaw", "--plan", plan]);
+    team.says(0, &["run", "prod/web", "--", "true"]);
+    assert!(team.says(2, &["thaw", "--plan", plan]).contains("plan"));
+    team.says(0, &["freeze", "prod/", "--from", &at(1_800), "--until", &until]);
+    eventually("a command learns of the next freeze", || {
+        let told = team.says(0, &["run", "prod/web", "--", "sleep", "0.5"]);
+        told.contains("prod/ will be frozen from ").then_some(())
+    });
+    let zone =
+        team.says(2, &["freeze", "prod/", "--every", "fri 17:00 to mon 08:00", "--zone", "Bonn"]);
+    assert!(zone.contains("Europe/Berlin"), "{zone}");
+}
+
+#[test]
+fn a_lock_is_kept_after_a_failure_if_that_was_asked_for() {
+    let team = Team { cluster: Cluster::start() };
+    let fail = ["run", "prod/web", "--on-failure", "keep", "--", "sh", "-c"];
+    assert!(team.says(0, &[&fail[..], &["exit 0"]].concat()).is_empty());
+    let failed = team.says(3, &[&fail[..], &["exit 3"]].concat());
+    let lease = failed.trim().rsplit_once("oarlock release ").expect("how to release it").1;
+    let why = team.says(1, &["why", "prod/web"]);
+    assert!(why.contains("held: ") && why.contains("exit code 3"), "{why}");
+    team.says(0, &["release", lease]);
+    assert_eq!(team.says(0, &["why", "prod/web"]), "prod/web is free for this request\n");
+
+    let deploy = ["--build", "7", "--reason", "version 3", "--", "false"];
+    team.says(1, &[&fail[..4], &deploy].concat());
+    let refused = team.says(1, &["acquire", "prod/web"]);
+    assert!(
+        refused.contains("version 3; the command failed") && !refused.contains("--wait"),
+        "{refused}"
+    );
+    let pool = ["why", "prod/web", "prod/api", "--any"];
+    assert!(team.says(0, &pool).ends_with("1 of 2 free; the request needs 1\n"));
+    team.says(1, &pool[..3]);
+    let advice = refused.split('`').find_map(|part| part.strip_prefix("oarlock release "));
+    let by_name: Vec<_> =
+        ["release"].into_iter().chain(advice.expect("how to release it").split(' ')).collect();
+    team.says(0, &by_name);
+    team.says(0, &pool[..3]);
+    let history = team.says(0, &["history", "prod/web"]);
+    assert!(history.lines().next().is_some_and(|head| head.ends_with("ENDED")), "{history}");
+    let history = team.says(0, &["history", "prod/web", "--output", "json"]);
+    assert!(history.contains("oarlock.build") && history.contains("version 3"), "{history}");
+}
+
+#[test]
+fn a_command_gives_way_to_the_next_client() {
+    let team = Team { cluster: Cluster::start() };
+    let (held, next) = std::thread::scope(|scope| {
+        let held = scope.spawn(|| {
+            let holds = ["run", "stage", "--ttl", "3s", "--give-way", "any", "--", "sleep", "60"];
+            team.run(&holds)
+        });
+        eventually("the first command has the lock", || {
+            team.says(0, &["inspect", "stage"]).contains("held").then_some(())
+        });
+        let asks = ["run", "stage", "--wait", "1m", "--reason", "demo", "--", "echo", "mine"];
+        let next = team.says(0, &asks);
+        (held.join().expect("it ends"), next)
+    });
+    assert_eq!(next, "mine\n");
+    let told = String::from_utf8_lossy(&held.stderr).into_owned();
+    assert!(told.contains("stage is wanted by ") && told.contains("\"demo\""), "{held:?}");
+}
+
+#[test]
+fn a_migration_runs_once_nobody_holds_a_frozen_lock() {
+    let team = Team { cluster: Cluster::start() };
+    team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
+    let program = env!("CARGO_BIN_EXE_oarlock");
+    let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
+    let told = team.says(0, &[&migrate[..], &[program, "list", "prod/"]].concat());
+    assert!(told.contains("waiting for prod/api (build 41)"), "{told}");
+    assert!(told.contains("no lock"), "the command begins once the lock is free: {told}");
+    assert_eq!(team.says(0, &["freezes"]), "nothing is frozen\n");
+}
+
+#[test]
+fn a_migration_waits_for_the_lock_of_a_lost_holder() {
+    let team = Team { cluster: Cluster::start() };
+    team.says(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
+    let closed = || team.says(0, &["inspect", "prod/api"]).contains("closed for").then_some(());
+    eventually("the holder is lost", closed);
+    let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--", "echo", "migrated"];
+    let refused = team.says(75, &migrate);
+    assert!(refused.contains("prod/api (still closed)"), "{refused}");
+}
+
+#[test]
+fn a_command_may_run_for_most_of_the_longest_hold() {
+    let team = Team { cluster: Cluster::start() };
+    let held = ["run", "web", "--max-hold", "6s", "--"];
+    assert_eq!(team.says(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");
+    let ended = team.says(79, &[&held[..], &["sleep", "60"]].concat());
+    assert!(ended.contains("--max-hold is over"), "{ended}");
+}

@@ -1,0 +1,351 @@
+//! Holders with a name on the command line: locks that outlive one process.
+
+use std::fs;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use oarlock_client::{Client, ClientError, Options, blocking};
+use serde_json::Value;
+
+use crate::cli::run::{is_held, pid, signal, text};
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::shared_cluster::Shared;
+
+/// A shell with `oarlock`, in a directory of its own. Each script stands for a job on another machine.
+pub(crate) struct Shell {
+    pub(crate) cluster: Shared,
+}
+
+impl Shell {
+    pub(crate) fn new() -> Self {
+        let cluster = Cluster::shared();
+        let link = cluster.dir.path().join("oarlock");
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_oarlock"), link).expect("a link");
+        Self { cluster }
+    }
+
+    pub(crate) fn command(&self, script: &str) -> Command {
+        let dir = self.cluster.dir.path();
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a path"));
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(dir).env("PATH", path);
+        command.env("OARLOCK_ENDPOINTS", self.cluster.api(1));
+        command.env_remove("OARLOCK_AS").env_remove("OARLOCK_OWNER");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a script that ends with this code, and returns all that it printed.
+    pub(crate) fn says(&self, code: i32, script: &str) -> String {
+        said(code, self.command(script).output().expect("it runs"))
+    }
+
+    /// Starts one command, which a signal to the child reaches.
+    pub(crate) fn start(&self, command: &str) -> Child {
+        self.command(&format!("exec {command}")).spawn().expect("it runs")
+    }
+
+    pub(crate) fn json(&self, arguments: &str) -> Value {
+        let output = self.command(&format!("oarlock --output json {arguments}")).output();
+        let output = output.expect("it runs");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+    }
+
+    pub(crate) fn waits_for_queue(&self, lock: &str, length: u64) {
+        let path = format!("/v1/locks/{lock}");
+        eventually("the queue has its length", || {
+            (self.cluster.insist("GET", &path, "").number("queue_length") == length).then_some(())
+        });
+    }
+
+    pub(crate) fn waits_for_file(&self, name: &str) -> String {
+        pid(&self.cluster.dir.path().join(name))
+    }
+}
+
+pub(crate) fn said(code: i32, output: Output) -> String {
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    text(&[output.stdout, output.stderr].concat())
+}
+
+pub(crate) fn ended(code: i32, child: Child) -> String {
+    said(code, child.wait_with_output().expect("it ends"))
+}
+
+#[track_caller]
+pub(crate) fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+/// A command that writes the file `began`, and runs until the file `go` is there.
+pub(crate) const UNTIL_GO: &str = "sh -c 'echo $$ > began; until [ -e go ]; do sleep 0.05; done'";
+
+#[test]
+fn a_run_has_several_locks_in_all_its_jobs_and_the_next_one_waits_for_longer_than_its_ttl() {
+    let shell = Shell::new();
+    let all = "tenants/a tenants/b tenants/c";
+    let first = shell.json(&format!("acquire {all} --as 'tenants 1' --ttl 1h"));
+    let next = shell.start(&format!("oarlock acquire {all} --as 'tenants 2' --ttl 1s --wait 2h"));
+    eventually("the wait is longer than its TTL", || {
+        let waited = shell.json("inspect tenants/a")["waiters"][0]["waiting_ms"].as_u64()?;
+        (waited > 1_500).then_some(())
+    });
+    let again = shell.json(&format!("acquire {all} --as 'tenants 1' --reason 'job 2'"));
+    assert_eq!(again["leases"][1]["token"], first["leases"][1]["token"]);
+    assert_eq!(again["leases"][1]["ttl_ms"], 3_600_000, "a repeat without --ttl keeps the TTL");
+    has(&shell.says(0, "oarlock renew --as 'tenants 1'"), "holds tenants/c");
+    for command in
+        ["list tenants/", "inspect tenants/b", "history tenants/b", "list --graph tenants/"]
+    {
+        has(&shell.says(0, &format!("oarlock {command}")), "tenants 1");
+    }
+    has(&shell.says(1, "oarlock acquire tenants/a"), "tenants 1");
+    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "tenants/c is released");
+    has(&ended(0, next), "tenants/c is held by tenants 2");
+    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "nothing to release");
+}
+
+#[test]
+fn a_script_with_a_lock_of_its_own_works_under_that_of_its_pipeline() {
+    let shell = Shell::new();
+    let token = shell.json("acquire inside/a --as inside --ttl 1h")["token"].to_string();
+    let nested = "oarlock run inside/b --as inside -- oarlock run inside/b -- oarlock run inside/a -- \
+                  oarlock run inside/b inside/a -- sh -c 'echo \"$OARLOCK_TOKENS\" | tail -n 1'";
+    assert_eq!(shell.says(0, nested).trim(), token);
+    assert!(is_held(&shell.cluster, "inside/a") && !is_held(&shell.cluster, "inside/b"));
+    shell.says(0, "oarlock why inside/a --as inside");
+    shell.says(0, "OARLOCK_AS=inside oarlock run inside-job --freeze inside/ --drain -- true");
+    let lease = shell.json("acquire inside/c")["lease_id"].to_string();
+    has(
+        &shell.says(0, &format!("OARLOCK_AS=inside oarlock release {lease}")),
+        "inside/c is released",
+    );
+    assert!(is_held(&shell.cluster, "inside/a"), "a lease id releases that lease alone");
+}
+
+#[test]
+fn parallel_commands_with_an_inherited_name_exclude_each_other() {
+    let shell = Shell::new();
+    let run = "env OARLOCK_AS=parallel oarlock run parallel/a";
+    let first = shell.start(&format!("{run} -- {UNTIL_GO}"));
+    shell.waits_for_file("began");
+    has(&shell.says(75, &format!("{run} -- true")), "parallel");
+    has(&shell.says(0, &format!("{run} --if-held skip --min-hold 1h -- false")), "did not run");
+    assert_eq!(shell.says(0, &format!("{run} --as parallel -- echo shared")), "shared\n");
+    let second = shell.start(&format!("{run} --wait 1m -- test -e go"));
+    shell.waits_for_queue("parallel/a", 1);
+    shell.says(0, "touch go");
+    ended(0, first);
+    ended(0, second);
+}
+
+#[test]
+fn a_late_job_learns_that_its_pipeline_lost_the_lock() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
+    shell.says(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
+    let refused = shell.says(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
+    assert!(refused.contains("late 2") && !refused.contains("deployed"), "{refused}");
+    has(&shell.says(1, "oarlock renew late/a --as 'late 1'"), "late 2");
+    has(&shell.says(1, "oarlock renew --as 'late 1'"), "has no lock");
+    assert_eq!(shell.json("acquire late/a --as 'late 1' --held")["type"], "not-held");
+    shell.says(0, "oarlock release late/a --as 'late 2'");
+    has(
+        &shell.says(0, "oarlock run late/a --as 'late 1' -- true"),
+        "late 1 had lost late/a (expired)",
+    );
+}
+
+#[test]
+fn a_cancelled_or_refused_acquire_releases_nothing_of_an_earlier_job() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire cancel/a --as cancel; oarlock acquire cancel/b --ttl 1h");
+    shell.says(1, "oarlock acquire cancel/a cancel/b --as cancel");
+    let repeat = shell.start("oarlock acquire cancel/a cancel/b --as cancel --wait 1h");
+    shell.waits_for_queue("cancel/b", 1);
+    signal(&repeat, "TERM");
+    has(&ended(143, repeat), "nothing was released");
+    shell.says(0, "oarlock renew cancel/a --as cancel");
+}
+
+#[test]
+fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire ends/b --ttl 1h");
+    let running = shell
+        .start(&format!("oarlock run ends/a --as ends --ttl 3s --lock-delay 10m -- {UNTIL_GO}"));
+    let waiting = shell.start("oarlock run ends/b --as ends --wait 1h -- true");
+    shell.waits_for_file("began");
+    shell.waits_for_queue("ends/b", 1);
+    let released = shell.says(0, "oarlock release --as ends");
+    has(&released, "ends no longer waits for ends/b");
+    has(&released, "stays closed");
+    has(&shell.says(75, "oarlock run ends/a --if-held skip -- true"), "closed");
+    ended(79, running);
+    ended(75, waiting);
+}
+
+#[test]
+fn a_new_lock_under_an_inherited_name_does_not_shorten_the_ttl_of_the_holder() {
+    let shell = Shell::new();
+    let ttl_after = |arguments: &str| {
+        shell.says(0, &format!("OARLOCK_AS=shorter oarlock acquire {arguments}"));
+        shell.json("renew --as shorter")["ttl_ms"].clone()
+    };
+    assert_eq!(ttl_after("shorter/a --ttl 1h"), 3_600_000);
+    assert_eq!(ttl_after("shorter/b --ttl 2s"), 3_600_000);
+    assert_eq!(ttl_after("shorter/a --ttl 30m"), 3_600_000, "the holder also has shorter/b");
+    assert_eq!(ttl_after("shorter/c --ttl 20m --as shorter"), 1_200_000);
+}
+
+#[test]
+fn a_script_that_acquires_and_releases_takes_nothing_from_its_pipeline() {
+    let shell = Shell::new();
+    let token = shell.json("acquire script/a --as script --ttl 1h")["token"].clone();
+    let run = "oarlock run script/a --as script --held --";
+    for term in ["--ttl 10m", "--forever"] {
+        let joined = shell.says(0, &format!("{run} oarlock --output json acquire script/a {term}"));
+        let joined: Value = serde_json::from_str(&joined).expect("a lease");
+        assert_eq!(joined["token"], token);
+        shell.says(0, &format!("{run} oarlock release {}", joined["lease_id"]));
+    }
+    shell.says(0, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.says(1, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.says(0, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    shell.says(1, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    let unnamed = "OARLOCK_AS=script oarlock run script/tick --once-per 1h --";
+    shell.says(1, &format!("{unnamed} oarlock acquire script/b"));
+    assert_eq!(shell.json("renew script/a --as script")["ttl_ms"], 3_600_000);
+}
+
+#[test]
+fn an_acquire_without_a_ttl_makes_no_lock_endless() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock lock endless/a --for 8h --as endless");
+    for lock in ["endless/a", "endless/b"] {
+        assert!(shell.json(&format!("acquire {lock} --as endless"))["remaining_ms"].is_u64());
+    }
+    assert!(shell.json("acquire endless/a --as endless --held")["remaining_ms"].is_u64());
+    let first = shell.json("acquire endless/pr --as 'PR 12' --forever");
+    for flag in ["", "--wait 1m", "--background"] {
+        let again = shell.json(&format!("acquire endless/pr --as 'PR 12' {flag}"));
+        assert_eq!((&again["token"], &again["remaining_ms"]), (&first["token"], &Value::Null));
+    }
+}
+
+#[test]
+fn a_rust_program_keeps_a_lock_works_under_it_and_takes_two_of_a_pool() {
+    let cluster = Cluster::shared();
+    let endpoints = vec![cluster.api(1).to_owned()];
+    let client = Client::new(Options { endpoints, ..Options::default() });
+    blocking::wait(async {
+        let holder = client.holder("in rust");
+        let keep = || holder.acquire("in-rust/a", Duration::from_hours(1), Duration::ZERO);
+        let kept = keep().await.expect("it is free");
+        assert_eq!(keep().await.expect("a repeat").lease_id, kept.lease_id);
+        let go_on = || client.lock("in-rust/a").holder("in rust").held().acquire();
+        let inside = go_on().await.expect("the holder has it");
+        assert_eq!(inside.token(), kept.token);
+        inside.release().await.expect("it was held");
+
+        let pool = client.locks(["in-rust/a", "in-rust/b", "in-rust/c"]).any_of(2).acquire().await;
+        let pool = pool.expect("two are free");
+        let taken: Vec<&str> = pool.leases().iter().map(|lease| lease.lock.as_str()).collect();
+        assert_eq!(taken, ["in-rust/b", "in-rust/c"]);
+
+        assert_eq!(holder.release(None).await.expect("an answer").running, 0);
+        assert!(matches!(go_on().await, Err(ClientError::Refused(it)) if it.kind == "not-held"));
+    });
+}
+
+#[test]
+fn a_lock_that_is_kept_after_a_failure_survives_the_last_job() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock acquire failed/a --as failed");
+    let nested =
+        "oarlock run failed/a --as failed -- oarlock run failed/a --on-failure keep -- false";
+    has(&shell.says(2, nested), "put --on-failure keep on the outer `oarlock run`");
+    has(
+        &shell.says(1, "oarlock run failed/a --as failed --on-failure keep -- false"),
+        "stays locked",
+    );
+    shell.says(0, "oarlock release --as failed");
+    assert!(is_held(&shell.cluster, "failed/a"));
+}
+
+#[test]
+fn a_lease_is_handed_over_to_a_holder() {
+    let shell = Shell::new();
+    let lease = shell.json("acquire handed/a")["lease_id"].to_string();
+    has(&shell.says(0, &format!("oarlock hand-over {lease} --as handed")), "handed's for 15 min");
+    shell.says(0, "oarlock lock handed/b --for 1h --as handed");
+    assert!(shell.json("inspect handed/a")["holders"][0]["remaining_ms"].is_u64());
+    has(&shell.says(0, "oarlock release --as handed"), "handed/a is released");
+}
+
+#[test]
+fn people_lock_queue_in_the_background_and_take_over() {
+    let shell = Shell::new();
+    let by = |person: &str, code, arguments: &str| {
+        shell.says(code, &format!("OARLOCK_OWNER={person} oarlock {arguments}"))
+    };
+    has(&by("anna", 0, "lock people/web --for 8h --reason demo"), "locked by anna until ");
+    has(&by("anna", 0, "lock people/web --until-unlocked --reason board"), "until you unlock it");
+    has(&by("ben", 1, "lock people/web --for 1h"), "board");
+    has(&by("ben", 0, "unlock people/web"), "anna");
+    has(&by("ben", 0, "lock people/web --for 1h --background"), "place 1");
+    has(&by("eve", 0, "lock people/web --for 1h --take-over outage"), "locked by eve");
+    has(&shell.says(0, "oarlock history people/web"), "forced: outage");
+    let mut notify = shell.start("oarlock notify people/ --dry-run > notices");
+    // The command reports events from its start on, and does not say when that is.
+    eventually("ben is notified", || {
+        by("eve", 0, "unlock people/web");
+        by("eve", 0, "lock people/web --for 1h --take-over again --now");
+        by("ben", 0, "lock people/web --for 1h --background");
+        let notices = fs::read_to_string(shell.cluster.dir.path().join("notices")).ok()?;
+        notices.contains("ben, it is your turn: you hold people/web now").then_some(())
+    });
+    notify.kill().expect("it runs");
+    notify.wait().expect("it ends");
+}
+
+#[test]
+fn a_freeze_is_edited_in_place() {
+    let shell = Shell::new();
+    let frozen = shell.json("freeze edited/ --for 1h --as editor");
+    assert_eq!(shell.json("freeze edited/ --for 2h --as editor")["token"], frozen["token"]);
+    has(
+        &shell.says(0, "oarlock freeze edited/ --edit --as editor --for 30d"),
+        "edited/ is frozen until ",
+    );
+    shell.says(
+        0,
+        &format!("oarlock freeze edited/ --edit --lease {} --until-lifted", frozen["lease_id"]),
+    );
+    has(
+        &shell.says(0, "oarlock freeze edited/ --edit --reason longer"),
+        "until it is lifted: longer",
+    );
+    assert_eq!(shell.json("freezes edited/")["freezes"][0]["token"], frozen["token"]);
+    has(&shell.says(0, "oarlock thaw edited/ --as editor"), "no longer frozen by editor");
+    shell.says(1, "oarlock freeze edited/ --edit --as editor --for 1h");
+}
+
+#[test]
+fn wrong_usage_of_a_name_says_what_to_do() {
+    let shell = Shell::new();
+    for (script, advice) in [
+        ("oarlock acquire a --as ''", "is its variable set?"),
+        ("OARLOCK_AS= oarlock release", "add --as"),
+        ("OARLOCK_AS=$(printf '%0300d' 0) oarlock run a -- true", "OARLOCK_AS: "),
+        ("oarlock release a", "needs --as"),
+        ("oarlock run a --held -- true", "--held needs"),
+        ("oarlock acquire a --as b --session c", "--session"),
+        ("oarlock run a --once-per 1h --freeze z/ --drain -- true", "--drain"),
+        ("oarlock lock a", "--until-unlocked"),
+        ("oarlock freeze a --edit", "--edit needs"),
+        ("oarlock freeze a --for 1h --dry-run", "--dry-run"),
+    ] {
+        has(&shell.says(2, script), advice);
+    }
+}

@@ -1,0 +1,352 @@
+//! `oarlock notify` with real nodes, and a webhook that is slow, refuses, redirects and dies.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use serde_json::Value;
+
+use crate::support::cluster::{Cluster, eventually};
+
+/// The part of the URL that no message may show.
+const SECRET: &str = "T0/B0/s3cr3t";
+
+/// What the webhook does with a request. Without an instruction, it accepts.
+#[derive(Debug, Clone, Copy)]
+enum Turn {
+    Answers(&'static str),
+    HangsUp,
+    /// Reads the request and stays silent for as long as the client waits.
+    Hangs,
+}
+
+#[derive(Default)]
+struct Heard {
+    turns: Vec<Turn>,
+    /// The path and the text of each message, with whether it was accepted.
+    messages: Vec<(String, String, bool)>,
+}
+
+/// A webhook on loopback.
+struct Webhook {
+    address: String,
+    heard: Arc<Mutex<Heard>>,
+}
+
+impl Webhook {
+    fn start(turns: &[Turn]) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let heard = Arc::new(Mutex::new(Heard { turns: turns.to_vec(), ..Heard::default() }));
+        let shared = Arc::clone(&heard);
+        std::thread::spawn(move || {
+            for stream in listener.incoming().map_while(Result::ok) {
+                let heard = Arc::clone(&shared);
+                std::thread::spawn(move || serve(stream, &heard));
+            }
+        });
+        Self { address, heard }
+    }
+
+    fn messages(&self) -> Vec<(String, String, bool)> {
+        self.heard.lock().expect("no panic").messages.clone()
+    }
+
+    /// The texts that were accepted, one line for each.
+    fn told(&self) -> Vec<String> {
+        let accepted = self.messages().into_iter().filter(|(_, _, is_accepted)| *is_accepted);
+        accepted
+            .flat_map(|(_, text, _)| text.lines().map(str::to_owned).collect::<Vec<_>>())
+            .collect()
+    }
+
+    /// Waits until a line with this text was accepted.
+    fn hears(&self, text: &str) -> String {
+        eventually(text, || self.told().into_iter().find(|line| line.contains(text)))
+    }
+}
+
+fn serve(stream: TcpStream, heard: &Mutex<Heard>) {
+    let mut reader = BufReader::new(stream);
+    let (mut request, mut length) = (String::new(), 0);
+    while !request.ends_with("\r\n\r\n") {
+        let mut line = String::new();
+        if reader.read_line(&mut line).is_ok_and(|count| count == 0) {
+            return;
+        }
+        if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
+            length = value.trim().parse().expect("a length");
+        }
+        request.push_str(&line);
+    }
+    let mut body = vec![0; length];
+    reader.read_exact(&mut body).expect("a body");
+    let body: Value = serde_json::from_slice(&body).expect("JSON");
+    let path = request.split(' ').nth(1).expect("a path").to_owned();
+    let turn = {
+        let mut heard = heard.lock().expect("no panic");
+        let turn = (!heard.turns.is_empty()).then(|| heard.turns.remove(0));
+        heard.messages.push((
+            path,
+            body["text"].as_str().expect("a text").to_owned(),
+            turn.is_none(),
+        ));
+        turn
+    };
+    let answer = match turn {
+        None => "200 OK\r\n",
+        Some(Turn::Answers(answer)) => answer,
+        Some(Turn::HangsUp) => return,
+        Some(Turn::Hangs) => {
+            let _until_the_client_is_gone = reader.read(&mut [0]);
+            return;
+        }
+    };
+    let answer = format!("HTTP/1.1 {answer}content-length: 0\r\nconnection: close\r\n\r\n");
+    let _may_be_gone = reader.get_mut().write_all(answer.as_bytes());
+}
+
+/// One running `oarlock notify`. Dropping it kills it.
+struct Instance {
+    child: Child,
+    log: std::path::PathBuf,
+}
+
+impl Instance {
+    fn start(cluster: &Cluster, webhook: &Webhook, name: &str, more: &[&str]) -> Self {
+        let dir = cluster.dir.path();
+        let (file, log) = (dir.join(format!("{name}.url")), dir.join(format!("{name}.log")));
+        fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address)).expect("written");
+        let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+        let child = Command::new(env!("CARGO_BIN_EXE_oarlock"))
+            .args(["notify", "prod/", "--to-file"])
+            .arg(file)
+            .args(more)
+            .env("OARLOCK_ENDPOINTS", endpoints.join(","))
+            .stdin(Stdio::null())
+            .stderr(fs::File::create(&log).expect("a log"))
+            .spawn()
+            .expect("it starts");
+        Self { child, log }
+    }
+
+    fn log(&self) -> String {
+        let log = fs::read_to_string(&self.log).expect("a log");
+        assert!(!log.contains("s3cr3t"), "it shows the URL: {log}");
+        log
+    }
+
+    fn says(&self, text: &str) {
+        eventually(text, || self.log().contains(text).then_some(()));
+    }
+
+    fn end(&mut self) {
+        self.child.kill().expect("it can be killed");
+        self.child.wait().expect("it is gone");
+    }
+}
+
+impl Drop for Instance {
+    fn drop(&mut self) {
+        let _may_have_ended = self.child.kill();
+        let _may_have_ended = self.child.wait();
+    }
+}
+
+fn oarlock(cluster: &Cluster, arguments: &[&str]) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    let output = command.args(arguments).env("OARLOCK_ENDPOINTS", cluster.api(1)).output();
+    let output = output.expect("it runs");
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+}
+
+#[test]
+fn a_chat_hears_of_each_thing_once_although_two_instances_run_and_one_dies() {
+    let cluster = Cluster::start();
+    let webhook = Webhook::start(&[]);
+    let look = |path: &str| cluster.insist("GET", path, "").body;
+    oarlock(&cluster, &["acquire", "prod/old", "--owner", "build 41", "--ttl", "10m"]);
+    eventually("it is held for a second", || {
+        (look("/v1/locks/prod/old")["holders"][0]["held_ms"].as_u64()? > 1_000).then_some(())
+    });
+    let options = ["--lock", "chat", "--held", "1s"];
+    let mut first = Instance::start(&cluster, &webhook, "first", &options);
+    assert!(webhook.hears("prod/old held for").ends_with("by build 41"));
+    let second = Instance::start(&cluster, &webhook, "second", &options[..2]);
+    second.says("this instance waits for chat");
+
+    let why = "migration <!channel>";
+    let freeze = ["freeze", "prod/", "--for", "2h", "--owner", "anna", "--reason", why];
+    oarlock(&cluster, &freeze);
+    let frozen = webhook.hears("frozen");
+    assert!(
+        frozen.starts_with("prod/ frozen by anna for 2 h, until ") && frozen.ends_with(why),
+        "{frozen}"
+    );
+    let urgent = ["acquire", "prod/web", "--owner", "ben", "--ttl", "10m", "--override", "INC-42"];
+    oarlock(&cluster, &[&urgent[..], &["--metadata", "job=https://ci/7"]].concat());
+    let told = webhook.hears("override");
+    assert_eq!(told, "prod/web taken by ben with an override: INC-42 https://ci/7");
+    let revision = look("/v1/locks/prod/web")["revision"].as_u64();
+    eventually("the position is saved", || {
+        let value: Value = serde_json::from_str(look("/v1/values/chat")["value"].as_str()?).ok()?;
+        (value["revision"].as_u64() >= revision).then_some(())
+    });
+
+    first.end();
+    oarlock(&cluster, &["thaw", "prod/", "--reason", "done"]);
+    oarlock(&cluster, &["force-release", "prod/web", "--all", "--reason", "it hangs"]);
+    // Otherwise its lock would stay held for its TTL.
+    oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "it was killed"]);
+    assert!(webhook.hears("thawed").ends_with(": done"));
+    assert!(webhook.hears("taken from ben").contains(": it hangs"));
+    let told = webhook.told();
+    for word in ["prod/ frozen", "override", "thawed", "taken from"] {
+        assert_eq!(told.iter().filter(|it| it.contains(word)).count(), 1, "{word}: {told:?}");
+    }
+}
+
+#[test]
+fn notices_arrive_later_and_in_order_after_a_webhook_hung_up_and_was_busy() {
+    let cluster = Cluster::start();
+    let busy = "429 Too Many Requests\r\nretry-after: 1\r\n";
+    let webhook = Webhook::start(&[Turn::HangsUp, Turn::Answers(busy)]);
+    let instance = Instance::start(&cluster, &webhook, "notify", &[]);
+    instance.says("this instance posts the notices");
+    for reason in ["one", "two", "three"] {
+        oarlock(&cluster, &["freeze", "prod/", "--for", "2h", "--reason", reason]);
+    }
+    webhook.hears("three");
+    let told = webhook.told();
+    let ends: Vec<_> = told.iter().filter_map(|line| line.rsplit(' ').next()).collect();
+    assert_eq!(ends, ["one", "two", "three"]);
+    instance.says("answers 429; trying again in 1 s");
+    instance.says("accepts notices again");
+}
+
+#[test]
+fn an_instance_that_loses_its_lock_while_the_webhook_hangs_leaves_the_notice_to_the_next_one() {
+    let cluster = Cluster::start();
+    let webhook = Webhook::start(&[Turn::Hangs]);
+    let lock = ["--lock", "chat"];
+    let first = Instance::start(&cluster, &webhook, "first", &lock);
+    first.says("this instance posts the notices");
+    let second = Instance::start(&cluster, &webhook, "second", &lock);
+    second.says("this instance waits for chat");
+    oarlock(&cluster, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
+    eventually("the webhook hangs", || (webhook.messages().len() == 1).then_some(()));
+    oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "test"]);
+    webhook.hears("migration");
+    first.says("chat is lost");
+    first.says("this instance waits for chat");
+    assert_eq!(webhook.told().len(), 1);
+}
+
+#[test]
+fn a_frozen_lock_stops_no_notice_and_the_chat_learns_of_it() {
+    let cluster = Cluster::start();
+    let webhook = Webhook::start(&[]);
+    oarlock(&cluster, &["freeze", "oarlock/notify/", "--until-lifted", "--owner", "eve"]);
+    let instances = ["first", "second"].map(|name| {
+        let instance = Instance::start(&cluster, &webhook, name, &[]);
+        instance.says("this instance waits for oarlock/notify/");
+        instance
+    });
+    assert!(webhook.hears("keeps oarlock notify out").contains("by eve"));
+    instances[0].says("WARNING");
+    let freeze = r#"{"name":"prod/","owner":"anna","for_ms":null,"reason":"migration"}"#;
+    let frozen = cluster.insist("POST", "/v1/freezes", freeze).body;
+    webhook.hears("migration");
+
+    oarlock(&cluster, &["thaw", "oarlock/notify/", "--reason", "a mistake"]);
+    instances[0].says("this instance posts the notices");
+    let lease = frozen["lease_id"].as_str().expect("a lease id");
+    oarlock(&cluster, &["thaw", "--lease", lease, "--reason", "done early"]);
+    assert!(webhook.hears("thawed").ends_with("(frozen by anna): done early"));
+    assert!(!instances[1].log().contains("WARNING"));
+}
+
+#[test]
+fn a_team_needs_no_right_over_the_locks_of_other_teams() {
+    let cluster = Cluster::start();
+    let webhook = Webhook::start(&[]);
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    let save_token = |name: &str, arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.args(["--output", "json", "tokens"]).args(arguments);
+        let output = command.env("OARLOCK_ENDPOINTS", cluster.api(1)).output().expect("it runs");
+        let made: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let token = made["access_token"].as_str().unwrap_or_else(|| panic!("{made}"));
+        fs::write(path(name), token).expect("written");
+    };
+    save_token("admin", &["init"]);
+    let admin = path("admin");
+    let start = |name: &str, rights: &[&str]| {
+        let mut create = vec!["create", name, "--token-file", &admin];
+        create.extend(rights.iter().flat_map(|right| ["--right", *right]));
+        save_token(name, &create);
+        Instance::start(&cluster, &webhook, name, &["--token-file", &path(name)])
+    };
+    let own = ["inspect:prod/", "inspect:oarlock/notify/prod/", "acquire:oarlock/notify/prod/"];
+    let narrow = start("narrow", &own);
+    narrow.says("this instance posts the notices, and holds oarlock/notify/prod/");
+    // A standby learns at its start what it lacks.
+    start("blind", &own[1..]).says("inspect");
+    start("lockless", &own[..1]).says("needs the rights acquire:oarlock/notify/prod/ and");
+    let wide =
+        start("wide", &["inspect:prod/", "inspect:oarlock/notify/", "acquire:oarlock/notify/"]);
+    wide.says("this instance posts the notices");
+    assert!(!wide.log().contains("oarlock/notify/prod/"), "earlier releases take another lock");
+}
+
+#[test]
+fn a_webhook_that_redirects_or_knows_no_such_url_is_explained_in_the_log() {
+    let cluster = Cluster::start();
+    let elsewhere = Webhook::start(&[]);
+    let moved = format!("307 Moved\r\nlocation: http://{}/\r\n", elsewhere.address);
+    let gone = Webhook::start(&[Turn::Answers("404 Not Found\r\n")]);
+    let moved = Webhook::start(&[Turn::Answers(moved.leak())]);
+    let gone = Instance::start(&cluster, &gone, "gone", &["--format", "slack"]);
+    let moved = Instance::start(&cluster, &moved, "moved", &[]);
+    gone.says("this instance posts the notices");
+    moved.says("this instance posts the notices");
+    oarlock(&cluster, &["freeze", "prod/", "--for", "2h"]);
+    gone.says("answers 404: it knows no such URL");
+    moved.says("answers 307: it redirects");
+    moved.says("trying again in 5 min");
+    assert!(elsewhere.messages().is_empty());
+}
+
+#[test]
+fn bad_input_is_refused_with_what_to_write_instead() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = |name: &str, text: &str| {
+        fs::write(dir.path().join(name), text).expect("written");
+        dir.path().join(name).display().to_string()
+    };
+    let (good, empty) = (file("good", "http://127.0.0.1:9/s3cr3t"), file("empty", "\n"));
+    let (bare, two) =
+        (file("bare", "chat.example/s3cr3t"), file("two", "http://a/s3cr3t\nhttp://b"));
+    for (arguments, word) in [
+        (
+            &["--to-file", good.as_str(), "--on", "frozen,melted"][..],
+            "frozen, thawed, forced, expired, override",
+        ),
+        (&["--to-file", &empty], "is empty"),
+        (&["--to-file", &bare], "https://"),
+        (&["--to-file", &two], "nothing else"),
+        (&["--to-file", "http://127.0.0.1:9/s3cr3t"], "names a file"),
+        (&["http://127.0.0.1:9/s3cr3t"], "--to-file"),
+        (&["--to-file", "/not/there"], "/not/there"),
+        (&["--to-file", &good, "--held", "1"], "1s?"),
+        (&[], "OARLOCK_WEBHOOK"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        let output = command.arg("notify").args(arguments).output().expect("it runs");
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {why}");
+        assert!(why.contains(word) && !why.contains("s3cr3t"), "{arguments:?}: {why}");
+    }
+}

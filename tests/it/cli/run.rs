@@ -1,0 +1,496 @@
+//! `oarlock run` with real commands: its exit codes, and that no command outlives its lock.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use oarlock_jepsen::machine;
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::ask;
+use crate::support::requires::{BASH, SCRIPT, SIGNALS, lacks};
+
+/// `oarlock run ARGUMENTS -- sh -c SCRIPT`, which uses only this node.
+pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.arg("run").args(arguments).args(["--", "sh", "-c", script]);
+    command.env("OARLOCK_ENDPOINTS", node).stdin(Stdio::null());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+pub(crate) fn signal(child: &Child, signal: &str) {
+    machine::signal(child.id(), signal).expect("it runs");
+}
+
+pub(crate) fn is_held(cluster: &Cluster, name: &str) -> bool {
+    cluster.insist("GET", &format!("/v1/locks/{name}"), "").body["held"] == true
+}
+
+fn queue_length(cluster: &Cluster, name: &str) -> u64 {
+    cluster.insist("GET", &format!("/v1/locks/{name}"), "").number("queue_length")
+}
+
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Runs a command that prints nothing, and returns its exit code and standard error.
+pub(crate) fn code_of(command: &mut Command) -> (Option<i32>, String) {
+    let Output { status, stdout, stderr } = command.output().expect("it runs");
+    assert!(stdout.is_empty(), "{}", text(&stdout));
+    (status.code(), text(&stderr))
+}
+
+/// Waits until a command has written its process id, and returns it.
+pub(crate) fn pid(file: &Path) -> String {
+    eventually("the command begins", || {
+        fs::read_to_string(file).ok().filter(|text| text.ends_with('\n')).map(|it| it.trim().into())
+    })
+}
+
+pub(crate) fn runs(pid: &str) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
+}
+
+/// The ids of the children of a process.
+pub(crate) fn children(process: u32) -> String {
+    let path = format!("/proc/{process}/task/{process}/children");
+    fs::read_to_string(path).expect("it runs").trim().to_owned()
+}
+
+/// The guard process of a wrapper.
+pub(crate) fn guard_of(wrapper: &Child) -> u32 {
+    children(wrapper.id()).parse().expect("one child")
+}
+
+/// A command that only SIGKILL ends, with a child of the same kind. Both write their process ids.
+fn stubborn(file: &Path) -> String {
+    format!(
+        "trap '' TERM HUP INT; sh -c 'while :; do sleep 0.05; done' & echo $! > {0}.child; \
+         echo $$ > {0}; while :; do sleep 0.05; done",
+        file.display()
+    )
+}
+
+#[test]
+fn the_command_gets_its_lock_and_its_exit_status_is_passed_on() {
+    let cluster = Cluster::shared();
+    let node = cluster.api(1);
+    let script =
+        "echo $OARLOCK_LOCK $OARLOCK_TOKEN ${#OARLOCK_LEASE}; echo \"$OARLOCK_LOCKS\"; exit 7";
+    let output = oarlock_run(node, &["run/prod", "run/db"], script).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(7), "{output:?}");
+    let past = cluster.insist("GET", "/v1/history/run/prod", "");
+    let token = &past.body["grants"][0]["token"];
+    let told = format!("run/prod {token} 32\nrun/prod\nrun/db\n");
+    assert_eq!(text(&output.stdout), told);
+    assert!(output.stderr.is_empty(), "{output:?}");
+    assert!(!is_held(&cluster, "run/prod") && !is_held(&cluster, "run/db"));
+    let (code, _) = code_of(&mut oarlock_run(node, &["run/limit"], "kill -9 $$"));
+    assert_eq!(code, Some(137));
+    let (code, _) =
+        code_of(&mut oarlock_run(node, &["run/limit", "--at-most", "200ms"], "exec sleep 60"));
+    assert_eq!(code, Some(124));
+    assert!(!is_held(&cluster, "run/limit"));
+}
+
+#[test]
+fn a_second_command_waits_fails_or_is_skipped_while_the_first_runs() {
+    let cluster = Cluster::shared();
+    let (record, go) = (cluster.dir.path().join("record"), cluster.dir.path().join("go"));
+    let note = |what: &str| format!("echo {what} >> {}", record.display());
+    let wait = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
+    let first = format!("{}; {wait}; {}", note("first-begins"), note("first-ends"));
+    let mut first = oarlock_run(cluster.api(1), &["run/turns"], &first).spawn().expect("runs");
+    eventually("the first runs", || record.exists().then_some(()));
+    let mut second = oarlock_run(cluster.api(2), &["run/turns", "--wait", "2h"], &note("second"));
+    let mut second = second.spawn().expect("it runs");
+    eventually("the second waits", || (queue_length(&cluster, "run/turns") == 1).then_some(()));
+    let never = note("never");
+    let (code, why) =
+        code_of(&mut oarlock_run(cluster.api(3), &["run/turns", "--wait", "1500ms"], &never));
+    assert_eq!((code, why.lines().count()), (Some(75), 1), "{why}");
+    let skip = ["run/turns", "--if-held", "skip"];
+    let (code, why) = code_of(&mut oarlock_run(cluster.api(3), &skip, &never));
+    assert_eq!((code, why.lines().count()), (Some(0), 1), "{why}");
+    fs::write(&go, "").expect("go");
+    assert!(first.wait().expect("it ends").success() && second.wait().expect("it ends").success());
+    assert_eq!(
+        fs::read_to_string(&record).expect("a record"),
+        "first-begins\nfirst-ends\nsecond\n"
+    );
+}
+
+#[test]
+fn a_command_ends_before_its_lost_lock_is_granted_again() {
+    let cluster = Cluster::start();
+    let leader = cluster.leader(None);
+    let follower = leader % 3 + 1;
+    // The wrapper knows only one node, which is suspended; or the wrapper is killed; or it is
+    // suspended.
+    for case in ["cut-off", "killed", "suspended"] {
+        let file = cluster.dir.path().join(case);
+        // A fifteenth of the TTL lies between SIGKILL and the end of the lease; a busy machine needs that time.
+        let arguments = [case, "--ttl", "9s"];
+        let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &stubborn(&file));
+        let mut wrapper = wrapper.spawn().expect("it runs");
+        let pids = [pid(&file), pid(&PathBuf::from(format!("{}.child", file.display())))];
+        match case {
+            "cut-off" => cluster.signal(follower, "-STOP"),
+            "killed" => signal(&wrapper, "-KILL"),
+            _ => signal(&wrapper, "-STOP"),
+        }
+        let (path, body) =
+            (format!("/v1/locks/{case}"), r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#);
+        let next = ask(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
+        assert!(!pids.iter().any(|pid| runs(pid)), "{case}: it runs without its lock");
+        assert_eq!(next.expect("an answer").status, 200);
+        match case {
+            "cut-off" => cluster.signal(follower, "-CONT"),
+            "suspended" => signal(&wrapper, "-CONT"),
+            _ => {}
+        }
+        let code = wrapper.wait().expect("it ends").code();
+        assert_eq!(code, if case == "killed" { None } else { Some(79) }, "{case}");
+    }
+}
+
+#[test]
+fn a_lock_that_an_operator_takes_away_ends_the_command_or_warns() {
+    let cluster = Cluster::shared();
+    let go = cluster.dir.path().join("go");
+    let force = |name: &str| {
+        let path = format!("/v1/locks/{name}?all=true&reason=test");
+        eventually("it is held", || is_held(&cluster, name).then_some(()));
+        assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+    };
+    let ended = oarlock_run(cluster.api(1), &["run/ended", "--ttl", "3s"], "exec sleep 60").spawn();
+    force("run/ended");
+    let output = ended.expect("it runs").wait_with_output().expect("it ends");
+    assert_eq!(output.status.code(), Some(79), "{output:?}");
+    assert!(text(&output.stderr).contains("run/ended: the lock is lost"), "{output:?}");
+    let script = format!("until [ -e {} ]; do sleep 0.05; done; exit 3", go.display());
+    let arguments = ["run/warned", "--ttl", "3s", "--on-lost", "warn"];
+    let mut warned = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+    force("run/warned");
+    let mut stderr = warned.stderr.take().expect("a pipe");
+    let mut bytes = [0; 200];
+    let count = stderr.read(&mut bytes).expect("a warning");
+    assert!(text(&bytes[..count]).contains("the command runs on"));
+    fs::write(&go, "").expect("go");
+    assert_eq!(warned.wait().expect("it ends").code(), Some(3));
+}
+
+#[test]
+fn a_signal_goes_to_the_command_and_the_lock_is_kept_until_its_children_have_ended() {
+    if lacks(&[SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    for (name, number) in [("-TERM", 15), ("-INT", 2), ("-HUP", 1), ("-QUIT", 3)] {
+        let dir = cluster.dir.path().join(name);
+        fs::create_dir(&dir).expect("a directory");
+        let file = |name: &str| dir.join(name).display().to_string();
+        // The signal ends the shell at once. Its child shuts down properly, which takes a while.
+        let child = format!(
+            "trap \"echo > {}; until [ -e {} ]; do sleep 0.05; done; exit\" {number}; echo $$ > {}; \
+             while :; do sleep 0.05; done",
+            file("noticed"),
+            file("go"),
+            file("pid")
+        );
+        let script = format!("sh -c '{child}'; echo never");
+        let lock = format!("run/signal-{number}");
+        let mut wrapper = oarlock_run(cluster.api(1), &[&lock], &script).spawn().expect("it runs");
+        let child = pid(&dir.join("pid"));
+        signal(&wrapper, name);
+        eventually("the child notices", || dir.join("noticed").exists().then_some(()));
+        assert!(is_held(&cluster, &lock) && runs(&child), "{name}");
+        assert_eq!(wrapper.try_wait().expect("it can be asked"), None, "{name}");
+        fs::write(dir.join("go"), "").expect("go");
+        // A shell ends its script after Ctrl-C only if the command died of it.
+        assert_eq!(wrapper.wait().expect("it ends").signal(), Some(number), "{name}");
+        assert!(!is_held(&cluster, &lock) && !runs(&child), "{name}");
+    }
+}
+
+#[test]
+fn a_command_that_ignores_a_signal_still_ends_at_its_time_limit() {
+    let cluster = Cluster::shared();
+    let file = cluster.dir.path().join("command");
+    let arguments = ["run/stubborn", "--ttl", "3s", "--at-most", "2s"];
+    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &stubborn(&file));
+    let mut wrapper = wrapper.spawn().expect("it runs");
+    let command = pid(&file);
+    signal(&wrapper, "-HUP");
+    let code = eventually("it ends", || wrapper.try_wait().expect("it can be asked"));
+    assert_eq!(code.code(), Some(124));
+    assert!(!runs(&command) && !is_held(&cluster, "run/stubborn"));
+}
+
+#[test]
+fn what_cannot_run_is_refused_in_one_line_and_leaves_no_lock() {
+    let cluster = Cluster::shared();
+    let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let closed = gone.local_addr().expect("an address").to_string();
+    drop(gone);
+    let plain = cluster.dir.path().join("plain");
+    fs::write(&plain, "exit 3\n").expect("a file");
+    let plain = plain.display().to_string();
+    for (node, arguments, code) in [
+        (cluster.api(1), ["run/refused", "--", "no-such-command"].as_slice(), 127),
+        (cluster.api(1), &["run/refused", "--", &plain], 126),
+        (cluster.api(1), &["run/refused", "--ttl", "soon", "--", "true"], 2),
+        (cluster.api(1), &["run/refused", "--ttl", "1ms", "--", "true"], 2),
+        (cluster.api(1), &["run/refused", "--stop-before", "1h", "--", "true"], 2),
+        (cluster.api(1), &["a//b", "--", "true"], 2),
+        (&closed, &["run/refused", "--timeout", "1s", "--", "true"], 69),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.arg("run").args(arguments).env("OARLOCK_ENDPOINTS", node);
+        let (found, why) = code_of(&mut command);
+        assert_eq!((found, why.lines().count()), (Some(code), 1), "{arguments:?}: {why}");
+    }
+    let lock = cluster.insist("GET", "/v1/locks/run/refused", "");
+    assert!(lock.body["last_token"].is_null(), "it was never granted: {lock:?}");
+}
+
+#[test]
+fn a_command_can_read_from_the_terminal() {
+    if lacks(&[SCRIPT]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let inner = format!(
+        "OARLOCK_ENDPOINTS={} {} run run/reads -- sh -c 'read line; echo got $line'; read line; echo then $line",
+        cluster.api(1),
+        env!("CARGO_BIN_EXE_oarlock")
+    );
+    // `script` gives its command a terminal.
+    let mut script = Command::new("script");
+    script.args(["-qec", &inner, "/dev/null"]).env("SHELL", "/bin/sh");
+    let mut script =
+        script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
+    let mut input = script.stdin.take().expect("a pipe");
+    input.write_all(b"one\ntwo\n").expect("written");
+    let output = script.wait_with_output().expect("it ends");
+    drop(input);
+    let shown = text(&output.stdout);
+    assert!(shown.contains("got one") && shown.contains("then two"), "{shown}");
+}
+
+#[test]
+fn signals_for_a_service_go_to_the_command_alone_and_end_nothing() {
+    if lacks(&[SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let file = |name: &str| cluster.dir.path().join(name);
+    // A signal would end the helper, which has no trap.
+    let script = format!(
+        "sleep 60 & echo $! > {0}/helper; for name in HUP USR1 USR2; do trap \"echo > {0}/$name\" $name; done; \
+         echo $$ > {0}/pid; until [ -e {0}/go ]; do sleep 0.05; done; exit 4",
+        cluster.dir.path().display()
+    );
+    let mut wrapper =
+        oarlock_run(cluster.api(1), &["run/service"], &script).spawn().expect("it runs");
+    pid(&file("pid"));
+    let mut waits = oarlock_run(cluster.api(1), &["run/service", "--wait", "1h"], "exit 5");
+    let mut waits = waits.spawn().expect("it runs");
+    eventually("the second waits", || (queue_length(&cluster, "run/service") == 1).then_some(()));
+    for name in ["HUP", "USR1", "USR2"] {
+        signal(&wrapper, &format!("-{name}"));
+        signal(&waits, &format!("-{name}"));
+        eventually("the service heeds it", || file(name).exists().then_some(()));
+    }
+    let helper = pid(&file("helper"));
+    assert!(runs(&helper), "a signal for the service reached its helper");
+    fs::write(file("go"), "").expect("go");
+    assert_eq!(wrapper.wait().expect("it ends").code(), Some(4));
+    assert_eq!(waits.wait().expect("it ends").code(), Some(5), "it kept its place");
+    assert!(runs(&helper), "what a command leaves behind lives on when it ends normally");
+    machine::signal(helper.parse().expect("an id"), "TERM").expect("it runs");
+}
+
+#[test]
+fn orphans_of_the_command_are_collected_while_it_runs() {
+    let cluster = Cluster::shared();
+    let file = cluster.dir.path().join("pid");
+    let script = format!(
+        "for i in 1 2 3 4 5; do (sleep 0.1 &); done; echo $$ > {}; exec sleep 60",
+        file.display()
+    );
+    let mut wrapper =
+        oarlock_run(cluster.api(1), &["run/orphans"], &script).spawn().expect("it runs");
+    let command = pid(&file);
+    let guard = guard_of(&wrapper);
+    eventually("only the command is left", || (children(guard) == command).then_some(()));
+    signal(&wrapper, "-TERM");
+    assert_eq!(wrapper.wait().expect("it ends").signal(), Some(15));
+}
+
+#[test]
+fn a_lock_that_was_taken_away_before_the_command_ended_is_no_success() {
+    let cluster = Cluster::shared();
+    for (on_lost, code) in [("end", 79), ("warn", 0)] {
+        let file = |name: &str| cluster.dir.path().join(format!("{on_lost}-{name}"));
+        let script = format!(
+            "echo $$ > {}; until [ -e {} ]; do sleep 0.05; done",
+            file("pid").display(),
+            file("go").display()
+        );
+        // No renewal tells of the loss for minutes.
+        let lock = format!("run/taken-{on_lost}");
+        let arguments = [&lock, "--ttl", "1h", "--on-lost", on_lost];
+        let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
+        pid(&file("pid"));
+        let path = format!("/v1/locks/{lock}?all=true&lock_delay_ms=0&reason=maintenance");
+        assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+        fs::write(file("go"), "").expect("go");
+        let output = wrapper.wait_with_output().expect("it ends");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        let said = text(&output.stderr);
+        assert!(said.contains("lost before the command had ended") && said.contains("maintenance"));
+    }
+}
+
+#[test]
+fn durations_without_an_end_are_kept() {
+    if lacks(&[SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let forever = "18446744073709551615s";
+    let arguments = ["run/forever", "--at-most", forever, "--at-least", forever];
+    let mut wrapper = oarlock_run(cluster.api(1), &arguments, "echo done; exit 3");
+    let mut wrapper = wrapper.spawn().expect("it runs");
+    let mut said = String::new();
+    BufReader::new(wrapper.stdout.take().expect("a pipe")).read_line(&mut said).expect("a line");
+    eventually("the command has ended", || children(wrapper.id()).is_empty().then_some(()));
+    assert!(is_held(&cluster, "run/forever"));
+    signal(&wrapper, "-TERM");
+    assert_eq!(wrapper.wait().expect("it ends").code(), Some(3));
+    assert!(!is_held(&cluster, "run/forever"));
+}
+
+#[test]
+fn a_closed_lock_is_not_skipped_because_no_other_machine_does_the_job() {
+    let cluster = Cluster::shared();
+    cluster.acquire("run/closed", r#"{"owner":"first","ttl_ms":600000}"#);
+    assert_eq!(cluster.insist("DELETE", "/v1/locks/run/closed?all=true", "").status, 200);
+    let (code, why) =
+        code_of(&mut oarlock_run(cluster.api(1), &["run/closed", "--if-held", "skip"], "true"));
+    assert_eq!((code, why.lines().count()), (Some(75), 1), "{why}");
+}
+
+#[test]
+fn a_job_that_another_machine_has_done_is_skipped_while_its_shortest_hold_lasts() {
+    let cluster = Cluster::shared();
+    let job = ["run/nightly", "--min-hold", "10m", "--if-held", "skip"];
+    for _ in 0..2 {
+        let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &job, "true"));
+        assert_eq!(code, Some(0), "{why}");
+    }
+    let history = cluster.insist("GET", "/v1/history/run/nightly", "").body;
+    assert_eq!(history["grants"].as_array().map(Vec::len), Some(1), "it ran once: {history}");
+}
+
+#[test]
+fn a_long_wait_names_the_holder_in_a_log_and_again_when_it_changes() {
+    let cluster = Cluster::shared();
+    let first = cluster.acquire("run/long-wait", r#"{"owner":"ann","ttl_ms":600000}"#);
+    let go = cluster.dir.path().join("go");
+    let second = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
+    let arguments = ["run/long-wait", "--wait", "1h", "--owner", "bob"];
+    let mut second = oarlock_run(cluster.api(1), &arguments, &second).spawn().expect("it runs");
+    eventually("bob waits", || (queue_length(&cluster, "run/long-wait") == 1).then_some(()));
+    let mut third = oarlock_run(cluster.api(1), &["run/long-wait", "--wait", "1h"], "true");
+    let mut third = third.spawn().expect("it runs");
+    let mut lines = BufReader::new(third.stderr.take().expect("a pipe")).lines();
+    let mut line = || lines.next().expect("a line").expect("a text");
+    assert_eq!(line(), "oarlock: waiting for run/long-wait: place 2; held by ann");
+    let path = format!("/v1/leases/{}", first.text("lease_id"));
+    assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+    let next = line();
+    assert!(next.contains("place 1") && next.ends_with("held by bob"), "{next}");
+    fs::write(go, "").expect("go");
+    assert!(second.wait().expect("it ends").success() && third.wait().expect("it ends").success());
+}
+
+#[test]
+fn ctrl_c_ends_the_script_around_the_command() {
+    if lacks(&[BASH, SCRIPT, SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let run = format!(
+        "OARLOCK_ENDPOINTS={} {} run run/typed --wait 1h --",
+        cluster.api(1),
+        env!("CARGO_BIN_EXE_oarlock")
+    );
+    cluster.acquire("run/held", r#"{"owner":"first","ttl_ms":600000}"#);
+    let held = run.replace("run/typed", "run/held").replace(" --wait", " --owner me --wait");
+    for (shown, line) in [
+        ("begun", format!("{run} sh -c 'echo begun; exec sleep 60'")),
+        // This one has the terminal, and gets the key itself.
+        ("typed", format!("{run} sh -c 'read line; echo typed; exec sleep 60'")),
+        ("waiting", format!("{held} true")),
+    ] {
+        let file = cluster.dir.path().join(shown);
+        fs::write(&file, format!("{line}\necho NEXT\n")).expect("a script");
+        let mut script = Command::new("script");
+        script.args(["-qec", &format!("bash {}", file.display()), "/dev/null"]);
+        let mut script =
+            script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
+        let (mut keys, mut screen) =
+            (script.stdin.take().expect("a pipe"), script.stdout.take().expect("a pipe"));
+        keys.write_all(b"line\n").expect("typed");
+        let (mut seen, mut byte) = (String::new(), [0]);
+        while !seen.contains(shown) {
+            assert_eq!(screen.read(&mut byte).expect("a byte"), 1, "{seen}");
+            seen.push(char::from(byte[0]));
+        }
+        keys.write_all(b"\x03").expect("typed");
+        screen.read_to_string(&mut seen).expect("the rest");
+        assert!(!seen.contains("NEXT"), "{seen}");
+        script.wait().expect("it ends");
+    }
+    assert!(!is_held(&cluster, "run/typed"));
+}
+
+#[test]
+fn a_full_pipe_as_standard_error_costs_no_lock() {
+    let cluster = Cluster::shared();
+    let dir = tempfile::tempdir().expect("a directory");
+    let done = dir.path().join("done");
+    let (reader, writer) = io::pipe().expect("a pipe");
+    let mut filler = Command::new("yes");
+    let mut filler = filler.stdout(writer.try_clone().expect("a copy")).spawn().expect("it runs");
+    eventually("the pipe is full", || {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", filler.id())).expect("it runs");
+        stat.contains(") S ").then_some(())
+    });
+    let script = format!("until [ -e {} ]; do sleep 0.05; done", done.display());
+    let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "6s"], &script);
+    let mut run = run.stderr(writer).spawn().expect("it runs");
+    eventually("it has the lock", || is_held(&cluster, "run/unheard").then_some(()));
+    // Now there is something to say.
+    let waiter = oarlock_run(cluster.api(1), &["run/unheard", "--wait", "1m"], "true").spawn();
+    eventually("it has outlived its TTL", || {
+        let lock = cluster.insist("GET", "/v1/locks/run/unheard", "").body;
+        assert_eq!(run.try_wait().expect("a status"), None, "it lost the lock");
+        (lock["queue_length"] == 1 && lock["holders"][0]["held_ms"].as_u64() > Some(7_000))
+            .then_some(())
+    });
+    fs::write(done, "").expect("written");
+    drop(reader);
+    assert!(run.wait().expect("a status").success());
+    assert!(waiter.expect("it runs").wait().expect("a status").success());
+    filler.wait().expect("the pipe is closed");
+}

@@ -1,0 +1,149 @@
+//! All that a command of `oarlock run` started ends before its lock is granted again, in whatever process group it works.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use oarlock_jepsen::machine;
+
+use crate::cli::run::{code_of, guard_of, is_held, oarlock_run, pid, runs, signal, text};
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::ask;
+use crate::support::requires::{SIGNALS, lacks};
+
+/// What runs a stubborn shell out of reach of signals for the process group of the command.
+const ELSEWHERE: [&str; 5] = [
+    r#"timeout 60 sh -c "$WORK""#,
+    r#"setsid --fork --wait sh -c "$WORK"; true"#,
+    r#"set -m; sh -c "$WORK" & wait"#,
+    r#"(setsid sh -c "$WORK" &); sleep 60"#,
+    r#""$OARLOCK" run "inner/$OARLOCK_TOKEN" --ttl 1m -- sh -c "$WORK""#,
+];
+
+/// Starts a command that works elsewhere, and returns the wrapper and the process that works.
+fn elsewhere(
+    node: &str,
+    arguments: &[&str],
+    number: usize,
+    work: &str,
+    file: &Path,
+) -> (Child, String) {
+    let mut wrapper = oarlock_run(node, arguments, ELSEWHERE[number]);
+    wrapper.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock"));
+    wrapper.env("WORK", format!("echo $$ > {}; {work}", file.display()));
+    (wrapper.spawn().expect("it runs"), pid(file))
+}
+
+#[test]
+fn all_that_a_command_started_ends_before_its_lock_is_granted_again() {
+    let cluster = Cluster::shared();
+    thread::scope(|scope| {
+        for (number, command) in ELSEWHERE.iter().enumerate() {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                for how in ["forced", "wrapper-killed", "guard-killed"] {
+                    // The short TTL leaves SIGKILL 0.4 s to take effect, which a busy machine can miss. The long one leaves 2 s.
+                    if works_without_its_lock(cluster, number, how, "6s").0 {
+                        let (works, stderr) = works_without_its_lock(cluster, number, how, "30s");
+                        assert!(!works, "{how}: {command} works on without its lock: {stderr}");
+                    }
+                }
+            });
+        }
+    });
+}
+
+/// Whether the work of a command is still there when its lock is granted again, and what `oarlock run` said.
+fn works_without_its_lock(
+    cluster: &Cluster,
+    number: usize,
+    how: &str,
+    ttl: &str,
+) -> (bool, String) {
+    let stubborn = "trap '' TERM; while :; do sleep 0.05; done";
+    let lock = format!("{how}-{number}-{ttl}");
+    let file = cluster.dir.path().join(&lock);
+    let (wrapper, work) =
+        elsewhere(cluster.api(1), &[&lock, "--ttl", ttl], number, stubborn, &file);
+    match how {
+        "forced" => drop(cluster.insist("DELETE", &format!("/v1/locks/{lock}?all=true"), "")),
+        "wrapper-killed" => signal(&wrapper, "-KILL"),
+        _ => machine::signal(guard_of(&wrapper), "KILL").expect("it runs"),
+    }
+    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
+    let path = format!("/v1/locks/{lock}");
+    let next = ask(cluster.api(1), "POST", &path, body, Duration::from_secs(90));
+    let works = runs(&work);
+    assert_eq!(next.expect("an answer").status, 200);
+    let output = wrapper.wait_with_output().expect("it ends");
+    (works, text(&output.stderr))
+}
+
+#[test]
+fn a_cancelled_command_is_told_once_wherever_it_works() {
+    if lacks(&[SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    for (number, command) in ELSEWHERE.iter().enumerate() {
+        let file = cluster.dir.path().join(number.to_string());
+        // The next client may not have the lock before the work has ended.
+        let work = format!(
+            "trap 'echo told >> {0}.told; until [ -e {0}.go ]; do sleep 0.05; done; exit' TERM; \
+             while :; do sleep 0.05; done",
+            file.display()
+        );
+        let lock = format!("cancelled-{number}");
+        let (mut wrapper, process) = elsewhere(cluster.api(1), &[&lock], number, &work, &file);
+        signal(&wrapper, "-TERM");
+        let told = file.with_extension("told");
+        eventually("the work is told", || told.exists().then_some(()));
+        assert!(is_held(&cluster, &lock) && runs(&process), "{command}");
+        fs::write(file.with_extension("go"), "").expect("go");
+        wrapper.wait().expect("it ends");
+        assert!(!is_held(&cluster, &lock) && !runs(&process), "{command}");
+        let times = fs::read_to_string(&told).expect("a file").lines().count();
+        assert!(times == 1 || command.starts_with("timeout"), "{command} was told {times} times");
+    }
+}
+
+#[test]
+fn a_command_whose_guard_process_is_killed_at_its_start_ends_before_its_lock_is_free() {
+    let cluster = Cluster::shared();
+    // The signal has to beat the guard's report of the start, which it does in about one run of ten.
+    thread::scope(|scope| {
+        for thread in 0..6 {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                for number in 0..10 {
+                    kill_guard_at_start(cluster, &format!("early-{thread}-{number}"));
+                }
+            });
+        }
+    });
+}
+
+/// Runs a command that kills its guard process at once, and checks that neither the command nor its lock remains.
+fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
+    let file = cluster.dir.path().join(lock);
+    let script = format!("echo $$ > {}; kill -KILL $PPID; exec sleep 60", file.display());
+    let mut command = oarlock_run(cluster.api(1), &[lock, "--ttl", "1m"], &script);
+    // A command that runs on would keep the pipes open.
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    assert!(!command.status().expect("it runs").success());
+    assert!(!runs(&pid(&file)), "the command works on without its lock");
+    assert!(!is_held(cluster, lock));
+}
+
+#[test]
+fn what_a_crashed_command_leaves_behind_ends_before_the_lock_is_free() {
+    let cluster = Cluster::shared();
+    let file = cluster.dir.path().join("left");
+    let script = format!("setsid sleep 60 & echo $! > {}; kill -SEGV $$", file.display());
+    let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &["run/crashed"], &script));
+    assert_eq!(code, Some(139));
+    assert!(why.contains("signal 11 ended the command"), "{why}");
+    assert!(!runs(&pid(&file)) && !is_held(&cluster, "run/crashed"));
+}

@@ -1,0 +1,134 @@
+//! The one active instance with its probes, and two locks of a pool.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Child;
+
+use crate::cli::named_holders::{Shell, ended, has};
+use crate::cli::run::signal;
+use crate::support::cluster::{eventually, free_ports};
+use crate::support::yaml;
+
+/// A process with `--probe`. It is killed if its test fails.
+struct Instance {
+    process: Child,
+    address: String,
+}
+
+impl Instance {
+    /// Starts the last container of a Deployment, with more arguments, on a port of loopback.
+    fn start(shell: &Shell, file: &str, replace: &[(&str, &str)]) -> Self {
+        let pod = &yaml::read(&format!("docs/recipes/jobs/{file}"))[0]["spec"]["template"]["spec"];
+        let container =
+            pod["containers"].as_array().and_then(|all| all.last()).expect("a container");
+        let words = container["command"].as_array().expect("a command").iter();
+        let line = words.map(|word| word.as_str().expect("a text")).collect::<Vec<_>>().join(" ");
+        assert!(
+            line.contains(&format!("0.0.0.0:{}", container["livenessProbe"]["httpGet"]["port"]))
+        );
+        let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let on_loopback = line.replace("0.0.0.0:8081", &address);
+        let line = replace.iter().fold(on_loopback, |line, (from, to)| line.replace(from, to));
+        // Instances that inherit one name still exclude each other.
+        Self { process: shell.start(&format!("env OARLOCK_AS=standby {line}")), address }
+    }
+
+    fn status(&self, path: &str) -> Option<u16> {
+        let mut stream = TcpStream::connect(&self.address).ok()?;
+        write!(stream, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").ok()?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).ok()?;
+        answer.split(' ').nth(1)?.parse().ok()
+    }
+
+    fn becomes(&self, ready: u16, leader: u16) {
+        eventually(&format!("/ready is {ready} and /leader is {leader}"), || {
+            (self.status("/ready")? == ready && self.status("/leader")? == leader).then_some(())
+        });
+    }
+
+    fn stop(mut self) {
+        signal(&self.process, "TERM");
+        self.process.wait().expect("it ends");
+    }
+}
+
+impl Drop for Instance {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn a_deployment_rolls_forward_and_back_and_an_update_may_be_interrupted() {
+    let shell = Shell::new();
+    // A node stands in for the health check of the command.
+    let pod = |url: &str| {
+        let url = format!("{}{url}", shell.cluster.api(1));
+        let replace = [("127.0.0.1:8080/healthz", url.as_str()), ("-- worker", "-- sleep 600")];
+        Instance::start(&shell, "deployment.yaml", &replace)
+    };
+    let old = pod("/livez");
+    old.becomes(200, 200);
+    let abandoned = pod("/livez");
+    abandoned.becomes(200, 503);
+    abandoned.stop();
+    let broken = pod("/no-such-path");
+    broken.becomes(200, 503);
+    old.stop();
+    broken.becomes(503, 200);
+    assert_eq!((broken.status("/live"), broken.status("/other")), (Some(200), Some(404)));
+    let back = pod("/livez");
+    back.becomes(200, 503);
+    broken.stop();
+    back.becomes(200, 200);
+    back.stop();
+}
+
+#[test]
+fn a_container_beside_the_app_says_who_leads_and_stands_again_after_a_loss() {
+    let shell = Shell::new();
+    let sidecar = || Instance::start(&shell, "sidecar.yaml", &[("15s", "3s --ready-file up")]);
+    let first = sidecar();
+    first.becomes(503, 200);
+    shell.says(0, "touch up");
+    first.becomes(200, 200);
+    let second = sidecar();
+    second.becomes(200, 503);
+    shell.says(0, "oarlock force-release app/leader --all --reason test");
+    second.becomes(200, 200);
+    first.becomes(200, 503);
+    second.stop();
+    first.becomes(200, 200);
+    first.stop();
+}
+
+#[test]
+fn standby_is_not_ready_while_its_lock_is_frozen() {
+    let shell = Shell::new();
+    let sidecar = |lock| Instance::start(&shell, "sidecar.yaml", &[("app/leader", lock)]);
+    let leader = sidecar("frozen-app/leader");
+    leader.becomes(200, 200);
+    let standby = sidecar("frozen-app/leader");
+    standby.becomes(200, 503);
+    shell.says(0, "oarlock freeze frozen-app/ --for 1h");
+    standby.becomes(503, 503);
+    leader.becomes(200, 200);
+    sidecar("frozen-app/leader --override urgent").becomes(200, 503);
+    shell.says(0, "oarlock thaw frozen-app/ --reason done");
+    standby.becomes(200, 503);
+}
+
+#[test]
+fn a_job_takes_two_of_a_pool_and_holds_none_while_it_waits() {
+    let shell = Shell::new();
+    let two = "oarlock run --any 2 pool/a pool/b pool/c";
+    shell.says(0, "oarlock acquire pool/a pool/b --as pool");
+    has(&shell.says(75, &format!("{two} -- true")), "fewer than 2 of the 3 locks are free");
+    let waiting = shell.start(&format!("{two} --wait 1m -- sh -c 'echo $OARLOCK_LOCKS'"));
+    shell.waits_for_queue("pool/c", 1);
+    assert_eq!(shell.json("inspect pool/c")["held"], false);
+    shell.says(0, "oarlock release pool/b --as pool");
+    has(&ended(0, waiting), "pool/b pool/c\n");
+}

@@ -1,0 +1,99 @@
+//! `oarlock run --once-per` and `Client::once`: every tick runs once, and no skip is silent.
+
+use std::io::{BufRead, BufReader};
+use std::process::Child;
+use std::time::Duration;
+
+use oarlock_client::{Client, Options, blocking, tick_of_now};
+
+use crate::cli::named_holders::{Shell, UNTIL_GO, ended, has};
+
+const HOUR: Duration = Duration::from_hours(1);
+/// Starts that are less than 10 % of a period apart always belong to one tick, even at midnight.
+const DAILY: &str = "--once-per 24h";
+
+fn client(shell: &Shell) -> Client {
+    let endpoints = vec![shell.cluster.api(1).to_owned()];
+    Client::new(Options { endpoints, ..Options::default() })
+}
+
+#[test]
+fn one_of_several_machines_runs_the_tick_and_the_others_say_who() {
+    let shell = Shell::new();
+    let job =
+        format!("env OARLOCK_AS=once oarlock run ticks/job {DAILY} --owner vm -- echo worked");
+    let machines: Vec<Child> = (0..4).map(|_| shell.start(&job)).collect();
+    let mut printed: Vec<String> = machines.into_iter().map(|machine| ended(0, machine)).collect();
+    printed.push(shell.says(0, &job));
+    printed.retain(|text| text != "worked\n");
+    assert_eq!(printed.len(), 4, "{printed:?}");
+    for line in printed {
+        assert!(line.contains("did not run: vm ") && line.lines().count() == 1, "{line}");
+    }
+    shell.says(2, "oarlock run ticks/job --once-per 1h --wait 1m -- true");
+    has(&shell.says(2, "oarlock run ticks/job"), "COMMAND");
+}
+
+#[test]
+fn manual_run_reruns_failed_tick_and_is_no_tick_itself() {
+    let shell = Shell::new();
+    shell.says(0, "oarlock run ticks/manual -- true");
+    shell.says(3, &format!("oarlock run ticks/manual {DAILY} -- sh -c 'exit 3'"));
+    has(
+        &shell.says(0, &format!("oarlock run ticks/manual {DAILY} -- false")),
+        "leave out --once-per",
+    );
+    assert_eq!(shell.says(0, "oarlock run ticks/manual -- echo again"), "again\n");
+}
+
+#[test]
+fn tick_that_nobody_runs_is_an_error() {
+    let shell = Shell::new();
+    let job = |code, lock: &str| shell.says(code, &format!("oarlock run {lock} {DAILY} -- true"));
+    shell.says(0, "oarlock lock ticks/reserved --until-unlocked --as ticks-anna");
+    has(&job(75, "ticks/reserved"), "ticks-anna");
+    shell.says(0, "oarlock freeze ticks/frozen --for 1h");
+    has(&job(75, "ticks/frozen"), "frozen");
+    let force = "oarlock force-release ticks/forced --all --reason test --lock-delay 0s";
+    shell.says(79, &format!("oarlock run ticks/forced {DAILY} -- {force}"));
+    has(&job(75, "ticks/forced"), "leave out --once-per");
+    for lock in ["ticks/reserved", "ticks/frozen", "ticks/forced"] {
+        assert!(blocking::wait(client(&shell).once(lock, 24 * HOUR)).is_err(), "{lock}");
+    }
+}
+
+#[test]
+fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
+    let shell = Shell::new();
+    // The previous run claims a start 9.5 s ago, so that a tick of 10 s is due immediately. The node
+    // accepts a start up to half a period in the past.
+    let period = Duration::from_secs(20);
+    let started_ms = tick_of_now(period).started_ms.expect("a clock") - 9_500;
+    let once = format!(r#""once":{{"period_ms":20000,"started_ms":{started_ms}}}"#);
+    let body = format!(r#"{{"owner":"slow","ttl_ms":600000,{once}}}"#);
+    let previous = shell.cluster.acquire("ticks/overrun", &body);
+    let mut next = shell.start(&format!("oarlock run ticks/overrun --once-per 10s -- {UNTIL_GO}"));
+    let mut line = String::new();
+    let mut errors = BufReader::new(next.stderr.as_mut().expect("a pipe"));
+    errors.read_line(&mut line).expect("a line");
+    has(&line, "for the run of the previous tick");
+    shell.says(0, &format!("oarlock release {}; touch go", previous.text("lease_id")));
+    // On a slow machine, the release can come after the start has given up.
+    let printed = ended(0, next);
+    let has_run = shell.cluster.dir.path().join("began").exists();
+    assert!(has_run || printed.contains("slow started the previous tick"), "{printed}");
+}
+
+#[test]
+fn rust_program_runs_each_tick_once() {
+    let shell = Shell::new();
+    let client = client(&shell);
+    let once = || blocking::wait(client.once("ticks/rust", HOUR)).expect("a response");
+    let lock = once().expect("the first start runs the job");
+    assert!(once().is_none());
+    blocking::wait(lock.release()).expect("released");
+    assert!(once().is_none());
+    let rerun =
+        blocking::wait(client.lock("ticks/rust").acquire()).expect("the lock is not closed");
+    blocking::wait(rerun.release()).expect("released");
+}

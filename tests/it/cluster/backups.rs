@@ -1,0 +1,302 @@
+//! Backups of running clusters, and new clusters that start from them.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::cluster::{Cluster, eventually, free_ports};
+use crate::support::requires::{ROOT, lacks};
+
+fn oarlock(arguments: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.args(arguments).output().expect("it runs")
+}
+
+fn path(path: &Path) -> &str {
+    path.to_str().expect("a path in UTF-8")
+}
+
+fn shown(output: &Output) -> Value {
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).expect("JSON and nothing else")
+}
+
+fn refused(output: &Output) -> String {
+    assert!(!output.status.success(), "it is refused: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
+    let file = cluster.dir.path().join("locks.backup");
+    let endpoint = cluster.api(node);
+    let done = oarlock(&["backup", path(&file), "--endpoint", endpoint, "--output", "json"]);
+    assert!(shown(&done)["locks"].as_u64() > Some(0), "{done:?}");
+    let mode = file.metadata().expect("it is there").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "a lease id in it is the right to release a lock");
+    file
+}
+
+/// Starts a new cluster from a backup, or from what the arguments name. Returns it with a number that all
+/// its new tokens exceed.
+pub(crate) fn restored(arguments: &[&str]) -> (Cluster, u64) {
+    let (cluster, shown) = restored_with(arguments);
+    (cluster, shown["tokens_go_on_above"].as_u64().expect("it says where tokens go on"))
+}
+
+/// Starts a new cluster from what the arguments name. Returns it with what `oarlock restore` printed.
+pub(crate) fn restored_with(arguments: &[&str]) -> (Cluster, Value) {
+    let mut cluster = Cluster::configured(0, "");
+    let config = cluster.config(1);
+    let command = [&["restore", "--config", path(&config), "--output", "json"], arguments];
+    let shown = shown(&oarlock(&command.concat()));
+    cluster.start_all();
+    (cluster, shown)
+}
+
+fn take(cluster: &Cluster, name: &str) -> (u64, String) {
+    let answer = cluster.acquire(name, r#"{"owner":"me","ttl_ms":3600000}"#);
+    assert_eq!(answer.status, 200, "{answer:?}");
+    (answer.number("token"), answer.text("lease_id"))
+}
+
+#[test]
+fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_restored() {
+    let mut old = Cluster::start();
+    let (first, lease) = take(&old, "deploy/prod");
+    let set = format!(r#"{{"lease_id":"{lease}","value":"version 7"}}"#);
+    assert_eq!(old.insist("PUT", "/v1/values/deploy/prod", &set).status, 200);
+    let (_, released) = take(&old, "batch/nightly");
+    assert_eq!(old.insist("DELETE", &format!("/v1/leases/{released}"), "").status, 200);
+    let follower = (1..=3).find(|id| *id != old.leader(None)).expect("two of them");
+    let backup = back_up(&old, follower);
+    // The restored cluster lacks everything after the backup, but clients have seen tokens from
+    // that time.
+    let seen = (0..20).map(|n| take(&old, &format!("later/{n}")).0).max().expect("twenty tokens");
+    assert!(seen > first);
+    (1..=3).for_each(|id| old.kill(id));
+
+    let (mut once, above) = restored(&[path(&backup), "--token-above", &seen.to_string()]);
+    assert!((seen + (1 << 40)..1 << 52).contains(&above), "{above}");
+    for id in 1..=3 {
+        let lock = once.get(id, "/v1/locks/deploy/prod").expect("an answer");
+        assert_eq!(lock.body["holders"][0]["token"].as_u64(), Some(first), "{lock:?}");
+    }
+    let value = once.insist("GET", "/v1/values/deploy/prod", "");
+    assert_eq!(value.text("value"), "version 7");
+    assert_eq!(
+        once.get(1, "/v1/locks/later/1").expect("an answer").body["holders"],
+        Value::Array(vec![])
+    );
+    assert_eq!(
+        once.insist("DELETE", &format!("/v1/leases/{lease}"), "").status,
+        200,
+        "still its right"
+    );
+    let (again, _) = take(&once, "deploy/prod");
+    assert!(again > above, "{again}");
+    let cluster_id =
+        |cluster: &Cluster| cluster.get(2, "/v1/cluster").expect("it").text("cluster_id");
+    let its_id = cluster_id(&once);
+    // The restored cluster survives a restart of all its nodes.
+    (1..=3).for_each(|id| once.kill(id));
+    (1..=3).for_each(|id| once.restart(id));
+    let (more, _) = take(&once, "deploy/staging");
+    assert!(more > again);
+    (1..=3).for_each(|id| once.kill(id));
+
+    // The operator need not know of the first restore.
+    let (twice, above) = restored(&[path(&backup), "--first-restore"]);
+    assert_ne!(cluster_id(&twice), its_id);
+    let (last, _) = take(&twice, "deploy/staging");
+    assert!(last > above && above > more, "{last} {above} {more}");
+}
+
+#[test]
+fn a_folder_keeps_the_newest_backups_and_all_other_files() {
+    let cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let staying = [
+        "oarlock-2021-01-01T030000Z.backup",
+        "oarlock-9000-01-01T030000Z.backup",
+        "oarlock-Mon.backup",
+    ];
+    let going = ["oarlock-2020-01-01T030000Z.backup", "oarlock-2022-01-01T030000Z.backup.part"];
+    for name in staying.iter().chain(&going) {
+        fs::write(dir.path().join(name), "").expect("written");
+    }
+    let files = || {
+        let entries = fs::read_dir(dir.path()).expect("a folder");
+        entries.map(|entry| entry.expect("an entry").path()).collect::<Vec<_>>()
+    };
+    let into = |folder: &Path, endpoint: &str, more: &[&str]| {
+        oarlock(&[&["backup", path(folder), "--endpoint", endpoint], more].concat())
+    };
+    let endpoint = cluster.api(1);
+    assert!(refused(&into(dir.path(), endpoint, &[])).contains("add --keep"));
+    let missing = dir.path().join("missing");
+    assert!(refused(&into(&missing, endpoint, &["--keep", "1"])).contains("needs a folder"));
+    let closed = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let failed = into(dir.path(), &closed, &["--keep", "1", "--timeout", "100ms"]);
+    assert_eq!((failed.status.success(), files().len()), (false, 5), "a failure deletes nothing");
+
+    shown(&into(dir.path(), endpoint, &["--keep", "3", "--output", "json"]));
+    let (old, new): (Vec<_>, Vec<_>) =
+        files().into_iter().partition(|file| staying.iter().any(|name| file.ends_with(name)));
+    assert_eq!((old.len(), new.len()), (3, 1), "{old:?} {new:?}");
+    let held = shown(&oarlock(&["restore", path(&new[0]), "--inspect", "--output", "json"]));
+    assert_eq!(held["locks"], 1);
+    assert!(refused(&oarlock(&["restore", path(dir.path()), "--inspect"])).contains(path(&new[0])));
+
+    let running = fs::File::create(dir.path().join(going[1])).expect("a part");
+    running.lock().expect("locked as by a backup that runs");
+    shown(&into(dir.path(), endpoint, &["--keep", "1", "--output", "json"]));
+    assert_eq!(files().len(), 3, "{:?}", files());
+    assert!(dir.path().join(going[1]).exists(), "the part of a running backup stays");
+    assert!(!dir.path().join(staying[1]).exists(), "a wrong date does not displace the new backup");
+}
+
+#[test]
+fn access_tokens_keep_their_rights_quotas_and_ends_in_a_restored_cluster() {
+    let old = Cluster::start();
+    let run = |cluster: &Cluster, token: &str, arguments: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.args(arguments.split(' ')).args(["--endpoint", cluster.api(2)]);
+        command.env("OARLOCK_ACCESS_TOKEN", token).output().expect("it runs")
+    };
+    let printed = |output: Output| {
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    };
+    let admin = printed(oarlock(&["tokens", "init", "--endpoint", old.api(2)]));
+    let ci = printed(run(&old, &admin, "tokens create ci --right acquire:ci/ --locks 2"));
+    let job = printed(run(&old, &admin, "tokens create job --right acquire --ttl 1h"));
+    printed(run(&old, &ci, "acquire ci/1 --ttl 1h"));
+    let backup = old.dir.path().join("locks.backup");
+    printed(run(&old, &admin, &format!("backup {}", path(&backup))));
+    let file = fs::File::options().write(true).open(&backup).expect("the backup");
+    let written = file.metadata().and_then(|it| it.modified()).expect("its time");
+    file.set_modified(written - Duration::from_hours(2)).expect("it is older now");
+
+    let (new, _) = restored_with(&[path(&backup), "--first-restore", "--keep-access"]);
+    eventually("node 2 knows the token", || {
+        run(&new, &ci, "acquire ci/2 --ttl 1h").status.success().then_some(())
+    });
+    assert!(refused(&run(&new, &ci, "acquire ci/3 --ttl 1h --timeout 2s")).contains("quota"));
+    assert!(refused(&run(&new, &ci, "acquire other --ttl 1h")).contains("right"));
+    assert!(refused(&run(&new, &job, "acquire other --ttl 1h")).contains("expired"));
+}
+
+#[test]
+fn a_backup_with_a_flipped_bit_or_a_missing_end_is_refused() {
+    let cluster = Cluster::start();
+    (0..40).for_each(|n| drop(take(&cluster, &format!("some/{n}"))));
+    let backup = back_up(&cluster, 1);
+    let good = fs::read(&backup).expect("the backup");
+    let bad = backup.with_extension("bad");
+    let inspect = |file: &Path| oarlock(&["restore", path(file), "--inspect", "--output", "json"]);
+    assert_eq!(shown(&inspect(&backup))["locks"], 40);
+    for part in 0..16 {
+        let mut bytes = good.clone();
+        let at = part * (good.len() - 1) / 15;
+        bytes[at] ^= 1 << (part % 8);
+        fs::write(&bad, &bytes).expect("written");
+        let why = refused(&inspect(&bad));
+        assert!(
+            why.contains("cannot be used") || why.contains("newer oarlock"),
+            "byte {at}: {why}"
+        );
+    }
+    for length in [0, 1, good.len() / 2, good.len() - 1] {
+        fs::write(&bad, &good[..length]).expect("written");
+        assert!(refused(&inspect(&bad)).contains("cannot be used"), "{length} bytes");
+    }
+    let missing = inspect(&backup.with_extension("nowhere"));
+    assert!(refused(&missing).contains("No such file"));
+}
+
+#[test]
+fn an_unsafe_restore_is_refused_with_what_to_do_instead() {
+    let cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let backup = back_up(&cluster, 2);
+    let fresh = Cluster::configured(0, "");
+    let restore = |config: &Path, more: &[&str]| {
+        oarlock(&[&["restore", path(&backup), "--config", path(config)], more].concat())
+    };
+    let config = fresh.config(1);
+    assert!(refused(&restore(&config, &[])).contains("--token-above"), "it asks for the tokens");
+    let both = restore(&config, &["--token-above", "7", "--first-restore"]);
+    assert!(refused(&both).contains("cannot be used with"));
+    let huge = (1_u64 << 53).to_string();
+    assert!(refused(&restore(&config, &["--token-above", &huge])).contains("2^53"));
+    let elsewhere = refused(&restore(&fresh.config(2), &["--first-restore"]));
+    assert!(elsewhere.contains("restore on node 1"), "{elsewhere}");
+    let running = refused(&restore(&cluster.config(1), &["--first-restore"]));
+    assert!(running.contains("another oarlock process"), "{running}");
+    let twice = [restore(&config, &["--first-restore"]), restore(&config, &["--first-restore"])];
+    assert!(twice[0].status.success(), "{twice:?}");
+    assert!(refused(&twice[1]).contains("holds a restored state already"));
+    let existing = oarlock(&["backup", path(&backup), "--endpoint", cluster.api(1)]);
+    assert!(refused(&existing).contains("--replace"), "a backup is not overwritten by accident");
+}
+
+#[test]
+fn a_restored_state_on_a_stopped_cluster_is_refused() {
+    let mut cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let backup = back_up(&cluster, 1);
+    (1..=3).for_each(|id| cluster.kill(id));
+    let config = cluster.config(1);
+    let why = refused(&oarlock(&[
+        "restore",
+        path(&backup),
+        "--config",
+        path(&config),
+        "--first-restore",
+    ]));
+    assert!(why.contains("is in use"), "{why}");
+    cluster.restart(1);
+    cluster.restart(2);
+    eventually("the old cluster goes on untouched", || {
+        let lock = cluster.get(1, "/v1/locks/deploy/prod").ok()?;
+        (lock.body["holders"][0]["owner"] == "me").then_some(())
+    });
+}
+
+#[test]
+fn a_backup_that_root_restores_can_be_opened_by_the_user_of_the_service() {
+    if lacks(&[ROOT]) {
+        return;
+    }
+    let cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let backup = back_up(&cluster, 1);
+    let data = cluster.dir.path().join("new");
+    fs::create_dir(&data).expect("a directory");
+    chown(&data, Some(65_534), Some(65_534)).expect("root may");
+    let config = cluster.config(1);
+    let restore = ["restore", path(&backup), "--config", path(&config), "--data-dir", path(&data)];
+    shown(&oarlock(&[&restore[..], &["--first-restore", "--output", "json"]].concat()));
+    for file in ["LOCK", "restore", "restore/seed.osnap"] {
+        let owner = fs::metadata(data.join(file)).expect(file).uid();
+        assert_eq!(owner, 65_534, "{file}");
+    }
+}
+
+#[test]
+fn a_restore_says_what_it_needs_before_it_writes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("node.toml");
+    fs::write(&config, "node_id = 1").expect("written");
+    let restore = ["restore", "none.backup", "--config", path(&config)];
+    let told = refused(&oarlock(&restore));
+    assert!(told.contains("--token-above") && told.contains("--first-restore"), "{told}");
+    // The service may keep its data elsewhere, and would start there without the backup.
+    let told = refused(&oarlock(&[&restore[..], &["--first-restore"]].concat()));
+    assert!(told.contains("--data-dir"), "{told}");
+}

@@ -1,0 +1,40 @@
+//! An operator holds the behaviour level, so that an upgrade can be undone.
+
+use std::process::Command;
+use std::time::Duration;
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::ask;
+
+fn status(cluster: &Cluster) -> String {
+    let endpoints = [1, 2, 3].map(|id| cluster.api(id)).join(",");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    let output = command.args(["status", "--endpoint", &endpoints]).output().expect("it runs");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn one_node_holds_the_level_until_its_setting_is_gone_and_never_lowers_it() {
+    let holding = vec![(3, vec![("OARLOCK_BEHAVIOUR_LEVEL_MAX".to_owned(), "5".to_owned())])];
+    let named = r#"{"as":"run 17","ttl_ms":60000}"#;
+    let mut cluster = Cluster::configured(0, "");
+    cluster.variables.clone_from(&holding);
+    cluster.start_all();
+    assert_eq!(cluster.acquire("plain", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
+    let line = "behaviour level 5 of 7, held by `behaviour_level_max` of node 3";
+    eventually("status shows it", || status(&cluster).contains(line).then_some(()));
+    let refused = ask(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
+    assert!(refused.expect("an answer").text("detail").contains("behaviour_level_max"));
+
+    for variables in [Vec::new(), holding] {
+        cluster.kill(3);
+        cluster.variables = variables;
+        cluster.restart(3);
+        cluster.wait_ready(3);
+        eventually("it is granted", || (cluster.acquire("new", named).status == 200).then_some(()));
+        eventually("node 3 has level 7", || {
+            (cluster.get(3, "/v1/cluster/level").ok()?.body["level"] == 7).then_some(())
+        });
+        assert!(!status(&cluster).contains("held by"));
+    }
+}

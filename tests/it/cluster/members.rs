@@ -1,0 +1,492 @@
+//! Members that join and leave while a cluster serves.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::{Answer, ask};
+use crate::support::stop_guard::Stop;
+
+fn invite(cluster: &Cluster, body: &str) -> Answer {
+    cluster.insist("POST", "/v1/members", body)
+}
+
+fn roles(cluster: &Cluster) -> Vec<(u64, bool)> {
+    let answer = cluster.insist("GET", "/v1/members", "");
+    let members = answer.body["members"].as_array().expect("members").iter();
+    let role = |it: &serde_json::Value| Some((it["id"].as_u64()?, it["voter"].as_bool()?));
+    members.map(|it| role(it).expect("a member")).collect()
+}
+
+/// Waits until the node that answers knows these members.
+fn wait_roles(cluster: &Cluster, expected: &[(u64, bool)]) {
+    let what = format!("the members are {expected:?}");
+    eventually(&what, || (roles(cluster) == expected).then_some(()));
+}
+
+/// Lets a machine join and waits until it is ready. Returns its id and join token.
+fn let_in(cluster: &mut Cluster) -> (u64, String) {
+    let invitation = invite(cluster, "{}");
+    assert_eq!(invitation.status, 200, "{invitation:?}");
+    let (id, token) = (invitation.number("node_id"), invitation.text("join_token"));
+    assert_eq!(cluster.one_more(id), id);
+    cluster.restart_with(id, &token);
+    cluster.wait_ready(id);
+    (id, token)
+}
+
+fn is_refused(cluster: &mut Cluster, id: u64, why: &str) {
+    assert_eq!(cluster.wait_exit(id), 2, "{}", cluster.log(id));
+    assert!(cluster.log(id).contains(why), "{}", cluster.log(id));
+}
+
+/// Acquires and releases one lock repeatedly, at all of these nodes in turn. Every token must be
+/// higher than the last, and only a missing leader may cause failures.
+fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
+    let (mut turn, mut last) = (0, 0);
+    while !stop.load(Ordering::Relaxed) {
+        turn += 1;
+        let api = &apis[turn % apis.len()];
+        let body = r#"{"owner":"worker","ttl_ms":5000,"wait_ms":5000}"#;
+        let granted = ask(api, "POST", "/v1/locks/load", body, Duration::from_secs(20));
+        // A node that was removed or killed does not answer.
+        let Ok(granted) = granted else { continue };
+        match granted.status {
+            200 => {}
+            // A lost response leaves a lease, which holds the lock until it expires.
+            409 | 503 | 504 => continue,
+            other => panic!("{other}: {granted:?}"),
+        }
+        let token = granted.number("token");
+        assert!(token > last, "{token} after {last}");
+        last = token;
+        let path = format!("/v1/leases/{}", granted.text("lease_id"));
+        for api in apis.iter().cycle().take(20 * apis.len()) {
+            match ask(api, "DELETE", &path, "", Duration::from_secs(20)) {
+                Ok(released) if released.status == 200 => break,
+                Ok(released) if matches!(released.status, 503 | 504) => {}
+                Ok(released) => panic!("{released:?}"),
+                Err(_) => std::thread::sleep(Duration::from_millis(5)),
+            }
+        }
+        done.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_member_joins_by_a_token_and_the_leader_is_removed_under_load() {
+    let mut cluster = Cluster::start();
+    let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
+    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        scope.spawn(|| work(&apis, &stop, &done));
+        let _stop_guard = Stop(&stop);
+        let (id, token) = let_in(&mut cluster);
+        assert_eq!(id, 4);
+        wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);
+        let promoted = cluster.insist("POST", "/v1/members/4/promote", "");
+        assert_eq!(promoted.status, 200, "{promoted:?}");
+        assert_eq!(promoted.text("is_now"), "voter");
+
+        // The token is rejected on another disk, and the id cannot be invited again.
+        let twin = cluster.one_more(4);
+        cluster.restart_with(twin, &token);
+        is_refused(&mut cluster, twin, "was used by another machine");
+        let again = invite(&cluster, r#"{"node_id":4}"#);
+        assert_eq!(
+            (again.status, again.text("type").as_str()),
+            (409, "member-id-used"),
+            "{again:?}"
+        );
+        // The largest id is rejected, because no higher one would be left for later members.
+        let last = invite(&cluster, r#"{"node_id":18446744073709551615}"#);
+        assert_eq!((last.status, last.text("type").as_str()), (400, "bad-request"), "{last:?}");
+
+        let leader = cluster.leader(None);
+        let removed = cluster.insist("DELETE", &format!("/v1/members/{leader}"), "");
+        assert_eq!(removed.status, 200, "{removed:?}");
+        is_refused(&mut cluster, leader, "it was removed from this cluster");
+        let next = cluster.leader(Some(leader));
+        let left: Vec<_> = (1..=4).filter(|id| *id != leader).map(|id| (id, true)).collect();
+        wait_roles(&cluster, &left);
+        cluster.restart(leader);
+        is_refused(&mut cluster, leader, "let it join under a new id");
+
+        let second = (1..=4).find(|id| *id != leader && *id != next).expect("another");
+        let path = format!("/v1/members/{second}");
+        let refused = cluster.insist("DELETE", &path, "");
+        assert_eq!(
+            (refused.status, refused.text("type").as_str()),
+            (409, "quorum-at-risk"),
+            "{refused:?}"
+        );
+        let before = done.load(Ordering::Relaxed);
+        eventually("work goes on", || (done.load(Ordering::Relaxed) > before + 20).then_some(()));
+        let forced = cluster.insist("DELETE", &format!("{path}?force=true"), "");
+        assert_eq!(forced.status, 200, "{forced:?}");
+        is_refused(&mut cluster, second, "it was removed from this cluster");
+    });
+    assert!(done.load(Ordering::Relaxed) > 20);
+    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
+    assert_eq!(invite(&cluster, "{}").number("node_id"), 5);
+    // A member needs no join token to restart.
+    let alive = roles(&cluster);
+    assert!(alive.contains(&(4, true)) || alive.len() == 2, "{alive:?}");
+    let id = alive.iter().map(|(id, _)| *id).max().expect("a member");
+    cluster.kill(id);
+    cluster.restart(id);
+    cluster.wait_ready(id);
+}
+
+#[test]
+fn tokens_that_expired_or_are_not_of_this_cluster_open_nothing() {
+    let mut cluster = Cluster::start();
+    let invitation = invite(&cluster, r#"{"ttl_ms":1000}"#);
+    // This lease runs on the same clock as the join token.
+    cluster.acquire("second", r#"{"owner":"me","ttl_ms":1100}"#);
+    eventually("a second has passed", || {
+        (cluster.insist("GET", "/v1/locks/second", "").body["held"] == false).then_some(())
+    });
+    let word = invitation.text("join_token");
+    assert_eq!(cluster.one_more(4), 4);
+    cluster.restart_with(4, &word);
+    is_refused(&mut cluster, 4, "the join token has expired");
+    for (token, why) in [
+        ("hello", "this is not a join token"),
+        (&word.replace("-4-", "-5-"), "node 5 is not let in: the cluster knows no such join token"),
+        (
+            "oarlock1-00000000000000000000000000000007-4-00000000000000000000000000000008",
+            "is of another cluster",
+        ),
+    ] {
+        cluster.restart_with(4, token);
+        is_refused(&mut cluster, 4, why);
+    }
+    let (secret_at, digit) = (word.len() - 1, if word.ends_with('0') { "1" } else { "0" });
+    cluster.restart_with(4, &format!("{}{digit}", &word[..secret_at]));
+    is_refused(&mut cluster, 4, "the cluster knows no such join token");
+    // Without a token, the machine neither forms a cluster nor joins one.
+    cluster.restart(4);
+    is_refused(&mut cluster, 4, "start it with a token of `oarlock members add`");
+    assert_eq!(roles(&cluster).len(), 3);
+    let log = cluster.log(4);
+    assert!(!log.contains(&word[word.len() - 32..]), "the secret is in the log");
+    // A good token lets it in with the directory as it is.
+    let good = invite(&cluster, "{}");
+    cluster.restart_with(4, &good.text("join_token"));
+    cluster.wait_ready(4);
+    assert!(roles(&cluster).contains(&(good.number("node_id"), false)));
+}
+
+#[test]
+fn a_machine_that_leads_the_others_astray_is_not_let_in() {
+    let mut cluster = Cluster::start();
+    let token = invite(&cluster, "{}").text("join_token");
+    assert_eq!(cluster.one_more(4), 4);
+    let right = std::fs::read_to_string(cluster.config(4)).expect("a config");
+    let wrong = format!("{right}advertise_peer_address = \"224.0.0.1:80\"\n");
+    std::fs::write(cluster.config(4), wrong).expect("a config");
+    cluster.restart_with(4, &token);
+    is_refused(&mut cluster, 4, "no member can reach it at 224.0.0.1:80");
+    assert_eq!(roles(&cluster).len(), 3);
+    // With its own address the machine joins with the same token.
+    std::fs::write(cluster.config(4), right).expect("a config");
+    cluster.restart_with(4, &token);
+    cluster.wait_ready(4);
+    assert_eq!(roles(&cluster).len(), 4);
+}
+
+#[test]
+fn a_member_is_replaced_in_one_change() {
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(None);
+    let (new, _) = let_in(&mut cluster);
+    let unknown = cluster.insist("POST", &format!("/v1/members/{leader}/replace"), r#"{"with":9}"#);
+    assert_eq!(
+        (unknown.status, unknown.text("type").as_str()),
+        (404, "member-unknown"),
+        "{unknown:?}"
+    );
+    let replaced = cluster.insist(
+        "POST",
+        &format!("/v1/members/{leader}/replace"),
+        &format!(r#"{{"with":{new}}}"#),
+    );
+    assert_eq!(replaced.status, 200, "{replaced:?}");
+    is_refused(&mut cluster, leader, "it was removed from this cluster");
+    let expected: Vec<(u64, bool)> =
+        (1..=new).filter(|id| *id != leader).map(|id| (id, true)).collect();
+    wait_roles(&cluster, &expected);
+    let taken = cluster.acquire("after", r#"{"owner":"me","ttl_ms":60000}"#);
+    assert_eq!(taken.status, 200, "{taken:?}");
+}
+
+/// Stops nodes, and empties their directories as new disks would be.
+fn lose_disks(cluster: &mut Cluster, ids: &[u64]) {
+    for id in ids {
+        cluster.kill(*id);
+        std::fs::remove_dir_all(cluster.data(*id)).expect("emptied");
+    }
+}
+
+/// Replaces member `old`, whose machine lost its disk, by a new one on the same machine with the same
+/// configuration. Returns the id of the new member.
+fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
+    lose_disks(cluster, &[machine]);
+    cluster.restart(machine);
+    assert_ne!(cluster.wait_exit(machine), 0);
+    let log = cluster.log(machine);
+    let advice = "start it with a token of `oarlock members add`";
+    assert!(log.lines().last().is_some_and(|line| line.contains(advice)), "{log}");
+
+    let invitation = invite(cluster, "{}");
+    cluster.restart_with(machine, &invitation.text("join_token"));
+    cluster.wait_ready(machine);
+    let new = invitation.number("node_id");
+    let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
+    // A busy machine may need another try, while the first one is still under way.
+    eventually("the member is replaced", || {
+        (cluster.insist("POST", &path, &with).status == 200).then_some(())
+    });
+    // From now on it needs no token.
+    cluster.kill(machine);
+    cluster.restart(machine);
+    cluster.wait_ready(machine);
+    let answer = cluster.get(machine, "/v1/cluster").expect("an answer");
+    assert_eq!(answer.number("node_id"), new);
+    new
+}
+
+#[test]
+fn a_machine_with_a_fixed_number_is_a_member_again_after_each_loss_of_its_disk() {
+    let mut cluster = Cluster::start();
+    let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
+    assert_eq!(come_back(&mut cluster, 2, 2), 4);
+    assert_eq!(come_back(&mut cluster, 2, 4), 5);
+    assert_eq!(come_back(&mut cluster, 1, 1), 6);
+    assert_eq!(come_back(&mut cluster, 3, 3), 7);
+    // By now no member has an id that the configurations list.
+    assert_eq!(come_back(&mut cluster, 1, 6), 8);
+    wait_roles(&cluster, &[(5, true), (7, true), (8, true)]);
+    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
+    for id in 1..=3 {
+        assert!(!cluster.log(id).contains("lacks members"), "its machines are listed");
+    }
+}
+
+#[test]
+fn machines_that_joined_again_and_lose_their_disks_form_no_second_cluster() {
+    let mut cluster = Cluster::start();
+    for _ in 0..2 {
+        let (id, _) = let_in(&mut cluster);
+        let path = format!("/v1/members/{id}/promote");
+        assert_eq!(cluster.insist("POST", &path, "").status, 200);
+    }
+    (1..=3).for_each(|machine| assert_eq!(come_back(&mut cluster, machine, machine), machine + 5));
+    // Nodes 4 and 5 go on, and know these machines as nodes 6 to 8.
+    lose_disks(&mut cluster, &[1, 2, 3]);
+    (1..=3).for_each(|id| cluster.restart(id));
+    wait_unformed(&cluster, &[1, 2, 3]);
+}
+
+#[test]
+fn a_data_directory_of_another_machine_is_refused() {
+    let mut cluster = Cluster::start();
+    assert_eq!(come_back(&mut cluster, 2, 2), 4);
+    let swap = |cluster: &mut Cluster| {
+        let aside = cluster.dir.path().join("aside");
+        let (two, three) = (cluster.data(2), cluster.data(3));
+        for (from, to) in [(&two, &aside), (&three, &two), (&aside, &three)] {
+            std::fs::rename(from, to).expect("renamed");
+        }
+    };
+    cluster.kill(2);
+    cluster.kill(3);
+    swap(&mut cluster);
+    for (id, why) in [
+        (2, "belongs to node 3, the configuration says node 2"),
+        (3, "belongs to node 4 (it joined with node_id = 2), the configuration says node 3"),
+    ] {
+        cluster.restart(id);
+        assert_ne!(cluster.wait_exit(id), 0);
+        assert!(cluster.log(id).contains(why), "{}", cluster.log(id));
+    }
+    swap(&mut cluster);
+    for id in 2..=3 {
+        cluster.restart(id);
+        cluster.wait_ready(id);
+    }
+}
+
+#[test]
+fn a_machine_that_says_it_is_at_the_address_of_a_living_member_is_not_let_in() {
+    let mut cluster = Cluster::start();
+    let token = invite(&cluster, "{}").text("join_token");
+    // Its configuration is a copy of that of node 2, but for its own addresses.
+    assert_eq!(cluster.one_more(2), 4);
+    cluster.restart_with(4, &token);
+    is_refused(&mut cluster, 4, "node 2 answers there: set node_id = 4");
+    assert_eq!(roles(&cluster).len(), 3);
+}
+
+#[test]
+fn a_removed_machine_is_told_how_to_come_back() {
+    let mut cluster = Cluster::start();
+    let forced = cluster.insist("DELETE", "/v1/members/2?force=true", "");
+    assert_eq!(forced.status, 200, "{forced:?}");
+    is_refused(&mut cluster, 2, "it was removed from this cluster");
+    let token = invite(&cluster, "{}").text("join_token");
+    cluster.restart_with(2, &token);
+    is_refused(&mut cluster, 2, "empty the directory");
+    lose_disks(&mut cluster, &[2]);
+    cluster.restart(2);
+    is_refused(&mut cluster, 2, "start it with a token of `oarlock members add`");
+    cluster.restart_with(2, &token);
+    cluster.wait_ready(2);
+    wait_roles(&cluster, &[(1, true), (3, true), (4, false)]);
+}
+
+/// Waits until these nodes say why they form no cluster.
+fn wait_unformed(cluster: &Cluster, ids: &[u64]) {
+    for id in ids {
+        eventually("it says why no cluster is formed", || {
+            cluster.log(*id).contains("NO CLUSTER IS FORMED").then_some(())
+        });
+        assert!(!cluster.data(*id).join("identity").exists(), "node {id} is part of a cluster");
+    }
+}
+
+#[test]
+fn members_that_lost_their_disks_form_no_second_cluster() {
+    let mut cluster = Cluster::start();
+    for _ in 0..2 {
+        let (id, _) = let_in(&mut cluster);
+        let path = format!("/v1/members/{id}/promote");
+        assert_eq!(cluster.insist("POST", &path, "").status, 200);
+    }
+    let lacks = "lacks members of the cluster";
+    eventually("node 1 warns of its list", || cluster.log(1).contains(lacks).then_some(()));
+    lose_disks(&mut cluster, &[1, 2, 3]);
+    (1..=3).for_each(|id| cluster.restart(id));
+    wait_unformed(&cluster, &[1, 2, 3]);
+    // The others are down when the next ones start: they come back to a second cluster.
+    lose_disks(&mut cluster, &[1, 2, 3]);
+    (4..=5).for_each(|id| cluster.kill(id));
+    (1..=3).for_each(|id| cluster.restart(id));
+    (1..=3).for_each(|id| cluster.wait_ready(id));
+    assert!(cluster.log(2).contains("A NEW CLUSTER BEGINS"), "{}", cluster.log(2));
+    (4..=5).for_each(|id| cluster.restart(id));
+    (1..=3).for_each(|id| is_refused(&mut cluster, id, "an older cluster is back"));
+}
+
+/// Writes the present members into the configurations of these nodes.
+fn list_members(cluster: &Cluster, of: &[u64]) {
+    let members = cluster.insist("GET", "/v1/members", "");
+    let member = |it: &serde_json::Value| {
+        let (id, peer, api) = (&it["id"], &it["peer_address"], &it["api_address"]);
+        format!("{{ id = {id}, peer_address = {peer}, api_address = {api} }}")
+    };
+    let members: Vec<String> =
+        members.body["members"].as_array().expect("members").iter().map(member).collect();
+    for id in of {
+        let text = std::fs::read_to_string(cluster.config(*id)).expect("a config");
+        let list = format!("members = [{}]", members.join(", "));
+        let line = |line: &str| {
+            if line.starts_with("members") { list.clone() } else { line.to_owned() }
+        };
+        let text: Vec<String> = text.lines().map(line).collect();
+        std::fs::write(cluster.config(*id), text.join("\n")).expect("a config");
+    }
+}
+
+#[test]
+fn machines_of_removed_members_form_no_cluster_beside_the_one_that_replaced_them() {
+    let mut cluster = Cluster::start();
+    for old in 1..=3 {
+        let (new, _) = let_in(&mut cluster);
+        let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
+        // A busy machine may need another try, while the first one is still under way.
+        eventually("the member is replaced", || {
+            (cluster.insist("POST", &path, &with).status == 200).then_some(())
+        });
+        is_refused(&mut cluster, old, "it was removed from this cluster");
+    }
+    list_members(&cluster, &[4, 5, 6]);
+    for id in 4..=6 {
+        cluster.kill(id);
+        cluster.restart(id);
+        cluster.wait_ready(id);
+    }
+    lose_disks(&mut cluster, &[1, 2, 3]);
+    (1..=3).for_each(|id| cluster.restart(id));
+    wait_unformed(&cluster, &[1, 2, 3]);
+    // The other machines accept connections, and answer once they are part of a cluster.
+    let wanted = r#"{"owner":"me","ttl_ms":1000}"#;
+    let answer = ask(cluster.api(4), "POST", "/v1/locks/still", wanted, Duration::from_secs(30));
+    assert_eq!(answer.expect("an answer").status, 200);
+}
+
+/// Gives each of these nodes another peer port, in the configuration of the nodes `told`.
+fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
+    let text = std::fs::read_to_string(cluster.config(1)).expect("a config");
+    let peer = |id: u64| {
+        let entry = text.split(&format!("{{ id = {id}, peer_address = \"")).nth(1);
+        entry.and_then(|rest| rest.split('"').next()).expect("its address").to_owned()
+    };
+    let ports = crate::support::cluster::free_ports(moved.len());
+    let changes: Vec<(String, String)> = moved
+        .iter()
+        .zip(ports)
+        .map(|(id, port)| (peer(*id), format!("127.0.0.1:{port}")))
+        .collect();
+    for id in told {
+        let mut text = std::fs::read_to_string(cluster.config(*id)).expect("a config");
+        for (from, to) in &changes {
+            text = text.replace(from, to);
+        }
+        std::fs::write(cluster.config(*id), text).expect("a config");
+    }
+}
+
+/// Waits until the members are listed with the peer addresses of this node's configuration.
+fn wait_moved(cluster: &Cluster, told: u64) {
+    let text = std::fs::read_to_string(cluster.config(told)).expect("a config");
+    eventually("the membership has the new addresses", || {
+        let answer = cluster.insist("GET", "/v1/members", "");
+        let members = answer.body["members"].as_array()?;
+        let is_there = |it: &serde_json::Value| {
+            it["peer_address"].as_str().is_some_and(|address| text.contains(address))
+        };
+        members.iter().all(is_there).then_some(())
+    });
+}
+
+#[test]
+fn a_cluster_whose_nodes_all_moved_serves_again() {
+    let mut cluster = Cluster::start();
+    let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
+    (1..=3).for_each(|id| cluster.kill(id));
+    give_ports(&cluster, &[1, 2, 3], &[1, 2, 3]);
+    (1..=3).for_each(|id| cluster.restart(id));
+    (1..=3).for_each(|id| cluster.wait_ready(id));
+    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
+    wait_moved(&cluster, 1);
+
+    // One node moves, and only its own configuration says so.
+    let moved = cluster.leader(None) % 3 + 1;
+    cluster.kill(moved);
+    give_ports(&cluster, &[moved], &[moved]);
+    cluster.restart(moved);
+    cluster.wait_ready(moved);
+    wait_moved(&cluster, moved);
+    // The others find it by the membership, also after their own restart.
+    for id in (1..=3).filter(|id| *id != moved) {
+        cluster.kill(id);
+        cluster.restart(id);
+        cluster.wait_ready(id);
+    }
+}

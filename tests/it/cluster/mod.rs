@@ -1,0 +1,15 @@
+//! Tests of the cluster itself: crashes, failover, disk loss, membership, backups and upgrades.
+
+mod backups;
+mod clocks;
+mod disk_loss;
+mod failover;
+mod feature_level;
+mod kills;
+mod known_defects;
+mod members;
+mod name_churn;
+mod quorum_loss;
+mod released_data;
+mod rolling_restart;
+pub(crate) mod soak;

@@ -1,0 +1,319 @@
+//! A majority of the nodes is lost for good, and a new cluster begins with what one that is left has.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::Path;
+use std::process::{Command, Output};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::ask;
+use crate::support::requires::{BASH, MOUNTS, ROOT, lacks};
+use crate::support::stop_guard::Stop;
+
+/// Snapshots are taken and segments deleted all the time, so that a node has its state in both.
+const SETTINGS: &str = "snapshot_log_entries = 40\nlog_segment_bytes = 65536";
+
+/// What clients were told of a lock.
+#[derive(Debug, Clone, PartialEq)]
+enum Told {
+    Held {
+        token: u64,
+        lease: String,
+    },
+    Released {
+        token: u64,
+    },
+    /// The answer to the release was lost.
+    Unknown {
+        token: u64,
+    },
+}
+
+type Answers = BTreeMap<String, Told>;
+
+/// Takes one lock after the other, and releases each third one, until the end.
+fn take_locks(
+    client: usize,
+    apis: &[String],
+    answers: &Mutex<Answers>,
+    stop: &AtomicBool,
+    count: &AtomicUsize,
+) {
+    for round in 0.. {
+        if stop.load(Relaxed) {
+            return;
+        }
+        let call = |method, path: &str, body| {
+            let api = &apis[(client + round) % apis.len()];
+            ask(api, method, path, body, Duration::from_secs(5)).ok().filter(|it| it.status == 200)
+        };
+        let name = format!("held/{client}/{round}");
+        let body = r#"{"owner":"me","ttl_ms":3600000}"#;
+        let Some(grant) = call("POST", &format!("/v1/locks/{name}"), body) else { continue };
+        let (token, lease) = (grant.number("token"), grant.text("lease_id"));
+        let note = |told| drop(answers.lock().expect("no panic").insert(name.clone(), told));
+        if round % 3 == 0 {
+            let released = call("DELETE", &format!("/v1/leases/{lease}"), "").is_some();
+            note(if released { Told::Released { token } } else { Told::Unknown { token } });
+        } else {
+            note(Told::Held { token, lease });
+        }
+        count.fetch_add(1, Relaxed);
+    }
+}
+
+/// Loses two of three nodes, one after the other, while clients work. Returns the node that is left,
+/// which did not lead, and what the clients were told.
+fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
+    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let (answers, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
+    let left = std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
+        for client in 0..8 {
+            let (apis, answers, stop, count) = (&apis, &answers, &stop, &count);
+            scope.spawn(move || take_locks(client, apis, answers, stop, count));
+        }
+        let progress = || {
+            let target = count.load(Relaxed) + 200;
+            eventually("clients go on", || (count.load(Relaxed) >= target).then_some(()));
+        };
+        progress();
+        let leader = cluster.leader(None);
+        cluster.kill(leader % 3 + 1);
+        // From here on every answer needs the node that will be left.
+        progress();
+        let leader = cluster.leader(None);
+        cluster.kill(leader);
+        cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader && cluster.runs(*id))
+    });
+    (left.expect("one runs"), answers.into_inner().expect("no panic"))
+}
+
+/// The blocks of commands in "Lost majority" of docs/backup.md.
+fn steps() -> Vec<String> {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
+    let page = fs::read_to_string(page).expect("the page");
+    let section = page.split("\n## ").find(|part| part.starts_with("Lost majority\n"));
+    let blocks = section.expect("a section").split("```sh\n").skip(1);
+    let blocks = blocks.map(|part| part.split("```").next().unwrap_or_default().trim().lines());
+    blocks.map(|lines| lines.map(str::trim).collect::<Vec<_>>().join("\n")).collect()
+}
+
+/// Runs commands of the page on the machine of a node. The test stops and starts the node.
+fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
+    let data = cluster.data(id).display().to_string();
+    let commands = commands
+        .replace("/var/lib/oarlock", &data)
+        .replace("/etc/oarlock/oarlock.toml", &cluster.config(id).display().to_string());
+    let program = env!("CARGO_BIN_EXE_oarlock");
+    let shell = format!("systemctl() {{ :; }}\noarlock() {{ '{program}' \"$@\"; }}\n{commands}");
+    let output = Command::new("bash").args(["-euc", &shell]).output().expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// Leaves only this node in the members of its configuration.
+fn forget_the_others(cluster: &Cluster, id: u64) {
+    let text = fs::read_to_string(cluster.config(id)).expect("a configuration");
+    let lines = text.lines().map(|line| match line.strip_prefix("members = ") {
+        Some(members) => {
+            let own = members.split('{').find(|it| it.contains(&format!("id = {id},")));
+            format!("members = [{{{}", own.expect("it is listed").trim_end_matches([',', ' ', ']']))
+                + "]"
+        }
+        None => line.to_owned(),
+    });
+    let text = lines.map(|line| line + "\n").collect::<String>();
+    fs::write(cluster.config(id), text).expect("written");
+}
+
+#[test]
+fn the_steps_for_a_lost_majority_keep_every_acknowledged_lock_and_repeat_no_token() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::with(SETTINGS);
+    let (left, answers) = lose_majority(&mut cluster);
+    let steps = steps();
+    assert!(steps.len() == 2 && steps[0].starts_with("systemctl stop oarlock\n"), "{steps:?}");
+    assert!(steps[1].ends_with("&&\nsystemctl start oarlock"), "{steps:?}");
+
+    cluster.signal(left, "-TERM");
+    cluster.wait_exit(left);
+    let told = run(&cluster, left, &steps[0]);
+    assert!(told.contains("newest entry: term ") && told.contains(" ago\n"), "{told}");
+    forget_the_others(&cluster, left);
+    run(&cluster, left, &steps[1]);
+    cluster.restart(left);
+    cluster.wait_ready(left);
+
+    let next = cluster.acquire("next", r#"{"owner":"me","ttl_ms":60000}"#).number("token");
+    for (name, told) in &answers {
+        let lock = cluster.insist("GET", &format!("/v1/locks/{name}"), "");
+        let holder = lock.body["holders"][0]["token"].as_u64();
+        let (token, is_right) = match told {
+            Told::Held { token, .. } => (token, holder == Some(*token)),
+            Told::Released { token } => (token, holder.is_none()),
+            Told::Unknown { token } => (token, holder.is_none_or(|it| it == *token)),
+        };
+        assert!(is_right, "{name} was {told:?}, and is {lock:?}");
+        assert!(next > *token, "{name}: {told:?}");
+    }
+    let held = answers.values().find_map(|told| match told {
+        Told::Held { lease, .. } => Some(lease),
+        Told::Released { .. } | Told::Unknown { .. } => None,
+    });
+    let path = format!("/v1/leases/{}", held.expect("one is held"));
+    assert_eq!(cluster.insist("DELETE", &path, "").status, 200, "still its right");
+}
+
+/// Stops node 3, and starts a single-node cluster with its state at its address.
+fn restore_on_node_3(cluster: &mut Cluster, flag: &str) {
+    cluster.kill(3);
+    forget_the_others(cluster, 3);
+    let commands = format!(
+        "mv -T /var/lib/oarlock /var/lib/oarlock.old
+         oarlock restore --from-node /var/lib/oarlock.old --config /etc/oarlock/oarlock.toml {flag}"
+    );
+    run(cluster, 3, &commands);
+    cluster.restart(3);
+    cluster.wait_ready(3);
+}
+
+/// Waits until both old nodes have met the restored cluster, and checks that they still grant locks.
+fn assert_old_cluster_serves(cluster: &Cluster) {
+    for id in [1, 2] {
+        let has_met = || cluster.log(id).contains("belongs to another cluster").then_some(());
+        eventually("the old node meets the restored one", has_met);
+    }
+    eventually("the old cluster grants a lock", || {
+        let body = r#"{"owner":"me","ttl_ms":1000,"wait_ms":2000}"#;
+        let grant = ask(cluster.api(1), "POST", "/v1/locks/old", body, Duration::from_secs(20));
+        grant.ok().filter(|grant| grant.status == 200)
+    });
+}
+
+#[test]
+fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    restore_on_node_3(&mut cluster, "--first-restore");
+    for _ in 0..2 {
+        [1, 2].into_iter().for_each(|id| cluster.restart(id));
+        for id in [1, 2] {
+            assert_eq!(cluster.wait_exit(id), 2);
+            assert!(cluster.log(id).contains("a restore has replaced"), "{}", cluster.log(id));
+        }
+        // The second round has no restored cluster to meet.
+        cluster.kill(3);
+    }
+}
+
+#[test]
+fn drill_does_not_stop_old_nodes_that_return() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    restore_on_node_3(&mut cluster, "--drill");
+    [1, 2].into_iter().for_each(|id| cluster.restart(id));
+    assert_old_cluster_serves(&cluster);
+}
+
+#[test]
+fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
+    if lacks(&[BASH]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    restore_on_node_3(&mut cluster, "--first-restore");
+    assert!(cluster.log(3).contains("treated as a drill"), "{}", cluster.log(3));
+    cluster.kill(1);
+    cluster.restart(1);
+    assert_old_cluster_serves(&cluster);
+}
+
+fn restore(arguments: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.arg("restore").args(arguments).output().expect("it runs")
+}
+
+fn refused(output: &Output) -> String {
+    assert!(!output.status.success(), "it is refused: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn an_unsafe_restore_from_a_node_is_refused_with_what_to_do_instead() {
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
+    let fresh = Cluster::of(1, 0, "");
+    let (data, config) = (cluster.data(3), fresh.config(1));
+    let (data, config) = (data.to_str().expect("text"), config.to_str().expect("text"));
+    let from = ["--from-node", data, "--config", config];
+    let with = |more: &[&str]| restore(&[&from[..], more].concat());
+    let why = refused(&with(&["--first-restore"]));
+    assert!(why.contains("still runs: stop it first"), "{why}");
+    cluster.kill(3);
+    let why = refused(&with(&[]));
+    assert!(why.contains("--first-restore") && why.contains("--token-above"), "{why}");
+    let why = refused(&with(&["--first-restore", "--data-dir", data]));
+    assert!(why.contains(&format!("mv -T {data} {data}.old")), "{why}");
+    let why =
+        refused(&restore(&["--from-node", fresh.dir.path().to_str().expect("text"), "--inspect"]));
+    assert!(why.contains("not the data directory of a node"), "{why}");
+    let config = cluster.config(2);
+    let why = refused(&restore(&[
+        "--from-node",
+        data,
+        "--first-restore",
+        "--config",
+        config.to_str().expect("text"),
+        "--data-dir",
+        "elsewhere",
+    ]));
+    assert!(why.contains("take it out of `members`"), "{why}");
+    assert!(with(&["--first-restore"]).status.success());
+}
+
+/// The old machine may be dead, and its disk mounted elsewhere. The user of the service owns what a
+/// restore by root leaves.
+#[test]
+fn a_disk_mounted_for_reading_alone_will_do_and_its_owner_gets_the_new_directory() {
+    if lacks(&[ROOT, MOUNTS]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
+    // A follower may lack the newest entry.
+    let shown = || cluster.get(1, "/v1/locks/a?consistency=stale").ok();
+    eventually("node 1 has the lock", || shown().filter(|it| it.body["held"] == true));
+    (1..=3).for_each(|id| cluster.kill(id));
+    let old = cluster.data(1);
+    chown(&old, Some(65_534), Some(65_534)).expect("root may");
+    let fresh = Cluster::of(1, 0, "");
+    let script = "mount --bind \"$1\" \"$1\" && mount -o remount,ro,bind \"$1\" && ! touch \"$1/file\" && \
+                  exec \"$2\" restore --from-node \"$1\" --config \"$3\" --first-restore --output json";
+    let output = Command::new("unshare")
+        .args(["--mount", "--", "sh", "-c", script, "sh"])
+        .args([&old, Path::new(env!("CARGO_BIN_EXE_oarlock")), &fresh.config(1)])
+        .output()
+        .expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+    let told: Value = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    assert_eq!((&told["node_id"], &told["locks"]), (&1.into(), &1.into()), "{told}");
+    for file in ["", "LOCK", "restore", "restore/seed.osnap"] {
+        let found = fs::metadata(fresh.data(1).join(file)).expect(file);
+        assert_eq!(found.uid(), 65_534, "{file}");
+    }
+}

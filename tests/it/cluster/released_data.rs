@@ -1,0 +1,463 @@
+//! The current build opens the data that released builds stored. `tests/released` has a recording
+//! of each release: three data directories, a backup, and the responses of its API.
+//!
+//! The recorded nodes know each other by their old addresses, which may be in use on this machine.
+//! The tests therefore open their stores without starting the nodes, and compare the state machine
+//! with the recorded responses. A restore discards the addresses, so the restore tests start real
+//! clusters and query their API.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId};
+use oarlock_core::listing::Listing;
+use oarlock_core::machine::Machine;
+use oarlock_core::outcome::{EndReason, Holder, Outcome};
+use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
+use oarlock_core::search::HistorySearch;
+use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
+use oarlock_service::auth::book::Book;
+use oarlock_service::auth::credential::{Credential, Proof, RECORDS};
+use oarlock_storage::disk::Disk;
+use oarlock_storage::identity::Identity;
+use oarlock_storage::log::{Fatal, LogOptions, LogStore};
+use oarlock_storage::options::Options;
+use oarlock_storage::snapshot::SnapshotFile;
+use oarlock_storage::starts::Starts;
+use oarlock_storage::state_machine::recovery::{self, LogFacts};
+use openraft::{EntryPayload, RaftLogReader};
+use serde_json::{Map, Value, json};
+
+use crate::cluster::backups::{restored, restored_with};
+
+/// Each released commit, with the feature level of its recording.
+const RELEASES: [(&str, u16); 4] = [("7118416", 1), ("4e98346", 4), ("31b3107", 5), ("0a61229", 6)];
+
+/// Recordings from this feature level on contain Redis keys and `features.json`.
+const LEVEL_OF_PAYLOADS: u16 = 3;
+
+/// Recordings from this feature level on contain the file `starts`.
+const LEVEL_OF_INCARNATIONS: u16 = 6;
+
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+
+/// Log segments are preallocated to this size. The recorded segments omit their trailing zeros.
+const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Response fields whose values depend on the time of the request.
+const TIMERS: [&str; 5] = ["held_ms", "renewed_ms_ago", "remaining_ms", "waiting_ms", "ends_in_ms"];
+
+/// Response fields that a restore changes on purpose, and `why`, whose text is not stable.
+const NOT_RESTORED: [&str; 3] = ["token_ceiling", "revision", "why"];
+
+fn recordings_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
+}
+
+/// The directory of one release in `tests/released`.
+struct Recording {
+    commit: &'static str,
+    level: u16,
+}
+
+impl Recording {
+    fn all() -> impl Iterator<Item = Self> {
+        RELEASES.into_iter().map(|(commit, level)| Self { commit, level })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        recordings_dir().join(self.commit).join(name)
+    }
+
+    fn response(&self, file: &str) -> Value {
+        let text = fs::read_to_string(self.path(file)).expect("a recorded response");
+        serde_json::from_str(&text).expect("JSON")
+    }
+
+    /// Returns the recorded list of locks, without the [`TIMERS`].
+    fn locks(&self) -> Value {
+        let mut locks = self.response("locks.json")["locks"].take();
+        for lock in locks.as_array_mut().expect("a list of locks") {
+            for list in ["holders", "waiters"] {
+                for client in lock[list].as_array_mut().expect("a list of clients") {
+                    let fields = client.as_object_mut().expect("an object");
+                    fields.retain(|name, _| !TIMERS.contains(&name.as_str()));
+                }
+            }
+        }
+        locks
+    }
+
+    /// Returns a writable copy of a node's data directory.
+    fn copy_node(&self, node: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        copy_dir(&self.path(node), dir.path());
+        dir
+    }
+}
+
+/// Copies a directory tree, and extends each log segment to its original size.
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a recorded directory") {
+        let path = entry.expect("an entry").path();
+        let copy = to.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy_dir(&path, &copy);
+            continue;
+        }
+        fs::copy(&path, &copy).expect("a copy");
+        if copy.extension().is_some_and(|it| it == "seg") {
+            let segment = fs::File::options().write(true).open(&copy).expect("the segment");
+            segment.set_len(SEGMENT_BYTES).expect("the segment is extended");
+        }
+    }
+}
+
+/// The state and the log of a recorded node, as the current build reads them.
+struct NodeData {
+    /// The state machine that was loaded from the state store.
+    stored: Machine,
+    /// The index of the last log entry that `stored` includes.
+    applied: u64,
+    /// The entries that carry commands, with their indexes.
+    log: Vec<(u64, Entry)>,
+}
+
+impl NodeData {
+    async fn open(recording: &Recording, node: &str) -> Self {
+        let dir = recording.copy_node(node);
+        let identity = Identity::load(dir.path()).expect("readable").expect("an identity");
+        let fatal: Fatal = Arc::new(|why| panic!("{why}"));
+        let files = Disk::open(&dir.path().join("log")).expect("the log directory");
+        let observe = Box::new(|_, _| {});
+        let options = LogOptions::default();
+        let log = LogStore::open(Arc::new(files), options, observe, Arc::clone(&fatal));
+        let mut log = log.expect("the log opens");
+        let last_purged = log.bounds().1;
+        let options = Options::new(dir.path().to_owned(), identity.cluster_id);
+        let snapshots = recovery::open_snapshots(&options, last_purged).expect("snapshots open");
+        let facts = LogFacts { has: &|id| log.has(id), last_purged };
+        let (_, handle) =
+            recovery::open(&options, snapshots, &facts, fatal).expect("a state opens");
+        assert!(!handle.was_rebuilt(), "the state store opens without a rebuild");
+        let (stored, applied) = handle.with_position(|machine, position| {
+            (machine.clone(), position.last_log_id.expect("something was applied").index)
+        });
+        let entries = log.try_get_log_entries(0..).await.expect("the log is readable");
+        let commands = entries.into_iter().filter_map(|entry| match entry.payload {
+            EntryPayload::Normal(proposal) => Some((entry.log_id.index, Entry::clone(&proposal.0))),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        let log = commands.collect();
+        handle.close(Duration::MAX);
+        Self { stored, applied, log }
+    }
+
+    /// Applies the log entries whose indexes are in `range`.
+    fn apply(&self, machine: &mut Machine, range: impl std::ops::RangeBounds<u64>) {
+        for (index, entry) in self.log.iter().filter(|(index, _)| range.contains(index)) {
+            let applied = machine.apply(entry);
+            assert!(applied.is_ok(), "entry {index} is rejected: {applied:?}");
+        }
+    }
+}
+
+fn rfc3339(wall_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms)).to_string()
+}
+
+fn metadata_json(metadata: &Metadata) -> Value {
+    let entries = metadata.entries().map(|(key, value)| (key.to_owned(), json!(value)));
+    entries.collect::<Map<_, _>>().into()
+}
+
+/// Adds the API's fields for a lock mode to a JSON object.
+fn with_mode(mode: Mode, mut object: Value) -> Value {
+    object["mode"] = match mode {
+        Mode::Exclusive => json!("exclusive"),
+        Mode::Shared => json!("shared"),
+        Mode::Permits(permits) => {
+            object["permits"] = json!(permits.count());
+            object["limit"] = json!(permits.limit());
+            json!("permits")
+        }
+    };
+    object
+}
+
+fn holder_json(holder: &Holder) -> Value {
+    let object = json!({
+        "owner": holder.owner.as_str(),
+        "token": holder.token.0,
+        "since": rfc3339(holder.since_wall_ms),
+        "in_session": holder.in_session,
+        "metadata": metadata_json(&holder.metadata),
+    });
+    with_mode(holder.mode, object)
+}
+
+fn waiter_json(waiter: &WaiterView) -> Value {
+    let object = json!({
+        "owner": waiter.owner.as_str(),
+        "position": waiter.position,
+        "attached": waiter.attached,
+        "metadata": metadata_json(&waiter.metadata),
+    });
+    with_mode(waiter.mode, object)
+}
+
+fn lock_json(view: &LockView) -> Value {
+    json!({
+        "lock": view.name.as_str(),
+        "held": view.holder_count > 0,
+        "holders": view.holders.iter().map(holder_json).collect::<Vec<_>>(),
+        "holder_count": view.holder_count,
+        "waiters": view.waiters.iter().map(waiter_json).collect::<Vec<_>>(),
+        "queue_length": view.queue_length,
+        "last_token": view.last_token.map(|token| token.0),
+        "token_ceiling": view.token_ceiling.0,
+        "revision": view.revision.map(|revision| revision.0),
+    })
+}
+
+fn past_grant_json(grant: &PastGrant) -> Value {
+    let end = grant.end.as_ref().expect("the grant has ended");
+    assert_eq!(end.how, EndReason::Released);
+    let object = json!({
+        "lock": grant.name.as_str(),
+        "token": grant.token.0,
+        "owner": grant.owner.as_str(),
+        "metadata": metadata_json(&grant.metadata),
+        "since": rfc3339(grant.granted_wall_ms),
+        "until": rfc3339(end.wall_ms),
+        "waited_ms": grant.waited_ms,
+        "held_ms": grant.held_ms,
+        "how": "released",
+    });
+    with_mode(grant.mode, object)
+}
+
+fn access_token_json(credential: &Credential) -> Value {
+    let mut object = json!(credential.quotas);
+    object["token_id"] = json!(credential.id);
+    object["name"] = json!(credential.name);
+    object["certificate"] = json!(credential.proof == Proof::Certificate);
+    object["rights"] = credential.rights.iter().map(ToString::to_string).collect();
+    object["expires_in_ms"] = Value::Null;
+    object
+}
+
+/// Compares a state machine with the responses that the released build gave for the same state.
+fn assert_matches_recording(machine: &Machine, recording: &Recording) {
+    let commit = recording.commit;
+    assert_eq!(machine.check(), Ok(()), "{commit}");
+    assert_eq!(machine.level(), recording.level, "{commit}");
+
+    let page = machine.list_locks(&mut Listing::new("", None, 1_000), usize::MAX);
+    let locks = page.break_value().expect("a complete page").locks;
+    assert_eq!(locks.iter().map(lock_json).collect::<Value>(), recording.locks(), "{commit}");
+
+    let value = recording.response("value.json");
+    let name = LockName::new(value["lock"].as_str().expect("a name")).expect("a lock");
+    let info = machine.value(&name).expect("the value of the lock");
+    let is_current = machine.fence(&name, info.token).is_ok();
+    let actual = json!({
+        "lock": name.as_str(), "value": info.value.as_str(), "token": info.token.0,
+        "owner": info.owner.as_str(), "written": rfc3339(info.written_wall_ms),
+        "revision": info.revision.0, "current": is_current,
+    });
+    assert_eq!(actual, value, "{commit}");
+
+    let history = recording.response("history.json");
+    let name = LockName::new(history["lock"].as_str().expect("a name")).expect("a lock");
+    let page = machine.search_history(&mut HistorySearch::new(name, None, 1_000), usize::MAX);
+    let grants = page.break_value().expect("a complete page").grants;
+    let grants: Value = grants.iter().map(past_grant_json).collect();
+    assert_eq!(grants, history["grants"], "{commit}");
+
+    let session = recording.response("session.json");
+    let id = session["session_id"].as_str().expect("an id");
+    let id = SessionId(u128::from_str_radix(id, 16).expect("hexadecimal digits"));
+    let SessionView::Open(open) = machine.session(id) else { panic!("{commit}: no open session") };
+    let actual = json!([open.owner.as_str(), open.ttl_ms, open.lease_count]);
+    assert_eq!(actual, json!([session["owner"], session["ttl_ms"], session["leases"]]), "{commit}");
+
+    let records = machine.cluster_records(RECORDS);
+    let credentials = Book::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
+    let tokens: Value = credentials.all().map(|it| access_token_json(it)).collect();
+    assert_eq!(tokens, recording.response("tokens.json")["tokens"], "{commit}");
+
+    if recording.level >= LEVEL_OF_PAYLOADS {
+        // The HTTP API does not show payloads, so these values repeat those of `record.py`. The
+        // leading `s` is the type tag of a Redis string.
+        assert_payload(machine, "redis/0/binary", b"s\x00\xff\r\n");
+        assert_payload(machine, "redis/0/expiring", b"sworker-7");
+    }
+}
+
+fn assert_payload(machine: &Machine, lock: &str, expected: &[u8]) {
+    let name = LockName::new(lock).expect("a lock");
+    let keys = machine.keys(std::iter::once(&name), machine.now());
+    let KeyView::Held { payload, .. } = &keys[0] else { panic!("{lock} has no payload: {keys:?}") };
+    assert_eq!(payload.as_bytes(), expected, "{lock}");
+}
+
+/// Asserts that the response of a restored cluster has every field of the recorded response, with
+/// the same value. The current build may add fields. `at` locates the value in failure messages.
+fn assert_restored(actual: &Value, recorded: &Value, at: &str) {
+    match (actual, recorded) {
+        (Value::Object(actual), Value::Object(recorded)) => {
+            for (name, recorded) in recorded {
+                let at = format!("{at}.{name}");
+                let actual = actual.get(name).unwrap_or_else(|| panic!("{at} is missing"));
+                if TIMERS.contains(&name.as_str()) {
+                    // Null means "no expiry", which a restore must preserve.
+                    assert_eq!(actual.is_null(), recorded.is_null(), "{at}");
+                } else if !NOT_RESTORED.contains(&name.as_str()) {
+                    assert_restored(actual, recorded, &at);
+                }
+            }
+        }
+        (Value::Array(actual), Value::Array(recorded)) if actual.len() == recorded.len() => {
+            for (index, (actual, recorded)) in actual.iter().zip(recorded).enumerate() {
+                assert_restored(actual, recorded, &format!("{at}[{index}]"));
+            }
+        }
+        _ => assert_eq!(actual, recorded, "{at}"),
+    }
+}
+
+/// Runs `oarlock restore` with `source` as its arguments, starts the new cluster, and compares its
+/// responses with the recorded ones.
+fn assert_restores(recording: &Recording, source: &[&str]) {
+    let (cluster, token_floor) = restored(&[source, &["--first-restore"]].concat());
+    let mut responses = Map::new();
+    if recording.level >= LEVEL_OF_PAYLOADS {
+        responses = serde_json::from_value(recording.response("features.json")).expect("an object");
+    }
+    responses.insert("/v1/locks".to_owned(), recording.response("locks.json"));
+    for (path, recorded) in &responses {
+        let actual = cluster.insist("GET", path, "").body;
+        assert_restored(&actual, recorded, &format!("{} {source:?}: {path} ", recording.commit));
+    }
+    let grant = cluster.acquire("new", r#"{"owner":"upgraded","ttl_ms":60000}"#);
+    assert!(grant.number("token") > token_floor, "{grant:?}");
+}
+
+fn acquire(lease_id: u128, name: &str) -> Command {
+    Command::Acquire(Acquire {
+        lease_id: LeaseId(lease_id),
+        name: LockName::new(name).expect("a name"),
+        owner: Owner::new("upgraded").expect("an owner"),
+        mode: Mode::Exclusive,
+        term: LeaseTerm::Ttl(Ttl::new(60_000).expect("a TTL")),
+        wait: Wait::NONE,
+        grace: Grace::new(500).expect("a grace"),
+        request_id: None,
+        metadata: Metadata::default(),
+        lock_delay: LockDelay::NONE,
+    })
+}
+
+#[test]
+fn every_recording_is_listed_in_releases() {
+    let entries = fs::read_dir(recordings_dir()).expect("the directory of recordings");
+    let paths = entries.map(|entry| entry.expect("an entry").path());
+    for dir in paths.filter(|path| path.join("backup.oarlock").exists()) {
+        assert!(RELEASES.iter().any(|(commit, _)| dir.ends_with(commit)), "{}", dir.display());
+    }
+}
+
+#[tokio::test]
+async fn released_data_directory_opens_with_recorded_state() {
+    for recording in Recording::all() {
+        for node in NODES {
+            let data = NodeData::open(&recording, node).await;
+            let mut machine = data.stored.clone();
+            data.apply(&mut machine, data.applied + 1..);
+            assert_matches_recording(&machine, &recording);
+
+            // After the upgrade, the cluster applies entries of the latest feature level.
+            let now = machine.now();
+            let commands = vec![(now, acquire(1, "new")), (now, acquire(2, "kept/forever"))];
+            let ceiling = machine.token_ceiling();
+            let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
+            let outcomes = applied.expect("a known level").outcomes;
+            assert!(matches!(&outcomes[0], Outcome::Granted(new) if new.token > ceiling));
+            assert!(matches!(&outcomes[1], Outcome::Rejected(_)), "the lock is held: {outcomes:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn released_log_replays_to_stored_state_and_backup() {
+    for recording in Recording::all() {
+        let commit = recording.commit;
+        for node in NODES {
+            let data = NodeData::open(&recording, node).await;
+            let mut machine = Machine::new();
+            data.apply(&mut machine, ..=data.applied);
+            assert!(machine.rows().eq(data.stored.rows()), "{commit}: the state of {node} differs");
+        }
+
+        let file = fs::File::open(recording.path("backup.oarlock")).expect("the backup");
+        let backup = SnapshotFile::of_any_cluster(Arc::new(file)).expect("the backup opens");
+        let last_index = backup.meta().last_log_id.expect("a log position").index;
+        let rows = backup.rows().expect("rows").map(|row| row.expect("a row"));
+        // A snapshot sorts its rows by their encoded bytes, and the state machine by their keys.
+        let rows: BTreeMap<_, _> = rows.collect();
+        let mut machine = Machine::new();
+        NodeData::open(&recording, "node1").await.apply(&mut machine, ..=last_index);
+        assert!(machine.rows().eq(rows), "{commit}: the state of the backup differs");
+    }
+}
+
+#[test]
+fn released_incarnation_counter_continues() {
+    for recording in Recording::all() {
+        // `record.py` restarts node 3 once. Older releases did not count incarnations.
+        let counts = if recording.level >= LEVEL_OF_INCARNATIONS { [1, 1, 2] } else { [0; 3] };
+        for (node, count) in NODES.into_iter().zip(counts) {
+            let dir = recording.copy_node(node);
+            let files = Disk::open(dir.path()).expect("the data directory");
+            let starts = Starts::begin(&files, 7).expect("the file `starts` opens");
+            assert_eq!(starts.newest().number, count + 1, "{node} of {}", recording.commit);
+        }
+    }
+}
+
+#[test]
+fn released_backup_restores_recorded_state() {
+    for recording in Recording::all() {
+        assert_restores(&recording, &[&recording.path("backup.oarlock").display().to_string()]);
+    }
+}
+
+#[test]
+fn released_data_directory_restores_recorded_state() {
+    for recording in Recording::all() {
+        for node in NODES {
+            let dir = recording.copy_node(node);
+            assert_restores(&recording, &["--from-node", &dir.path().display().to_string()]);
+        }
+    }
+}
+
+#[test]
+fn released_backup_keeps_access_tokens_with_keep_access() {
+    let ids = |tokens: &Value| -> Vec<Value> {
+        tokens.as_array().expect("a list").iter().map(|it| it["token_id"].clone()).collect()
+    };
+    for recording in Recording::all() {
+        let backup = recording.path("backup.oarlock").display().to_string();
+        let (cluster, output) = restored_with(&[&backup, "--first-restore", "--keep-access"]);
+        assert_eq!(ids(&output["credentials"]), ids(&recording.response("tokens.json")["tokens"]));
+        assert_eq!(cluster.insist("GET", "/v1/locks/kept/forever", "").status, 401);
+    }
+}

@@ -1,0 +1,334 @@
+//! What happens to a cluster in a year, in a minute: planned restarts, full disks, a dead machine, a lost majority and
+//! rotations of the audit; in `dates`, tokens and certificates that run out, and a restore. The logs have no error without a
+//! fault and tell each event once, and Prometheus fires the right alerts.
+
+mod dates;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::support::cluster::{Cluster, PATIENCE, eventually, free_ports};
+use crate::support::http::ask;
+use crate::support::prometheus::{self, Scrape, State, scrape};
+use crate::support::requires::{MOUNTS, PROMTOOL, lacks};
+use crate::support::small_disks::SmallDisks;
+use crate::support::stop_guard::Stop;
+
+/// How many minutes it takes; one round without it.
+const MINUTES: &str = "OARLOCK_YEAR_MINUTES";
+
+const SETTINGS: &str =
+    "log_segment_bytes = 65536\nreserve_bytes = 8388608\nsnapshot_log_entries = 2000";
+const DISK_MIB: u32 = 64;
+/// Small enough that each round rotates the audit file.
+const AUDIT_BYTES_MAX: u64 = 65_536;
+
+/// The alerts that fire in this year.
+pub(crate) const ALERTS: &[&str] = &[
+    "OarlockDiskFull",
+    "OarlockLeaderDiskFull",
+    "OarlockLockedOut",
+    "OarlockNoLeader",
+    "OarlockNodeDown",
+    "OarlockNotReady",
+    "OarlockRedisUnavailable",
+    "OarlockServerErrors",
+    "OarlockTokenRunsOut",
+    "OarlockTokenRunsOutSoon",
+    "OarlockCertificateRunsOut",
+];
+
+fn oarlock(arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_oarlock")).args(arguments).output().expect("it runs")
+}
+
+fn audit_file(cluster: &Cluster, id: u64) -> PathBuf {
+    cluster.dir.path().join(format!("audit{id}.log"))
+}
+
+/// The begin and the end of an event in the log. One follows the other until the node starts again.
+fn pairs() -> Vec<(String, String)> {
+    let of_node = |id| (format!("node {id} is lost"), format!("node {id} is back"));
+    let mut pairs: Vec<_> = (1..=3).map(of_node).collect();
+    pairs.push(("the disk is nearly full".to_owned(), "the disk has room again".to_owned()));
+    let majority = "a leader with a majority is in reach again";
+    pairs.push(("no leader with a majority is in reach".to_owned(), majority.to_owned()));
+    pairs
+}
+
+struct Year {
+    cluster: Cluster,
+    disks: SmallDisks,
+    redis: Vec<String>,
+    /// How often a node has said something, when it was last asked about.
+    heard: BTreeMap<(u64, String), usize>,
+    states: Vec<State>,
+}
+
+impl Year {
+    fn begin() -> Self {
+        let mut cluster = Cluster::configured(0, SETTINGS);
+        let redis: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        for (id, address) in (1..).zip(&redis) {
+            let config = fs::read_to_string(cluster.config(id)).expect("a config");
+            let audit = audit_file(&cluster, id);
+            let config = format!(
+                "{config}redis_address = \"{address}\"\naudit_file = \"{}\"\naudit_bytes_max = {AUDIT_BYTES_MAX}\n",
+                audit.display()
+            );
+            fs::write(cluster.config(id), config).expect("a config");
+        }
+        let dirs: Vec<_> = (1..=3).map(|id| cluster.data(id)).collect();
+        let disks = SmallDisks::mount(&dirs, DISK_MIB);
+        cluster.inside = Some(disks.namespace());
+        (1..=3).for_each(|id| cluster.restart(id));
+        (1..=3).for_each(|id| cluster.wait_ready(id));
+        Self { cluster, disks, redis, heard: BTreeMap::new(), states: Vec::new() }
+    }
+
+    /// Waits until the node says this once more than before.
+    fn says(&mut self, id: u64, text: &str) {
+        let heard = self.heard.entry((id, text.to_owned())).or_default();
+        *heard = eventually(&format!("node {id} says: {text}"), || {
+            let count = self.cluster.log(id).matches(text).count();
+            (count > *heard).then_some(count)
+        });
+    }
+
+    /// Records a state that lasts while `work` is done.
+    fn record(&mut self, name: &'static str, fires: &'static [&'static str], work: impl Fn(&Self)) {
+        // While leadership moves, a node is not ready for a moment. That is no state that lasts.
+        let may_differ = fires.contains(&"OarlockNotReady");
+        let lasts = |moment: &Scrape| {
+            let mut ready =
+                moment.iter().filter(|(series, _)| series.starts_with("oarlock_ready{"));
+            may_differ || ready.all(|(_, value)| *value > 0.5)
+        };
+        let leader = |moment: &Scrape| {
+            let mut all = moment.iter().filter(|(it, _)| it.starts_with("oarlock_is_leader{"));
+            all.find(|(_, value)| **value > 0.5).map(|(series, _)| series.clone())
+        };
+        let (begins, goes_on) = eventually(&format!("this lasts: {name}"), || {
+            let begins = scrape(&self.cluster);
+            work(self);
+            let goes_on = scrape(&self.cluster);
+            let has_one_leader = leader(&begins).is_some() && leader(&begins) == leader(&goes_on);
+            let is_steady = lasts(&begins) && lasts(&goes_on) && (may_differ || has_one_leader);
+            is_steady.then_some((begins, goes_on))
+        });
+        self.states.push(State { name, begins, goes_on, minutes: 20, fires });
+    }
+
+    /// Asks for a lock that no client has asked for.
+    fn try_lock(&self, id: u64) -> u16 {
+        static TRIED: AtomicU32 = AtomicU32::new(0);
+        let path = format!("/v1/locks/tried/{}", TRIED.fetch_add(1, Ordering::Relaxed));
+        let body = r#"{"owner":"me","ttl_ms":1000}"#;
+        let answer = ask(self.cluster.api(id), "POST", &path, body, PATIENCE);
+        answer.expect("an answer").status
+    }
+
+    /// Stops and starts each node, while clients work.
+    fn planned_restarts(&mut self) {
+        let apis: Vec<String> = self.cluster.nodes.iter().map(|node| node.api.clone()).collect();
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            for client in 0..4 {
+                let (apis, is_over) = (&apis, &is_over);
+                scope.spawn(move || {
+                    for turn in 0.. {
+                        if is_over.load(Ordering::Relaxed) {
+                            return;
+                        }
+                        let path = format!("/v1/locks/work/{client}-{turn}");
+                        let body = r#"{"owner":"work","ttl_ms":500}"#;
+                        let _node_may_be_down = ask(
+                            &apis[(client + turn) % 3],
+                            "POST",
+                            &path,
+                            body,
+                            Duration::from_secs(5),
+                        );
+                    }
+                });
+            }
+            let _stop_guard = Stop(&is_over);
+            for id in 1..=3 {
+                let leads = self.cluster.leader(None) == id;
+                self.cluster.signal(id, "-TERM");
+                assert_eq!(self.cluster.wait_exit(id), 0, "{}", self.cluster.log(id));
+                self.says(id, "stopping");
+                if leads {
+                    self.says(id, "this node hands leadership over: it stops");
+                }
+                self.cluster.restart(id);
+                self.cluster.wait_ready(id);
+            }
+        });
+    }
+
+    /// Fills the disk of the leader, and then those of the others.
+    fn full_disks(&mut self) {
+        let leader = self.cluster.leader(None);
+        self.disks.fill(&self.cluster.data(leader));
+        self.says(leader, "the disk is nearly full");
+        self.says(leader, "this node hands leadership over: its disk is nearly full");
+        let next = self.cluster.leader(Some(leader));
+        self.cluster.wait_ready(leader);
+        self.record("one disk is full", &["OarlockDiskFull"], |year| {
+            assert_eq!(year.try_lock(next), 200, "the others have room");
+        });
+        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        for id in &others {
+            self.disks.fill(&self.cluster.data(*id));
+            self.says(*id, "the disk is nearly full");
+        }
+        eventually("no node grants a lock", || {
+            (1..=3).all(|id| self.try_lock(id) == 503).then_some(())
+        });
+        let fires = &["OarlockDiskFull", "OarlockLeaderDiskFull", "OarlockServerErrors"];
+        self.record("all disks are full", fires, |year| assert_eq!(year.try_lock(next), 503));
+        for id in 1..=3 {
+            self.refuses_to_grant(id, true);
+        }
+        for id in 1..=3 {
+            self.disks.clear(&self.cluster.data(id));
+            self.says(id, "the disk has room again");
+        }
+        assert_eq!(self.cluster.acquire("after", r#"{"owner":"me","ttl_ms":1000}"#).status, 200);
+        self.refuses_to_grant(leader, false);
+    }
+
+    /// Waits until `status` and `doctor` at this node say that the disk of the leader is full, or that all is well.
+    fn refuses_to_grant(&self, id: u64, refuses: bool) {
+        for command in ["status", "doctor"] {
+            eventually(&format!("{command} at node {id} fails: {refuses}"), || {
+                let done = oarlock(&[command, "--endpoint", self.cluster.api(id)]);
+                let shown = String::from_utf8_lossy(&done.stdout);
+                let names_disk = shown.contains("the disk of the leader is nearly full");
+                (done.status.code() == Some(refuses.into()) && names_disk == refuses).then_some(())
+            });
+        }
+    }
+
+    /// Writes until each node has deleted old lines, and verifies those that are left as one chain.
+    fn audit_rotations(&self) {
+        for id in 1..=3 {
+            let file = audit_file(&self.cluster, id).display().to_string();
+            let summary = eventually("old lines are deleted", || {
+                (0..20).for_each(|_| _ = self.try_lock(id));
+                // The node may be in the middle of a line.
+                let verified = oarlock(&["audit", "verify", &file, "--output", "json"]);
+                let summary: serde_json::Value = serde_json::from_slice(&verified.stdout).ok()?;
+                (summary["first_line"].as_u64()? > 1).then_some(summary)
+            });
+            let line = |name: &str| summary[name].as_u64().expect("a number");
+            let kept = line("last_line") - line("first_line");
+            assert!((50..1_000).contains(&kept), "several files within their bound: {summary}");
+        }
+    }
+
+    /// Loses one machine, and then also the one that is left beside the leader.
+    fn dead_machines(&mut self) {
+        let leader = self.cluster.leader(None);
+        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        let lost = format!("node {} is lost", others[0]);
+        self.cluster.kill(others[0]);
+        self.says(leader, &lost);
+        self.record("a machine is dead", &["OarlockNodeDown"], |year| {
+            assert_eq!(year.try_lock(leader), 200, "the others are a majority");
+        });
+        self.cluster.kill(others[1]);
+        self.says(leader, "no leader with a majority is in reach");
+        eventually("the leader is not ready", || {
+            (self.cluster.get(leader, "/readyz").ok()?.status == 503).then_some(())
+        });
+        let fires = &[
+            "OarlockNoLeader",
+            "OarlockNodeDown",
+            "OarlockNotReady",
+            "OarlockRedisUnavailable",
+            "OarlockServerErrors",
+        ];
+        self.record("the leader has lost its majority", fires, |year| {
+            assert!(year.try_lock(leader) >= 500);
+            // A command that the leader had sent to the others already has an unknown outcome.
+            eventually("the leader refuses commands of Redis", || {
+                let mut redis = TcpStream::connect(&year.redis[leader as usize - 1]).ok()?;
+                redis.write_all(b"SET tried me NX PX 1000\r\n").ok()?;
+                let mut reply = [0; 8];
+                redis.read_exact(&mut reply).ok()?;
+                (&reply == b"-LOADING").then_some(())
+            });
+        });
+        let members = oarlock(&["members", "list", "--endpoint", self.cluster.api(leader)]);
+        let said = String::from_utf8_lossy(&members.stderr).into_owned();
+        assert!(said.contains("no leader with a majority"), "{said}");
+        assert!(!String::from_utf8_lossy(&members.stdout).contains("leader"), "{members:?}");
+        for id in &others {
+            self.cluster.restart(*id);
+        }
+        for id in &others {
+            self.cluster.wait_ready(*id);
+        }
+        self.says(leader, "a leader with a majority is in reach again");
+        self.says(leader, &format!("node {} is back", others[0]));
+    }
+
+    /// Compares the log of a node with what happened.
+    fn judge(&self, id: u64) {
+        let log = self.cluster.log(id);
+        let mut begun = BTreeSet::new();
+        let mut leaders = BTreeSet::new();
+        for line in log.lines() {
+            let is_error = line.contains(" ERROR ");
+            assert!(!is_error || line.contains("the disk is nearly full"), "node {id}: {line}");
+            if line.contains("this node is part of a cluster") {
+                (begun, leaders) = (BTreeSet::new(), BTreeSet::new());
+            }
+            if let Some((_, leader)) = line.split_once(" leads: ") {
+                assert!(leaders.insert(leader), "node {id} says twice: {line}");
+            }
+            for (begins, ends) in pairs() {
+                if line.contains(&begins) {
+                    assert!(begun.insert(begins), "node {id} says it again: {line}");
+                } else if line.contains(&ends) {
+                    assert!(begun.remove(&begins), "node {id} says it without need: {line}");
+                }
+            }
+        }
+        assert!(log.contains(" leads: "), "node {id} names no leader:\n{log}");
+    }
+}
+
+#[test]
+fn a_year_has_no_error_without_a_fault_and_each_event_once() {
+    if lacks(&[MOUNTS, PROMTOOL]) {
+        return;
+    }
+    let minutes = std::env::var(MINUTES).map_or(0, |it| it.parse().expect("a number of minutes"));
+    let until = Instant::now() + Duration::from_mins(minutes);
+    let mut year = Year::begin();
+    year.record("nothing is wrong", &[], |year| assert_eq!(year.try_lock(1), 200));
+    let mut fired = BTreeSet::new();
+    for round in 1.. {
+        year.planned_restarts();
+        year.full_disks();
+        year.dead_machines();
+        year.audit_rotations();
+        year.states.extend(dates::states());
+        (1..=3).for_each(|id| year.judge(id));
+        fired.extend(prometheus::check(&std::mem::take(&mut year.states)));
+        eprintln!("round {round} is over");
+        if Instant::now() >= until {
+            break;
+        }
+    }
+    assert_eq!(fired, ALERTS.iter().copied().collect());
+}

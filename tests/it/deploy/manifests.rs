@@ -1,0 +1,399 @@
+//! The files for systemd and Kubernetes are valid and hardened. They agree with each other, with
+//! the compose file, and with what the program accepts.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use oarlock_node::config::Config;
+use serde_json::{Value, json};
+
+use crate::support::cluster::{eventually, free_ports};
+use crate::support::requires::{SYSTEMD, lacks};
+use crate::support::yaml;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The highest exposure that systemd may report, in tenths on a scale of ten. It allows for a
+/// service that needs the network and a directory.
+const EXPOSURE_MAX_TENTHS: &str = "20";
+
+/// A node ends at most this many seconds after it was asked to stop.
+const STOP_S: u64 = 10;
+
+/// The names of all fields that the manifests may use. Kubernetes silently drops unknown fields, so
+/// a new name has to be added here on purpose.
+#[rustfmt::skip]
+const FIELDS: &[&str] = &[
+    "accessModes", "allowPrivilegeEscalation", "annotations", "apiVersion", "args",
+    "automountServiceAccountToken", "capabilities", "clusterIP", "configMap", "configMapRef", "containerPort",
+    "containers", "cpu", "data", "drop", "enableServiceLinks", "env", "envFrom", "failureThreshold", "fieldPath",
+    "fieldRef", "from", "fsGroup", "fsGroupChangePolicy", "httpGet", "image", "ingress", "key", "kind",
+    "labels", "labelSelector", "lifecycle", "limits", "livenessProbe", "matchLabels", "maxSkew", "maxUnavailable",
+    "memory", "metadata", "minReadySeconds", "mountPath", "name", "oarlock.toml", "optional", "ordinals", "path",
+    "periodSeconds", "podManagementPolicy", "namespaceSelector",
+    "podSelector", "policyTypes", "port", "ports", "preStop",
+    "publishNotReadyAddresses", "readOnly", "readOnlyRootFilesystem", "readinessProbe", "replicas",
+    "requests", "resources", "runAsGroup", "runAsNonRoot", "runAsUser", "seccompProfile",
+    "seconds", "secretKeyRef", "securityContext", "selector", "serviceName", "sleep", "spec", "start", "startupProbe", "storage",
+    "targetPort", "template", "terminationGracePeriodSeconds", "timeoutSeconds", "topologyKey",
+    "topologySpreadConstraints", "type", "updateStrategy", "value", "valueFrom", "volumeClaimTemplates",
+    "volumeMounts", "volumes", "whenUnsatisfiable",
+];
+
+const APP: &str = "app.kubernetes.io/name";
+
+fn text(path: &str) -> String {
+    fs::read_to_string(Path::new(ROOT).join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+fn accepted(text: &str, variables: &[(&str, String)]) -> Config {
+    let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
+    Config::parse(text, variables).unwrap_or_else(|errors| panic!("{errors}\n{text}"))
+}
+
+#[test]
+fn the_systemd_unit_is_valid_and_hardened() {
+    if lacks(&[SYSTEMD]) {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let unit = dir.path().join("oarlock.service");
+    let shipped = text("cluster/oarlock.service");
+    // systemd checks that the program exists, and it is not installed here.
+    let program = env!("CARGO_BIN_EXE_oarlock");
+    fs::write(&unit, shipped.replace("/usr/bin/oarlock serve", &format!("{program} serve")))
+        .expect("written");
+    let threshold = format!("--threshold={EXPOSURE_MAX_TENTHS}");
+    for arguments in [&["verify"][..], &["security", "--offline=true", &threshold]] {
+        let output = Command::new("systemd-analyze").args(arguments).arg(&unit).output();
+        let output = output.expect("systemd-analyze of the package systemd is needed");
+        let said = [output.stdout, output.stderr].concat();
+        let said = String::from_utf8_lossy(&said).into_owned();
+        assert!(output.status.success(), "{arguments:?}: {said}");
+        assert!(arguments[0] != "verify" || said.is_empty(), "it is not quite right: {said}");
+    }
+    let line = |name: &str| shipped.lines().find_map(|line| line.strip_prefix(name));
+    // The program accepts the command line, and fails only because the configuration file is
+    // missing.
+    let started = line("ExecStart=/usr/bin/oarlock ").expect("a command");
+    let output = Command::new(program).args(started.split(' ')).output().expect("it runs");
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.code() == Some(2) && said.contains("cannot read /etc/"), "{said}");
+    assert_eq!((line("StateDirectory="), line("Environment=")), (Some("oarlock"), None));
+    assert_eq!((line("Type="), line("TimeoutStartSec=")), (Some("notify"), Some("infinity")));
+    assert!(line("ExecReload=").is_some_and(|it| it.contains("kill -HUP")));
+    let stop_s: u64 = line("TimeoutStopSec=").and_then(|it| it.parse().ok()).expect("seconds");
+    assert!(stop_s >= STOP_S, "a stop takes up to ten seconds");
+    assert_eq!(line("StartLimitIntervalSec="), Some("0"), "a disk may come back after any time");
+}
+
+#[test]
+fn every_configuration_that_ships_is_accepted() {
+    for id in 1..=3 {
+        let config = accepted(&text(&format!("cluster/node{id}.toml")), &[]);
+        assert_eq!(config.node_id, id);
+        let config =
+            accepted(&text("cluster/compose.toml"), &[("OARLOCK_NODE_ID", id.to_string())]);
+        assert_eq!(config.members.len(), 3);
+        let maps = yaml::read("cluster/kubernetes/configmap.yaml");
+        let shown = maps[0]["data"]["oarlock.toml"].as_str().expect("a text");
+        let config = accepted(shown, &[("OARLOCK_NODE_ID", id.to_string())]);
+        assert_eq!(config.data_dir, Path::new("/var/lib/oarlock"));
+    }
+    // The services of the compose file have the names that the configuration lists as members.
+    let compose = &yaml::read("docker-compose.yml")[0];
+    let config = accepted(&text("cluster/compose.toml"), &[]);
+    for member in config.members {
+        let service = &compose["services"][format!("node{}", member.id)];
+        assert_eq!(service["environment"]["OARLOCK_NODE_ID"], member.id.to_string());
+        assert_eq!(member.peer_address, format!("node{}:7401", member.id));
+    }
+}
+
+/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `just kubernetes` checks the components.
+fn manifests() -> Vec<Value> {
+    let folder = Path::new(ROOT).join("cluster/kubernetes");
+    let names = fs::read_dir(folder).expect("the folder is there");
+    let names = names.map(|entry| entry.expect("an entry").file_name().into_string());
+    let mut names: Vec<String> = names.map(|name| name.expect("a name")).collect();
+    let is_read = |end: &OsStr| ["json", "yaml", "yml"].iter().any(|known| end == *known);
+    names.retain(|name| Path::new(name).extension().is_some_and(is_read));
+    names.sort();
+    names.iter().flat_map(|name| yaml::read(&format!("cluster/kubernetes/{name}"))).collect()
+}
+
+fn of_kind<'a>(all: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    let found = all.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
+    found.unwrap_or_else(|| panic!("there is no {kind} {name}"))
+}
+
+fn fields_are_known(value: &Value, path: &str) {
+    match value {
+        Value::Object(fields) => {
+            for (name, inner) in fields {
+                let free =
+                    ["labels", "matchLabels", "annotations"].iter().any(|it| path.ends_with(it));
+                let free = free || path == "Service.spec.selector";
+                assert!(free || FIELDS.contains(&name.as_str()), "{path}.{name} is not known");
+                fields_are_known(inner, &format!("{path}.{name}"));
+            }
+        }
+        Value::Array(items) => items.iter().for_each(|item| fields_are_known(item, path)),
+        Value::Null => panic!("{path} says nothing"),
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+}
+
+#[test]
+fn the_manifests_have_known_kinds_and_fields() {
+    let known = [
+        ("ConfigMap", "v1"),
+        ("Service", "v1"),
+        ("StatefulSet", "apps/v1"),
+        ("PodDisruptionBudget", "policy/v1"),
+        ("NetworkPolicy", "networking.k8s.io/v1"),
+    ];
+    let all = manifests();
+    let mut names = BTreeSet::new();
+    for it in &all {
+        let kind = it["kind"].as_str().expect("a kind");
+        assert!(
+            known.iter().any(|(of, version)| *of == kind && it["apiVersion"] == *version),
+            "{it}"
+        );
+        assert!(names.insert((kind, it["metadata"]["name"].to_string())), "{kind} is there twice");
+        fields_are_known(it, kind);
+    }
+    assert_eq!(names.len(), 6, "{names:?}");
+}
+
+#[test]
+fn the_manifests_agree_with_each_other_and_with_the_program() {
+    let all = manifests();
+    let set = of_kind(&all, "StatefulSet", "oarlock");
+    let (pod, labels) =
+        (&set["spec"]["template"]["spec"], &set["spec"]["template"]["metadata"]["labels"]);
+    let container = &pod["containers"][0];
+    let selectors = [
+        &set["spec"]["selector"]["matchLabels"],
+        &of_kind(&all, "Service", "oarlock")["spec"]["selector"],
+        &of_kind(&all, "Service", "oarlock-peers")["spec"]["selector"],
+        &of_kind(&all, "PodDisruptionBudget", "oarlock")["spec"]["selector"]["matchLabels"],
+        &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["podSelector"]["matchLabels"],
+        &pod["topologySpreadConstraints"][0]["labelSelector"]["matchLabels"],
+        &pod["topologySpreadConstraints"][1]["labelSelector"]["matchLabels"],
+    ];
+    for selector in selectors {
+        assert_eq!((selector[APP].as_str(), selector), (Some("oarlock"), labels));
+    }
+    let service = of_kind(&all, "Service", set["spec"]["serviceName"].as_str().expect("a name"));
+    assert_eq!(service["spec"]["clusterIP"], "None", "each pod has a name of its own");
+    assert_eq!(service["spec"]["publishNotReadyAddresses"], true, "also before they are ready");
+
+    // The ports that the program binds, the container exposes, and services and probes name.
+    let config = of_kind(&all, "ConfigMap", "oarlock")["data"]["oarlock.toml"].as_str();
+    let config = accepted(config.expect("a text"), &[]);
+    let shown = container["ports"].as_array().expect("ports");
+    let number = |name: &str| {
+        let port = shown.iter().find(|port| port["name"] == name);
+        port.unwrap_or_else(|| panic!("no port {name}"))["containerPort"].as_u64()
+    };
+    let bound = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    assert_eq!(number("api"), bound(&config.api_address));
+    assert_eq!(number("peers"), bound(&config.peer_address));
+    assert_eq!(number("redis"), bound(&config.redis_address));
+    for name in ["oarlock", "oarlock-peers"] {
+        for port in of_kind(&all, "Service", name)["spec"]["ports"].as_array().expect("ports") {
+            assert_eq!(number(port["targetPort"].as_str().expect("a name")), port["port"].as_u64());
+        }
+    }
+    let described: Value = serde_json::from_str(&text("docs/api/openapi.json")).expect("JSON");
+    for (probe, path) in
+        [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
+    {
+        let asks = &container[probe]["httpGet"];
+        assert_eq!((&asks["path"], &asks["port"]), (&path.into(), &"api".into()));
+        assert!(!described["paths"][path].is_null(), "the program answers {path}");
+    }
+
+    // Pod 1 is node 1, with the name from the list of members.
+    let first = set["spec"]["ordinals"]["start"].as_u64().expect("a number");
+    let count = set["spec"]["replicas"].as_u64().expect("a number");
+    let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
+    assert_eq!(ids, (first..first + count).collect::<Vec<_>>());
+    for member in &config.members {
+        let name = format!("oarlock-{}.oarlock-peers:7401", member.id);
+        assert_eq!(member.peer_address, name);
+    }
+    assert_eq!(container["env"][0]["name"], "OARLOCK_NODE_ID");
+    let from = &container["env"][0]["valueFrom"]["fieldRef"]["fieldPath"];
+    assert_eq!(from, "metadata.labels['apps.kubernetes.io/pod-index']");
+    // A pod that joins has the same addresses, also if the list lacks it. Without a token it starts, too.
+    let variable = |name: &str| {
+        let all = container["env"].as_array().expect("variables");
+        all.iter().find(|it| it["name"] == name).unwrap_or_else(|| panic!("no {name}"))
+    };
+    for member in &config.members {
+        for (name, address) in [
+            ("OARLOCK_ADVERTISE_PEER_ADDRESS", &member.peer_address),
+            ("OARLOCK_ADVERTISE_API_ADDRESS", &member.api_address),
+        ] {
+            let value = variable(name)["value"].as_str().expect("a text");
+            assert_eq!(value.replace("$(OARLOCK_NODE_ID)", &member.id.to_string()), *address);
+        }
+    }
+    assert_eq!(variable("OARLOCK_JOIN_TOKEN")["valueFrom"]["secretKeyRef"]["optional"], true);
+
+    // The volumes are mounted where the configuration expects the data and the command expects the
+    // configuration.
+    let mounted = |path: &str| {
+        let mounts = container["volumeMounts"].as_array().expect("mounts");
+        let mount = mounts.iter().find(|mount| mount["mountPath"] == path);
+        mount.unwrap_or_else(|| panic!("nothing at {path}"))["name"].clone()
+    };
+    let data = config.data_dir.to_str().expect("a path");
+    assert_eq!(mounted(data), set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]);
+    assert_eq!(mounted("/etc/oarlock"), pod["volumes"][0]["name"]);
+    assert_eq!(pod["volumes"][0]["configMap"]["name"], "oarlock");
+    assert_eq!(container["args"][2], "/etc/oarlock/oarlock.toml");
+}
+
+#[test]
+fn kustomize_has_the_same_manifests_and_kubernetes_restarts_no_pod_by_itself() {
+    let all = manifests();
+    let base = &yaml::read("cluster/kubernetes/Kustomization")[0];
+    let files = base["resources"].as_array().expect("files").iter();
+    let read = |name: &Value| format!("cluster/kubernetes/{}", name.as_str().expect("a name"));
+    assert_eq!(files.flat_map(|name| yaml::read(&read(name))).collect::<Vec<_>>(), all);
+    let set = &of_kind(&all, "StatefulSet", "oarlock")["spec"];
+    let settings = &set["template"]["spec"]["containers"][0]["envFrom"][0]["configMapRef"];
+    assert_eq!(
+        *settings,
+        json!({ "name": base["configMapGenerator"][0]["name"], "optional": true })
+    );
+    assert_eq!(set["updateStrategy"], json!({ "type": "OnDelete" }));
+}
+
+#[test]
+fn a_busy_pod_is_not_killed_and_a_stopping_one_serves_until_its_endpoint_is_gone() {
+    let all = manifests();
+    let pod = &of_kind(&all, "StatefulSet", "oarlock")["spec"]["template"]["spec"];
+    let container = &pod["containers"][0];
+    let number = |value: &Value| value.as_u64().unwrap_or_else(|| panic!("{value} is no number"));
+    let pause_s = number(&container["lifecycle"]["preStop"]["sleep"]["seconds"]);
+    let grace_s = number(&pod["terminationGracePeriodSeconds"]);
+    assert!(pause_s >= 5 && grace_s >= pause_s + 2 * STOP_S, "{pause_s} s of {grace_s} s");
+    for (probe, patience_s) in
+        [("startupProbe", 600), ("livenessProbe", 120), ("readinessProbe", 10)]
+    {
+        let probe = &container[probe];
+        // The default is one second, and a busy machine sometimes takes longer to answer.
+        assert!(number(&probe["timeoutSeconds"]) >= 5, "{probe}");
+        let patient_s = number(&probe["periodSeconds"]) * number(&probe["failureThreshold"]);
+        assert!(patient_s >= patience_s, "{probe}");
+    }
+}
+
+#[test]
+fn image_and_user_are_the_same_everywhere() {
+    let all = manifests();
+    let pod = &of_kind(&all, "StatefulSet", "oarlock")["spec"]["template"]["spec"];
+    let image = pod["containers"][0]["image"].as_str().expect("an image");
+    assert_eq!(image, format!("oarlock:{}", env!("CARGO_PKG_VERSION")));
+    let job = &yaml::read("cluster/kubernetes/backup/cronjob.yaml")[0]["spec"]["jobTemplate"];
+    let backup = &job["spec"]["template"]["spec"];
+    assert_eq!(backup["containers"][0]["image"], image);
+    assert_eq!(backup["securityContext"], pod["securityContext"]);
+    let compose = text("docker-compose.yml");
+    assert!(compose.contains(&format!("image: ${{OARLOCK_IMAGE:-{image}}}")), "{compose}");
+    let dockerfile = text("cluster/Dockerfile");
+    assert!(dockerfile.contains(&format!("--tag {image} ")), "{dockerfile}");
+    let user = pod["securityContext"]["runAsUser"].as_u64().expect("a number");
+    assert!(dockerfile.contains(&format!("USER {user}:{user}\n")), "{dockerfile}");
+    assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
+    let inside = &pod["containers"][0]["securityContext"];
+    assert_eq!(
+        (&inside["readOnlyRootFilesystem"], &inside["allowPrivilegeEscalation"]),
+        (&true.into(), &false.into())
+    );
+}
+
+#[test]
+fn the_jobs_of_recipe_and_backup_have_the_label_that_the_policy_asks_of_clients() {
+    let all = manifests();
+    let rules = &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["ingress"];
+    for file in ["docs/recipes/jobs/cronjob.yaml", "cluster/kubernetes/backup/cronjob.yaml"] {
+        let job = &yaml::read(file)[0];
+        let labels = &job["spec"]["jobTemplate"]["spec"]["template"]["metadata"]["labels"];
+        assert_ne!(labels[APP], "oarlock", "{file} would count as a node");
+        let admits = |rule: &Value| {
+            let wanted = rule["from"][0]["podSelector"]["matchLabels"].as_object().expect("labels");
+            let is_open =
+                rule["ports"].as_array().expect("ports").iter().any(|it| it["port"] == "api");
+            is_open && wanted.iter().all(|(label, value)| labels[label] == *value)
+        };
+        assert!(
+            rules.as_array().expect("rules").iter().any(admits),
+            "{file} is not let in by {rules}"
+        );
+    }
+}
+
+/// Where the system gives huge pages to every program, a node would need half as much memory again.
+#[test]
+fn a_node_uses_no_huge_pages_and_leaves_them_to_other_commands() {
+    let setting = |pid: &str| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"))?;
+        Some(line.trim().to_owned())
+    };
+    let usual = setting("self").expect("Linux shows it since 5.0");
+    let port = free_ports(1)[0].to_string();
+    let mut dev = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    dev.args(["dev", "--nodes", "1", "--port-base", &port]).stdout(Stdio::null());
+    let mut dev = dev.stdin(Stdio::null()).spawn().expect("it runs");
+    let pid = dev.id().to_string();
+    let children = format!("/proc/{pid}/task/{pid}/children");
+    eventually("its node has none", || {
+        let node = fs::read_to_string(&children).ok()?;
+        (setting(node.trim())? == "0").then_some(())
+    });
+    assert_eq!(setting(&pid), Some(usual), "only `serve` turns them off");
+    dev.kill().expect("it runs");
+    dev.wait().expect("it ends");
+}
+
+#[test]
+fn the_policy_lets_in_the_nodes_their_clients_and_prometheus() {
+    let all = manifests();
+    let rules = &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["ingress"];
+    let rules: Vec<(Value, Vec<&str>)> = rules
+        .as_array()
+        .expect("rules")
+        .iter()
+        .map(|rule| {
+            let ports = rule["ports"].as_array().expect("ports").iter();
+            let ports = ports.map(|port| port["port"].as_str().expect("a name")).collect();
+            (rule["from"].clone(), ports)
+        })
+        .collect();
+    let pods =
+        |label: &str, value: &str| json!({ "podSelector": { "matchLabels": { label: value } } });
+    let mut prometheus = pods(APP, "prometheus");
+    // Without this selector, the rule would mean the namespace of the nodes, where Prometheus
+    // rarely runs.
+    let monitoring = json!({ "matchLabels": { "kubernetes.io/metadata.name": "monitoring" } });
+    prometheus["namespaceSelector"] = monitoring;
+    let client = pods("oarlock-client", "true");
+    let mut elsewhere = client.clone();
+    elsewhere["namespaceSelector"] = client["podSelector"].clone();
+    let expected = [
+        (json!([pods(APP, "oarlock")]), vec!["peers", "api"]),
+        (json!([client, elsewhere]), vec!["api", "redis"]),
+        (json!([prometheus]), vec!["api"]),
+    ];
+    assert_eq!(rules, expected);
+}

@@ -1,0 +1,66 @@
+//! What `cluster/package/build` puts into the Debian package and the archive. `just package` installs both in clean
+//! containers.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::requires::{DPKG, lacks};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+fn told(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+#[test]
+fn packages_have_all_that_a_node_and_its_users_need() {
+    if lacks(&[DPKG]) {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    // Stands for the program of the test run, which is too large to be packed in a test.
+    let program = dir.path().join("program");
+    let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", env!("CARGO_BIN_EXE_oarlock"));
+    fs::write(&program, script).expect("written");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("its mode is set");
+    let build = Path::new(ROOT).join("cluster/package/build");
+    let paths = told(Command::new(build).arg(&program).arg(dir.path()));
+    let paths: Vec<&Path> = paths.lines().map(Path::new).collect();
+    let [package, archive] = paths[..] else { panic!("a package and an archive: {paths:?}") };
+    let field = |name| told(Command::new("dpkg-deb").arg("--field").arg(package).arg(name));
+    assert_eq!(field("Version").trim(), env!("CARGO_PKG_VERSION"));
+
+    let root = dir.path().join("root");
+    told(Command::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&root));
+    let text = |path: &str| fs::read_to_string(root.join(path)).expect(path);
+    let unit = text("usr/lib/systemd/system/oarlock.service");
+    let started =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/")).expect("a command");
+    let installed = root.join(started.split(' ').next().expect("a path"));
+    assert!(told(Command::new(installed).arg("--version")).starts_with("oarlock "));
+    for script in ["postinst", "prerm", "postrm"] {
+        told(Command::new("sh").arg("-n").arg(root.join("DEBIAN").join(script)));
+    }
+    let completions = [
+        ("usr/share/bash-completion/completions/oarlock", "complete"),
+        ("usr/share/zsh/vendor-completions/_oarlock", "#compdef oarlock"),
+        ("usr/share/fish/vendor_completions.d/oarlock.fish", "complete -c oarlock"),
+        ("usr/share/doc/oarlock/examples/sample.toml", "node_id"),
+    ];
+    for (path, part) in completions {
+        assert!(text(path).contains(part), "{path}");
+    }
+    let page =
+        told(Command::new("gzip").arg("-dc").arg(root.join("usr/share/man/man1/oarlock.1.gz")));
+    assert!(page.contains("oarlock"), "{page}");
+
+    let listed = told(Command::new("tar").arg("-tzf").arg(archive));
+    for file in ["bin/oarlock", "share/man/man1/oarlock.1.gz", "examples/oarlock.service"] {
+        assert!(listed.lines().any(|line| line.ends_with(file)), "{file} in {listed}");
+    }
+}

@@ -1,0 +1,57 @@
+//! When a node reports to systemd that its start is over.
+
+use std::os::unix::net::UnixDatagram;
+
+use crate::support::cluster::{Cluster, PATIENCE};
+
+/// Reads reports up to one with these words. Fails if an earlier one ends the start.
+fn next(systemd: &UnixDatagram, words: &str) -> String {
+    loop {
+        let mut bytes = [0; 1024];
+        let length = match systemd.recv(&mut bytes) {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
+            read => read.unwrap_or_else(|error| panic!("{words}: {error}")),
+        };
+        let report = String::from_utf8_lossy(&bytes[..length]).into_owned();
+        if report.contains(words) {
+            return report;
+        }
+        assert!(!report.contains("READY=1"), "before `{words}`: {report}");
+    }
+}
+
+#[test]
+fn a_start_ends_when_the_node_is_ready_or_has_no_leader_to_wait_for() {
+    let mut cluster = Cluster::configured(0, "");
+    let listen = |cluster: &mut Cluster, name: &str| {
+        let path = cluster.dir.path().join(name);
+        let systemd = UnixDatagram::bind(&path).expect("a socket");
+        systemd.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+        cluster.variables =
+            vec![(1, vec![("NOTIFY_SOCKET".to_owned(), path.display().to_string())])];
+        cluster.restart(1);
+        systemd
+    };
+    let first = listen(&mut cluster, "first");
+    assert!(next(&first, "READY=1").contains("part of a cluster"), "the others start later");
+    (2..=3).for_each(|id| cluster.restart(id));
+    (1..=3).for_each(|id| cluster.wait_ready(id));
+
+    // The others listen and do not answer: a restart of the next host would be no safe step.
+    cluster.kill(1);
+    (2..=3).for_each(|id| cluster.signal(id, "-STOP"));
+    let upgrade = listen(&mut cluster, "upgrade");
+    assert!(!next(&upgrade, "reaches no leader").contains("READY=1"));
+    (2..=3).for_each(|id| cluster.signal(id, "-CONT"));
+    assert!(next(&upgrade, "READY=1").contains("caught up"));
+
+    (1..=3).for_each(|id| cluster.kill(id));
+    let alone = listen(&mut cluster, "alone");
+    assert!(next(&alone, "READY=1").contains("waits for a majority"));
+    let log = cluster.log(1);
+    let (_, since_start) = log.rsplit_once("this node is part of a cluster").expect("a start");
+    assert!(
+        !since_start.contains(" leads: "),
+        "the leader that it remembers is gone: {since_start}"
+    );
+}

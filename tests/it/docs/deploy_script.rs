@@ -1,0 +1,346 @@
+//! The script `docs/recipes/deploy.sh`, run as documented.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::Instant;
+
+use oarlock_jepsen::machine;
+
+use crate::support::cluster::{Cluster, PATIENCE, eventually};
+use crate::support::http::ask;
+use crate::support::requires::{BASH, CURL, JQ, SCRIPT, SIGNALS, lacks};
+use crate::support::shared_cluster::Shared;
+
+/// The number of SIGTERM.
+const SIGTERM: i32 = 15;
+
+const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes/deploy.sh");
+
+/// The deployment script with this node, lock and shell command.
+fn deploy(node: &str, lock: &str, command: &str) -> Command {
+    run_script(Path::new(DEPLOY), node, lock, command)
+}
+
+fn run_script(script: &Path, node: &str, lock: &str, command: &str) -> Command {
+    let mut deploy = Command::new("bash");
+    deploy.arg(script).args([lock, "bash", "-c", command]);
+    deploy.env("OARLOCK_URL", format!("http://{node}")).env("OARLOCK_OWNER", "pipeline");
+    deploy.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    deploy
+}
+
+/// The same with a third of all its times, for tests of a lock that is lost.
+fn deploy_quickly(cluster: &Shared, lock: &str, command: &str) -> Command {
+    let script = fs::read_to_string(DEPLOY).expect("the script");
+    let replaced = |script: String, (time, less): (&str, &str)| {
+        assert!(script.contains(time), "{time} is in the script");
+        script.replace(time, less)
+    };
+    let times = [
+        ("GRACE_S=60\n", "GRACE_S=20\n"),
+        ("SILENT_S=25 UNSURE_S=40 STOP_S=15\n", "SILENT_S=8 UNSURE_S=13 STOP_S=5\n"),
+    ];
+    let path = cluster.dir.path().join("deploy.sh");
+    fs::write(&path, times.into_iter().fold(script, replaced)).expect("written");
+    run_script(&path, cluster.api(1), lock, command)
+}
+
+fn exists(path: &Path) -> Option<()> {
+    path.exists().then_some(())
+}
+
+fn is_held(cluster: &Cluster, lock: &str) -> bool {
+    let path = format!("/v1/locks/{lock}");
+    cluster.insist("GET", &path, "").body["held"].as_bool().expect("a truth value")
+}
+
+/// Reads standard error of the script up to this text, and returns it.
+fn says(process: &mut Child, text: &str) -> String {
+    let mut said = String::new();
+    let mut lines = BufReader::new(process.stderr.as_mut().expect("it is piped"));
+    while !said.contains(text) {
+        let read = lines.read_line(&mut said).expect("a line");
+        assert!(read > 0, "it never says {text:?}: {said}");
+    }
+    said
+}
+
+#[test]
+fn a_second_pipeline_waits_its_turn_and_a_failed_one_releases() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let record = cluster.dir.path().join("record");
+    let go = cluster.dir.path().join("go");
+    let note = |what: &str| format!("echo {what} $OARLOCK_TOKEN >> {}", record.display());
+    let wait_for_go = format!("until [ -e {} ]; do sleep 0.05; done", go.display());
+    let first = format!("{}; {wait_for_go}; {}; exit 3", note("first-begins"), note("first-ends"));
+    let mut first = deploy(cluster.api(1), "pipelines/turns", &first).spawn().expect("it starts");
+    eventually("the first deploys", || {
+        fs::read_to_string(&record).ok().filter(|text| !text.is_empty())
+    });
+    let second = deploy(cluster.api(2), "pipelines/turns", &note("second")).spawn();
+    let mut second = second.expect("it starts");
+    eventually("the second waits", || {
+        (cluster.get(1, "/v1/locks/pipelines/turns").ok()?.number("queue_length") == 1)
+            .then_some(())
+    });
+    fs::write(&go, "").expect("go");
+    assert_eq!(first.wait().expect("it ends").code(), Some(3), "the command's own exit code");
+    assert!(second.wait().expect("it ends").success());
+    let text = fs::read_to_string(&record).expect("a record");
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let [_, first, _, _, _, second] = words[..] else { panic!("{text}") };
+    assert_eq!(text, format!("first-begins {first}\nfirst-ends {first}\nsecond {second}\n"));
+}
+
+#[test]
+fn the_lock_that_is_held_has_the_very_name_that_was_given() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    for name in ["fix#7", "a b?c", "100%", "[x]{y}", "ü/日本", "it's \"quoted\"\\", "a+b&c=d;e"]
+    {
+        let path = name.bytes().fold(String::new(), |mut path, byte| {
+            let _infallible = write!(path, "%{byte:02X}");
+            path
+        });
+        // While it holds the lock, the command reads the standard input of the script.
+        let command = format!("cat; curl --silent http://{}/v1/locks/{path}", cluster.api(1));
+        let mut run = deploy(cluster.api(1), name, &command);
+        let mut run = run.stdin(Stdio::piped()).spawn().expect("it starts");
+        run.stdin.take().expect("it is piped").write_all(b"input ").expect("written");
+        let output = run.wait_with_output().expect("it ends");
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let (input, lock) = text.split_at(text.find('{').unwrap_or_default());
+        let lock: serde_json::Value = serde_json::from_str(lock).unwrap_or_default();
+        assert_eq!(input, "input ", "{output:?}");
+        assert_eq!(
+            (&lock["lock"], &lock["holders"][0]["owner"]),
+            (&name.into(), &"pipeline".into())
+        );
+    }
+    for (lock, why) in [("a/../b", "segment"), ("", "usage")] {
+        let refused = deploy(cluster.api(1), lock, "true").output().expect("it runs");
+        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+        assert!(refused.status.code() == Some(2) && said.contains(why), "{lock}: {refused:?}");
+    }
+}
+
+#[test]
+fn a_signal_reaches_the_command_and_the_lock_is_kept_until_its_children_ended() {
+    if lacks(&[BASH, CURL, JQ, SIGNALS]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let at = |name: &str| cluster.dir.path().join(name);
+    // The child takes time to end, but its shell ends at once.
+    let child = format!(
+        "trap 'touch {0}/ending; until [ -e {0}/go ]; do sleep 0.05; done; exit' TERM HUP; \
+         touch {0}/began; while :; do sleep 0.05; done",
+        cluster.dir.path().display()
+    );
+    fs::write(at("child.sh"), child).expect("written");
+    let command = format!("bash {}; true", at("child.sh").display());
+    for name in ["TERM", "HUP"] {
+        let mut script =
+            deploy(cluster.api(1), "pipelines/kept", &command).spawn().expect("it starts");
+        eventually("the command runs", || exists(&at("began")));
+        machine::signal(script.id(), name).expect("it runs");
+        eventually("the child got the signal", || exists(&at("ending")));
+        says(&mut script, "left behind");
+        assert!(is_held(&cluster, "pipelines/kept"), "the child still runs");
+        fs::write(at("go"), "").expect("go");
+        let status = script.wait().expect("it ends");
+        assert!(status.code().is_some_and(|code| code > 128), "{status:?}");
+        assert!(!is_held(&cluster, "pipelines/kept"));
+        for file in ["began", "ending", "go"] {
+            fs::remove_file(at(file)).expect("removed");
+        }
+    }
+}
+
+#[test]
+fn a_cancelled_wait_ends_at_once_and_leaves_the_queue() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let lease = cluster.acquire("pipelines/busy", r#"{"owner":"first","ttl_ms":600000}"#);
+    let mut script = deploy(cluster.api(1), "pipelines/busy", "true").spawn().expect("it starts");
+    let queue = |length: u64| {
+        let lock = cluster.get(1, "/v1/locks/pipelines/busy").ok()?;
+        (lock.number("queue_length") == length).then_some(())
+    };
+    eventually("the script waits", || queue(1));
+    machine::signal(script.id(), "TERM").expect("it runs");
+    assert_eq!(script.wait().expect("it ends").signal(), Some(SIGTERM));
+    eventually("its place is gone", || queue(0));
+    let release = format!("/v1/leases/{}", lease.text("lease_id"));
+    assert_eq!(cluster.insist("DELETE", &release, "").status, 200);
+    assert!(!is_held(&cluster, "pipelines/busy"), "it was granted to a script that is gone");
+}
+
+#[test]
+fn a_script_that_is_killed_takes_its_command_along_and_keeps_no_output_open() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let began = cluster.dir.path().join("began");
+    let command = format!("touch {}; sleep 600", began.display());
+    let mut script =
+        deploy(cluster.api(1), "pipelines/killed", &command).spawn().expect("it starts");
+    eventually("the command runs", || exists(&began));
+    let killed = Instant::now();
+    script.kill().expect("killed");
+    // The output pipes close when the last process that has them ends: the command, or the process
+    // that renews the lock.
+    let output = script.wait_with_output().expect("it ends");
+    assert!(killed.elapsed() < PATIENCE, "{output:?}");
+}
+
+#[test]
+fn a_lock_that_is_taken_away_stops_the_command() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let began = cluster.dir.path().join("began");
+    let command = format!("touch {}; sleep 600", began.display());
+    let mut script =
+        deploy_quickly(&cluster, "pipelines/forced", &command).spawn().expect("it starts");
+    eventually("the command runs", || exists(&began));
+    assert_eq!(cluster.insist("DELETE", "/v1/locks/pipelines/forced?all=true", "").status, 200);
+    says(&mut script, "the lock pipelines/forced is lost");
+    assert_eq!(script.wait().expect("it ends").code(), Some(128 + SIGTERM));
+}
+
+#[test]
+fn at_a_terminal_the_command_can_ask_and_ctrl_c_reaches_it() {
+    if lacks(&[BASH, CURL, JQ, SIGNALS, SCRIPT]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    // `script` runs the command in a terminal and types its own input there.
+    let asks = r#"read -p "who? " who; echo "hello $who"; read -p "sure? " sure; echo never"#;
+    let at_terminal = format!("bash {DEPLOY} pipelines/asked bash -c '{asks}'");
+    let mut run = Command::new("script")
+        .args(["--quiet", "--return", "--command", &at_terminal, "/dev/null"])
+        .env("OARLOCK_URL", format!("http://{}", cluster.api(1)))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("`script` of util-linux is needed");
+    let mut keys = run.stdin.take().expect("it is piped");
+    let mut screen = run.stdout.take().expect("it is piped");
+    let (mut shown, mut byte) = (String::new(), [0]);
+    for (question, typed) in [("who? ", "you\n"), ("sure? ", "\u{3}")] {
+        while !shown.ends_with(question) {
+            assert_eq!(screen.read(&mut byte).expect("a byte"), 1, "{shown}");
+            shown.push(char::from(byte[0]));
+        }
+        keys.write_all(typed.as_bytes()).expect("typed");
+    }
+    assert_eq!(run.wait().expect("it ends").code(), Some(130), "{shown}");
+    assert!(shown.contains("hello you"), "{shown}");
+    assert!(!is_held(&cluster, "pipelines/asked"));
+}
+
+/// Reads one request, headers and body.
+fn request(stream: &mut TcpStream) -> String {
+    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    let (mut text, mut byte) = (String::new(), [0]);
+    while !text.ends_with("\r\n\r\n") && stream.read(&mut byte).expect("a byte") == 1 {
+        text.push(char::from(byte[0]));
+    }
+    let length = text.lines().find_map(|line| line.strip_prefix("Content-Length: "));
+    let length = length.map_or(0, |length| length.parse().expect("a number"));
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).expect("a body");
+    text + &String::from_utf8_lossy(&body)
+}
+
+/// Answers requests one after the other, each on its own connection, and returns them.
+fn answer(
+    listener: TcpListener,
+    answers: &'static [&'static str],
+) -> thread::JoinHandle<Vec<String>> {
+    thread::spawn(move || {
+        let answered = answers.iter().map(|answer| {
+            let (mut stream, _) = listener.accept().expect("a connection");
+            let asked = request(&mut stream);
+            // All users can read the arguments of all processes, so no secret may be in them.
+            for process in fs::read_dir("/proc").expect("processes").flatten() {
+                let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
+                let arguments = String::from_utf8_lossy(&arguments).into_owned();
+                assert!(!arguments.contains("secret-token"), "{arguments}");
+            }
+            stream.write_all(answer.as_bytes()).expect("written");
+            asked
+        });
+        answered.collect()
+    })
+}
+
+// Responses of a proxy, of a node that stops, of a node without a leader, and of a cluster whose
+// lock is held.
+const PAGE: &str = "HTTP/1.1 404 Not Found\r\ncontent-type: text/html\r\nconnection: close\r\n\r\n\
+                    <html><body>no such site</body></html>";
+const EMPTY: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n";
+const BUSY: &str = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\r\n\
+                    {\"type\":\"no-leader\",\"status\":503,\"outcome\":\"not_done\",\"detail\":\"later\"}";
+const HELD: &str = "HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n\
+                    {\"type\":\"wait-timeout\",\"status\":409,\"outcome\":\"not_done\",\"detail\":\"held by me\"}";
+
+#[test]
+fn what_no_node_says_is_tried_again_and_a_refusal_ends_the_wait() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let answering = answer(listener, &["", PAGE, EMPTY, BUSY, HELD]);
+    let mut run = deploy(&address, "proxied", "true");
+    let output = run.env("OARLOCK_ACCESS_TOKEN", "secret-token").output().expect("it runs");
+    assert_eq!(output.status.code(), Some(75), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("held by me"), "{output:?}");
+    let asked = answering.join().expect("it answered all");
+    let path = |request: &String| request.lines().next().map(str::to_owned).unwrap_or_default();
+    let first = path(&asked[0]);
+    assert!(first.starts_with("GET /v1/hold/proxied?owner=pipeline&"), "{first}");
+    assert!(first.contains("&wait_ms=300000&request_id="), "{first}");
+    assert!(asked.iter().all(|it| path(it) == first), "one request id: {asked:?}");
+    assert!(asked.iter().all(|it| it.contains("Authorization: Bearer secret-token")), "{asked:?}");
+}
+
+#[test]
+fn work_in_another_session_ends_with_the_lock_and_a_lost_lock_is_no_success() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let at = |name: &str| cluster.dir.path().join(name);
+    let work = format!("trap '' TERM; echo $$ > {}; exec sleep 600", at("pid").display());
+    let command = format!("setsid --fork --wait sh -c \"{}\"; exit 0", work.replace('$', "\\$"));
+    let mut script =
+        deploy_quickly(&cluster, "pipelines/detached", &command).spawn().expect("it starts");
+    let pid = eventually("the command runs", || {
+        fs::read_to_string(at("pid")).ok().filter(|text| text.ends_with('\n'))
+    });
+    assert_eq!(cluster.insist("DELETE", "/v1/locks/pipelines/detached?all=true", "").status, 200);
+    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":90000}"#;
+    let next = ask(cluster.api(2), "POST", "/v1/locks/pipelines/detached", body, PATIENCE * 2);
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
+    assert!(stat.is_empty() || stat.contains(") Z"), "it works beside the next holder: {stat}");
+    assert_eq!(next.expect("an answer").status, 200);
+    assert_ne!(script.wait().expect("it ends").code(), Some(0));
+}

@@ -1,0 +1,215 @@
+//! The commands of `docs/recipes/pipeline.md` and of its files, each in a process of its own, and the file of freezes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cli::named_holders::{Shell, ended, has, said};
+use crate::cli::run::is_held;
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::requires::{TERRAFORM, lacks};
+use crate::support::yaml;
+
+fn recipe(name: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/recipes").join(name);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// The blocks of commands in a section of the page.
+fn blocks(heading: &str) -> Vec<String> {
+    let page = recipe("pipeline.md");
+    let section = page.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
+    let blocks = section.split("```sh\n").skip(1);
+    blocks.map(|block| block.split("```").next().expect("its end").to_owned()).collect()
+}
+
+fn write(shell: &Shell, name: &str, text: &str) {
+    let path = shell.cluster.dir.path().join(name);
+    fs::write(&path, text).expect("written");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
+}
+
+/// A shell whose scripts print the token that they work under.
+fn with_scripts() -> Shell {
+    let shell = Shell::new();
+    for name in ["deploy.sh", "test.sh", "systemctl", "wait-until-healthy.sh"] {
+        write(&shell, name, "#!/bin/sh\necho ran $OARLOCK_TOKEN\n");
+    }
+    shell
+}
+
+/// The commands of these jobs of a workflow of GitHub.
+fn github_commands(workflow: &Value, jobs: &[&str]) -> Vec<String> {
+    let steps = jobs.iter().flat_map(|job| workflow["jobs"][job]["steps"].as_array().expect(job));
+    let commands: Vec<String> =
+        steps.filter_map(|step| step["run"].as_str().map(Into::into)).collect();
+    assert!(commands.iter().all(|command| !command.contains("${{")), "text would become a command");
+    assert!(workflow["env"]["OARLOCK_AS"].is_string());
+    commands
+}
+
+#[test]
+fn a_pipeline_has_one_lock_from_its_first_job_to_its_last() {
+    let shell = with_scripts();
+    let jobs = ["lock", "deploy", "test", "unlock"];
+    let github = &yaml::read("docs/recipes/jobs/pipeline-github.yml")[0];
+    assert_eq!(github["jobs"]["unlock"]["if"], "always()");
+    let gitlab = &yaml::read("docs/recipes/jobs/pipeline-gitlab.yml")[0];
+    assert!(gitlab["unlock"]["when"] == "always" && gitlab["variables"]["OARLOCK_AS"].is_string());
+    let of_gitlab = jobs.map(|job| gitlab[job]["script"][0].as_str().expect(job).to_owned());
+    let jenkins = recipe("jobs/pipeline.Jenkinsfile");
+    assert_eq!(jenkins.matches('{').count(), jenkins.matches('}').count());
+    let step = |line: &str| Some(line.trim().strip_prefix("sh '")?.strip_suffix('\'')?.to_owned());
+    let of_jenkins = jenkins.lines().filter_map(step).collect();
+
+    for commands in [github_commands(github, &jobs), of_gitlab.into(), of_jenkins] {
+        let job = |command: &String| {
+            let mut job = shell.command(command);
+            let printed =
+                said(0, job.env("OARLOCK_AS", "acme/shop run 17").output().expect("it runs"));
+            (printed, is_held(&shell.cluster, "deploy/staging"))
+        };
+        let (printed, held): (Vec<String>, Vec<bool>) = commands.iter().map(job).unzip();
+        assert_eq!(held, [true, true, true, false], "{commands:?}");
+        assert_eq!(printed[1], printed[2], "both jobs work under one token");
+        has(&printed[0], &printed[1].replace("ran", "token "));
+    }
+}
+
+#[test]
+fn a_pull_request_has_its_environment_until_it_is_closed_and_its_title_stays_text() {
+    let shell = with_scripts();
+    let workflow = &yaml::read("docs/recipes/jobs/pull-request-github.yml")[0];
+    let run = |code, job: &str, number: u32, title: &str| {
+        let mut command = shell.command(&github_commands(workflow, &[job]).join("\n"));
+        command.env("OARLOCK_AS", format!("acme/shop PR {number}")).env("TITLE", title);
+        said(code, command.output().expect("it runs"))
+    };
+    // GitHub sends no `pull_request` event when a pull request with a conflict is closed.
+    assert_eq!(workflow["on"]["pull_request_target"]["types"][0], "closed");
+    let title = "--fix \"$(touch ran-as-a-command)\" `x` 'y'";
+    let first = run(0, "deploy", 12, "first title");
+    assert_eq!(run(0, "deploy", 12, title).lines().last(), first.lines().last(), "the same token");
+    assert_eq!(shell.json("inspect review/web")["holders"][0]["metadata"]["reason"], title);
+    has(&run(1, "deploy", 13, "another"), "acme/shop PR 12");
+    run(0, "unlock", 12, title);
+    run(0, "deploy", 13, "another");
+    assert!(!shell.cluster.dir.path().join("ran-as-a-command").exists());
+}
+
+#[test]
+fn the_next_machine_reboots_when_this_one_is_healthy() {
+    let shell = with_scripts();
+    write(&shell, "uname", "#!/bin/sh\necho $MACHINE\n");
+    let [before, after] = &blocks("A reboot")[..] else { panic!("two blocks") };
+    let on = |machine: &str, block: &str| {
+        shell.command(block).env("MACHINE", machine).spawn().expect("it runs")
+    };
+    has(&ended(0, on("web-1", before)), "ran");
+    let next = on("web-2", before);
+    shell.waits_for_queue("reboot", 1);
+    ended(0, on("web-1", after));
+    has(&ended(0, next), "reboot is held by web-2");
+}
+
+#[test]
+fn a_person_is_the_same_holder_in_every_terminal() {
+    let shell = Shell::new();
+    for (line, is_locked) in blocks("A person")[0].lines().zip([true, false]) {
+        shell.says(0, line);
+        assert_eq!(is_held(&shell.cluster, "stage/web"), is_locked, "{line}");
+    }
+}
+
+/// Terraform dies within its first apply.
+const DYING: &str = r#"
+terraform {
+  backend "http" {}
+}
+resource "terraform_data" "one" {
+  provisioner "local-exec" {
+    command = "[ -e died ] || { touch died; kill -KILL $PPID; }"
+  }
+}
+"#;
+
+#[test]
+fn a_terraform_run_that_is_killed_frees_its_state() {
+    if lacks(&[TERRAFORM]) {
+        return;
+    }
+    let shell = Shell::new();
+    write(&shell, "main.tf", DYING);
+    let block = blocks("A Terraform run").concat().replace("prod/network", "holders/network");
+    let run = |code, id: &str| {
+        let mut command = shell.command(&block);
+        command.env("NODE", format!("http://{}", shell.cluster.api(1))).env("RUN_ID", id);
+        // Terraform would ask the network for its newest version.
+        said(code, command.env("CHECKPOINT_DISABLE", "1").output().expect("it runs"))
+    };
+    run(137, "1");
+    has(&run(0, "2"), "Apply complete");
+}
+
+#[test]
+fn the_freezes_of_the_cluster_follow_their_file() {
+    let shell = Shell::new();
+    let file = recipe("jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
+    let apply = |code, text: &str, flag: &str| {
+        write(&shell, "freezes.toml", text);
+        shell.says(code, &format!("oarlock freeze --apply freezes.toml {flag}"))
+    };
+    let in_cluster = || {
+        let all = shell.json("freezes applied/");
+        let of = |list: &str, field: &str| -> Vec<Value> {
+            let entries = all[list].as_array().expect(list).iter();
+            entries
+                .filter(|it| it["reason"] != "weekend" || list == "plans")
+                .map(|it| it[field].clone())
+                .collect()
+        };
+        (of("plans", "plan"), of("freezes", "token"))
+    };
+    has(&apply(0, &file, "--dry-run"), "planned  applied/  (shop: weekend)");
+    has(
+        &apply(2, &format!("{file}\n[freeze.z]\nname = 'applied/z'\nfor = '1h'"), ""),
+        "[freeze.z]",
+    );
+    assert_eq!(in_cluster(), (vec![], vec![]));
+    apply(0, &file, "");
+    let first = in_cluster();
+    assert_eq!((first.0.len(), first.1.len()), (2, 1));
+    apply(0, &file, "");
+    assert_eq!(in_cluster(), first);
+    has(&apply(2, "", ""), "`as` is missing");
+    has(&apply(0, "as = 'shop'", ""), "lifted   applied/billing-v1");
+    assert_eq!(in_cluster(), (vec![], vec![]));
+}
+
+#[test]
+fn a_file_lifts_nothing_of_another_identity_with_the_same_name() {
+    let cluster = Cluster::start();
+    let path = cluster.dir.path().join("freezes.toml");
+    let by = |token: &Value, arguments: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        command.args(["--output", "json"]).args(arguments.split(' ')).current_dir(&cluster.dir);
+        command.env("OARLOCK_ENDPOINTS", cluster.api(1));
+        command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
+        let output = command.output().expect("it runs");
+        let answer = || serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
+        output.status.success().then(answer)
+    };
+    let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
+    let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");
+    fs::write(&path, recipe("jobs/freezes.toml").replace("2027", "2127")).expect("written");
+    eventually("the file is applied", || by(&team, "freeze --apply freezes.toml"));
+    fs::write(&path, "as = 'shop'").expect("written");
+    let lifted = |token| {
+        let report = by(token, "freeze --apply freezes.toml").expect("a report");
+        report["changes"].as_array().expect("changes").len()
+    };
+    assert_eq!((lifted(&admin), lifted(&team)), (0, 3));
+}

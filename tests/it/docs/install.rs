@@ -1,0 +1,188 @@
+//! The first day of a cluster, as docs/install.md tells it. The test runs the commands of the page as they stand there,
+//! on machines with a network, addresses and files of their own.
+//!
+//! ```text
+//!  your own machine 10.0.0.254 ─ bridge ─ nodes 10.0.0.1 to 10.0.0.3, and 10.0.0.9 with Prometheus
+//! ```
+//! The programs in `tests/it/docs/install/instead` stand in for apt-get, scp, ssh and systemctl, and print what they replace.
+//! `just systemd` types the same commands on hosts that have the real ones.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use crate::support::cluster::eventually;
+use crate::support::requires::{CURL, MACHINES, lacks};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const OWN: &str = "10.0.0.254";
+const NODES: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
+const KEEPER: &str = "10.0.0.9";
+
+/// A process in namespaces of its own, which end with it.
+struct Machine {
+    address: &'static str,
+    folder: PathBuf,
+    holder: Child,
+    /// The process in the namespaces.
+    pid: String,
+}
+
+impl Machine {
+    fn new(address: &'static str, folder: PathBuf) -> Self {
+        fs::create_dir_all(folder.join("over")).expect("a folder");
+        let mut holder = Command::new("unshare")
+            .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--"])
+            .arg(Path::new(ROOT).join("tests/it/docs/install/machine.sh"))
+            .args([folder.as_os_str(), env!("CARGO_BIN_EXE_oarlock").as_ref()])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("it starts");
+        let mut line = String::new();
+        let out = holder.stdout.take().expect("a pipe");
+        BufReader::new(out).read_line(&mut line).expect("it says that it is ready");
+        assert_eq!(line, "ready\n", "{address}");
+        let outer = holder.id();
+        let inner = fs::read_to_string(format!("/proc/{outer}/task/{outer}/children"));
+        let pid = inner.expect("its child").trim().to_owned();
+        fs::write(folder.join("pid"), &pid).expect("written");
+        Self { address, folder, holder, pid }
+    }
+
+    /// Runs a program in the network of this machine.
+    fn ip(&self, arguments: &str) {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.pid, "--net", "--", "ip"]).args(arguments.split(' '));
+        assert!(command.status().expect("it runs").success(), "{}: ip {arguments}", self.address);
+    }
+
+    /// Runs commands of a shell in the folder of this machine. Returns what they print.
+    fn run(&self, commands: &str) -> Result<String, String> {
+        let programs = Path::new(ROOT).join("tests/it/docs/install").display().to_string();
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut shell = Command::new("nsenter");
+        shell.args(["--target", &self.pid, "--net", "--mount"]);
+        if self.address != OWN {
+            // Your own machine sees the others, as its stand-ins of ssh and scp need.
+            shell.arg("--pid");
+        }
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("OARLOCK_") {
+                shell.env_remove(name);
+            }
+        }
+        let output = shell
+            .args(["--", "bash", "-euxc", &format!("cd '{}'\n{commands}", self.folder.display())])
+            .env("PATH", format!("{programs}/instead:/usr/bin:{path}:{programs}/if-missing"))
+            .env("MACHINES", self.folder.parent().expect("the folder of all machines"))
+            // A fault injection build serves only if this variable is set.
+            .env("OARLOCK_PROOF", "1")
+            .stdin(Stdio::null())
+            .output()
+            .expect("it runs");
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (out, said) = (text(&output.stdout), text(&output.stderr));
+        if output.status.success() { Ok(out) } else { Err(format!("{out}{said}")) }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let _may_have_ended = self.holder.kill();
+        let _may_have_ended = self.holder.wait();
+    }
+}
+
+/// Machines on one network. Your own one is the first.
+fn machines(folder: &Path) -> Vec<Machine> {
+    let addresses = [OWN].into_iter().chain(NODES).chain([KEEPER]);
+    let machines: Vec<_> = addresses.map(|it| Machine::new(it, folder.join(it))).collect();
+    let own = &machines[0];
+    own.ip("link add br0 type bridge");
+    own.ip(&format!("addr add {OWN}/24 dev br0"));
+    own.ip("link set br0 up");
+    for (number, machine) in machines.iter().enumerate().skip(1) {
+        own.ip(&format!("link add p{number} type veth peer name eth0 netns {}", machine.pid));
+        own.ip(&format!("link set p{number} master br0 up"));
+        machine.ip(&format!("addr add {}/24 dev eth0", machine.address));
+        machine.ip("link set eth0 up");
+    }
+    machines
+}
+
+/// The commands of the page, each block with the addresses of the machines on which it runs.
+fn blocks() -> Vec<(Vec<String>, String)> {
+    let output = Command::new(Path::new(ROOT).join("tests/it/docs/install/blocks")).output();
+    let output = output.expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).expect("UTF-8");
+    let blocks = text.split_terminator('\x0c').map(|block| {
+        let (at, commands) = block.split_once('\n').expect("a line with addresses");
+        (at.split(' ').map(str::to_owned).collect(), commands.to_owned())
+    });
+    blocks.collect()
+}
+
+/// The lines that later commands of the same shell depend on.
+fn kept(commands: &str) -> String {
+    let is_kept = |line: &&str| line.starts_with("export ") || line.starts_with("umask ");
+    commands.split_inclusive('\n').filter(is_kept).collect()
+}
+
+#[test]
+fn the_commands_of_the_first_day_make_a_cluster_that_a_pipeline_can_use() {
+    if lacks(&[MACHINES, CURL]) {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let machines = machines(dir.path());
+    let own = &machines[0];
+    own.run(&format!("ln -s {ROOT}/cluster .; cp {ROOT}/tests/it/docs/install/oarlock /usr/bin/"))
+        .expect("it has both");
+    let mut settings = String::new();
+    let mut told = Vec::new();
+    for (at, commands) in blocks() {
+        let is_there = |machine: &&Machine| at.iter().any(|address| address == machine.address);
+        for machine in machines.iter().filter(is_there) {
+            let before = if at == [OWN] { settings.as_str() } else { "" };
+            let ran = machine.run(&format!("{before}{commands}"));
+            told.push(ran.unwrap_or_else(|error| {
+                panic!("{}: {error}\n{}", machine.address, logs(&machines))
+            }));
+        }
+        if at == [OWN] {
+            settings.push_str(&kept(&commands));
+        } else if at == NODES {
+            for node in machines.iter().filter(is_there) {
+                let ready = "oarlock ready --config /etc/oarlock/oarlock.toml";
+                eventually(&format!("{} is ready", node.address), || node.run(ready).ok());
+            }
+        }
+    }
+    assert!(told.iter().any(|it| it.contains("This runs under a lock.")), "{told:?}");
+    let keeper = machines.last().expect("the last one");
+    keeper.run("oarlock restore --inspect /var/backups/oarlock-*.backup").expect("a backup");
+
+    let pipeline =
+        |command: &str| own.run(&format!("{settings}OARLOCK_TOKEN_FILE=ci.txt {command}"));
+    let lease =
+        pipeline("oarlock acquire deploy/prod --owner ci --ttl 10m").expect("a lock over TLS");
+    assert!(lease.contains("deploy/prod"), "{lease}");
+    pipeline("oarlock acquire prod --owner ci --ttl 10m")
+        .expect_err("the token has no right to it");
+    let metrics = "curl --silent --fail --cacert pki/ca.crt --oauth2-bearer \"$(cat prometheus.txt)\" \
+                   https://10.0.0.2:7400/metrics";
+    assert!(own.run(metrics).expect("Prometheus may read them").contains("oarlock_ready 1"));
+    let again = "oarlock tokens init --config /etc/oarlock/oarlock.toml";
+    let refused = machines[2].run(again).expect_err("there is an administrator");
+    assert!(refused.contains("administrator"), "{refused}");
+}
+
+fn logs(machines: &[Machine]) -> String {
+    let log =
+        |machine: &Machine| fs::read_to_string(machine.folder.join("log")).unwrap_or_default();
+    let all = machines.iter().map(|machine| format!("--- {}\n{}", machine.address, log(machine)));
+    all.collect::<Vec<_>>().concat()
+}

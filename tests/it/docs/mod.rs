@@ -1,0 +1,9 @@
+//! Tests that run the commands and examples of the manual.
+
+mod api_docs;
+mod deploy_script;
+mod examples;
+mod holder_recipes;
+mod install;
+mod recipes;
+mod tour;

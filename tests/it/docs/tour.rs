@@ -1,0 +1,146 @@
+//! Types the `console` blocks of the README and of docs/tour.md, and compares what they show with the real output.
+//!
+//! The word after `console` names a terminal, which is one shell for the whole page. Lines that begin with `$ ` are
+//! typed, and all others are its output. A command may go on running while the page turns to another terminal.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::requires::{BASH, CURL, FLOCK, lacks};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The first node of `oarlock dev`.
+const DEV_ADDRESS: &str = "127.0.0.1:7400";
+
+/// Where the reader of the tour works.
+const TOUR_FOLDER: &str = "/tmp/tour";
+
+const UNITS: &[&str] = &["ms", "s", "m", "min", "h"];
+
+struct Terminal {
+    shell: Child,
+    /// The file with standard output and standard error.
+    screen: PathBuf,
+    /// The output that the page has shown so far.
+    shown: String,
+}
+
+impl Terminal {
+    fn open(cluster: &Cluster, folder: &Path, name: &str) -> Self {
+        let screen = folder.join(format!("{name}.screen"));
+        let output = File::create(&screen).expect("create the screen");
+        let program = Path::new(env!("CARGO_BIN_EXE_oarlock"));
+        let programs = program.parent().expect("the folder of the program").display();
+        let path = std::env::var("PATH").expect("read PATH");
+        let shell = Command::new("bash")
+            .current_dir(folder)
+            .env("PATH", format!("{programs}:{ROOT}/clients/shell:{path}"))
+            .env("OARLOCK_ENDPOINTS", cluster.api(1))
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stderr(output.try_clone().expect("share the screen"))
+            .stdout(output)
+            .spawn();
+        Self { shell: shell.expect("start bash"), screen, shown: String::new() }
+    }
+
+    fn enter(&mut self, command: &str) {
+        let keys = self.shell.stdin.as_mut().expect("the input of the shell");
+        writeln!(keys, "{command}").expect("type a command");
+    }
+
+    /// Waits until the screen has what the page shows.
+    fn expect_shown(&self, page: &str) {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let real = fs::read_to_string(&self.screen).expect("read the screen");
+            let folder = self.screen.parent().expect("the folder of the screen");
+            let real = real.replace(&folder.display().to_string(), TOUR_FOLDER);
+            if stable(&real) == stable(&self.shown) {
+                return;
+            }
+            let shown = &self.shown;
+            assert!(Instant::now() < deadline, "{page} shows\n{shown}\nthe real output is\n{real}");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Checks that the last command ends, and prints no more than the page shows.
+    fn close(&mut self, page: &str) {
+        self.enter("echo closed");
+        self.shown.push_str("closed\n");
+        self.expect_shown(page);
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let group = format!("kill -KILL -- -{}", self.shell.id());
+        Command::new("bash").args(["-c", &group]).status().ok();
+        self.shell.wait().ok();
+    }
+}
+
+/// The words of a text, with one `#` for each run of ids, numbers, times and spans such as `1 h 30 min`.
+fn stable(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for word in text.split(|c: char| !c.is_alphanumeric() && c != '_') {
+        let varies = word.contains(|c: char| c.is_ascii_digit());
+        let continues_run = words.last() == Some(&"#") && (varies || UNITS.contains(&word));
+        if !word.is_empty() && !continues_run {
+            words.push(if varies { "#" } else { word });
+        }
+    }
+    words
+}
+
+/// Returns the number of commands.
+fn type_page(cluster: &Cluster, page: &str) -> usize {
+    let text = fs::read_to_string(Path::new(ROOT).join(page)).expect("read the page");
+    let folder = tempfile::tempdir().expect("make a temporary directory");
+    let mut terminals = BTreeMap::new();
+    let mut commands = 0;
+    for rest in text.split("```console").skip(1) {
+        let (block, _) = rest.split_once("```").expect("the end of the block");
+        let (name, lines) = block.split_once('\n').expect("the lines of the block");
+        let open = || Terminal::open(cluster, folder.path(), name.trim());
+        let terminal = terminals.entry(name).or_insert_with(open);
+        for line in lines.lines() {
+            if let Some(command) = line.strip_prefix("$ ") {
+                terminal.enter(&command.replace(DEV_ADDRESS, cluster.api(1)));
+                commands += 1;
+            } else {
+                terminal.shown.extend([line, "\n"]);
+            }
+        }
+        terminal.expect_shown(page);
+    }
+    for terminal in terminals.values_mut() {
+        terminal.close(page);
+    }
+    commands
+}
+
+#[test]
+fn the_readme_and_the_tour_show_what_their_commands_print() {
+    if lacks(&[BASH, CURL, FLOCK]) {
+        return;
+    }
+    let cluster = Cluster::start();
+    assert!(type_page(&cluster, "README.md") >= 2);
+    assert!(type_page(&cluster, "docs/tour.md") >= 8);
+}
+
+#[test]
+fn outputs_may_differ_in_numbers_and_not_in_words() {
+    assert_eq!(stable("token 7, for 1 h"), stable("token 12, for 59 min 58 s"));
+    assert_ne!(stable("token 7 holds"), stable("token 7 is stale"));
+    assert_ne!(stable("token 7 holds"), stable("token holds"));
+}

@@ -1,0 +1,257 @@
+//! Brings real nodes into the states of the alerts that no ordinary year shows. Series are written by hand where a state takes
+//! too long to reach: members with different states, a node of another build, an old certificate, a view that hangs, a log
+//! without snapshots, and limits of the whole cluster.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde_json::json;
+
+use crate::cluster::soak;
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::prometheus::{self, Scrape, State, scrape, value};
+use crate::support::requires::{CC, MOUNTS, PROMTOOL, lacks};
+use crate::support::small_disks::SmallDisks;
+use crate::support::yaml;
+
+/// Leases of one session, the lowest of all limits (`limits::LEASES_PER_SESSION_MAX`).
+const LEASES_PER_SESSION_MAX: usize = 1_000;
+/// Locks of one request.
+const AT_ONCE: usize = 64;
+
+/// A disk whose syncs take as many milliseconds as a file says.
+const SLOW_DISK: &str = r#"
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    for (int waited = 0, wanted = 1; waited < wanted; waited += 10) {
+        FILE *said = fopen(getenv("SYNC_MS"), "r");
+        if (!said || fscanf(said, "%d", &wanted) != 1) wanted = 0;
+        if (said) fclose(said);
+        if (waited < wanted) usleep(10000);
+    }
+    return syscall(SYS_fdatasync, file);
+}
+"#;
+
+/// Compiles the slow disk. Returns the variables with which a program gets it.
+pub(crate) fn slow_disk(dir: &Path) -> Vec<(String, String)> {
+    let (source, library) = (dir.join("slow.c"), dir.join("slow.so"));
+    fs::write(&source, SLOW_DISK).expect("written");
+    let mut compiler = Command::new("cc");
+    compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]);
+    assert!(compiler.status().expect("it runs").success());
+    let path = |path: &Path| path.display().to_string();
+    vec![
+        ("LD_PRELOAD".to_owned(), path(&library)),
+        ("SYNC_MS".to_owned(), path(&dir.join("sync_ms"))),
+    ]
+}
+
+/// Takes locks one after the other, each in a log entry of its own.
+fn write_entries(cluster: &Cluster, count: usize) {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    for _ in 0..count {
+        let n = NEXT.fetch_add(1, Ordering::Relaxed);
+        let taken = cluster.acquire(&format!("entries/{n}"), r#"{"owner":"me","ttl_ms":600000}"#);
+        assert_eq!(taken.status, 200, "{taken:?}");
+    }
+}
+
+/// A session with as many leases as it may have. Returns its id.
+fn full_session(cluster: &Cluster) -> String {
+    let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"me","ttl_ms":600000}"#);
+    let session = session.text("session_id");
+    let names: Vec<_> =
+        (0..LEASES_PER_SESSION_MAX).map(|n| json!({ "name": format!("full/{n}") })).collect();
+    for locks in names.chunks(AT_ONCE) {
+        let body = json!({ "session_id": session, "locks": locks }).to_string();
+        let taken = cluster.insist("POST", "/v1/locks", &body);
+        assert_eq!(taken.status, 200, "{taken:?}");
+    }
+    session
+}
+
+/// The same moment, in which node 1 also shows this series.
+fn with(scrape: &Scrape, name: &str, label: &str, value: f64) -> Scrape {
+    let mut scrape = scrape.clone();
+    scrape.insert(format!("{name}{{job=\"oarlock\",instance=\"node1\"{label}}}"), value);
+    scrape
+}
+
+/// Lets a node answer clients and reach no other node: it alone speaks TLS to them.
+fn set_apart(cluster: &mut Cluster, id: u64) {
+    let pki = cluster.dir.path().join("pki").display().to_string();
+    for arguments in [&["pki", "init"][..], &["pki", "node", "3"]] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+        let made = program.args(arguments).args(["--dir", &pki]).output().expect("it runs");
+        assert!(made.status.success(), "{made:?}");
+    }
+    let config = fs::read_to_string(cluster.config(id)).expect("a config");
+    let tls = format!(
+        "peer_tls_cert = \"{pki}/node-3.crt\"\npeer_tls_key = \"{pki}/node-3.key\"\npeer_tls_ca = \"{pki}/ca.crt\"\n"
+    );
+    fs::write(cluster.config(id), config + &tls).expect("a config");
+    cluster.kill(id);
+    cluster.restart(id);
+    eventually("it is out of touch", || {
+        (cluster.get(id, "/readyz").ok()?.status == 503).then_some(())
+    });
+}
+
+fn start(dir: &Path) -> (Cluster, SmallDisks) {
+    let mut cluster = Cluster::configured(0, "");
+    let audits = dir.join("audits");
+    let disks = SmallDisks::mount(std::slice::from_ref(&audits), 1);
+    let config = fs::read_to_string(cluster.config(1)).expect("a config");
+    let file = audits.join("audit.log").display().to_string();
+    fs::write(cluster.config(1), format!("{config}audit_file = \"{file}\"\n")).expect("a config");
+    cluster.inside = Some(disks.namespace());
+    // The disk of node 3 is as fast as any other until a file says otherwise.
+    cluster.variables = vec![(3, slow_disk(dir))];
+    cluster.start_all();
+    (cluster, disks)
+}
+
+#[test]
+fn every_alert_fires_in_its_state_and_no_other_does() {
+    if lacks(&[CC, MOUNTS, PROMTOOL]) {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cluster, disks) = start(dir.path());
+    let mut states = Vec::new();
+    let mut record = |name, fires, minutes, work: &dyn Fn()| {
+        let begins = scrape(&cluster);
+        work();
+        let goes_on = scrape(&cluster);
+        states.push(State { name, begins, goes_on, minutes, fires });
+    };
+
+    let session = full_session(&cluster);
+    record("a client takes locks without end", &["OarlockFull"], 20, &|| {
+        let body = json!({ "session_id": session }).to_string();
+        let refused = cluster.acquire("full/one-more", &body);
+        assert_eq!(refused.text("type"), "session-leases-full", "{refused:?}");
+    });
+    record("the leader changes again and again", &["OarlockElections"], 20, &|| {
+        for _ in 0..2 {
+            let moved = cluster.insist("POST", "/v1/cluster/leader", "{}");
+            assert_eq!(moved.status, 200, "{moved:?}");
+        }
+    });
+    let audits = dir.path().join("audits");
+    disks.fill(&audits);
+    record("the audit file cannot be written", &["OarlockAuditLacksLines"], 20, &|| {
+        // The last block of the file has room for some lines.
+        write_entries(&cluster, 50);
+        eventually("lines are missing", || {
+            let missing = |(name, value): (&String, &f64)| {
+                name.starts_with("oarlock_audit_entries_missing_total") && *value > 0.0
+            };
+            scrape(&cluster).iter().any(missing).then_some(())
+        });
+    });
+    disks.clear(&audits);
+
+    let moved = cluster.insist("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
+    assert_eq!(moved.status, 200, "{moved:?}");
+    let sync_ms = dir.path().join("sync_ms");
+    let grows = |name: &str, more: f64| {
+        let before = value(&cluster, 3, name);
+        write_entries(&cluster, 3);
+        eventually(name, || (value(&cluster, 3, name) >= before + more).then_some(()));
+    };
+    fs::write(&sync_ms, "150").expect("written");
+    grows("oarlock_fsync_seconds_count", 2.0);
+    record("a disk is slow", &["OarlockSlowSync"], 20, &|| {
+        grows("oarlock_fsync_seconds_count", 2.0);
+    });
+    fs::write(&sync_ms, "1000000000").expect("written");
+    grows("oarlock_log_last_index", 1.0);
+    record("a disk hangs", &["OarlockSlowSync"], 20, &|| grows("oarlock_log_last_index", 1.0));
+    fs::write(&sync_ms, "0").expect("written");
+    let now = scrape(&cluster);
+
+    let mut cluster = cluster;
+    set_apart(&mut cluster, 3);
+    let begins = scrape(&cluster);
+    write_entries(&cluster, 50);
+    states.push(State {
+        name: "a node is cut off",
+        begins,
+        goes_on: scrape(&cluster),
+        minutes: 400,
+        fires: &["OarlockFarBehind", "OarlockNotReady"],
+    });
+
+    let start_time = "process_start_time_seconds{job=\"oarlock\",instance=\"node3\"}";
+    let mut goes_on = now.clone();
+    goes_on.insert(start_time.to_owned(), scrape(&cluster)[start_time]);
+    states.push(State {
+        name: "a node crashes",
+        begins: now.clone(),
+        goes_on,
+        minutes: 20,
+        fires: &["OarlockRestarts"],
+    });
+    states.extend(written_by_hand(&now));
+
+    let mut fired = prometheus::check(&states);
+    fired.extend(soak::ALERTS);
+    let rules = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
+    let all = rules.as_array().expect("rules").iter().filter_map(|rule| rule["alert"].as_str());
+    assert_eq!(fired, all.collect::<BTreeSet<_>>(), "each alert has a state");
+}
+
+/// States that differ from a healthy moment in a few series.
+fn written_by_hand(now: &Scrape) -> Vec<State> {
+    const DAY: f64 = 86_400.0;
+    let certificate = |of: &str, left: f64, life: f64| {
+        let of = format!(",of=\"{of}\"");
+        let life = with(now, "oarlock_certificate_life_seconds", &of, life * DAY);
+        with(&life, "oarlock_certificate_left_seconds", &of, left * DAY)
+    };
+    let client =
+        |left| with(now, "oarlock_client_certificate_left_seconds", ",name=\"ci\"", left * DAY);
+    let tokens = |used| with(now, "oarlock_limit_used", ",limit=\"access-tokens\"", used);
+    let full = with(now, "oarlock_stoppage", ",reason=\"leases-full\"", 1.0);
+    let upgrade = with(now, "oarlock_build", ",version=\"0.0.9\"", 1.0);
+    let different = with(now, "oarlock_members_different", "", 1.0);
+    let hangs = with(now, "oarlock_view_hangs", "", 1.0);
+    let missing = with(now, "oarlock_freezes_missing", "", 1.0);
+    let grows = with(now, "oarlock_log_last_index", "", 600_000.0);
+    let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
+    let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
+    #[rustfmt::skip]
+    let all: [(_, &'static [&'static str], _, _); 15] = [
+        ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
+        ("a member has another state", &["OarlockStatesDiffer"], 20, different),
+        ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),
+        ("a leader cannot commit", &["OarlockCommitStalled"], 20, with(now, "oarlock_commit_stalled", "", 1.0)),
+        ("an authority runs out", &of_node[..1], 90, certificate("api-authority", 9.0, 3650.0)),
+        ("a certificate runs out soon", of_node, 90, certificate("peers", 2.0, 365.0)),
+        ("a program renews certificates daily", &[], 90, certificate("peers", 0.5, 1.0)),
+        ("the certificate of a client runs out", &of_client[..1], 90, client(9.0)),
+        ("the certificate of a client runs out soon", of_client, 90, client(2.0)),
+        ("there are many tokens", &[], 20, tokens(3_999.0)),
+        ("there are nearly too many tokens", &["OarlockNearLimit"], 20, tokens(4_000.0)),
+        ("the cluster is full", &["OarlockGrantsNothing"], 20, full),
+        ("the view of a node hangs", &["OarlockViewHangs"], 20, hangs),
+        ("a planned freeze does not begin", &["OarlockFreezeMissing"], 20, missing),
+        ("a node makes no snapshot", &["OarlockNoSnapshot"], 20, grows),
+    ];
+    let state = |(name, fires, minutes, scrape): (_, _, _, Scrape)| State {
+        name,
+        begins: scrape.clone(),
+        goes_on: scrape,
+        minutes,
+        fires,
+    };
+    all.map(state).into()
+}

@@ -1,0 +1,276 @@
+//! Traces from real nodes to a test collector.
+
+mod collector;
+
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use self::collector::{Collector, Span};
+use crate::support::cluster::{Cluster, PATIENCE, eventually};
+use crate::support::http::answer;
+
+const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const CALLER: &str = "00f067aa0ba902b7";
+const UNSAMPLED: &str = "5bf92f3577b34da6a3ce929d0e0e4736";
+const REQUEST_ID: &str = "6fa459ea-ee8a-4ca4-894e-db77e160355e";
+const OWNER: &str = "an-owner-that-is-nobodys-business";
+
+fn traceparent(trace: &str, flags: &str) -> String {
+    format!("traceparent: 00-{trace}-{CALLER}-{flags}\r\n")
+}
+
+fn named<'a>(spans: &'a [Span], trace: &str, name: &str) -> Vec<&'a Span> {
+    spans.iter().filter(|span| span.trace == trace && span.name == name).collect()
+}
+
+fn has(span: &Span, expected: &[(&str, &str)]) {
+    for (key, value) in expected {
+        let found = span.attributes.get(*key).map(String::as_str);
+        assert_eq!(found, Some(*value), "{key} of {span:#?}");
+    }
+    assert_eq!(span.attribute_count, span.attributes.len(), "told twice: {span:#?}");
+}
+
+/// Nodes that send their traces there. Further variables replace earlier ones.
+fn start(count: usize, collector: &str, more: &[(&str, &str)]) -> Cluster {
+    let usual = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "x-key=the-key-of-the-collector"),
+        ("OTEL_SERVICE_NAME", "locks-of-a-test"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "100"),
+    ];
+    let variables =
+        usual.iter().chain(more).map(|(name, value)| (name.to_string(), value.to_string()));
+    let variables: Vec<_> = variables.collect();
+    let mut cluster = Cluster::of(count, 0, "");
+    cluster.variables = cluster.nodes.iter().map(|node| (node.id, variables.clone())).collect();
+    cluster.start_all();
+    cluster
+}
+
+/// Stops the nodes with SIGTERM, as a service manager does, and waits.
+fn stop(mut cluster: Cluster) {
+    let ids: Vec<u64> = cluster.nodes.iter().map(|node| node.id).collect();
+    for id in &ids {
+        cluster.signal(*id, "TERM");
+    }
+    for id in ids {
+        assert_eq!(cluster.wait_exit(id), 0);
+    }
+}
+
+fn ask(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
+    let mut stream = TcpStream::connect(node).expect("a connection");
+    let length = body.len();
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nhost: {node}\r\ncontent-length: {length}\r\n\
+         {headers}connection: close\r\n\r\n"
+    );
+    stream.write_all((head + body).as_bytes()).expect("it is sent");
+    let answer = answer(stream, PATIENCE).expect("an answer");
+    (answer.status, answer.body)
+}
+
+#[test]
+fn a_trace_goes_from_the_caller_through_a_follower_and_holds_no_secret() {
+    let collector = Collector::start();
+    let cluster = start(3, &collector.url, &[]);
+    let leader = cluster.leader(None);
+    let follower = leader % 3 + 1;
+    let (at_leader, at_follower) = (cluster.api(leader).to_owned(), cluster.api(follower));
+    let body = format!(
+        r#"{{"owner":"{OWNER}","ttl_ms":60000,"request_id":"{REQUEST_ID}","metadata":{{"k":"{OWNER}"}}}}"#
+    );
+    let sampled = traceparent(TRACE, "01");
+    let (status, lease) = ask(at_follower, "POST", "/v1/locks/traced/one", &sampled, &body);
+    assert_eq!(status, 200, "{lease}");
+    let unsampled = traceparent(UNSAMPLED, "00");
+    let (status, _) = ask(at_follower, "GET", "/v1/locks/traced/one", &unsampled, "");
+    assert_eq!(status, 200);
+    // A second request waits at the leader until the first lease is released at the follower.
+    let waiting = {
+        let (address, sampled) = (at_leader.clone(), sampled.clone());
+        let body = format!(r#"{{"owner":"{OWNER}","ttl_ms":60000,"wait_ms":50000}}"#);
+        std::thread::spawn(move || ask(&address, "POST", "/v1/locks/traced/one", &sampled, &body))
+    };
+    eventually("it waits", || {
+        let lock = ask(&at_leader, "GET", "/v1/locks/traced/one", &unsampled, "").1;
+        (lock["queue_length"] == 1).then_some(())
+    });
+    let lease_id = lease["lease_id"].as_str().expect("a lease").to_owned();
+    let path = format!("/v1/leases/{lease_id}");
+    assert_eq!(ask(at_follower, "DELETE", &path, &sampled, "").0, 200);
+    let (status, second) = waiting.join().expect("an answer");
+    assert_eq!(status, 200, "{second}");
+    let second_id = second["lease_id"].as_str().expect("a lease").to_owned();
+
+    let spans = eventually("both acquires and the release are there", || {
+        let spans = collector.spans();
+        let acquires = named(&spans, TRACE, "POST /v1/locks/{name}").len();
+        let releases = named(&spans, TRACE, "DELETE /v1/leases/{id}").len();
+        (acquires == 2 && releases == 1).then_some(spans)
+    });
+    check_the_request(&spans, (leader, follower));
+    check_the_wait(&spans, leader);
+    let answered = eventually("the leader tells of the follower's call", || {
+        let spans = collector.spans();
+        let is_root = |span: &&Span| span.name == "answer a follower" && span.parent.is_empty();
+        let roots: Vec<&Span> = spans.iter().filter(is_root).collect();
+        let is_acquire = |span: &&Span| {
+            span.name == "propose"
+                && span.attributes.get("oarlock.command").is_some_and(|it| it == "acquire")
+                && roots.iter().any(|root| root.id == span.parent)
+        };
+        spans.iter().find(is_acquire).cloned()
+    });
+    has(&answered, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
+    assert!(collector.spans().iter().all(|span| span.trace != UNSAMPLED), "it was not sampled");
+    // Stopping the nodes sends the remaining spans, which must not contain secrets either.
+    stop(cluster);
+    let exports = collector.exports();
+    assert!(exports.iter().all(|export| export.head.contains("the-key-of-the-collector")));
+    let bytes: Vec<u8> = exports.into_iter().flat_map(|export| export.body).collect();
+    for secret in [&lease_id, &second_id, REQUEST_ID, &REQUEST_ID.replace('-', ""), OWNER] {
+        let found = bytes.windows(secret.len()).any(|window| window == secret.as_bytes());
+        assert!(!found, "{secret} was sent");
+    }
+}
+
+/// Checks that the request's span is below the caller's, and that the forward to the leader is
+/// below the request's.
+fn check_the_request(spans: &[Span], (leader, follower): (u64, u64)) {
+    let (leader, follower) = (leader.to_string(), follower.to_string());
+    let of = |span: &&&Span| span.attributes.get("oarlock.node_id") == Some(&follower);
+    let requests = named(spans, TRACE, "POST /v1/locks/{name}");
+    let request = requests.iter().find(of).expect("that of the follower");
+    assert_eq!((request.parent.as_str(), request.kind), (CALLER, 2));
+    assert_eq!(request.service, "locks-of-a-test");
+    has(
+        request,
+        &[
+            ("http.request.method", "POST"),
+            ("http.route", "/v1/locks/{name}"),
+            ("http.response.status_code", "200"),
+            ("url.scheme", "http"),
+            ("server.address", "127.0.0.1"),
+            ("oarlock.command", "acquire"),
+            ("oarlock.lock", "traced/one"),
+            ("oarlock.outcome", "granted"),
+        ],
+    );
+    let forwards = named(spans, TRACE, "forward to leader");
+    let forward = forwards.iter().find(|span| span.parent == request.id).expect("its way");
+    assert_eq!(forward.kind, 3);
+    has(forward, &[("oarlock.leader_id", &leader), ("oarlock.lock", "traced/one")]);
+    assert!(forward.attributes.contains_key("oarlock.term"));
+    let releases = named(spans, TRACE, "DELETE /v1/leases/{id}");
+    has(releases[0], &[("oarlock.outcome", "released"), ("oarlock.lock", "traced/one")]);
+}
+
+/// Checks that a wait is shown as a queued proposal, followed by the time in the queue.
+fn check_the_wait(spans: &[Span], leader: u64) {
+    let leader = leader.to_string();
+    let of = |span: &&&Span| span.attributes.get("oarlock.node_id") == Some(&leader);
+    let requests = named(spans, TRACE, "POST /v1/locks/{name}");
+    let request = requests.iter().find(of).expect("that of the leader");
+    let below = |name: &str| {
+        let spans = named(spans, TRACE, name);
+        let found = spans.into_iter().find(|span| span.parent == request.id);
+        found.unwrap_or_else(|| panic!("{name} is below the request")).clone()
+    };
+    has(&below("propose"), &[("oarlock.command", "acquire"), ("oarlock.outcome", "queued")]);
+    let wait = below("wait in queue");
+    assert_eq!(wait.kind, 1);
+    has(&wait, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
+    has(&wait, &[("oarlock.position", "1")]);
+}
+
+#[test]
+fn a_collector_that_is_away_or_hangs_harms_nothing_and_is_told_of_once() {
+    // One port is closed. At the other one, connections open but get no reply.
+    let closed =
+        TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
+    let hanging = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let hangs = hanging.local_addr().expect("its address");
+    for (collector, timeout_ms) in [(closed, "10000"), (hangs, "300"), (hangs, "30000")] {
+        let url = format!("http://{collector}");
+        let more = [
+            ("OTEL_EXPORTER_OTLP_TIMEOUT", timeout_ms),
+            // The queue is so small that most spans are dropped.
+            ("OTEL_BSP_MAX_QUEUE_SIZE", "16"),
+            ("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "8"),
+        ];
+        let cluster = start(1, &url, &more);
+        let body = format!(r#"{{"owner":"{OWNER}","ttl_ms":60000}}"#);
+        for lock in 0..100 {
+            let began = Instant::now();
+            let path = format!("/v1/locks/away/{lock}");
+            assert_eq!(ask(cluster.api(1), "POST", &path, &traceparent(TRACE, "01"), &body).0, 200);
+            assert!(began.elapsed() < Duration::from_secs(5), "it waited for the collector");
+        }
+        let complaint = "traces do not reach the collector";
+        if timeout_ms != "30000" {
+            eventually("it is told", || cluster.log(1).contains(complaint).then_some(()));
+            // Even after several failed batches, the node logs the problem only once.
+            let from = Instant::now();
+            while from.elapsed() < Duration::from_secs(1) {
+                assert_eq!(ask(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
+            }
+        }
+        let log = cluster.log(1);
+        assert!(log.matches(complaint).count() <= 1, "{log}");
+        assert!(!log.contains("the-key-of-the-collector"), "{log}");
+        let began = Instant::now();
+        stop(cluster);
+        assert!(began.elapsed() < Duration::from_secs(4), "the last batch is given up in time");
+    }
+}
+
+#[test]
+fn what_is_queued_at_a_stop_is_sent() {
+    let collector = Collector::start();
+    let more = [("OTEL_BSP_SCHEDULE_DELAY", "600000"), ("OTEL_TRACES_SAMPLER", "always_on")];
+    let cluster = start(1, &collector.url, &more);
+    assert_eq!(ask(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
+    assert!(collector.spans().is_empty(), "the delay is long");
+    stop(cluster);
+    assert!(collector.spans().iter().any(|span| span.name == "GET /v1/cluster"));
+}
+
+#[test]
+fn what_cannot_work_is_refused_at_the_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dir.path().join("node.toml");
+    std::fs::write(&config, format!("data_dir = {:?}\n", dir.path().join("data"))).expect("a file");
+    for (name, value, told) in [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
+        ("OARLOCK_TRACES_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "http/protobuf"),
+        ("OTEL_TRACES_SAMPLER", "xray", "always_on"),
+        ("OTEL_TRACES_EXPORTER", "zipkin", "otlp"),
+        ("OTEL_PROPAGATORS", "b3", "tracecontext"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s", "milliseconds"),
+    ] {
+        assert!(refusal(&config, (name, value)).contains(told), "{name}");
+    }
+}
+
+/// What `serve` prints when it refuses to start.
+fn refusal(config: &Path, variable: (&str, &str)) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
+        .args(["serve", "--exit-with-stdin", "--config"])
+        .arg(config)
+        .env("OARLOCK_PROOF", "1")
+        .env("OARLOCK_TRACES_ENDPOINT", "http://127.0.0.1:1")
+        .env(variable.0, variable.1)
+        .stdin(Stdio::null())
+        .output()
+        .expect("it runs");
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}

@@ -1,0 +1,246 @@
+//! Clients of other lock systems against three nodes: real ones where they are installed, and exchanges as
+//! their libraries have them.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::{Answer, ask};
+use crate::support::requires::{BASH, CURL, JQ, TERRAFORM, lacks};
+
+pub(crate) const ALL: &str = r#"surfaces = ["lockgate", "werf", "tracker", "terraform"]"#;
+
+/// A directory with a configuration whose state is in the cluster. An apply waits until the file `go` is there.
+fn configuration(cluster: &Cluster, node: u64, name: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    let address = format!("http://{}/terraform/{name}", cluster.api(node));
+    let text = format!(
+        r#"
+terraform {{
+  backend "http" {{
+    address        = "{address}"
+    lock_address   = "{address}"
+    unlock_address = "{address}"
+  }}
+}}
+
+variable "input" {{
+  type = string
+}}
+
+resource "terraform_data" "one" {{
+  input            = var.input
+  triggers_replace = var.input
+  provisioner "local-exec" {{
+    command = "touch began; until [ -e go ]; do sleep 0.1; done"
+  }}
+}}
+"#
+    );
+    fs::write(dir.path().join("main.tf"), text).expect("a configuration");
+    dir
+}
+
+fn terraform(dir: &Path, arguments: &[&str]) -> Command {
+    let mut terraform = Command::new("terraform");
+    terraform.args(arguments).current_dir(dir).stdin(Stdio::null());
+    // It would ask the network for its newest version.
+    terraform.env("CHECKPOINT_DISABLE", "1").env("TF_IN_AUTOMATION", "1");
+    terraform.stdout(Stdio::piped()).stderr(Stdio::piped());
+    terraform
+}
+
+fn text(output: &Output) -> String {
+    let all = [output.stdout.as_slice(), &output.stderr].concat();
+    String::from_utf8_lossy(&all).into_owned()
+}
+
+fn run(dir: &Path, arguments: &[&str]) -> String {
+    let output = terraform(dir, arguments).output().expect("it runs");
+    assert!(output.status.success(), "terraform {arguments:?}: {}", text(&output));
+    text(&output)
+}
+
+const APPLY: [&str; 5] =
+    ["apply", "-auto-approve", "-no-color", "-input=false", "-var=input=first"];
+
+#[test]
+fn terraform_locks_its_state_in_the_cluster_and_reads_it_back() {
+    if lacks(&[TERRAFORM]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let (one, two) = (configuration(&cluster, 1, "prod/a"), configuration(&cluster, 2, "prod/a"));
+    for dir in [&one, &two] {
+        run(dir.path(), &["init", "-no-color", "-input=false"]);
+    }
+    let applying = terraform(one.path(), &APPLY).spawn().expect("it runs");
+    eventually("the first apply has the lock", || one.path().join("began").exists().then_some(()));
+    let refused = terraform(two.path(), &APPLY).output().expect("it runs");
+    let told = text(&refused);
+    assert!(!refused.status.success() && told.contains("Error acquiring the state lock"), "{told}");
+    let who = cluster.insist("GET", "/v1/locks/terraform/prod/a", "");
+    let who = who.body["holders"][0]["owner"].as_str().expect("a holder").to_owned();
+    assert!(told.contains(&who), "{told} names {who}");
+    fs::write(one.path().join("go"), "").expect("a file");
+    let applied = applying.wait_with_output().expect("it ends");
+    assert!(applied.status.success(), "{}", text(&applied));
+    assert!(run(two.path(), &["state", "pull"]).contains("\"input\""));
+    let listed = run(two.path(), &["state", "list", "-no-color"]);
+    assert!(listed.contains("terraform_data.one"), "{listed}");
+    let free = cluster.insist("GET", "/v1/locks/terraform/prod/a", "");
+    assert_eq!(free.body["held"], false, "{free:?}");
+}
+
+#[test]
+fn terraform_cannot_write_a_state_once_its_lock_was_forced() {
+    if lacks(&[TERRAFORM]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let dir = configuration(&cluster, 3, "forced");
+    run(dir.path(), &["init", "-no-color", "-input=false"]);
+    let applying = terraform(dir.path(), &APPLY).spawn().expect("it runs");
+    eventually("the apply has the lock", || dir.path().join("began").exists().then_some(()));
+    let taken = ask(cluster.api(1), "LOCK", "/terraform/forced", r#"{"ID":"x"}"#, TIMEOUT);
+    let id = taken.expect("an answer").text("ID");
+    run(dir.path(), &["force-unlock", "-force", "-no-color", &id]);
+    fs::write(dir.path().join("go"), "").expect("a file");
+    let ended = applying.wait_with_output().expect("it ends");
+    assert!(!ended.status.success(), "{}", text(&ended));
+    assert!(dir.path().join("errored.tfstate").exists(), "terraform keeps what it could not write");
+}
+
+#[test]
+fn scripts_for_tracker_run_as_they_stand() {
+    if lacks(&[BASH, CURL, JQ]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/tracker/scripts.sh");
+    let mut scripts = Command::new("bash");
+    scripts.args([script, &format!("http://{}", cluster.api(2))]).stdin(Stdio::null());
+    let output = scripts.output().expect("it runs");
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+fn closed_surfaces_do_not_exist() {
+    let cluster = Cluster::start();
+    for path in ["/lockgate/a/acquire", "/werf/health", "/terraform/a", "/api/v1alpha1/locks/list"]
+    {
+        let refused = cluster.get(1, path).expect("an answer");
+        assert_eq!((refused.status, refused.text("type")), (404, "not-found".to_owned()), "{path}");
+    }
+}
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// A client of another lock system, as its library or guide works. Each call goes to one node and returns
+/// `None` if the client has to try again, perhaps at another one.
+pub(crate) trait Client: Sync {
+    /// The name of the lock for the native API.
+    fn lock(&self) -> &'static str;
+
+    /// Takes the lock. Returns what `release` needs.
+    fn acquire(&self, node: &str, me: &str) -> Option<String>;
+
+    fn release(&self, node: &str, held: &str) -> Option<()>;
+}
+
+pub(crate) struct Lockgate;
+
+impl Lockgate {
+    fn post(node: &str, call: &str, body: &Value) -> Option<Value> {
+        let path = format!("/lockgate/ci/{call}");
+        let answer = ask(node, "POST", &path, &body.to_string(), TIMEOUT).ok()?;
+        assert_eq!(answer.status, 200, "{answer:?}");
+        Some(answer.body)
+    }
+}
+
+impl Client for Lockgate {
+    fn lock(&self) -> &'static str {
+        "lockgate/ci/shared"
+    }
+
+    fn acquire(&self, node: &str, me: &str) -> Option<String> {
+        let body = json!({ "lockName": "shared", "opts": { "shared": false, "acquirerId": me } });
+        let answer = Self::post(node, "acquire", &body)?;
+        if answer["err"] == "should wait" {
+            return None;
+        }
+        assert_eq!(answer["err"], "");
+        answer["lockHandle"]["uuid"].as_str().map(str::to_owned)
+    }
+
+    fn release(&self, node: &str, held: &str) -> Option<()> {
+        let handle = json!({ "lockHandle": { "uuid": held, "lockName": "shared" } });
+        let err = Self::post(node, "release", &handle)?["err"].as_str()?.to_owned();
+        // A node that stops says so; no client may hear of a loss.
+        assert!(!err.contains("lease"), "{err}");
+        err.is_empty().then_some(())
+    }
+}
+
+pub(crate) struct Terraform;
+
+impl Terraform {
+    /// Like the real client, repeats after every 5xx.
+    fn send(node: &str, method: &str, id: &str) -> Option<Answer> {
+        let info = json!({ "ID": id, "Who": id, "Created": "2026-12-01T10:00:00Z" }).to_string();
+        let answer = ask(node, method, "/terraform/shared", &info, TIMEOUT).ok()?;
+        (answer.status < 500).then_some(answer)
+    }
+}
+
+impl Client for Terraform {
+    fn lock(&self) -> &'static str {
+        "terraform/shared"
+    }
+
+    fn acquire(&self, node: &str, me: &str) -> Option<String> {
+        let answer = Self::send(node, "LOCK", me)?;
+        assert!(matches!(answer.status, 200 | 423), "{answer:?}");
+        (answer.status == 200).then(|| me.to_owned())
+    }
+
+    fn release(&self, node: &str, held: &str) -> Option<()> {
+        let answer = Self::send(node, "UNLOCK", held)?;
+        // 423 follows an unlock whose answer was lost, if the next client has the lock by now.
+        assert!(answer.status == 200 || answer.text("ID") != held, "{answer:?}");
+        Some(())
+    }
+}
+
+pub(crate) struct Tracker;
+
+impl Client for Tracker {
+    fn lock(&self) -> &'static str {
+        "tracker/shared"
+    }
+
+    fn acquire(&self, node: &str, me: &str) -> Option<String> {
+        let wish = json!({ "service": "shared", "who": me }).to_string();
+        let answer = ask(node, "POST", "/api/v1alpha1/lock", &wish, TIMEOUT).ok()?;
+        let existing = &answer.body["existingLock"];
+        match (answer.status, answer.body["code"].as_u64()) {
+            (200, None) => Some(answer.text("id")),
+            // The answer to an earlier try was lost.
+            (500, Some(2)) if existing["who"] == me => existing["id"].as_str().map(str::to_owned),
+            (500, Some(2)) | (503, Some(14)) | (504, Some(4)) => None,
+            _ => panic!("{answer:?}"),
+        }
+    }
+
+    fn release(&self, node: &str, held: &str) -> Option<()> {
+        let path = format!("/api/v1alpha1/unlock/{held}");
+        let answer = ask(node, "GET", &path, "", TIMEOUT).ok()?;
+        // An unknown id follows an unlock whose answer was lost.
+        matches!(answer.status, 200 | 500).then_some(())
+    }
+}

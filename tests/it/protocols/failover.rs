@@ -1,0 +1,113 @@
+//! Leaders are killed, one after the other, while clients of other lock systems take turns.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::protocols::compatibility::{ALL, Client, Lockgate, TIMEOUT, Terraform, Tracker};
+use crate::support::cluster::{Cluster, eventually};
+use crate::support::http::ask;
+use crate::support::stop_guard::Stop;
+
+/// The pace of the long form. The short one kills as soon as all clients work.
+const KILL_EVERY: Duration = Duration::from_secs(10);
+/// Clients of each system.
+const CLIENTS: usize = 16;
+
+/// What the clients of one system protect with their lock. It notices two holders at once, and a token that
+/// does not grow.
+#[derive(Default)]
+struct Resource {
+    is_used: AtomicBool,
+    last_token: Mutex<u64>,
+    turns: AtomicUsize,
+}
+
+impl Resource {
+    fn used_with(&self, token: u64, who: &str) {
+        assert!(!self.is_used.swap(true, Ordering::SeqCst), "{who} is not alone");
+        let mut last = self.last_token.lock().expect("no client panicked");
+        assert!(token > *last, "{who} has token {token} after {last}");
+        *last = token;
+        self.turns.fetch_add(1, Ordering::Relaxed);
+        drop(last);
+        std::thread::sleep(Duration::from_millis(1));
+        self.is_used.store(false, Ordering::SeqCst);
+    }
+}
+
+/// Takes turns until it is told to stop.
+fn client(
+    system: &dyn Client,
+    nodes: &[String],
+    number: usize,
+    resource: &Resource,
+    stop: &AtomicBool,
+) {
+    let (mut turn, mut round) = (number, 0);
+    let mut next = || {
+        turn += 1;
+        nodes[turn % nodes.len()].as_str()
+    };
+    while !stop.load(Ordering::Relaxed) {
+        round += 1;
+        let me = format!("client {number} in round {round}");
+        let held = loop {
+            if let Some(held) = system.acquire(next(), &me) {
+                break held;
+            }
+            if stop.load(Ordering::Relaxed) {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        };
+        let path = format!("/v1/locks/{}", system.lock());
+        let token = eventually("a node tells the token", || {
+            let lock = ask(next(), "GET", &path, "", TIMEOUT).ok()?;
+            (lock.status == 200).then(|| lock.body["holders"][0]["token"].as_u64()).flatten()
+        });
+        resource.used_with(token, &me);
+        eventually("it is released", || system.release(next(), &held));
+    }
+}
+
+#[test]
+fn clients_of_other_systems_stay_alone_while_leaders_are_killed() {
+    let kills = std::env::var("OARLOCK_SURFACE_KILLS").ok().map(|it| it.parse().expect("a number"));
+    let mut cluster = Cluster::with(ALL);
+    let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let systems: [&dyn Client; 3] = [&Lockgate, &Terraform, &Tracker];
+    let resources: [Resource; 3] = Default::default();
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop_guard = Stop(&stop);
+        for (system, resource) in systems.into_iter().zip(&resources) {
+            for number in 0..CLIENTS {
+                let (nodes, stop) = (&nodes, &stop);
+                scope.spawn(move || client(system, nodes, number, resource, stop));
+            }
+        }
+        let all_go_on = || {
+            let turns = |resource: &Resource| resource.turns.load(Ordering::Relaxed);
+            let before = resources.each_ref().map(turns);
+            eventually("all systems go on", || {
+                let mut both = resources.iter().zip(before);
+                both.all(|(resource, before)| turns(resource) > before + 5).then_some(())
+            });
+        };
+        for _ in 0..kills.unwrap_or(2) {
+            all_go_on();
+            if kills.is_some() {
+                std::thread::sleep(KILL_EVERY);
+            }
+            let leader = cluster.leader(None);
+            cluster.kill(leader);
+            all_go_on();
+            cluster.restart(leader);
+            cluster.wait_ready(leader);
+        }
+    });
+    for (system, resource) in systems.into_iter().zip(&resources) {
+        println!("{}: {} turns", system.lock(), resource.turns.load(Ordering::Relaxed));
+    }
+}

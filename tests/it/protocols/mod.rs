@@ -1,0 +1,5 @@
+//! Tests of the compatibility protocols: Redis, Terraform, lockgate and Tracker.
+
+pub(crate) mod compatibility;
+mod failover;
+mod redis_pubsub;

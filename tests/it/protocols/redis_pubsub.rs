@@ -1,0 +1,64 @@
+//! Redis clients at different nodes: some take a lock by being the only one who follows its channel.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::api::disconnects::cluster_of_all;
+use crate::support::cluster::eventually;
+
+/// A client of one node.
+struct Client(TcpStream);
+
+impl Client {
+    fn of(address: &str) -> Self {
+        let stream = TcpStream::connect(address).expect("a node");
+        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
+        Self(stream)
+    }
+
+    /// Sends commands, and returns what comes until these bytes.
+    fn ask(&mut self, commands: &str, end: &str) -> String {
+        self.0.write_all(commands.as_bytes()).expect("it is sent");
+        let mut told = String::new();
+        while !told.ends_with(end) {
+            let mut byte = [0];
+            self.0.read_exact(&mut byte).unwrap_or_else(|error| panic!("after {told:?}: {error}"));
+            told.push(char::from(byte[0]));
+        }
+        told
+    }
+
+    /// The reply to a command.
+    fn reply(&mut self, command: &str) -> String {
+        let end = "$3\r\nend\r\n";
+        let told = self.ask(&format!("{command}\r\nPING end\r\n"), end);
+        told.trim_end_matches(end).to_owned()
+    }
+
+    /// Repeats a command until it has this reply. A count leaves out a node that is slow to answer.
+    fn until(&mut self, command: &str, reply: &str) {
+        eventually(command, || (self.reply(command) == reply).then_some(()));
+    }
+}
+
+#[test]
+fn subscribers_of_all_nodes_are_counted() {
+    let (cluster, nodes) = cluster_of_all();
+    let mut clients: Vec<Client> = nodes.iter().map(|node| Client::of(&node.redis)).collect();
+    clients[1].ask("SUBSCRIBE turn\r\n", ":1\r\n");
+    clients[2].ask("PSUBSCRIBE tur*\r\n", ":1\r\n");
+    let counted = "*2\r\n$4\r\nturn\r\n:1\r\n";
+    clients[0].until("PUBSUB NUMSUB turn", counted);
+    // The pattern counts, too.
+    clients[0].until("PUBLISH turn one", ":2\r\n");
+    clients[1].ask("", "$3\r\none\r\n");
+    let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
+    cluster.signal(follower, "-STOP");
+    let refused = clients[0].reply("PUBSUB NUMSUB turn");
+    assert!(refused.starts_with('-'), "a node may have subscribers, and says nothing: {refused}");
+    // The message is sent nevertheless.
+    clients[0].until("PUBLISH turn two", ":1\r\n");
+    cluster.signal(follower, "-CONT");
+    clients[0].until("PUBSUB NUMSUB turn", counted);
+}

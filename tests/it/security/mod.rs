@@ -1,0 +1,4 @@
+//! Tests of TLS, authentication, permissions and the audit log.
+
+mod audit;
+mod tls_auth;

@@ -1,0 +1,10 @@
+//! Fixtures and helpers that the tests share.
+
+pub(crate) mod cluster;
+pub(crate) mod http;
+pub(crate) mod prometheus;
+pub(crate) mod requires;
+pub(crate) mod shared_cluster;
+pub(crate) mod small_disks;
+pub(crate) mod stop_guard;
+pub(crate) mod yaml;

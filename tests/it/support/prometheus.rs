@@ -1,0 +1,142 @@
+//! What Prometheus sees of real nodes in a state, and which alerts of `cluster/alerts.yml` fire if the
+//! state lasts. `promtool` of Prometheus evaluates the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+
+/// A node that does not answer within this time counts as down.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The value that a node shows for a series without labels.
+pub(crate) fn value(cluster: &Cluster, id: u64, name: &str) -> f64 {
+    let series = format!("{name}{{job=\"oarlock\",instance=\"node{id}\"}}");
+    scrape(cluster).get(&series).copied().unwrap_or_default()
+}
+
+/// The series of all nodes at one moment, each with its value.
+pub(crate) type Scrape = BTreeMap<String, f64>;
+
+/// A state of a cluster: what its nodes show at the beginning, and what they show later.
+pub(crate) struct State {
+    pub(crate) name: &'static str,
+    pub(crate) begins: Scrape,
+    pub(crate) goes_on: Scrape,
+    /// How long it lasts, in minutes.
+    pub(crate) minutes: u32,
+    /// The alerts that fire then.
+    pub(crate) fires: &'static [&'static str],
+}
+
+fn rules() -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/alerts.yml");
+    fs::read_to_string(path).expect("the rules")
+}
+
+/// A page of metrics as Prometheus asks for it. `None` if Prometheus would count the target as down.
+fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(SCRAPE_TIMEOUT)).ok()?;
+    let proof = token.map(|it| format!("authorization: Bearer {it}\r\n")).unwrap_or_default();
+    let accept =
+        "accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
+    let head = format!(
+        "GET {path} HTTP/1.1\r\nhost: {address}\r\n{accept}\r\n{proof}connection: close\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).ok()?;
+    let (head, page) = answer.split_once("\r\n\r\n")?;
+    (head.starts_with("HTTP/1.1 200 ") && page.ends_with("# EOF\n")).then(|| page.to_owned())
+}
+
+/// Reads the metrics of all nodes as Prometheus does, as far as an alert names them.
+pub(crate) fn scrape(cluster: &Cluster) -> Scrape {
+    scrape_as(cluster, None)
+}
+
+/// Reads the metrics of all nodes with an access token.
+pub(crate) fn scrape_as(cluster: &Cluster, token: Option<&str>) -> Scrape {
+    let rules = rules();
+    let mut found = Scrape::new();
+    for node in &cluster.nodes {
+        let added = format!("job=\"oarlock\",instance=\"node{}\"", node.id);
+        let is_ready = target(&node.api, "/readyz", None).is_some();
+        let probe = format!("up{{job=\"oarlock-ready\",instance=\"node{}\"}}", node.id);
+        found.insert(probe, f64::from(u8::from(is_ready)));
+        let page = target(&node.api, "/metrics", token);
+        found.insert(format!("up{{{added}}}"), f64::from(u8::from(page.is_some())));
+        let page = page.unwrap_or_default();
+        for line in page.lines().filter(|line| !line.starts_with('#')) {
+            let (series, value) = line.rsplit_once(' ').expect("a series and its value");
+            let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
+            if rules.contains(name) {
+                let labels = labels.trim_end_matches('}');
+                let comma = if labels.is_empty() { "" } else { "," };
+                let value = value.parse().expect("a number");
+                found.insert(format!("{name}{{{added}{comma}{labels}}}"), value);
+            }
+        }
+    }
+    found
+}
+
+impl State {
+    /// The state goes on for its minutes as it did between its two moments, which count as one minute.
+    fn series(&self) -> Vec<Value> {
+        let minutes = self.minutes + 1;
+        // The disk of a busy machine is slow, too. Only a test that makes it so judges that.
+        let judges_disk = self.fires.contains(&"OarlockSlowSync");
+        let is_judged =
+            |name: &&String| judges_disk || !name.starts_with("oarlock_fsync_seconds_bucket");
+        let names = self.begins.keys().chain(self.goes_on.keys()).filter(is_judged);
+        let names: BTreeSet<&String> = names.collect();
+        let value = |name: &String| match (self.begins.get(name), self.goes_on.get(name)) {
+            (Some(first), Some(next)) => format!("{first}{:+}x{minutes}", next - first),
+            // A counter with labels is there from its first event on.
+            (None, Some(next)) => format!("_ {next}+{next}x{minutes}"),
+            (_, None) => "_".to_owned(),
+        };
+        names.iter().map(|name| json!({ "series": name, "values": value(name) })).collect()
+    }
+
+    fn test(&self) -> Value {
+        let sample =
+            |alert: &&str| json!({ "labels": format!("{{alertname=\"{alert}\"}}"), "value": 1 });
+        let samples: Vec<Value> = self.fires.iter().map(sample).collect();
+        json!({
+            "name": self.name,
+            "interval": "1m",
+            "input_series": self.series(),
+            "promql_expr_test": [{
+                "expr": "group by (alertname) (ALERTS{alertstate=\"firing\"})",
+                "eval_time": format!("{}m", self.minutes),
+                "exp_samples": samples,
+            }],
+        })
+    }
+}
+
+/// Fails unless each state fires its alerts and no others. Returns the alerts that fired.
+pub(crate) fn check(states: &[State]) -> BTreeSet<&'static str> {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("alerts.yml"), rules()).expect("written");
+    let tests: Vec<Value> = states.iter().map(State::test).collect();
+    let file = dir.path().join("tests.yml");
+    let text = json!({ "rule_files": ["alerts.yml"], "evaluation_interval": "5m", "tests": tests });
+    // Each JSON text is YAML as well.
+    fs::write(&file, text.to_string()).expect("written");
+    let output = Command::new("promtool").args(["test", "rules"]).arg(&file).output();
+    let output = output.expect("promtool runs");
+    let said = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&said));
+    states.iter().flat_map(|state| state.fires.iter().copied()).collect()
+}

@@ -1,0 +1,94 @@
+//! Small disks for the nodes of a test, which it can fill: file systems in memory or in a file, in a mount
+//! namespace that ends with the test.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+
+use crate::support::cluster::eventually;
+
+/// Makes a file system of `$size` at `$dir`.
+const IN_MEMORY: &str = "mount -t tmpfs -o size=$size,mode=700 none \"$dir\"";
+const BTRFS: &str = "truncate --size $size \"$dir.btrfs\" && mkfs.btrfs --quiet \"$dir.btrfs\" >/dev/null && \
+                     mount -o loop \"$dir.btrfs\" \"$dir\"";
+
+/// The process that keeps the namespace.
+pub(crate) struct SmallDisks(Child);
+
+impl SmallDisks {
+    /// Mounts a disk of so many MiB on each of these directories.
+    pub(crate) fn mount(dirs: &[PathBuf], mib: u32) -> Self {
+        Self::made_by(IN_MEMORY, dirs, mib)
+    }
+
+    /// Mounts one with btrfs on each.
+    pub(crate) fn btrfs(dirs: &[PathBuf], mib: u32) -> Self {
+        Self::made_by(BTRFS, dirs, mib)
+    }
+
+    fn made_by(make: &str, dirs: &[PathBuf], mib: u32) -> Self {
+        for dir in dirs {
+            fs::create_dir_all(dir).expect("a directory");
+        }
+        // Ends with its standard input, and the file systems with it.
+        let keep =
+            format!("size=$1; shift; for dir do {make} || exit; done; echo mounted; exec cat");
+        let mut keeper = Command::new("unshare")
+            .args(["--mount", "--", "sh", "-c", &keep, "sh", &format!("{mib}M")])
+            .args(dirs)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("a mount namespace");
+        let mut said = String::new();
+        let output = keeper.stdout.take().expect("it is piped");
+        BufReader::new(output).read_line(&mut said).expect("it is read");
+        assert_eq!(said, "mounted\n");
+        Self(keeper)
+    }
+
+    /// The mount namespace in which programs see the disks, for nsenter(1).
+    pub(crate) fn namespace(&self) -> String {
+        format!("/proc/{}/ns/mnt", self.0.id())
+    }
+
+    fn filling(&self, dir: &Path) -> PathBuf {
+        let inside = dir.strip_prefix("/").expect("an absolute path").join("filling");
+        Path::new(&format!("/proc/{}/root", self.0.id())).join(inside)
+    }
+
+    /// Takes all free space of this disk in one step. A program that goes on writing would also take what the node frees
+    /// for its log.
+    pub(crate) fn fill(&self, dir: &Path) {
+        let file = fs::File::create(self.filling(dir)).expect("a file");
+        eventually("the disk is filled", || {
+            let disk = fstatvfs(&file).expect("its size");
+            fallocate(&file, FallocateFlags::empty(), 0, disk.f_bavail * disk.f_frsize).ok()
+        });
+    }
+
+    /// Takes all space down to the last block, also what the node has just freed.
+    pub(crate) fn fill_up(&self, dir: &Path) {
+        let mut options = fs::OpenOptions::new();
+        let mut file = options.create(true).append(true).open(self.filling(dir)).expect("a file");
+        for bytes in [1 << 20, 4096] {
+            while file.write_all(&vec![1; bytes]).is_ok() {}
+        }
+        let _the_disk_is_full = file.sync_all();
+    }
+
+    /// Gives the room back.
+    pub(crate) fn clear(&self, dir: &Path) {
+        fs::remove_file(self.filling(dir)).expect("it was filled");
+    }
+}
+
+impl Drop for SmallDisks {
+    fn drop(&mut self) {
+        let _may_have_ended = self.0.kill();
+        let _may_have_ended = self.0.wait();
+    }
+}
