@@ -19,15 +19,15 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::cluster::diagnosis;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::{
-    acquire, audit, backup, bench, completions, dev, doctor, fence, freezes, holders, inspect,
-    list, locks, members, notify, person, pki, prove, ready, records, restore, serve, status,
-    tokens, watch, whoami, why,
+    acquire, audit, backup, bench, completions, dev, doctor, fence, force_transfer, freezes,
+    history_value_session, inspect, list, lock_unlock, members, notify, pki, prove, ready,
+    renew_release, restore, serve, status, tokens, watch, whoami, why,
 };
-pub(crate) use crate::cli::output::failure::Failure;
+pub(crate) use crate::cli::output::error::Failure;
+use crate::cli::output::escape::visible;
 use crate::cli::output::stderr;
-use crate::cli::output::visible::visible;
 
 #[cfg(not(feature = "proof"))]
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -58,10 +58,10 @@ enum CliCommand {
     /// End the command of `run` when `run` itself cannot
     #[command(hide = true)]
     RunGuard,
-    Renew(holders::Renew),
-    Release(holders::Release),
-    Lock(person::OfLock),
-    Unlock(person::OfUnlock),
+    Renew(renew_release::Renew),
+    Release(renew_release::Release),
+    Lock(lock_unlock::OfLock),
+    Unlock(lock_unlock::OfUnlock),
     Inspect(inspect::Inspect),
     Why(why::OfWhy),
     List(list::ListLocks),
@@ -73,21 +73,21 @@ enum CliCommand {
     Fence(fence::Fence),
     Watch(watch::Watch),
     Notify(notify::Notify),
-    History(records::OfHistory),
+    History(history_value_session::OfHistory),
     /// Read or write the text that a lock carries
     #[command(subcommand)]
-    Value(records::OfValue),
+    Value(history_value_session::OfValue),
     /// Open, renew, close or show a session, which keeps many leases alive
     #[command(subcommand)]
-    Session(records::OfSession),
-    ForceRelease(locks::ForceRelease),
+    Session(history_value_session::OfSession),
+    ForceRelease(force_transfer::ForceRelease),
     Status(status::OfStatus),
     Ready(ready::Ready),
     Doctor(doctor::Doctor),
     /// Verify the audit file of a node
     #[command(subcommand)]
     Audit(audit::OfAudit),
-    Transfer(locks::Transfer),
+    Transfer(force_transfer::Transfer),
     /// List, invite, promote, remove and replace the members of the cluster
     ///
     /// A new machine joins in three steps. `members add` prints a join token. `OARLOCK_JOIN_TOKEN=… oarlock
@@ -249,10 +249,10 @@ fn dispatch(target: &Target, command: CliCommand) -> Result<(), Failure> {
         CliCommand::Freeze(of) => ask(1, target, freezes::freeze(target, of)),
         CliCommand::Thaw(of) => ask(1, target, freezes::thaw(target, of)),
         CliCommand::Freezes(of) => ask(1, target, freezes::list(target, of)),
-        CliCommand::Renew(of) => ask(1, target, holders::renew(target, of)),
-        CliCommand::Release(of) => ask(1, target, holders::release(target, of)),
-        CliCommand::Lock(of) => ask(1, target, person::lock(target, of)),
-        CliCommand::Unlock(of) => ask(1, target, person::unlock(target, of)),
+        CliCommand::Renew(of) => ask(1, target, renew_release::renew(target, of)),
+        CliCommand::Release(of) => ask(1, target, renew_release::release(target, of)),
+        CliCommand::Lock(of) => ask(1, target, lock_unlock::lock(target, of)),
+        CliCommand::Unlock(of) => ask(1, target, lock_unlock::unlock(target, of)),
         CliCommand::Inspect(of) => ask(1, target, inspect::inspect(target, of)),
         CliCommand::Why(of) => ask(1, target, why::why(target, of)),
         CliCommand::List(of) => ask(1, target, list::list(target, of)),
@@ -261,11 +261,15 @@ fn dispatch(target: &Target, command: CliCommand) -> Result<(), Failure> {
         CliCommand::Fence(of) => ask(1, target, fence::run(target, of)),
         CliCommand::Watch(watch) => ask(1, target, watch::run(target, watch)),
         CliCommand::Notify(of) => ask(1, target, notify::run(target, of)),
-        CliCommand::History(of) => ask(1, target, records::history(target, of)),
-        CliCommand::Value(of) => ask(1, target, records::value(target, of)),
-        CliCommand::Session(of) => ask(1, target, records::session(target, of)),
-        CliCommand::ForceRelease(force) => ask(1, target, locks::force_release(target, force)),
-        CliCommand::Transfer(transfer) => ask(1, target, locks::transfer(target, transfer)),
+        CliCommand::History(of) => ask(1, target, history_value_session::history(target, of)),
+        CliCommand::Value(of) => ask(1, target, history_value_session::value(target, of)),
+        CliCommand::Session(of) => ask(1, target, history_value_session::session(target, of)),
+        CliCommand::ForceRelease(force) => {
+            ask(1, target, force_transfer::force_release(target, force))
+        }
+        CliCommand::Transfer(transfer) => {
+            ask(1, target, force_transfer::transfer(target, transfer))
+        }
         CliCommand::Members(of) => ask(1, target, members::run(target, of)),
         CliCommand::Tokens(of) => ask(1, target, tokens::run(target, of)),
         CliCommand::Backup(of) => ask(1, target, backup::backup(target, of)),

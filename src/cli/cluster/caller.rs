@@ -10,8 +10,8 @@ use oarlock_client::wire::{AcquireManyRequest, Metadata, WithTerms};
 use oarlock_core::ids::Owner;
 use tokio::time::timeout;
 
-use crate::cli::cluster::job;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::ci_env;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::checks::meant;
 
 /// How long the question for the name of the credential may hold up a request.
@@ -34,7 +34,7 @@ impl Caller {
             let owner = owner.unwrap_or_else(|| default_owner(target));
             return Self { owner: Some(owner), holder, origin: Metadata::new() };
         }
-        let origin = match job::this().link() {
+        let origin = match ci_env::this().link() {
             Some(link) => ("job".to_owned(), link),
             None => ("host".to_owned(), format!("{}@{}", user(), host())),
         };
@@ -63,7 +63,7 @@ pub(crate) fn default_owner(target: &Target) -> String {
     // A node writes the name of the credential before an owner that begins with `@`.
     let name = if target.is_anonymous() { user() } else { String::new() };
     by_variable()
-        .or_else(|| job::this().link())
+        .or_else(|| ci_env::this().link())
         .or_else(|| Some(process(&name)).filter(|owner| Owner::new(owner).is_ok()))
         .unwrap_or_else(|| format!("oarlock:{}", std::process::id()))
 }

@@ -18,9 +18,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::Failure;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::probe;
-use crate::cli::cluster::target::Target;
-use crate::cli::output::refusal::{TLS_ADVICE, TLS_REQUIRED, sentence};
+use crate::cli::output::rejection::{TLS_ADVICE, TLS_REQUIRED, sentence};
 
 /// A command that is answered within this time needs no examination.
 const ANSWERED_SOON: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use tokio::time::timeout;
 
 use crate::cli::note;
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 
 /// The variable with the lease ids of all enclosing `oarlock run` commands, one per line.
 pub(crate) const ENCLOSING: &str = "OARLOCK_ENCLOSING_LEASES";

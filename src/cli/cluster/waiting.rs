@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cli::flags::time::ms;
-use crate::cli::output::refusal::{frozen, held_by};
-use crate::cli::output::visible::visible;
-use crate::cli::output::when::{Clock, span};
+use crate::cli::output::escape::visible;
+use crate::cli::output::rejection::{frozen, held_by};
+use crate::cli::output::time_format::{Clock, span};
 use crate::cli::{Failure, note};
 
 /// How long a command may go on after a signal to take its request back.

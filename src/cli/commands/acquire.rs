@@ -16,17 +16,17 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, default_owner, settle_owner};
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited};
-use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
-use crate::cli::cluster::{deployment, legacy};
-use crate::cli::commands::kept;
+use crate::cli::cluster::{ci_build, legacy};
+use crate::cli::commands::persistent;
 use crate::cli::flags::checks;
 use crate::cli::flags::holder::{OfHolder, needed_by, quoted};
 use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::terms::{CI_WAIT, OfTerms};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::{compact, span_ms};
+use crate::cli::output::time_format::{compact, span_ms};
 use crate::cli::signals::{Signals, TO_END};
 
 /// The TTL of a lease whose user names none.
@@ -167,7 +167,7 @@ pub(crate) async fn acquire(target: &Target, mut acquire: Acquire) -> Result<(),
     let client = target.client();
     let Acquire { names, mode, held, owner, terms, term, .. } = &mut acquire;
     let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
-    deployment::complete(&client, ordered, owner.as_deref(), terms, &mut term.metadata).await?;
+    ci_build::complete(&client, ordered, owner.as_deref(), terms, &mut term.metadata).await?;
     let name = acquire.term.holder()?;
     let is_inherited = acquire.term.holder.given.is_none();
     let needs_name = acquire.held || acquire.background;
@@ -212,15 +212,15 @@ async fn acquire_kept(
     wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
     caller.sign(&mut wanted);
 
-    let describe = |lease: &Lease| kept::granted(lease, name);
+    let describe = |lease: &Lease| persistent::granted(lease, name);
     let holder = client.without_upgrade_wait().holder(name);
-    match kept::take(target, &holder, wanted.clone(), describe).await {
+    match persistent::take(target, &holder, wanted.clone(), describe).await {
         Err(failure) if failure.may_be_unsupported() => {}
         result => return result,
     }
     let holder = client.holder(name);
     legacy::choose_ttl(&holder, &mut wanted).await?;
-    kept::take(target, &holder, wanted, describe).await
+    persistent::take(target, &holder, wanted, describe).await
 }
 
 /// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has

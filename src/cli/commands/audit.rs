@@ -11,7 +11,7 @@ use oarlock_observe::audit::rotation::{folder_of, rotated};
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 
 /// What is done with audit files.
 #[derive(Debug, Subcommand)]

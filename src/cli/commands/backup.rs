@@ -11,8 +11,8 @@ use clap::Args;
 use oarlock_client::backup::Backup as Copy;
 use oarlock_node::{Source, Summary};
 
-use crate::cli::cluster::target::Target;
-use crate::cli::commands::backup_folder::{PART, next_file, prune};
+use crate::cli::cluster::global_args::Target;
+use crate::cli::commands::backup_dir::{PART, next_file, prune};
 use crate::cli::commands::restore::StateSummary;
 use crate::cli::{Failure, note};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::Cluster;
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::time;
 use crate::cli::{Failure, note, stop_signal};
 use oarlock_bench::plan::{

@@ -4,9 +4,9 @@ use clap::Args;
 use oarlock_core::limits::TOKEN_MAX;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::checks::lock_name;
-use crate::cli::output::when::span_ms;
+use crate::cli::output::time_format::span_ms;
 
 /// Check that a fencing token holds its lock at this moment
 ///

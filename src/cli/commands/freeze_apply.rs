@@ -12,9 +12,9 @@ use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::freeze_file::{self, FileEntry, FreezeFile};
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 
 /// What the command did, or would do.
 #[derive(Serialize)]

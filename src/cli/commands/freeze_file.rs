@@ -23,7 +23,7 @@ use oarlock_text::text;
 use serde::Deserialize;
 use toml::Value;
 
-use crate::cli::commands::plans;
+use crate::cli::commands::freeze_schedule;
 use crate::cli::flags::checks::covered;
 use crate::cli::flags::holder::holder_name;
 use crate::cli::flags::time::ms;
@@ -200,7 +200,8 @@ impl WrittenEntry {
             format!("`zone` {name:?}: time zones are called after cities, such as Europe/Berlin")
         })?;
         // A date alone leaves open whether that day is frozen.
-        let at = if text.contains(':') { plans::local_moment(&text, &zone) } else { None };
+        let at =
+            if text.contains(':') { freeze_schedule::local_moment(&text, &zone) } else { None };
         at.ok_or_else(|| format!("`{key}` {text:?}: a time is written like \"2026-12-24 18:00\""))
     }
 }

@@ -14,15 +14,15 @@ use oarlock_core::limits;
 use tokio::time::timeout;
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::target::Target;
-use crate::cli::commands::plans::{self, OfPlan};
-use crate::cli::commands::{freeze_apply, holders, tables};
+use crate::cli::cluster::global_args::Target;
+use crate::cli::commands::freeze_schedule::{self, OfPlan};
+use crate::cli::commands::{freeze_apply, renew_release, tables};
 use crate::cli::flags::checks;
 use crate::cli::flags::checks::lease_id;
 use crate::cli::flags::holder::{holder_name, quoted};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::visible::{in_one_line, of_part};
-use crate::cli::output::when::Clock;
+use crate::cli::output::escape::{in_one_line, of_part};
+use crate::cli::output::time_format::Clock;
 use crate::cli::{Failure, note};
 
 /// How long the reason of `oarlock thaw --lease` may hold up the end of the freeze.
@@ -121,7 +121,7 @@ pub(crate) async fn freeze(target: &Target, freeze: Freeze) -> Result<(), Failur
     let clock = freeze.plan.clock()?;
     if freeze.plan.add_to(&mut request)? {
         let plan = target.client().plan_freeze(request).await?;
-        target.show(&plan, |plan| plans::planned_for_people(plan, &clock));
+        target.show(&plan, |plan| freeze_schedule::planned_for_people(plan, &clock));
         return Ok(());
     }
     if request.for_ms == TtlMs::Absent && request.until.is_none() {
@@ -257,7 +257,7 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
     };
     if let Some(holder) = thaw.holder {
         let lifted = client.holder(holder).lift(&name).await?;
-        target.show(&lifted, |lifted| holders::released(target, lifted));
+        target.show(&lifted, |lifted| renew_release::released(target, lifted));
         return Ok(());
     }
     let reason = thaw.reason.unwrap_or_default();
@@ -304,7 +304,7 @@ pub(crate) async fn list(target: &Target, list: ListFreezes) -> Result<(), Failu
             ([], _) => "no freeze concerns the names that you may see\n".to_owned(),
             (freezes, _) => freezes.iter().map(line).collect(),
         };
-        let planned: String = plans.iter().map(plans::line).collect();
+        let planned: String = plans.iter().map(freeze_schedule::line).collect();
         frozen + &planned + &of_part(only)
     });
     Ok(())

@@ -10,9 +10,9 @@ use oarlock_client::wire::{ListedLocks, Lock};
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
-use crate::cli::output::visible::of_part;
-use crate::cli::output::when::span_ms;
+use crate::cli::cluster::global_args::Target;
+use crate::cli::output::escape::of_part;
+use crate::cli::output::time_format::span_ms;
 
 const PAGE: u32 = 1_000;
 /// Locks with a queue that are shown; more of them are said, not shown.

@@ -9,11 +9,11 @@ use oarlock_client::wire::{
 };
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::checks::lock_name;
-use crate::cli::output::refusal::{closed, frozen};
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::rejection::{closed, frozen};
+use crate::cli::output::time_format::{Clock, span_ms};
 
 /// Show who holds a lock, who waits for it, and the value that it carries
 ///
@@ -171,7 +171,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::output::when::tests::berlin;
+    use crate::cli::output::time_format::tests::berlin;
 
     fn describe(inspected: &InspectedLock) -> String {
         super::describe(inspected, &berlin())

@@ -10,10 +10,10 @@ use oarlock_client::wire::{InvitationRequest, Members, MembersChanged};
 use oarlock_client::{Client, ClientError};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::{status, tables};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::span_ms;
+use crate::cli::output::time_format::span_ms;
 use crate::cli::{Failure, note};
 
 /// Pause before a change is tried again.

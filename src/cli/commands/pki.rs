@@ -27,7 +27,7 @@ use time::OffsetDateTime;
 
 use self::authority::{issuer, key_pair};
 use self::node::{forget, node};
-use super::calendar::reminder;
+use super::renewal_reminder::reminder;
 use crate::cli::{Failure, print};
 
 /// New certificates begin this long ago, so that machines with a slow clock accept them.

@@ -20,9 +20,9 @@ use oarlock_jepsen::workload::{self, CleanupError, Locks, Plan, Workload};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::{span, span_ms};
+use crate::cli::output::time_format::{span, span_ms};
 use crate::cli::{Failure, note, stop_signal};
 
 /// Longest run. Its history still fits in memory.

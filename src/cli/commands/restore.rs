@@ -14,8 +14,8 @@ use oarlock_service::restored::AccessChoice;
 use serde::Serialize;
 
 use self::access::RestoredAccess;
-use crate::cli::cluster::target::Target;
-use crate::cli::output::when::span;
+use crate::cli::cluster::global_args::Target;
+use crate::cli::output::time_format::span;
 use crate::cli::{Failure, note};
 
 /// How often a long restore says how far it is.
@@ -228,7 +228,7 @@ fn progress() -> impl Fn(RestoreStep) {
 }
 
 pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
-    of.file.as_deref().map_or(Ok(()), super::backup_folder::refuse_folder)?;
+    of.file.as_deref().map_or(Ok(()), super::backup_dir::refuse_folder)?;
     if of.inspect {
         let held = oarlock_node::inspect(&of.source(), &progress())?;
         target.show(&StateSummary::new(&held), StateSummary::text);

@@ -8,8 +8,8 @@ use oarlock_client::wire::{Cluster, Level, Stoppage};
 use serde::Serialize;
 
 use crate::cli::cluster::diagnosis::{NODE_DEADLINE, NoAnswer, ask_all, stoppages};
-use crate::cli::cluster::level::{held, level_of};
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::feature_level::{held, level_of};
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::tables;
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Fit, Table};

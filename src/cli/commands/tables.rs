@@ -8,11 +8,11 @@ use oarlock_client::wire::{
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 
+use crate::cli::output::escape::of_part;
 use crate::cli::output::names::{self, short};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
-use crate::cli::output::visible::of_part;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::time_format::{Clock, span_ms};
 
 /// The columns before the characters of a time line.
 pub(super) const TIMELINE_MARGIN: usize = 10;

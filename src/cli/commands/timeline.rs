@@ -9,11 +9,11 @@ use std::time::Duration;
 use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::tables::{TIMELINE_MARGIN as MARGIN, painted_timeline};
 use crate::cli::flags::time::ms;
-use crate::cli::output::visible::{in_one_line, of_part};
-use crate::cli::output::when::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
+use crate::cli::output::escape::{in_one_line, of_part};
+use crate::cli::output::time_format::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
 
 /// Locks of one picture, and locks in use that are asked for waiters.
 const ROWS_MAX: usize = 20;

@@ -10,11 +10,11 @@ use oarlock_service::auth::credential::hex;
 use oarlock_service::auth::key::Key;
 use oarlock_service::called::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 
-use super::calendar::reminder;
-use crate::cli::cluster::target::Target;
+use super::renewal_reminder::reminder;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::tables;
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::compact;
+use crate::cli::output::time_format::compact;
 use crate::cli::{Failure, note, print};
 
 /// What is done about tokens.

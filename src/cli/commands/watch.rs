@@ -9,9 +9,9 @@ use clap::Args;
 use oarlock_client::StreamEvent;
 use oarlock_client::stream::Only;
 
-use crate::cli::cluster::target::Target;
-use crate::cli::output::visible::of_part;
-use crate::cli::output::when::{Clock, compact};
+use crate::cli::cluster::global_args::Target;
+use crate::cli::output::escape::of_part;
+use crate::cli::output::time_format::{Clock, compact};
 use crate::cli::{Failure, is_unread, note, stop_signal};
 
 /// Print what happens to locks, as it happens
@@ -96,7 +96,7 @@ fn line(event: &StreamEvent) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::when::tests::berlin;
+    use crate::cli::output::time_format::tests::berlin;
 
     #[test]
     fn an_old_event_has_its_own_time() {

@@ -7,10 +7,10 @@ use oarlock_service::auth::right::{Right, Verb};
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
-use crate::cli::commands::person;
+use crate::cli::cluster::global_args::Target;
+use crate::cli::commands::lock_unlock;
 use crate::cli::flags::holder::OfHolder;
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 
 #[derive(Debug, Serialize)]
 struct Person {
@@ -24,7 +24,7 @@ struct Person {
 pub(crate) async fn whoami(target: &Target) -> Result<(), Failure> {
     let client = target.client();
     let credential = client.credential().await?;
-    let holder = person::holder(target, &client, &OfHolder { given: None }).await?;
+    let holder = lock_unlock::holder(target, &client, &OfHolder { given: None }).await?;
     target.show(&Person { credential, holder: holder.name().to_owned() }, text);
     Ok(())
 }

@@ -10,16 +10,16 @@ use serde::Serialize;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::deployment;
+use crate::cli::cluster::ci_build;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::holder::mark_inherited;
-use crate::cli::cluster::target::Target;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::OfHolder;
 use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::terms::OfTerms;
-use crate::cli::output::refusal;
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::Clock;
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::rejection;
+use crate::cli::output::time_format::Clock;
 
 /// Any length will do: nothing is taken.
 const TTL_MS: u64 = 30_000;
@@ -57,7 +57,7 @@ struct Several {
 
 pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
     let ordered = of.terms.ordered(&of.names, of.mode.mode());
-    deployment::complete(&target.client(), ordered, None, &mut of.terms, &mut Vec::new()).await?;
+    ci_build::complete(&target.client(), ordered, None, &mut of.terms, &mut Vec::new()).await?;
     let Caller { owner, holder, .. } = Caller::new(target, None, of.holder.name()?);
     let mut terms = of.terms.into_terms(&mut Metadata::new());
     terms.inside = holder.is_some().then_some(true);
@@ -110,7 +110,7 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
     if would_get {
         return Ok(());
     }
-    Err(Failure::exit(refusal::NOT_NOW, "").with_result())
+    Err(Failure::exit(rejection::NOT_NOW, "").with_result())
 }
 
 /// A dry run changes nothing, also if its answer is lost.
@@ -128,7 +128,7 @@ async fn use_local_times(client: &Client, found: &mut DryRun) {
         && let Ok(Freezes { freezes, .. }) = client.freezes_over(&found.lock).await
         && freezes.len() == 1
     {
-        obstacle.text = refusal::frozen(&freezes, &Clock::local());
+        obstacle.text = rejection::frozen(&freezes, &Clock::local());
     }
 }
 

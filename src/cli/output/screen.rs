@@ -7,7 +7,7 @@ use std::io::{IsTerminal, stdout};
 
 use unicode_width::UnicodeWidthChar;
 
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 
 /// The size of a terminal that names none.
 const WIDTH: usize = 80;

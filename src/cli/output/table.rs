@@ -1,7 +1,7 @@
 //! Tables for a terminal: columns as wide as their texts, and all together no wider than the screen.
 
+use crate::cli::output::escape::in_one_line;
 use crate::cli::output::screen::{Screen, Style, abridged, columns, wrapped};
-use crate::cli::output::visible::in_one_line;
 
 const GAP: &str = "  ";
 /// The width down to which a column gives way before an optional one is left out.

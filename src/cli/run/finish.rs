@@ -10,8 +10,8 @@ use rustix::process::{Signal, kill_current_process_group};
 use tokio::time::timeout;
 
 use crate::cli::Failure;
-use crate::cli::output::when::span_ms;
-use crate::cli::run::ready::interruption;
+use crate::cli::output::time_format::span_ms;
+use crate::cli::run::setup::interruption;
 use crate::cli::run::supervise::{CommandEnd, Ending, names};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, TOO_LONG, say};

@@ -20,9 +20,9 @@ use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::holder::enclosing_leases;
 use crate::cli::flags::checks;
 use crate::cli::flags::time::ms;
+use crate::cli::run::acquire::Asking;
 use crate::cli::run::finish::{as_end, release};
-use crate::cli::run::ready::interruption;
-use crate::cli::run::take::Asking;
+use crate::cli::run::setup::interruption;
 use crate::cli::run::{HELD, Run, say};
 
 /// Time between two polls of the frozen locks.

@@ -12,23 +12,23 @@
 //! The guard process exists before the command, so that no moment is left in which the command runs unguarded. If one of
 //! the two is killed, the other one adopts the command and ends it.
 
+mod acquire;
 mod children;
-mod family;
 mod finish;
 mod freeze;
-mod guard;
-mod keep;
-mod link;
-mod others;
+mod keep_on_failure;
 mod probe;
+mod process_tree;
 mod program;
-mod ready;
 mod rejected;
+mod setup;
 mod sidecar;
 mod skip;
 mod supervise;
-mod take;
 mod terminal;
+mod watchdog;
+mod watchdog_ipc;
+mod yield_flags;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -41,26 +41,26 @@ use oarlock_client::{Client, LockGuard, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::{diagnosis, holder};
 use crate::cli::commands::acquire::key_value;
-use crate::cli::commands::plans;
+use crate::cli::commands::freeze_schedule;
 use crate::cli::flags::checks;
 use crate::cli::flags::holder::{self as named, OfHolder};
 use crate::cli::flags::mode::OfMode;
 use crate::cli::flags::terms::{CI_WAIT, OfTerms};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::compact;
+use crate::cli::output::time_format::compact;
 use crate::cli::{Failure, note};
 
+use acquire::Asking;
 use finish::{give_back, release, result};
 use freeze::OfFreeze;
-pub(super) use guard::guard;
-use others::OfOthers;
 use probe::OfProbe;
-use ready::Ready;
+use setup::Ready;
 use supervise::{CommandEnd, Job, names};
-use take::Asking;
+pub(super) use watchdog::guard;
+use yield_flags::OfOthers;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -292,7 +292,7 @@ pub(super) async fn run(target: &Target, mut run: Run) -> Result<(), Failure> {
         }
     };
     if let Some(name) = run.names.first() {
-        drop(tokio::spawn(plans::warn_of_next(client.clone(), name.clone())));
+        drop(tokio::spawn(freeze_schedule::warn_of_next(client.clone(), name.clone())));
     }
     // With `--on-lost warn`, the report of a lost freeze must not hide a later loss of the lock.
     let needs_freeze = run.freeze.drain && run.on_lost == OnLost::End;
@@ -326,12 +326,13 @@ async fn conclude(
     let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
     let names = names(&lock);
     let keep_until = taken_at.saturating_add(at_least);
-    let failure = if run.others.keeps_after_failure() { keep::failure(ended) } else { None };
+    let failure =
+        if run.others.keeps_after_failure() { keep_on_failure::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
-        children.beside(keep::keep(client, lock, caller.holder.as_deref(), &why)).await
+        children.beside(keep_on_failure::keep(client, lock, caller.holder.as_deref(), &why)).await
     } else {
         if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
-            children.beside(others::release_kept(client, holder, &lock)).await;
+            children.beside(yield_flags::release_kept(client, holder, &lock)).await;
         }
         let give_back = give_back(client, lock, keep_until, &mut signals, terminal.as_ref());
         children.beside(give_back).await

@@ -4,8 +4,8 @@ use oarlock_client::Client;
 use oarlock_client::stream::Cause;
 
 use crate::cli::Failure;
-use crate::cli::cluster::deployment;
-use crate::cli::output::refusal::{NOT_DONE, NOT_NOW, UNKNOWN, is_kept};
+use crate::cli::cluster::ci_build;
+use crate::cli::output::rejection::{NOT_DONE, NOT_NOW, UNKNOWN, is_kept};
 use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, skip};
 
 /// Why `--ci` fails a job that it would otherwise skip.
@@ -34,7 +34,7 @@ impl Run {
         if failure.kind() == Some("superseded") {
             let metadata = self.metadata.iter().cloned().collect();
             if let (true, None, [lock]) = (self.terms.ci, self.if_superseded, &self.names[..])
-                && !deployment::is_outdated(client, lock, &metadata).await
+                && !ci_build::is_outdated(client, lock, &metadata).await
             {
                 let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
                 return Failure { code: SUPERSEDED, ..failure.saying(text) };

@@ -9,12 +9,12 @@ use oarlock_client::since_boot;
 use crate::cli::Failure;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::diagnosis;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
+use crate::cli::run::acquire::Asking;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
-use crate::cli::run::ready::interruption;
+use crate::cli::run::setup::interruption;
 use crate::cli::run::supervise::names;
-use crate::cli::run::take::Asking;
 use crate::cli::run::{Run, say};
 use crate::cli::signals::{Signals, TO_PASS_ON};
 

@@ -10,9 +10,9 @@ use oarlock_client::wire::{Metadata, PastGrant, Problem, Tick, who};
 use oarlock_core::history;
 use tokio::time::timeout;
 
+use crate::cli::output::escape::in_one_line;
 use crate::cli::output::names::BUILD_KEY;
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::time_format::{Clock, span_ms};
 use crate::cli::{Failure, note};
 
 /// How long the search for the other client may delay the exit.

@@ -11,11 +11,11 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::Failure;
-use crate::cli::run::family::{Family, Handle};
-use crate::cli::run::guard::{KILL_EVERY, ReachWarning, moment};
-use crate::cli::run::link::{Deadlines, GuardReport, Order};
-use crate::cli::run::ready::{MOMENT, Ready};
+use crate::cli::run::process_tree::{Family, Handle};
+use crate::cli::run::setup::{MOMENT, Ready};
 use crate::cli::run::terminal::Terminal;
+use crate::cli::run::watchdog::{KILL_EVERY, ReachWarning, moment};
+use crate::cli::run::watchdog_ipc::{Deadlines, GuardReport, Order};
 use crate::cli::run::{LOST, OnLost, Run, say};
 use crate::cli::signals::asks_to_end;
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use rustix::process::{Pid, getpid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
-use crate::cli::run::family::group_of;
+use crate::cli::run::process_tree::group_of;
 
 /// The controlling terminal of this process. One process group at a time reads from it and gets its signals.
 pub(super) struct Terminal(File);

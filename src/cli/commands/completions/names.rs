@@ -10,9 +10,9 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use oarlock_client::Client;
 use tokio::time::timeout;
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::completions::bash::TypedLine;
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 use crate::cli::{Failure, print};
 
 const DEADLINE: Duration = Duration::from_millis(700);

@@ -10,9 +10,9 @@ use oarlock_client::wire::{Cluster, Stoppage};
 use super::metrics::number;
 use super::{Check, Finding, dates, fail, limits, pass, warn};
 use crate::cli::cluster::diagnosis::{self, CLEAR_ADVICE, NoAnswer};
-use crate::cli::cluster::level::{held, level_of};
-use crate::cli::cluster::target::{TOKEN_ADVICE, Target};
-use crate::cli::output::refusal::TLS_ADVICE;
+use crate::cli::cluster::feature_level::{held, level_of};
+use crate::cli::cluster::global_args::{TOKEN_ADVICE, Target};
+use crate::cli::output::rejection::TLS_ADVICE;
 
 /// Longest time for the metrics of a node; all nodes are asked at once.
 const METRICS_DEADLINE: Duration = Duration::from_secs(3);

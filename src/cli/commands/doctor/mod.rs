@@ -7,8 +7,8 @@ mod certificates;
 mod cluster;
 mod dates;
 mod disk;
+mod host;
 mod limits;
-mod machine;
 mod metrics;
 
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 
 const EXAMPLES: &str = "\
 Without --config it examines the cluster at the endpoints: nodes that answer, leader, quorum, members,
@@ -95,7 +95,7 @@ struct Examined {
 
 pub(crate) async fn run(target: &Target, of: Doctor) -> Result<(), Failure> {
     let findings = match &of.config {
-        Some(path) => machine::examine(path, target.authority()).await,
+        Some(path) => host::examine(path, target.authority()).await,
         None => cluster::examine(target).await,
     };
     let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();

@@ -10,15 +10,15 @@ use oarlock_client::{Client, ClientError};
 use tokio::time::timeout;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::list::ListLocks;
 use crate::cli::commands::tables::{covered, plan_times};
+use crate::cli::output::escape::of_part;
 use crate::cli::output::names::short;
-use crate::cli::output::refusal::{KEPT, keeper};
+use crate::cli::output::rejection::{KEPT, keeper};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
-use crate::cli::output::visible::of_part;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::time_format::{Clock, span_ms};
 
 /// A node in touch with a leader knows a newer state than this.
 const FRESH_MS: u64 = 3_000;
@@ -314,7 +314,7 @@ mod tests {
 
     use super::*;
     use crate::cli::output::screen::tests::plain;
-    use crate::cli::output::when::tests::berlin;
+    use crate::cli::output::time_format::tests::berlin;
 
     fn lock(name: &str, holders: &[Value], waiters: &[Value]) -> Value {
         json!({

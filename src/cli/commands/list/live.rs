@@ -8,11 +8,11 @@ use std::time::Duration;
 use oarlock_client::Client;
 use tokio::time::sleep;
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::list::board::facts_of;
 use crate::cli::commands::list::{ListLocks, Listing, lines};
 use crate::cli::output::screen::{Screen, Style};
-use crate::cli::output::when::Clock;
+use crate::cli::output::time_format::Clock;
 use crate::cli::{Failure, is_unread, note, print, stop_signal};
 
 /// Time between an answer and the next question.

@@ -9,10 +9,10 @@ use clap::Args;
 use oarlock_client::Client;
 use oarlock_client::wire::{ListedLocks, who};
 
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::graph;
-use crate::cli::output::visible::of_part;
-use crate::cli::output::when::Clock;
+use crate::cli::output::escape::of_part;
+use crate::cli::output::time_format::Clock;
 use crate::cli::{Failure, print};
 
 use board::Board;

@@ -11,14 +11,14 @@
 //! No notice is kept in memory for long: while the webhook accepts nothing, the watch stands still, and later goes on
 //! where it stopped. A crash between an answer of the webhook and the write of the position sends notices twice.
 
-mod follow;
-mod form;
-mod hook;
-mod kept_out;
-mod long;
-mod notice;
-mod position;
-mod rights;
+mod cursor;
+mod lockless;
+mod message;
+mod payload;
+mod permissions;
+mod thresholds;
+mod watcher;
+mod webhook;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,16 +29,16 @@ use oarlock_core::limits::MAX_HOLD_MS_MAX;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::cluster::caller::{default_owner, settle_owner};
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::{checks, time};
-use crate::cli::output::refusal::{NEVER, held_by};
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::rejection::{NEVER, held_by};
 use crate::cli::{Failure, note, stop_signal};
 
-use follow::Follower;
-use form::Form;
-use hook::Hook;
-use kept_out::INSTANCE_KEY;
+use lockless::INSTANCE_KEY;
+use payload::Form;
+use watcher::Follower;
+use webhook::Hook;
 
 /// Prefix of the locks of all instances. They cause no notices.
 const OWN: &str = "oarlock/notify/";
@@ -127,7 +127,7 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
     let mark = hook.mark(&notify.prefix);
     let own = tokio::select! {
         () = &mut stopped => return Ok(()),
-        own = insist(|| rights::own_lock(&client, &notify, &mark)) => own?,
+        own = insist(|| permissions::own_lock(&client, &notify, &mark)) => own?,
     };
     let follower = Follower::new(&client, &notify, Some(&hook), &own);
     let instance = request_id();
@@ -135,7 +135,7 @@ pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> 
         let turn = tokio::select! {
             () = &mut stopped => Ok(None),
             guard = turn(&client, &own, default_owner(target), &instance) => guard.map(Some),
-            failure = kept_out::stand_in(&follower, &instance) => Err(failure),
+            failure = lockless::stand_in(&follower, &instance) => Err(failure),
         };
         let Ok(Some(guard)) = turn else {
             // The lock must not come to an instance that has ended.

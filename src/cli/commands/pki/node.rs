@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, SanType};
 use super::authority::cluster_name;
 use super::configuration::{self, Member};
 use super::{DAY, LIST, at, failed, list, revoked_before, sign, write};
-use crate::cli::commands::calendar::reminder;
+use crate::cli::commands::renewal_reminder::reminder;
 use crate::cli::{Failure, print};
 
 /// Names in the certificate of every node beside its own.

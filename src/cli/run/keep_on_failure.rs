@@ -10,7 +10,7 @@ use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
 use crate::cli::cluster::holder::OtherLeases;
-use crate::cli::output::refusal::KEPT;
+use crate::cli::output::rejection::KEPT;
 use crate::cli::run::finish::{Gone, as_end, release};
 use crate::cli::run::say;
 use crate::cli::run::supervise::{CommandEnd, Ending};

@@ -11,15 +11,15 @@ use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{self, Caller};
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::legacy;
-use crate::cli::cluster::target::Target;
-use crate::cli::commands::{holders, kept};
+use crate::cli::commands::{persistent, renew_release};
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::{OfHolder, quoted};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::refusal::{how_to_free, is_kept};
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::Clock;
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::rejection::{how_to_free, is_kept};
+use crate::cli::output::time_format::Clock;
 
 /// The wait of a person who names no limit.
 const ENDLESS: &str = "10years";
@@ -123,10 +123,10 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
     let mut scoped = wanted.clone();
     scoped.terms.ttl_scope = Some(TtlScope::Lock);
     let sender = client.without_upgrade_wait().holder(holder.name());
-    let mut result = kept::take(target, &sender, scoped, describe).await;
+    let mut result = persistent::take(target, &sender, scoped, describe).await;
     if result.as_ref().is_err_and(Failure::may_be_unsupported) {
         legacy::protect_ttl(&holder, &of.name).await?;
-        result = kept::take(target, &holder, wanted, describe).await;
+        result = persistent::take(target, &holder, wanted, describe).await;
     }
     result.map_err(|failure| match failure.kind() {
         // The advice for a take-over, and for a lock that a failed job keeps, is complete.
@@ -142,7 +142,7 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
 pub(crate) async fn unlock(target: &Target, of: OfUnlock) -> Result<(), Failure> {
     let client = target.client();
     let ended = holder(target, &client, &of.holder).await?.release(Some(&of.name)).await?;
-    let mut text = holders::released(target, &ended);
+    let mut text = renew_release::released(target, &ended);
     // The person may have locked it under another name.
     if ended.released.is_empty()
         && let Ok(lock) = client.inspect(&of.name, false).await

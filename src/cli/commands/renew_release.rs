@@ -8,12 +8,12 @@ use oarlock_client::wire::{HolderReleased, NamedHolder, ReleasedLock, TtlMs};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::acquire::granted;
 use crate::cli::flags::checks::{lease_id, lock_name};
 use crate::cli::flags::holder::{OfHolder, needed_by};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::when::span_ms;
+use crate::cli::output::time_format::span_ms;
 
 /// Renew a lease, or all locks of a holder, for another TTL
 ///

@@ -7,9 +7,9 @@ use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter, who};
 use oarlock_core::history::MAX_HOLD_KEY;
 
 use super::On;
+use crate::cli::output::escape::in_one_line;
 use crate::cli::output::names::short;
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
+use crate::cli::output::time_format::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
 
 /// Maximum number of notices in one message.
 pub(super) const TOGETHER_MAX: usize = 20;
@@ -252,7 +252,7 @@ fn is_link(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::when::tests::berlin;
+    use crate::cli::output::time_format::tests::berlin;
 
     fn event(owner: &str, reason: &str) -> WatchEvent {
         WatchEvent {

@@ -15,10 +15,10 @@ use oarlock_client::wire::Metadata;
 use tokio::time::timeout;
 
 use crate::cli::cluster::caller::by_variable;
-use crate::cli::cluster::job;
+use crate::cli::cluster::ci_env;
 use crate::cli::flags::terms::OfTerms;
+use crate::cli::output::escape::in_one_line;
 use crate::cli::output::names::BUILD_KEY;
-use crate::cli::output::visible::in_one_line;
 use crate::cli::{Failure, note};
 
 const PIPELINE_KEY: &str = "pipeline";
@@ -52,7 +52,7 @@ pub(crate) async fn complete(
     let mut add = |key: &str, text: Option<String>| {
         metadata.splice(..0, text.map(|text| (key.to_owned(), text)));
     };
-    let job = job::this();
+    let job = ci_env::this();
     // Otherwise the link is the owner.
     if owner.is_some() || by_variable().is_some() {
         add("job", job.link());

@@ -12,8 +12,8 @@ use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 use oarlock_service::plans::calendar::Recurrence;
 use oarlock_service::plans::zone::zone as time_zone;
 
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::time_format::{Clock, span_ms};
 use crate::cli::{Failure, note};
 
 /// How long before a planned freeze `oarlock run` speaks of it.
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(next("12:00").as_deref(), Some("2026-10-25T11:00:00Z"));
         assert_eq!([next("18"), next("25:00")], [None, None]);
     }
-    use crate::cli::output::when::tests::berlin;
+    use crate::cli::output::time_format::tests::berlin;
 
     #[test]
     fn a_freeze_that_begins_later_may_have_a_length() {

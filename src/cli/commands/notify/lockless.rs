@@ -8,12 +8,12 @@ use std::time::Duration;
 use oarlock_client::wire::InspectedLock;
 use tokio::time::sleep;
 
-use super::follow::Follower;
-use super::position::{self, Position};
-use super::{TTL, notice};
+use super::cursor::{self, Position};
+use super::watcher::Follower;
+use super::{TTL, message};
 use crate::cli::flags::time::ms;
-use crate::cli::output::refusal::NEVER;
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::rejection::NEVER;
 use crate::cli::{Failure, note};
 
 /// The key of metadata that marks the request of an instance. Its text tells the instances apart.
@@ -37,7 +37,7 @@ pub(super) async fn stand_in(follower: &Follower<'_>, instance: &str) -> Failure
                 Err(failure) => return failure,
             };
             if !is_announced {
-                follower.send(&[notice::of_kept_out(own, &why)]).await;
+                follower.send(&[message::of_kept_out(own, &why)]).await;
                 is_announced = true;
             }
             follower.follow(Some(position)).await
@@ -83,8 +83,7 @@ async fn next_look(follower: &Follower<'_>) -> Option<InspectedLock> {
 fn obstacle(inspected: &InspectedLock, instance: &str) -> Option<String> {
     let lock = &inspected.lock;
     // The instances of every release write their position when they get the lock.
-    let is_at_work =
-        lock.value.as_ref().is_some_and(|it| it.current && position::is_one(&it.value));
+    let is_at_work = lock.value.as_ref().is_some_and(|it| it.current && cursor::is_one(&it.value));
     let first = lock.waiters.iter().find_map(|waiter| waiter.metadata.get(INSTANCE_KEY));
     // The lock of an instance that was lost is closed for at most its TTL, and that instance may post until then.
     let reopens_in_ms = lock.why.as_ref().and_then(|why| why.reopens_in_ms);

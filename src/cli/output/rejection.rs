@@ -6,8 +6,8 @@
 use oarlock_client::wire::{Fate, Freeze, HOLDER_KEY, Holder, Problem, ProblemExtensions, who};
 
 use crate::cli::flags::holder::quoted;
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, span_ms};
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::time_format::{Clock, span_ms};
 
 /// The cluster refused the command in its present state. It may succeed later.
 pub(crate) const NOT_NOW: u8 = 1;

@@ -6,7 +6,7 @@ use oarlock_client::{Client, ClientError, LockGuard};
 
 use crate::cli::Failure;
 use crate::cli::cluster::holder::OtherLeases;
-use crate::cli::output::visible::in_one_line;
+use crate::cli::output::escape::in_one_line;
 use crate::cli::run::say;
 
 #[derive(Debug, Args)]

@@ -9,9 +9,9 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::run::children::Children;
-use crate::cli::run::family::{Family, adopt_orphans};
-use crate::cli::run::link::GuardProcess;
+use crate::cli::run::process_tree::{Family, adopt_orphans};
 use crate::cli::run::terminal::Terminal;
+use crate::cli::run::watchdog_ipc::GuardProcess;
 use crate::cli::signals::{Signals, TO_PASS_ON, asks_to_end};
 
 /// How long another process may take for something that needs no more than a few system calls.

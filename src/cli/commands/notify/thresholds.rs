@@ -6,11 +6,11 @@ use std::time::Duration;
 use oarlock_client::Client;
 use oarlock_client::wire::Lock;
 
-use super::notice::{self, Notice, TOGETHER_MAX};
+use super::message::{self, Notice, TOGETHER_MAX};
 use super::{Notify, OWN};
 use crate::cli::Failure;
 use crate::cli::flags::time::ms;
-use crate::cli::output::when::now_ms;
+use crate::cli::output::time_format::now_ms;
 
 /// Locks in one page of the list.
 const PAGE: u32 = 1_000;
@@ -68,7 +68,7 @@ impl Long {
         }
         let Look { notified, mut notices, others, .. } = look;
         if others > 0 {
-            notices.push(notice::of_others(others, &notify.prefix));
+            notices.push(message::of_others(others, &notify.prefix));
         }
         *self = Self { notified, looked_ms: None };
         Ok(notices)
@@ -86,11 +86,11 @@ struct Look<'a> {
 impl Look<'_> {
     fn at(&mut self, lock: &Lock, notify: &Notify, now_ms: u64) {
         for holder in &lock.holders {
-            let notice = || notice::of_hold(&lock.lock, holder);
+            let notice = || message::of_hold(&lock.lock, holder);
             self.note(LongSubject::Hold(holder.token), holder.held_ms, notify.held, now_ms, notice);
         }
         if let Some(waiter) = lock.waiters.iter().max_by_key(|waiter| waiter.waiting_ms) {
-            let notice = || notice::of_wait(&lock.lock, waiter, lock.holders.first());
+            let notice = || message::of_wait(&lock.lock, waiter, lock.holders.first());
             let key = LongSubject::Queue(lock.lock.clone());
             self.note(key, waiter.waiting_ms, notify.waiting, now_ms, notice);
         }

@@ -16,17 +16,17 @@ use tokio::time::sleep;
 
 use crate::cli::Failure;
 use crate::cli::cluster::caller::{Caller, settle_owner};
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited, report_losses};
-use crate::cli::cluster::target::Target;
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
-use crate::cli::cluster::{deployment, legacy};
+use crate::cli::cluster::{ci_build, legacy};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::ms;
-use crate::cli::output::refusal::{NOT_NOW, is_kept};
-use crate::cli::output::when::span;
+use crate::cli::output::rejection::{NOT_NOW, is_kept};
+use crate::cli::output::time_format::span;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
-use crate::cli::run::ready::interruption;
+use crate::cli::run::setup::interruption;
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{Run, say, skip};
 use crate::cli::signals::Signals;
@@ -59,7 +59,7 @@ impl Run {
     pub(super) async fn complete(&mut self, client: &Client) -> Result<(), Failure> {
         let Self { names, mode, held, owner, terms, metadata, .. } = self;
         let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
-        match deployment::complete(client, ordered, owner.as_deref(), terms, metadata).await {
+        match ci_build::complete(client, ordered, owner.as_deref(), terms, metadata).await {
             Err(failure) if failure.code == NOT_NOW => Err(self.superseded(client, failure).await),
             completed => completed,
         }

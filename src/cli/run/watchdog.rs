@@ -15,9 +15,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::Failure;
 use crate::cli::run::children::Children;
-use crate::cli::run::family::{Family, GUARD_NAME, OutOfReach, adopt_orphans, group_of};
-use crate::cli::run::link::{Deadlines, GuardReport, Link, Order, to_wrapper};
+use crate::cli::run::process_tree::{Family, GUARD_NAME, OutOfReach, adopt_orphans, group_of};
 use crate::cli::run::terminal::Terminal;
+use crate::cli::run::watchdog_ipc::{Deadlines, GuardReport, Link, Order, to_wrapper};
 use crate::cli::run::{program, say};
 use crate::cli::signals::ignored;
 

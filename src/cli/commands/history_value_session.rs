@@ -8,13 +8,13 @@ use oarlock_client::wire::{Metadata, PastGrant, Session, SessionRequest, Value, 
 use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
 
 use crate::cli::cluster::caller::default_owner;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::{tables, timeline};
 use crate::cli::flags::checks::{covered, lease_id, lock_name, session_id};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::visible::in_one_line;
-use crate::cli::output::when::{Clock, compact, span_ms};
+use crate::cli::output::escape::in_one_line;
+use crate::cli::output::time_format::{Clock, compact, span_ms};
 use crate::cli::{Failure, print};
 
 /// Show who held a lock, when, and how it ended

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::output::refusal::{self, NEVER, NOT_DONE, NOT_NOW, UNKNOWN};
+use crate::cli::output::rejection::{self, NEVER, NOT_DONE, NOT_NOW, UNKNOWN};
 use crate::cli::output::stderr;
 use crate::cli::signals::{die_of, exit_code};
 use crate::cli::{note, print};
@@ -174,8 +174,8 @@ impl From<AcquireError> for Failure {
         let AcquireError { error, extensions, .. } = failed;
         match error {
             ClientError::Refused(problem) => {
-                let text = refusal::sentence(&problem, &extensions);
-                let failure = Self::exit(refusal::exit_code(&problem), text);
+                let text = rejection::sentence(&problem, &extensions);
+                let failure = Self::exit(rejection::exit_code(&problem), text);
                 Self { problem: Some(problem), extensions, ..failure }
             }
             ClientError::Unreachable(_) if error.is_not_upgraded() => {

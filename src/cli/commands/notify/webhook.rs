@@ -22,9 +22,9 @@ use rustls::crypto::ring::default_provider;
 use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
 
-use super::form::Form;
-use super::notice::{self, Notice};
-use crate::cli::output::when::{now_ms, span};
+use super::message::{self, Notice};
+use super::payload::Form;
+use crate::cli::output::time_format::{now_ms, span};
 use crate::cli::{Failure, note};
 
 /// The variable that may hold the URL.
@@ -85,7 +85,7 @@ impl Hook {
         let mut logged = String::new();
         let mut is_substitute = false;
         loop {
-            let substitute = [notice::of_refused(notices.len())];
+            let substitute = [message::of_refused(notices.len())];
             let sent = if is_substitute { &substitute } else { notices };
             let body = self.form.body(sent, now_ms()).to_string();
             let Err(refusal) = self.post(body).await else { break };

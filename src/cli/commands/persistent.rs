@@ -7,10 +7,10 @@ use oarlock_client::{AcquireError, ClientError, Enqueued, HolderClient};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::cluster::waiting::{self, LockRequest};
 use crate::cli::flags::holder::quoted;
-use crate::cli::output::when::span_ms;
+use crate::cli::output::time_format::span_ms;
 use crate::cli::signals::{Signals, TO_END};
 
 /// Time for the cluster to notice that the connection of a cancelled wait is closed.

@@ -6,15 +6,15 @@ use oarlock_client::stream::WatchEvent;
 use oarlock_client::{Client, ClientError, StreamEvent, Watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::form::Form;
-use super::hook::Hook;
-use super::long::Long;
-use super::notice::{self, Notice, TOGETHER_MAX};
-use super::position::{OwnLock, Position};
-use super::rights::SEES_A_PART;
+use super::cursor::{OwnLock, Position};
+use super::message::{self, Notice, TOGETHER_MAX};
+use super::payload::Form;
+use super::permissions::SEES_A_PART;
+use super::thresholds::Long;
+use super::webhook::Hook;
 use super::{Notify, OWN, On, PAUSE};
-use crate::cli::output::refusal::NEVER;
-use crate::cli::output::when::now_ms;
+use crate::cli::output::rejection::NEVER;
+use crate::cli::output::time_format::now_ms;
 use crate::cli::{Failure, note, print_text};
 
 /// Time between two looks at the list of locks. It is longer if the list is so long that a look takes more than a tenth
@@ -128,8 +128,8 @@ impl<'a> Follower<'a> {
         let mut notices = Vec::with_capacity(wanted.len());
         for (on, event) in wanted {
             notices.push(match on {
-                Some(on) => notice::of_event(self.client, on, &event).await,
-                None => notice::of_gap(&self.notify.prefix),
+                Some(on) => message::of_event(self.client, on, &event).await,
+                None => message::of_gap(&self.notify.prefix),
             });
         }
         self.send(&notices).await;
@@ -165,7 +165,7 @@ impl<'a> Follower<'a> {
             _ => None,
         };
         let Some(oldest) = oldest else { return Err(error.into()) };
-        self.send(&[notice::of_gap(&self.notify.prefix)]).await;
+        self.send(&[message::of_gap(&self.notify.prefix)]).await;
         *watch = self.client.watch(&self.notify.prefix, Some(oldest));
         match position {
             Some(position) => position.save(Some(oldest.saturating_sub(1)), None).await,

@@ -4,7 +4,7 @@ use oarlock_client::wire::{Cluster, Level};
 use tokio::time::timeout;
 
 use crate::cli::cluster::diagnosis::NODE_DEADLINE;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 
 /// Asks the node whose view this is. `None` if it does not tell, as a node of an earlier release.
 pub(crate) async fn level_of(target: &Target, cluster: &Cluster) -> Option<Level> {

@@ -7,7 +7,7 @@
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use super::notice::Notice;
+use super::message::Notice;
 
 /// Size of a card as [`escaped_size`] counts. Teams accepts a card first, and drops it later if its own copy, which has
 /// further fields, exceeds 28 KB.

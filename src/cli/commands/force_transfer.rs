@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use oarlock_core::limits;
 
 use crate::cli::Failure;
-use crate::cli::cluster::target::Target;
+use crate::cli::cluster::global_args::Target;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::time;
 use crate::cli::flags::time::ms;
