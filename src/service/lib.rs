@@ -15,7 +15,7 @@
 //!  6 queue     execute               leader/execute     waits while the lease stands in the queue
 //!  7 propose   propose               leader/execute     puts the command into the log
 //! ```
-//! A [`Request`](request::Request) travels with the call: its caller, its deadline and its cancellation.
+//! A [`RequestContext`](request::RequestContext) travels with the call: its caller, its deadline and its cancellation.
 //! Replication then reports each applied entry to `called/upcalls`, which wakes waiters and watchers.
 //!
 //! Every node has both. Calls reach the leader's part through `serve_as` alone, from its own node or forwarded by
@@ -27,48 +27,35 @@ use oarlock_core::ids::{LeaseId, SessionId};
 use tokio::sync::{Semaphore, watch};
 
 use crate::access::Access;
-use crate::auth::ends::Lasting;
-use crate::call::NodeId;
-use crate::called::pauses::Pauses;
-use crate::called::queue_positions::QueuePositions;
-use crate::called::recent_events::RecentEvents;
+use crate::auth::expiry_warnings::LongLivedCredentials;
+use crate::gateway::pause_detector::ProcessPauseDetector;
+use crate::gateway::queue_positions::QueuePositions;
+use crate::gateway::recent_events::RecentEvents;
 use crate::leader::LeaderService;
-use crate::observer::{CallListener, Observer};
 use crate::replicator::{Leadership, Replicator};
+use crate::rpc::messages::NodeId;
+use crate::telemetry::observer::{CallListener, Observer};
 use crate::wait_estimate::HoldTimes;
 
 pub mod access;
-pub mod ask;
 pub mod auth;
-pub mod break_glass;
-pub mod call;
-pub mod called;
-pub mod caller;
-mod credential_cache;
-pub mod descriptor;
-pub mod error;
-pub mod labels;
+pub mod gateway;
 mod leader;
 pub mod members;
-pub mod observer;
-mod parts;
-pub mod plans;
-mod queries;
-mod quota;
+mod read;
 pub mod replicator;
 pub mod request;
-mod required_rights;
-pub mod restored;
-pub mod solo;
-pub mod stoppage;
-mod trace_facts;
-pub mod traces;
+pub mod restore;
+pub mod rpc;
+pub mod schedule;
+pub mod single_node;
+pub mod telemetry;
 pub mod wait_estimate;
 
 #[cfg(test)]
 mod tests;
 
-pub use call::{REQUEST_DEADLINE, deadline_of};
+pub use rpc::messages::{REQUEST_DEADLINE, deadline_of};
 
 /// Creates random 128-bit numbers for lease and session ids. An id is the right to use the lease,
 /// so production takes the numbers from the operating system. A simulation passes its own source.
@@ -112,7 +99,7 @@ pub struct Service<R: Replicator> {
     leadership: watch::Receiver<Leadership>,
     ids: SharedIds,
     access: Arc<Access<R>>,
-    lasting: Mutex<Lasting>,
+    long_lived: Mutex<LongLivedCredentials>,
     recent_events: RecentEvents,
     free_streams: Arc<Semaphore>,
     /// The hold times from which waits are estimated.
@@ -121,14 +108,14 @@ pub struct Service<R: Replicator> {
     pub queue_positions: Arc<QueuePositions<R>>,
     call_listener: OnceLock<CallListener>,
     draining: watch::Sender<bool>,
-    /// Whether this process stood still lately. The node runs its [`Pauses::watch`].
-    pub pauses: Arc<Pauses>,
+    /// Whether this process stood still lately. The node runs its [`ProcessPauseDetector::watch`].
+    pub pauses: Arc<ProcessPauseDetector>,
     this: Weak<Self>,
 }
 
 impl<R: Replicator> Service<R> {
     /// Creates the service on top of replication. The caller then passes it to replication as its
-    /// [`Upcalls`](replicator::Upcalls), and runs [`Service::expire`].
+    /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and runs [`Service::expire`].
     pub fn new(
         replicator: Arc<R>,
         observer: Arc<dyn Observer>,
@@ -158,7 +145,7 @@ impl<R: Replicator> Service<R> {
             options,
             ids,
             access,
-            lasting: Mutex::default(),
+            long_lived: Mutex::default(),
             recent_events: RecentEvents::new(revision, options.events_kept_max),
             free_streams: Arc::new(Semaphore::new(options.streams_max)),
             hold_times,

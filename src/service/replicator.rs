@@ -1,6 +1,6 @@
 //! The port to replication: what the service asks of it, and what it calls back into.
 //!
-//! `raft::RaftReplicator` implements it, and [`solo`](crate::solo) for tests. The port is
+//! `raft::RaftReplicator` implements it, and [`solo`](crate::single_node) for tests. The port is
 //! about one node: it proposes and reads here, or forwards to a given node. The service decides
 //! which node to ask.
 
@@ -13,9 +13,11 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
 
-use crate::call::{Call, KnownMember, MembersRefusal, NodeId, Reply, Transfer};
-use crate::error::ServiceError;
-use crate::stoppage::Stoppage;
+use crate::rpc::alarm::Alarm;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    KnownMember, MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
+};
 
 /// The leader, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -148,7 +150,7 @@ pub enum ForwardError {
 pub type BoxFuture<T> = futures_util::future::BoxFuture<'static, T>;
 
 /// What replication calls back into. The service implements it. The methods must not block.
-pub trait Upcalls: Send + Sync + 'static {
+pub trait ReplicationCallbacks: Send + Sync + 'static {
     /// Events and outcomes of one applied entry, in log order, on every node.
     fn applied(&self, events: Vec<Event>, outcomes: &[Outcome]);
     /// Answers a call that another node forwarded, with the id of the caller's credential.
@@ -156,8 +158,8 @@ pub trait Upcalls: Send + Sync + 'static {
     fn call(
         &self,
         credential_id: Option<String>,
-        call: Call,
-    ) -> BoxFuture<Result<Reply, ServiceError>>;
+        call: RpcRequest,
+    ) -> BoxFuture<Result<RpcResponse, ServiceError>>;
 }
 
 /// Replication, as the use cases need it.
@@ -211,7 +213,7 @@ pub trait Replicator: Send + Sync + 'static {
     fn transfer_leader(
         &self,
         to: Option<NodeId>,
-    ) -> impl Future<Output = Result<Transfer, ProposeError>> + Send;
+    ) -> impl Future<Output = Result<TransferResult, ProposeError>> + Send;
 
     /// Changes the members and returns once that is committed. One change runs at a time. A leader
     /// that has to remove itself transfers leadership first, and returns the new leader as an
@@ -219,7 +221,7 @@ pub trait Replicator: Send + Sync + 'static {
     fn change_members(
         &self,
         change: MemberChange,
-    ) -> impl Future<Output = Result<Result<(), MembersRefusal>, ProposeError>> + Send;
+    ) -> impl Future<Output = Result<Result<(), MembershipError>, ProposeError>> + Send;
 
     /// Connects to a member also where it says that it is: without it there may be no majority for a
     /// change of its address.
@@ -229,7 +231,7 @@ pub trait Replicator: Send + Sync + 'static {
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Reads the state of this node. The closure must return at once, because it blocks `apply`.
-    fn with_machine<T>(&self, look: impl FnOnce(&Machine) -> T) -> T;
+    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T;
 
     /// The lease clock. It runs on the leader; on a follower it is the time of the last applied
     /// entry.
@@ -244,14 +246,14 @@ pub trait Replicator: Send + Sync + 'static {
         &self,
         to: NodeId,
         credential_id: Option<String>,
-        call: Call,
-    ) -> impl Future<Output = Result<Reply, ForwardError>> + Send;
+        call: RpcRequest,
+    ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send;
 
     /// What this node knows of its cluster.
     fn status(&self) -> ClusterStatus;
 
     /// Why replication rejects new grants while this node leads.
-    fn stoppages(&self) -> Vec<Stoppage> {
+    fn alarms(&self) -> Vec<Alarm> {
         Vec::new()
     }
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::call::REQUEST_DEADLINE;
-use crate::caller::Caller;
+use crate::access::caller::Caller;
+use crate::rpc::messages::REQUEST_DEADLINE;
 
 /// What travels with the calls of one request.
 #[derive(Debug)]
-pub struct Request {
+pub struct RequestContext {
     pub caller: Caller,
     /// How long each call may take, not counting the wait in a queue that it asks for.
     deadline: Duration,
@@ -20,7 +20,7 @@ pub struct Request {
     is_overdue: Option<AtomicBool>,
 }
 
-impl Request {
+impl RequestContext {
     /// A request with the usual deadline, which cannot be cancelled.
     pub fn new(caller: Caller) -> Self {
         Self { caller, deadline: REQUEST_DEADLINE, cancellation: None, is_overdue: None }
@@ -59,7 +59,7 @@ impl Request {
         self.cancellation.as_ref()
     }
 
-    pub(crate) fn miss_deadline(&self) {
+    pub(crate) fn mark_overdue(&self) {
         if let Some(is_overdue) = &self.is_overdue {
             is_overdue.store(true, Ordering::Relaxed);
         }
@@ -70,14 +70,14 @@ impl Request {
     }
 }
 
-impl Default for Request {
+impl Default for RequestContext {
     /// A request of an anonymous caller.
     fn default() -> Self {
         Self::new(Caller::default())
     }
 }
 
-impl Clone for Request {
+impl Clone for RequestContext {
     /// The copy is part of no series.
     fn clone(&self) -> Self {
         Self { cancellation: self.cancellation.clone(), ..self.detached() }

@@ -1,22 +1,22 @@
 //! Tests of the use cases: on one node under paused time, and as a follower of scripted leaders.
 
-mod bounded_steps;
-mod call_audit;
-mod cancelled;
-mod doubts;
-mod ended;
+mod audit;
+mod batches;
+mod cancellation;
+mod chunked;
 mod holders;
 mod members;
+mod permissions;
+mod queued_failures;
 mod quotas;
-mod rights;
-mod together;
+mod record_gc;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, Command, ForceTarget, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, ForceTarget, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{EndReason, Grant, Outcome, Rejection};
@@ -25,16 +25,18 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::call::{Call, MembersRefusal, NodeId, Query, Reply, ReplyBody, Transfer};
-use crate::caller::Caller;
-use crate::error::ServiceError;
-use crate::observer::Silent;
+use crate::access::caller::Caller;
 use crate::replicator::{
-    Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError, Replicator,
-    Upcalls,
+    Backup, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError,
+    ReplicationCallbacks, Replicator,
 };
-use crate::request::Request;
-use crate::solo::Solo;
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    MembershipError, NodeId, Query, ResponseBody, RpcRequest, RpcResponse, TransferResult,
+};
+use crate::single_node::SingleNode;
+use crate::telemetry::observer::NoopObserver;
 use crate::{Options, Service};
 use crate::{REQUEST_DEADLINE, deadline_of};
 
@@ -51,75 +53,75 @@ enum ForwardFailure {
 
 /// A follower whose forwarded calls fail as scripted; later ones reach the leader.
 struct Follower {
-    near: Arc<Solo>,
-    far: Arc<Service<Solo>>,
+    local: Arc<SingleNode>,
+    leader: Arc<Service<SingleNode>>,
     failures: Mutex<VecDeque<ForwardFailure>>,
-    sent: Mutex<Vec<(NodeId, Call)>>,
+    sent: Mutex<Vec<(NodeId, RpcRequest)>>,
     by: Mutex<Vec<Option<String>>>,
     /// Whether it reaches none of its peers.
     is_cut_off: AtomicBool,
 }
 
 impl Follower {
-    fn sent(&self) -> Vec<(NodeId, Call)> {
+    fn sent(&self) -> Vec<(NodeId, RpcRequest)> {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl Replicator for Follower {
     async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.near.propose(command).await
+        self.local.propose(command).await
     }
 
     fn propose_detached(&self, command: Command) {
-        self.near.propose_detached(command);
+        self.local.propose_detached(command);
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {
-        self.near.read_barrier().await
+        self.local.read_barrier().await
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<Transfer, ProposeError> {
-        self.near.transfer_leader(to).await
+    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
+        self.local.transfer_leader(to).await
     }
 
     async fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembersRefusal>, ProposeError> {
-        self.near.change_members(change).await
+    ) -> Result<Result<(), MembershipError>, ProposeError> {
+        self.local.change_members(change).await
     }
 
     async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        self.near.backup(applied_index).await
+        self.local.backup(applied_index).await
     }
 
     fn rows_to_back_up(&self) -> u64 {
-        self.near.rows_to_back_up()
+        self.local.rows_to_back_up()
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.near.leadership()
+        self.local.leadership()
     }
 
-    fn with_machine<T>(&self, look: impl FnOnce(&Machine) -> T) -> T {
-        self.near.with_machine(look)
+    fn with_machine<T>(&self, inspect: impl FnOnce(&Machine) -> T) -> T {
+        self.local.with_machine(inspect)
     }
 
     fn wall_ms(&self) -> u64 {
-        self.near.wall_ms()
+        self.local.wall_ms()
     }
 
     fn lease_now(&self) -> LeaseTime {
-        self.near.lease_now()
+        self.local.lease_now()
     }
 
     async fn forward(
         &self,
         to: NodeId,
         by: Option<String>,
-        call: Call,
-    ) -> Result<Reply, ForwardError> {
+        call: RpcRequest,
+    ) -> Result<RpcResponse, ForwardError> {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner).push((to, call.clone()));
         self.by.lock().unwrap_or_else(PoisonError::into_inner).push(by.clone());
         if self.is_cut_off.load(Ordering::Relaxed) {
@@ -130,16 +132,16 @@ impl Replicator for Follower {
             Some(ForwardFailure::NotSent) => Err(ForwardError::NotSent("refused".to_owned())),
             Some(ForwardFailure::BrokenBefore) => Err(ForwardError::Broken("reset".to_owned())),
             Some(ForwardFailure::BrokenAfter) => {
-                let _lost = self.far.call_of_peer(by, call).await;
+                let _lost = self.leader.call_of_peer(by, call).await;
                 Err(ForwardError::Broken("reset".to_owned()))
             }
             Some(ForwardFailure::Hangs) => std::future::pending().await,
-            None => self.far.call_of_peer(by, call).await.map_err(ForwardError::Remote),
+            None => self.leader.call_of_peer(by, call).await.map_err(ForwardError::Remote),
         }
     }
 
     fn status(&self) -> ClusterStatus {
-        self.near.status()
+        self.local.status()
     }
 
     fn staleness(&self) -> Option<Duration> {
@@ -147,9 +149,13 @@ impl Replicator for Follower {
     }
 }
 
-impl Service<Solo> {
-    async fn call_of_peer(&self, by: Option<String>, call: Call) -> Result<Reply, ServiceError> {
-        Upcalls::call(self, by, call).await
+impl Service<SingleNode> {
+    async fn call_of_peer(
+        &self,
+        by: Option<String>,
+        call: RpcRequest,
+    ) -> Result<RpcResponse, ServiceError> {
+        ReplicationCallbacks::call(self, by, call).await
     }
 }
 
@@ -158,18 +164,18 @@ fn counting_ids() -> Box<dyn Fn() -> u128 + Send + Sync> {
     Box::new(move || u128::from(next.fetch_add(1, Ordering::Relaxed)))
 }
 
-fn leader_with(options: Options) -> (Arc<Solo>, Arc<Service<Solo>>) {
-    let solo = Solo::new();
-    let service = Service::new(Arc::clone(&solo), Arc::new(Silent), counting_ids(), options);
-    let as_upcalls: Arc<dyn Upcalls> = service.clone();
-    let upcalls: Weak<dyn Upcalls> = Arc::downgrade(&as_upcalls);
-    solo.attach(upcalls);
+fn leader_with(options: Options) -> (Arc<SingleNode>, Arc<Service<SingleNode>>) {
+    let node = SingleNode::new();
+    let service = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
+    let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
+    let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
+    node.attach(upcalls);
     let expiring = Arc::clone(&service);
     tokio::spawn(async move { expiring.expire().await });
-    (solo, service)
+    (node, service)
 }
 
-fn leader() -> (Arc<Solo>, Arc<Service<Solo>>) {
+fn leader() -> (Arc<SingleNode>, Arc<Service<SingleNode>>) {
     leader_with(Options::default())
 }
 
@@ -181,45 +187,46 @@ fn serves(term: u64) -> Leadership {
     Leadership { leader_id: Some(1), term, serving_here: true }
 }
 
-struct Pair {
-    far_solo: Arc<Solo>,
-    far: Arc<Service<Solo>>,
+struct FollowerAndLeader {
+    leader_node: Arc<SingleNode>,
+    leader: Arc<Service<SingleNode>>,
     follower: Arc<Follower>,
-    near: Arc<Service<Follower>>,
+    local: Arc<Service<Follower>>,
 }
 
-fn follower_of(failures: &[ForwardFailure]) -> Pair {
-    let (far_solo, far) = leader();
-    let near = Solo::new();
-    near.set_leadership(leads(2, 1));
+fn follower_of(failures: &[ForwardFailure]) -> FollowerAndLeader {
+    let (leader_node, leader) = leader();
+    let local = SingleNode::new();
+    local.set_leadership(leads(2, 1));
     let follower = Arc::new(Follower {
-        near,
-        far: Arc::clone(&far),
+        local,
+        leader: Arc::clone(&leader),
         failures: Mutex::new(failures.iter().copied().collect()),
         sent: Mutex::default(),
         by: Mutex::default(),
         is_cut_off: AtomicBool::new(false),
     });
     let options = Options::default();
-    let near = Service::new(Arc::clone(&follower), Arc::new(Silent), counting_ids(), options);
-    Pair { far_solo, far, follower, near }
+    let local =
+        Service::new(Arc::clone(&follower), Arc::new(NoopObserver), counting_ids(), options);
+    FollowerAndLeader { leader_node, leader, follower, local }
 }
 
 fn name() -> LockName {
     LockName::new("deploy").expect("a name")
 }
 
-fn acquire(id: u128, wait_ms: u64, request: Option<u128>) -> Call {
+fn acquire(id: u128, wait_ms: u64, request: Option<u128>) -> RpcRequest {
     acquire_for(30_000, id, wait_ms, request)
 }
 
-fn acquire_for(ttl_ms: u64, id: u128, wait_ms: u64, request: Option<u128>) -> Call {
-    Call::Propose(Command::Acquire(Acquire {
+fn acquire_for(ttl_ms: u64, id: u128, wait_ms: u64, request: Option<u128>) -> RpcRequest {
+    RpcRequest::Propose(Command::Acquire(Acquire {
         lease_id: LeaseId(id),
         name: name(),
         owner: Owner::new("me").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseTerm::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
+        term: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: request.map(RequestId),
@@ -232,16 +239,19 @@ fn release(id: u128) -> Command {
     Command::Release { lease_id: LeaseId(id) }
 }
 
-async fn ask<R: Replicator>(service: &Service<R>, call: Call) -> Result<Outcome, ServiceError> {
+async fn submit<R: Replicator>(
+    service: &Service<R>,
+    call: RpcRequest,
+) -> Result<Outcome, ServiceError> {
     let deadline = deadline_of(&call);
     match service.call(call, deadline).await?.body {
-        ReplyBody::Outcome(outcome) => Ok(outcome),
+        ResponseBody::Outcome(outcome) => Ok(outcome),
         other => panic!("not an outcome: {other:?}"),
     }
 }
 
-async fn granted<R: Replicator>(service: &Service<R>, call: Call) -> Grant {
-    match ask(service, call).await {
+async fn granted<R: Replicator>(service: &Service<R>, call: RpcRequest) -> Grant {
+    match submit(service, call).await {
         Ok(Outcome::Granted(grant)) => *grant,
         other => panic!("not granted: {other:?}"),
     }
@@ -249,10 +259,10 @@ async fn granted<R: Replicator>(service: &Service<R>, call: Call) -> Grant {
 
 fn start<R: Replicator>(
     service: &Arc<Service<R>>,
-    call: Call,
+    call: RpcRequest,
 ) -> JoinHandle<Result<Outcome, ServiceError>> {
     let service = Arc::clone(service);
-    tokio::spawn(async move { ask(&service, call).await })
+    tokio::spawn(async move { submit(&service, call).await })
 }
 
 /// Lets every task run until it waits. Takes one millisecond of paused time.
@@ -260,8 +270,8 @@ async fn settle() {
     sleep(Duration::from_millis(1)).await;
 }
 
-fn queue_length(solo: &Solo) -> u64 {
-    solo.with_machine(|machine| machine.lock(&name(), 0, 0).queue_length)
+fn queue_length(node: &SingleNode) -> u64 {
+    node.with_machine(|machine| machine.lock(&name(), 0, 0).queue_length)
 }
 
 fn token(outcome: &Result<Outcome, ServiceError>) -> u64 {
@@ -273,12 +283,12 @@ fn token(outcome: &Result<Outcome, ServiceError>) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_is_granted_when_the_holder_releases() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
     assert!(!waiter.is_finished());
-    solo.apply(release(101)).expect("a release");
+    node.apply(release(101)).expect("a release");
     assert_eq!(token(&waiter.await.expect("no panic")), 2);
 }
 
@@ -286,17 +296,17 @@ async fn a_waiter_is_granted_when_the_holder_releases() {
 async fn a_dead_holders_lock_goes_to_the_next_within_the_bound() {
     let (_solo, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
-    let began = Instant::now();
+    let started = Instant::now();
     let grant = granted(&service, acquire(102, 60_000, None)).await;
     assert_eq!(grant.token.0, 2);
-    let took = began.elapsed();
+    let took = started.elapsed();
     assert!(took >= Duration::from_secs(30) && took < Duration::from_millis(30_200), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_shortest_lease_ends_in_time_though_nothing_else_happens() {
-    let (solo, service) = leader();
-    let held = || solo.with_machine(|machine| machine.totals().leases_held);
+    let (node, service) = leader();
+    let held = || node.with_machine(|machine| machine.totals().leases_held);
     for id in [101, 102] {
         sleep(Duration::from_millis(700)).await;
         granted(&service, acquire_for(100, id, 0, None)).await;
@@ -309,35 +319,35 @@ async fn the_shortest_lease_ends_in_time_though_nothing_else_happens() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_that_runs_out_says_so_after_the_waiter_is_removed() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
-    match ask(&service, acquire(102, 1_000, None)).await {
+    match submit(&service, acquire(102, 1_000, None)).await {
         Ok(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
             assert_eq!(ended.how, EndReason::WaitTimeout);
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(queue_length(&solo), 0);
+    assert_eq!(queue_length(&node), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_went_away_leaves_the_queue_after_its_grace() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
     waiter.abort();
     settle().await;
-    assert_eq!(queue_length(&solo), 1);
+    assert_eq!(queue_length(&node), 1);
     sleep(Duration::from_millis(1_900)).await;
-    assert_eq!(queue_length(&solo), 1);
+    assert_eq!(queue_length(&node), 1);
     sleep(Duration::from_millis(1_200)).await;
-    assert_eq!(queue_length(&solo), 0);
+    assert_eq!(queue_length(&node), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_repeat_keeps_the_place_when_the_first_connection_ends() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
@@ -345,36 +355,36 @@ async fn a_repeat_keeps_the_place_when_the_first_connection_ends() {
     settle().await;
     first.abort();
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(queue_length(&solo), 1);
-    solo.apply(release(101)).expect("a release");
+    assert_eq!(queue_length(&node), 1);
+    node.apply(release(101)).expect("a release");
     let grant = second.await.expect("no panic");
     assert_eq!(token(&grant), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn both_connections_of_one_request_hear_of_one_grant() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
     let second = start(&service, acquire(103, 60_000, Some(7)));
     settle().await;
-    solo.apply(release(101)).expect("a release");
+    node.apply(release(101)).expect("a release");
     assert_eq!(token(&first.await.expect("no panic")), 2);
     assert_eq!(token(&second.await.expect("no panic")), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_thought_gone_attaches_before_it_is_told() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
-    solo.apply(Command::DetachAll).expect("a detach");
-    solo.apply(release(101)).expect("a release");
+    node.apply(Command::DetachAll).expect("a detach");
+    node.apply(release(101)).expect("a release");
     match waiter.await.expect("no panic") {
         Ok(Outcome::Granted(grant)) => {
-            let left = grant.deadline.expect("a deadline").ms_since(solo.lease_now());
+            let left = grant.deadline.expect("a deadline").ms_since(node.lease_now());
             assert!(left > 29_000, "it holds for its TTL, not for its grace: {left}");
         }
         other => panic!("{other:?}"),
@@ -383,64 +393,64 @@ async fn a_waiter_thought_gone_attaches_before_it_is_told() {
 
 #[tokio::test(start_paused = true)]
 async fn more_waiting_calls_than_the_bound_are_refused_as_not_done() {
-    let (solo, service) = leader_with(Options { waiting_calls_max: 1, ..Options::default() });
+    let (node, service) = leader_with(Options { waiting_calls_max: 1, ..Options::default() });
     granted(&service, acquire(101, 0, None)).await;
     let _waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
-    match ask(&service, acquire(103, 60_000, None)).await {
+    match submit(&service, acquire(103, 60_000, None)).await {
         Err(error @ ServiceError::Overloaded(_)) => assert!(error.is_not_done()),
         other => panic!("{other:?}"),
     }
-    assert_eq!(queue_length(&solo), 1);
+    assert_eq!(queue_length(&node), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn draining_answers_waiters_so_that_they_resume_elsewhere() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
     service.drain();
     assert_eq!(waiter.await.expect("no panic"), Err(ServiceError::Leaving));
-    assert_eq!(queue_length(&solo), 1, "its place is kept for its grace");
-    let refused = ask(&service, acquire(103, 0, None)).await;
-    assert_eq!(refused, Err(ServiceError::ShuttingDown));
+    assert_eq!(queue_length(&node), 1, "its place is kept for its grace");
+    let rejected = submit(&service, acquire(103, 0, None)).await;
+    assert_eq!(rejected, Err(ServiceError::ShuttingDown));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_forward_that_left_nothing_is_sent_again() {
     let pair = follower_of(&[ForwardFailure::NotSent, ForwardFailure::NotSent]);
-    assert_eq!(granted(&pair.near, acquire(101, 0, None)).await.token.0, 1);
+    assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
     assert_eq!(pair.follower.sent().len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_broken_forward_with_a_request_id_is_repeated_to_one_token() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter, ForwardFailure::BrokenBefore]);
-    assert_eq!(granted(&pair.near, acquire(101, 0, Some(7))).await.token.0, 1);
+    assert_eq!(granted(&pair.local, acquire(101, 0, Some(7))).await.token.0, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_broken_forward_without_a_request_id_is_resumed_by_its_lease_id() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-    assert_eq!(granted(&pair.near, acquire(101, 0, None)).await.token.0, 1);
-    let attach = Call::Propose(Command::Attach { lease_id: LeaseId(101) });
+    assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
+    let attach = RpcRequest::Propose(Command::Attach { lease_id: LeaseId(101) });
     assert_eq!(pair.follower.sent()[1], (2, attach));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_that_cannot_be_found_again_is_unknown() {
     let pair = follower_of(&[ForwardFailure::BrokenBefore]);
-    let answer = ask(&pair.near, acquire(101, 0, None)).await;
-    assert!(matches!(answer, Err(ServiceError::Unknown(_))), "{answer:?}");
+    let result = submit(&pair.local, acquire(101, 0, None)).await;
+    assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_acquire_that_a_later_leader_does_not_know_is_sent_again() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
-    let call = start(&pair.near, acquire(101, 0, None));
+    let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
-    pair.follower.near.set_leadership(leads(3, 2));
+    pair.follower.local.set_leadership(leads(3, 2));
     assert_eq!(token(&call.await.expect("no panic")), 1);
     let sent: Vec<_> = pair.follower.sent().into_iter().map(|(to, _)| to).collect();
     assert_eq!(sent, [2, 3, 3], "the acquire, the question for its lease, the acquire");
@@ -449,29 +459,29 @@ async fn a_lost_acquire_that_a_later_leader_does_not_know_is_sent_again() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_acquire_that_the_same_node_does_not_know_yet_may_still_be_done() {
     let pair = follower_of(&[ForwardFailure::Hangs, ForwardFailure::BrokenBefore]);
-    let call = start(&pair.near, acquire(101, 0, None));
+    let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
     // This node misses a leadership of node 2, and learns of the next one after the one of node 3.
-    pair.follower.near.set_leadership(leads(3, 2));
+    pair.follower.local.set_leadership(leads(3, 2));
     settle().await;
-    pair.follower.near.set_leadership(leads(2, 3));
+    pair.follower.local.set_leadership(leads(2, 3));
     assert!(matches!(call.await.expect("no panic"), Err(ServiceError::Unknown(_))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_is_in_doubt_while_the_leader_may_still_get_an_earlier_try() {
     let pair = follower_of(&[ForwardFailure::NotSent, ForwardFailure::BrokenBefore]);
-    granted(&pair.far, acquire(100, 0, None)).await;
-    let answer = ask(&pair.near, acquire(101, 0, Some(7))).await;
-    assert!(matches!(answer, Err(ServiceError::Unknown(_))), "{answer:?}");
-    let answer = ask(&pair.near, acquire(102, 0, Some(8))).await;
-    assert!(matches!(answer, Ok(Outcome::Rejected(Rejection::LockHeld(_)))), "{answer:?}");
+    granted(&pair.leader, acquire(100, 0, None)).await;
+    let result = submit(&pair.local, acquire(101, 0, Some(7))).await;
+    assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
+    let result = submit(&pair.local, acquire(102, 0, Some(8))).await;
+    assert!(matches!(result, Ok(Outcome::Rejected(Rejection::LockHeld(_)))), "{result:?}");
     // Of several commands, each has its own doubt.
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenBefore);
-    let Call::Propose(held) = acquire(103, 0, Some(9)) else { panic!("a command") };
-    let call = Call::ProposeAll(vec![held, release(100)]);
-    let reply = pair.near.call(call, REQUEST_DEADLINE).await.expect("outcomes");
-    let ReplyBody::Outcomes(all) = reply.body else { panic!("{reply:?}") };
+    let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("a command") };
+    let call = RpcRequest::ProposeAll(vec![held, release(100)]);
+    let reply = pair.local.call(call, REQUEST_DEADLINE).await.expect("outcomes");
+    let ResponseBody::Outcomes(all) = reply.body else { panic!("{reply:?}") };
     assert!(
         matches!(&all[..], [Err(ServiceError::Unknown(_)), Ok(Outcome::Released(_))]),
         "{all:?}"
@@ -482,14 +492,14 @@ async fn a_refusal_is_in_doubt_while_the_leader_may_still_get_an_earlier_try() {
 async fn a_node_that_is_cut_off_does_not_let_its_clients_wait() {
     let pair = follower_of(&[]);
     let forever = acquire_for(86_400_000, 100, 0, None);
-    granted(&pair.far, forever).await;
-    let call = start(&pair.near, acquire(101, 3_600_000, Some(7)));
+    granted(&pair.leader, forever).await;
+    let call = start(&pair.local, acquire(101, 3_600_000, Some(7)));
     sleep(Duration::from_mins(1)).await;
     assert!(!call.is_finished(), "a long wait is no reason to end it");
-    let began = Instant::now();
+    let started = Instant::now();
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     assert!(matches!(call.await.expect("no panic"), Err(ServiceError::Unknown(_))));
-    assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -501,50 +511,50 @@ async fn a_force_release_of_all_is_never_repeated_by_itself() {
         lock_delay: None,
         reason: Reason::new("stuck").expect("a reason"),
     };
-    let answer = ask(&pair.near, Call::Propose(command)).await;
-    assert!(matches!(answer, Err(ServiceError::Unknown(_))), "{answer:?}");
+    let result = submit(&pair.local, RpcRequest::Propose(command)).await;
+    assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
     assert_eq!(pair.follower.sent().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn renewals_and_releases_are_repeated_after_a_doubt() {
     let pair = follower_of(&[]);
-    granted(&pair.near, acquire(101, 0, None)).await;
+    granted(&pair.local, acquire(101, 0, None)).await;
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
     let renew = Command::Renew { lease_id: LeaseId(101) };
-    let renewed = ask(&pair.near, Call::Propose(renew)).await;
+    let renewed = submit(&pair.local, RpcRequest::Propose(renew)).await;
     assert!(matches!(renewed, Ok(Outcome::Renewed(_))), "{renewed:?}");
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
-    let released = ask(&pair.near, Call::Propose(release(101))).await;
+    let released = submit(&pair.local, RpcRequest::Propose(release(101))).await;
     assert!(matches!(released, Ok(Outcome::Released(_))), "{released:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_a_leader_nothing_is_done_by_the_deadline() {
     let pair = follower_of(&[]);
-    pair.follower.near.set_leadership(Leadership::default());
-    let began = Instant::now();
-    let answer = ask(&pair.near, acquire(101, 0, None)).await;
-    assert_eq!(answer, Err(ServiceError::NoLeader));
-    assert_eq!(began.elapsed().as_secs(), REQUEST_DEADLINE.as_secs());
+    pair.follower.local.set_leadership(Leadership::default());
+    let started = Instant::now();
+    let result = submit(&pair.local, acquire(101, 0, None)).await;
+    assert_eq!(result, Err(ServiceError::NoLeader));
+    assert_eq!(started.elapsed().as_secs(), REQUEST_DEADLINE.as_secs());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_lost_before_anything_was_sent_leaves_nothing_done() {
     let pair = follower_of(&[ForwardFailure::NotSent]);
-    let call = start(&pair.near, acquire(101, 0, None));
+    let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
-    pair.follower.near.set_leadership(Leadership::default());
+    pair.follower.local.set_leadership(Leadership::default());
     assert_eq!(call.await.expect("no panic"), Err(ServiceError::NoLeader));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_a_leader() {
     let pair = follower_of(&[]);
-    pair.follower.near.set_leadership(Leadership::default());
-    let call = start(&pair.near, acquire(101, 0, None));
+    pair.follower.local.set_leadership(Leadership::default());
+    let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
-    pair.near.drain();
+    pair.local.drain();
     settle().await;
     assert!(call.is_finished());
     assert_eq!(call.await.expect("no panic"), Err(ServiceError::ShuttingDown));
@@ -553,21 +563,21 @@ async fn a_shutdown_does_not_wait_for_a_leader() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_hangs_leaves_the_outcome_unknown_and_a_read_not_done() {
     let pair = follower_of(&[ForwardFailure::Hangs, ForwardFailure::Hangs]);
-    let began = Instant::now();
-    let answer = ask(&pair.near, acquire(101, 0, Some(7))).await;
-    assert!(matches!(answer, Err(ServiceError::Unknown(_))), "{answer:?}");
-    assert_eq!(began.elapsed().as_secs(), REQUEST_DEADLINE.as_secs());
-    let read = Call::Read(Query::Lock { name: name(), waiters_max: 1 });
-    let answer = pair.near.call(read, REQUEST_DEADLINE).await;
-    assert_eq!(answer, Err(ServiceError::NoLeader));
+    let started = Instant::now();
+    let result = submit(&pair.local, acquire(101, 0, Some(7))).await;
+    assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
+    assert_eq!(started.elapsed().as_secs(), REQUEST_DEADLINE.as_secs());
+    let read = RpcRequest::Read(Query::Lock { name: name(), waiters_max: 1 });
+    let result = pair.local.call(read, REQUEST_DEADLINE).await;
+    assert_eq!(result, Err(ServiceError::NoLeader));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hanging_leader_is_left_for_the_one_that_replaced_it() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
-    let call = start(&pair.near, acquire(101, 0, Some(7)));
+    let call = start(&pair.local, acquire(101, 0, Some(7)));
     settle().await;
-    pair.follower.near.set_leadership(leads(3, 2));
+    pair.follower.local.set_leadership(leads(3, 2));
     assert_eq!(token(&call.await.expect("no panic")), 1);
     assert_eq!(pair.follower.sent()[1].0, 3);
 }
@@ -575,30 +585,30 @@ async fn a_hanging_leader_is_left_for_the_one_that_replaced_it() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_whose_leader_was_lost_is_resumed_in_its_place() {
     let pair = follower_of(&[]);
-    granted(&pair.near, acquire(101, 0, None)).await;
-    let waiter = start(&pair.near, acquire(102, 60_000, None));
+    granted(&pair.local, acquire(101, 0, None)).await;
+    let waiter = start(&pair.local, acquire(102, 60_000, None));
     settle().await;
-    assert_eq!(queue_length(&pair.far_solo), 1);
-    pair.far_solo.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    assert_eq!(queue_length(&pair.leader_node), 1);
+    pair.leader_node.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
     sleep(Duration::from_millis(500)).await;
     assert!(!waiter.is_finished());
-    pair.far_solo.set_leadership(serves(3));
-    pair.far_solo.apply(Command::DetachAll).expect("a detach");
+    pair.leader_node.set_leadership(serves(3));
+    pair.leader_node.apply(Command::DetachAll).expect("a detach");
     sleep(Duration::from_millis(500)).await;
-    pair.far_solo.apply(release(101)).expect("a release");
+    pair.leader_node.apply(release(101)).expect("a release");
     assert_eq!(token(&waiter.await.expect("no panic")), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_drains_hands_its_waiters_to_the_next() {
     let pair = follower_of(&[]);
-    granted(&pair.near, acquire(101, 0, None)).await;
-    let waiter = start(&pair.near, acquire(102, 60_000, None));
+    granted(&pair.local, acquire(101, 0, None)).await;
+    let waiter = start(&pair.local, acquire(102, 60_000, None));
     settle().await;
-    pair.far.drain();
+    pair.leader.drain();
     sleep(Duration::from_secs(1)).await;
     assert!(!waiter.is_finished());
-    let attach = Call::Propose(Command::Attach { lease_id: LeaseId(102) });
+    let attach = RpcRequest::Propose(Command::Attach { lease_id: LeaseId(102) });
     assert!(pair.follower.sent().contains(&(2, attach)));
 }
 
@@ -606,27 +616,27 @@ async fn a_leader_that_drains_hands_its_waiters_to_the_next() {
 async fn a_stale_read_says_that_its_age_is_unknown() {
     let pair = follower_of(&[]);
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
-    let read = crate::ask::lock(name(), 0);
-    let (reply, age) = pair.near.read_stale(&Caller::default(), read).await.expect("an answer");
+    let read = crate::rpc::typed::lock(name(), 0);
+    let (reply, age) = pair.local.read_stale(&Caller::default(), read).await.expect("an answer");
     assert_eq!((reply.body.name, age), (name(), None));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fence_goes_by_the_log_as_every_other_read_does() {
     // No `Advance` is logged, as when a leader is about to lose its majority.
-    let (solo, ids) = (Solo::new(), counting_ids());
-    let service = Service::new(Arc::clone(&solo), Arc::new(Silent), ids, Options::default());
+    let (node, ids) = (SingleNode::new(), counting_ids());
+    let service = Service::new(Arc::clone(&node), Arc::new(NoopObserver), ids, Options::default());
     let grant = granted(&service, acquire_for(100, 101, 0, None)).await;
     sleep(Duration::from_millis(150)).await;
-    let fence = || Call::Read(Query::Fence { name: name(), token: grant.token });
-    let answered = |reply: Reply| match reply.body {
-        ReplyBody::Fence(held) => held.is_some(),
+    let fence = || RpcRequest::Read(Query::Fence { name: name(), token: grant.token });
+    let answered = |reply: RpcResponse| match reply.body {
+        ResponseBody::Fence(held) => held.is_some(),
         other => panic!("not a fence: {other:?}"),
     };
     // The clock of the next leader starts at the last log entry, so the lease may continue.
     let due = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
     assert!(answered(due), "due, and not ended");
-    solo.apply(Command::Advance).expect("the end");
+    node.apply(Command::Advance).expect("the end");
     let ended = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
     assert!(!answered(ended));
 }

@@ -49,7 +49,7 @@ impl HoldTimes {
     }
 
     /// The median of the recent hold times.
-    pub(super) fn usual_ms(&self, name: &LockName) -> Option<u64> {
+    pub(super) fn median_ms(&self, name: &LockName) -> Option<u64> {
         let mut held: Vec<u64> = {
             let recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             recent.held_ms.get(name.as_str())?.iter().copied().collect()
@@ -66,7 +66,7 @@ impl HoldTimes {
         position: u64,
         now: LeaseTime,
     ) -> Option<u64> {
-        let usual = self.usual_ms(name)?;
+        let usual = self.median_ms(name)?;
         let left = holder.map_or(0, |it| usual.saturating_sub(now.ms_since(it.granted_at)));
         Some(left.saturating_add(position.saturating_sub(1).saturating_mul(usual)))
     }

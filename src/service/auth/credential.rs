@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use oarlock_core::time::LeaseTime;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::key::{Hash, ID_DIGITS};
-use crate::auth::right::{Right, Scope, Verb, allow};
+use crate::auth::access_token::{Hash, ID_DIGITS};
+use crate::auth::permission::{Action, Permission, Scope, allow};
 
 /// Prefix of the keys of these records.
 pub const RECORDS: &str = oarlock_core::limits::CREDENTIAL_RECORDS;
@@ -22,9 +22,9 @@ const VERSION: u32 = 1;
 
 /// What proves the identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proof {
+pub enum AuthMethod {
     /// A key whose secret has this hash.
-    Key(Hash),
+    Token(Hash),
     /// A client certificate of the configured authority with the identity's name.
     Certificate,
 }
@@ -58,8 +58,8 @@ pub struct Credential {
     /// The name of the identity. Several credentials may share it, for instance while one replaces
     /// another.
     pub name: String,
-    pub proof: Proof,
-    pub rights: Vec<Right>,
+    pub proof: AuthMethod,
+    pub rights: Vec<Permission>,
     /// When it expires, by the lease clock.
     pub expires_at: Option<LeaseTime>,
     pub quotas: Quotas,
@@ -68,7 +68,7 @@ pub struct Credential {
 /// The text of a record. Persisted: a new field needs a new version.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct CredentialRecord {
     version: u32,
     name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,17 +108,17 @@ impl Credential {
     }
 
     /// Whether its rights are enough.
-    pub fn may(&self, verb: Verb, scope: Scope<'_>) -> bool {
+    pub fn may(&self, verb: Action, scope: Scope<'_>) -> bool {
         allow(&self.rights, verb, scope)
     }
 
     /// The text of its record.
     pub fn encode(&self) -> String {
         let hash = match &self.proof {
-            Proof::Key(hash) => Some(hex(hash)),
-            Proof::Certificate => None,
+            AuthMethod::Token(hash) => Some(hex(hash)),
+            AuthMethod::Certificate => None,
         };
-        let written = Written {
+        let record = CredentialRecord {
             version: VERSION,
             name: self.name.clone(),
             hash,
@@ -126,25 +126,25 @@ impl Credential {
             expires_at_us: self.expires_at.map(|at| at.0),
             quotas: self.quotas,
         };
-        serde_json::to_string(&written).unwrap_or_default()
+        serde_json::to_string(&record).unwrap_or_default()
     }
 
     /// Reads a record; `None` if it is not one, or has another version.
     pub fn decode(key: &str, text: &[u8]) -> Option<Self> {
         let id = key.strip_prefix(RECORDS)?;
-        let written: Written = serde_json::from_slice(text).ok()?;
-        let rights = written.rights.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
-        let proof = match &written.hash {
-            Some(digits) => Proof::Key(hash_of(digits)?),
-            None => Proof::Certificate,
+        let record: CredentialRecord = serde_json::from_slice(text).ok()?;
+        let rights = record.rights.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
+        let proof = match &record.hash {
+            Some(digits) => AuthMethod::Token(hash_of(digits)?),
+            None => AuthMethod::Certificate,
         };
-        (written.version == VERSION).then(|| Self {
+        (record.version == VERSION).then(|| Self {
             id: id.to_owned(),
-            name: written.name,
+            name: record.name,
             proof,
             rights,
-            expires_at: written.expires_at_us.map(LeaseTime),
-            quotas: written.quotas,
+            expires_at: record.expires_at_us.map(LeaseTime),
+            quotas: record.quotas,
         })
     }
 }
@@ -171,13 +171,13 @@ pub fn hash_of(digits: &str) -> Option<Hash> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::auth::key::Key;
+    use crate::auth::access_token::AccessToken;
 
-    pub(crate) fn credential(key: &Key, name: &str, rights: &[&str]) -> Credential {
+    pub(crate) fn credential(key: &AccessToken, name: &str, rights: &[&str]) -> Credential {
         Credential {
             id: key.id.clone(),
             name: name.to_owned(),
-            proof: Proof::Key(key.hash()),
+            proof: AuthMethod::Token(key.hash()),
             rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
             expires_at: Some(LeaseTime(5)),
             quotas: Quotas { requests_per_second: Some(7), ..Quotas::default() },
@@ -186,12 +186,12 @@ pub(crate) mod tests {
 
     #[test]
     fn a_record_reads_back_and_holds_no_secret() {
-        let key = Key::new(1, 0xabcd << 80);
+        let key = AccessToken::new(1, 0xabcd << 80);
         let kept = credential(&key, "ci", &["acquire:a\"/", "admin"]);
         let text = kept.encode();
         assert!(!text.contains("abcd00"), "{text}");
         assert_eq!(Credential::decode(&kept.record(), text.as_bytes()), Some(kept.clone()));
-        let certificate = Credential { proof: Proof::Certificate, ..kept.clone() };
+        let certificate = Credential { proof: AuthMethod::Certificate, ..kept.clone() };
         let read = Credential::decode(&certificate.record(), certificate.encode().as_bytes());
         assert_eq!(read, Some(certificate));
         // This text never changes, because records that exist must stay readable.
@@ -204,11 +204,11 @@ pub(crate) mod tests {
 
     #[test]
     fn an_id_is_not_taken_for_a_secret() {
-        let key = Key::new(1, 0xabcd << 80);
+        let key = AccessToken::new(1, 0xabcd << 80);
         for good in [&key.id, "cert-ci"] {
             assert!(is_id(good), "{good}");
         }
-        let word = key.word();
+        let word = key.to_text();
         for bad in ["", "cert-", "cert-a b", &word, &word[25..], &key.id[1..]] {
             assert!(!is_id(bad), "{bad}");
         }

@@ -6,9 +6,9 @@
 //! ```
 //! Nothing here sees a request, a connection or a clock. `service/access.rs` supplies the caller and the time.
 
-pub mod book;
+pub mod access_token;
 pub mod credential;
-pub mod ends;
-pub mod key;
-pub mod needs;
-pub mod right;
+pub mod expiry_warnings;
+pub mod index;
+pub mod permission;
+pub mod route_actions;

@@ -4,29 +4,29 @@ use std::time::Duration;
 
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName};
-use oarlock_core::outcome::{EndReason, Ended, Grant, Outcome, Rejection};
+use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, Rejection};
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{LeaseTime, ms};
 
-use crate::call::{Reply, ReplyBody};
-use crate::descriptor::Descriptor;
-use crate::error::ServiceError;
+use crate::access::quota::{account_of, charged, within_quota};
 use crate::leader::LeaderService;
 use crate::leader::waiters::{Waiter, Wake};
-use crate::quota::{account_of, charged, within_quota};
 use crate::replicator::{ProposeError, Replicator};
-use crate::trace_facts;
-use crate::traces::{Fact, TraceStep};
+use crate::rpc::command_info::CommandInfo;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{ResponseBody, RpcResponse};
+use crate::telemetry::span_attributes;
+use crate::telemetry::traces::{SpanAttribute, TraceStep};
 
 /// By how much the wait of a kept lease has to exceed that of a request before the request times
 /// out by itself. Also the time between two such checks.
-const OUTWAITED_SLACK: Duration = Duration::from_millis(250);
+const OWN_TIMEOUT_SLACK: Duration = Duration::from_millis(250);
 
 /// Why a wait in a queue is over.
 enum WaitEnd {
     Woken(Wake),
     /// The request's own wait is over, and its lease waits on for another client of the holder.
-    Outwaited(Box<Ended>),
+    OwnTimeout(Box<LeaseEnd>),
     LeaderLost,
     Draining,
 }
@@ -37,7 +37,7 @@ impl WaitEnd {
             Self::Woken(Wake::Granted(_)) => "granted",
             Self::Woken(Wake::Ended(_)) => "ended",
             Self::Woken(Wake::AttachFirst) => "attach",
-            Self::Outwaited(_) => "outwaited",
+            Self::OwnTimeout(_) => "outwaited",
             Self::LeaderLost => "leader-lost",
             Self::Draining => "draining",
         }
@@ -48,9 +48,9 @@ impl<R: Replicator> LeaderService<R> {
     /// Step 6, queue: proposes a command. If that puts a lease into a queue, waits until the lease
     /// is granted or ended. The waiter is registered before the proposal, because the event that
     /// wakes it may come before the outcome.
-    pub(super) async fn execute(&self, command: &Command) -> Result<Reply, ServiceError> {
-        let Descriptor { lock, queueing, keeper, .. } = Descriptor::of(command);
-        let own_wait = keeper.and(queueing).map(|queueing| ms(queueing.at_most));
+    pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
+        let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
+        let own_wait = persistent_holder.and(queueing).map(|queueing| ms(queueing.at_most));
         let own_deadline = own_wait.map(|wait_ms| self.replicator.lease_now().plus_ms(wait_ms));
         let term = self.leadership.borrow().term;
         let mut registered = match queueing {
@@ -63,8 +63,11 @@ impl<R: Replicator> LeaderService<R> {
         loop {
             let proposed = self.propose(attach.as_ref().unwrap_or(command)).await;
             // An error about a request in the queue does not mean that nothing happened (P9).
-            let outcome =
-                if is_queued { proposed.map_err(|error| in_doubt(&error))? } else { proposed? };
+            let outcome = if is_queued {
+                proposed.map_err(|error| ambiguous_error(&error))?
+            } else {
+                proposed?
+            };
             let queued = match outcome {
                 Outcome::Queued(queued) => queued,
                 // All leases of an acquire are granted together, so the first one stands for all.
@@ -105,7 +108,7 @@ impl<R: Replicator> LeaderService<R> {
                     self.observer.outcome(&gone);
                     return self.reply(gone).await;
                 }
-                WaitEnd::Outwaited(ended) => {
+                WaitEnd::OwnTimeout(ended) => {
                     // Detaches the lease unless another request waits for it here.
                     drop(waiter);
                     return self.reply(Outcome::Rejected(Rejection::LeaseGone(*ended))).await;
@@ -129,7 +132,7 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         credential_id: Option<&str>,
         commands: &[Command],
-    ) -> Result<Reply, ServiceError> {
+    ) -> Result<RpcResponse, ServiceError> {
         let account = account_of(credential_id, &self.access);
         let charge = |command: &Command| match (account, command) {
             (None, _) => Ok(command.clone()),
@@ -137,21 +140,21 @@ impl<R: Replicator> LeaderService<R> {
             (Some(account), Command::Transact(_)) => Ok(command.clone().charged_to(account)),
             (Some(account), _) => charged(command, account, self.replicator.as_ref()),
         };
-        let mut taken = Vec::with_capacity(commands.len());
-        let refused: Vec<_> = commands
+        let mut admitted = Vec::with_capacity(commands.len());
+        let rejected: Vec<_> = commands
             .iter()
-            .map(|it| match self.beyond_reserve(credential_id, it) {
-                Some(refused) => Some(Ok(refused)),
-                None => charge(it).map(|charged| taken.push(charged)).err().map(Err),
+            .map(|it| match self.check_freeze_reserve(credential_id, it) {
+                Some(rejected) => Some(Ok(rejected)),
+                None => charge(it).map(|charged| admitted.push(charged)).err().map(Err),
             })
             .collect();
-        let _turn = self.turn_behind(commands).await;
-        let mut proposed = self.propose_in_order(taken).await.into_iter();
+        let _latches = self.wait_for_latches(commands).await;
+        let mut proposed = self.propose_in_order(admitted).await.into_iter();
         let results: Vec<_> = commands
             .iter()
-            .zip(refused)
-            .filter_map(|(command, refused)| match refused {
-                Some(answer) => Some(answer),
+            .zip(rejected)
+            .filter_map(|(command, rejected)| match rejected {
+                Some(result) => Some(result),
                 None => proposed.next().map(|result| within_quota(command, result?)),
             })
             .collect();
@@ -159,14 +162,14 @@ impl<R: Replicator> LeaderService<R> {
         if results.iter().all(|result| matches!(result, Err(ServiceError::NotLeader(_)))) {
             return Err(ServiceError::NotLeader(self.leadership.borrow().leader_id));
         }
-        Ok(Reply { now: self.replicator.lease_now(), body: ReplyBody::Outcomes(results) })
+        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Outcomes(results) })
     }
 
     pub(super) async fn propose_in_order(
         &self,
         commands: Vec<Command>,
     ) -> Vec<Result<Outcome, ServiceError>> {
-        let _span = trace_facts::step(TraceStep::Propose, &self.leadership);
+        let _span = span_attributes::step(TraceStep::Propose, &self.leadership);
         let results = self.replicator.propose_all(commands).await;
         results.iter().flatten().for_each(|outcome| self.observer.outcome(outcome));
         results.into_iter().map(|result| result.map_err(ServiceError::from)).collect()
@@ -174,10 +177,10 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Step 7, propose: puts the command into the log and returns its outcome once it is applied.
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
-        let span = trace_facts::step(TraceStep::Propose, &self.leadership);
-        let is_named = trace_facts::of_command(command, |fact| span.record(fact));
+        let span = span_attributes::step(TraceStep::Propose, &self.leadership);
+        let is_named = span_attributes::of_command(command, |fact| span.record(fact));
         let outcome = self.replicator.propose(command.clone()).await;
-        trace_facts::of_proposal(&outcome, is_named, |fact| span.record(fact));
+        span_attributes::of_proposal(&outcome, is_named, |fact| span.record(fact));
         let outcome = outcome?;
         self.observer.outcome(&outcome);
         Ok(outcome)
@@ -201,7 +204,7 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Estimates the wait of a lease at that position from the state of this node.
     fn estimate_local_ms(&self, name: &LockName, position: u64) -> Option<u64> {
-        self.hold_times.usual_ms(name)?;
+        self.hold_times.median_ms(name)?;
         let view = self.replicator.with_machine(|machine| machine.lock(name, 1, 0));
         let now = self.replicator.lease_now();
         self.hold_times.estimate_ms(name, view.holders.first(), position, now)
@@ -215,18 +218,18 @@ impl<R: Replicator> LeaderService<R> {
         term: u64,
         own_deadline: Option<LeaseTime>,
     ) -> WaitEnd {
-        let span = trace_facts::step(TraceStep::Wait, &self.leadership);
-        span.record(Fact::Position(position));
+        let span = span_attributes::step(TraceStep::Wait, &self.leadership);
+        span.record(SpanAttribute::Position(position));
         if let Some(name) = lock {
-            span.record(Fact::Lock(name));
+            span.record(SpanAttribute::Lock(name));
         }
         let mut leadership = self.replicator.leadership();
         let mut draining = self.draining.clone();
         let lease_id = waiter.lease_id;
-        let outwaited = async {
+        let own_timeout = async {
             match own_deadline {
                 // Boxed, because few requests need it.
-                Some(deadline) => Box::pin(self.outwaited(lease_id, deadline)).await,
+                Some(deadline) => Box::pin(self.own_timeout(lease_id, deadline)).await,
                 None => std::future::pending().await,
             }
         };
@@ -237,16 +240,16 @@ impl<R: Replicator> LeaderService<R> {
                 WaitEnd::LeaderLost
             }
             _ = draining.wait_for(|draining| *draining) => WaitEnd::Draining,
-            ended = outwaited => WaitEnd::Outwaited(ended),
+            ended = own_timeout => WaitEnd::OwnTimeout(ended),
         };
-        span.record(Fact::Outcome(end.label()));
+        span.record(SpanAttribute::Outcome(end.label()));
         end
     }
 
     /// Returns once `deadline` has passed and the lease still has longer to wait. The clients of a
     /// named holder share one kept lease, whose wait is the longest of theirs, so the log does not
     /// report the timeouts of the others.
-    async fn outwaited(&self, lease_id: LeaseId, deadline: LeaseTime) -> Box<Ended> {
+    async fn own_timeout(&self, lease_id: LeaseId, deadline: LeaseTime) -> Box<LeaseEnd> {
         let left = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
         tokio::time::sleep(left).await;
         loop {
@@ -254,76 +257,78 @@ impl<R: Replicator> LeaderService<R> {
                 .replicator
                 .with_machine(|machine| (machine.lease(lease_id), machine.waits_until(lease_id)));
             if let LeaseView::Waiting { name, .. } = view
-                && until > Some(deadline.plus_ms(ms(OUTWAITED_SLACK)))
+                && until > Some(deadline.plus_ms(ms(OWN_TIMEOUT_SLACK)))
             {
                 let how = EndReason::WaitTimeout;
-                return Box::new(Ended { lease_id, name, token: None, how, ended_at: deadline });
+                return Box::new(LeaseEnd { lease_id, name, token: None, how, ended_at: deadline });
             }
-            tokio::time::sleep(OUTWAITED_SLACK).await;
+            tokio::time::sleep(OWN_TIMEOUT_SLACK).await;
         }
     }
 
     /// Adds the lease clock to an outcome. A grant that has expired by now becomes `LeaseGone`.
-    async fn reply(&self, outcome: Outcome) -> Result<Reply, ServiceError> {
+    async fn reply(&self, outcome: Outcome) -> Result<RpcResponse, ServiceError> {
         let gone = |ended| Outcome::Rejected(Rejection::LeaseGone(ended));
         let now = self.replicator.lease_now();
         let outcome = match outcome {
             Outcome::Granted(grant) if !is_alive(&grant, now) => {
                 match Box::pin(self.refresh_grant(*grant)).await? {
-                    Refreshed::Held(grant) => Outcome::Granted(Box::new(grant)),
-                    Refreshed::Ended(ended) => gone(ended),
+                    GrantStatus::Held(grant) => Outcome::Granted(Box::new(grant)),
+                    GrantStatus::Ended(ended) => gone(ended),
                 }
             }
             Outcome::GrantedMany(grants) if !grants.iter().all(|grant| is_alive(grant, now)) => {
                 match Box::pin(self.refresh_grants(grants)).await? {
-                    Refreshed::Held(grants) => Outcome::GrantedMany(grants),
-                    Refreshed::Ended(ended) => gone(ended),
+                    GrantStatus::Held(grants) => Outcome::GrantedMany(grants),
+                    GrantStatus::Ended(ended) => gone(ended),
                 }
             }
-            outcome => return Ok(Reply { now, body: ReplyBody::Outcome(outcome) }),
+            outcome => return Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) }),
         };
-        Ok(Reply { now: self.replicator.lease_now(), body: ReplyBody::Outcome(outcome) })
+        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Outcome(outcome) })
     }
 
     /// [`Self::refresh_grant`] for the grants of one request. One that has ended ends the request.
     async fn refresh_grants(
         &self,
         mut grants: Vec<Grant>,
-    ) -> Result<Refreshed<Vec<Grant>>, ServiceError> {
+    ) -> Result<GrantStatus<Vec<Grant>>, ServiceError> {
         for grant in &mut grants {
             match self.refresh_grant(grant.clone()).await? {
-                Refreshed::Held(fresh) => *grant = fresh,
-                Refreshed::Ended(ended) => return Ok(Refreshed::Ended(ended)),
+                GrantStatus::Held(fresh) => *grant = fresh,
+                GrantStatus::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
             }
         }
-        Ok(Refreshed::Held(grants))
+        Ok(GrantStatus::Held(grants))
     }
 
     /// Looks up a grant whose deadline has passed. The client may have renewed it since. If not,
     /// the log has to end it before the caller learns that, because until then other clients see it
     /// held.
-    async fn refresh_grant(&self, grant: Grant) -> Result<Refreshed<Grant>, ServiceError> {
-        let mut turn = None;
+    async fn refresh_grant(&self, grant: Grant) -> Result<GrantStatus<Grant>, ServiceError> {
+        let mut guard = None;
         loop {
             let now = self.replicator.lease_now();
             if is_alive(&grant, now) {
-                return Ok(Refreshed::Held(grant));
+                return Ok(GrantStatus::Held(grant));
             }
             match self.replicator.with_machine(|machine| machine.lease(grant.lease_id)) {
                 LeaseView::Held(fresh) if is_alive(&fresh, now) => {
-                    return Ok(Refreshed::Held(fresh));
+                    return Ok(GrantStatus::Held(fresh));
                 }
-                LeaseView::Ended(ended) => return Ok(Refreshed::Ended(ended)),
+                LeaseView::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
                 // One `Advance` ends all leases that are due, so callers take turns to propose it.
-                LeaseView::Held(_) if turn.is_none() => {
-                    turn = Some(self.advance_turn.lock().await);
+                LeaseView::Held(_) if guard.is_none() => {
+                    guard = Some(self.advance_mutex.lock().await);
                 }
                 LeaseView::Held(_) => {
-                    self.propose(&Command::Advance).await.map_err(|error| in_doubt(&error))?;
+                    self.propose(&Command::Advance)
+                        .await
+                        .map_err(|error| ambiguous_error(&error))?;
                 }
                 // The state no longer remembers the lease, so it ended long ago.
                 LeaseView::Waiting { .. } | LeaseView::Unknown => {
-                    return Ok(Refreshed::Ended(Ended {
+                    return Ok(GrantStatus::Ended(LeaseEnd {
                         lease_id: grant.lease_id,
                         name: grant.name,
                         token: Some(grant.token),
@@ -337,9 +342,9 @@ impl<R: Replicator> LeaderService<R> {
 }
 
 /// What became of a grant whose deadline has passed.
-enum Refreshed<T> {
+enum GrantStatus<T> {
     Held(T),
-    Ended(Ended),
+    Ended(LeaseEnd),
 }
 
 const LEADER_LOST: &str = "the leader was lost while the request waited";
@@ -349,7 +354,7 @@ fn is_alive(grant: &Grant, now: LeaseTime) -> bool {
 }
 
 /// The error for a request that is in the queue, or was granted, when a proposal fails.
-fn in_doubt(error: &ProposeError) -> ServiceError {
+fn ambiguous_error(error: &ProposeError) -> ServiceError {
     ServiceError::unknown(match error {
         ProposeError::NotDone(why) | ProposeError::Unknown(why) => why,
         ProposeError::NotLeader(_) => LEADER_LOST,

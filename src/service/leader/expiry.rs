@@ -15,22 +15,22 @@ use crate::leader::LeaderService;
 use crate::replicator::Replicator;
 
 /// How often the clock is logged while a deadline is pending.
-const ADVANCE_EVERY: Duration = Duration::from_secs(1);
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the clock is logged while only tokens and remembered builds have an expiry. A change of leaders may lengthen
 /// their life by this, and an idle cluster writes only so often.
-const ADVANCE_FOR_DAYS_EVERY: Duration = Duration::from_mins(1);
+const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_mins(1);
 /// Time between two looks at the deadlines if alarms cause them, so that a busy queue costs one look a
 /// pause.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// How long old answers may be kept after their time, so that many are forgotten together.
 const FORGET_SLACK_MS: u64 = 1_000;
 /// Shortest sleep.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
 /// Shortest sleep while the lease clock stands still: the node has lost leadership and does not
 /// know it.
-const STILL_SLEEP_MIN: Duration = Duration::from_millis(20);
+const STOPPED_CLOCK_SLEEP_MIN: Duration = Duration::from_millis(20);
 /// Pause after an `Advance` that failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl<R: Replicator> LeaderService<R> {
     /// Expires what is due, completes removals of members, removes ended records and keeps planned freezes while this
@@ -46,8 +46,8 @@ impl<R: Replicator> LeaderService<R> {
                 _ = leadership.wait_for(|now| !now.serving_here || now.term != term) => {}
                 () = self.expire_while_serving() => {}
                 () = self.finish_removals() => {}
-                () = self.remove_ended() => {}
-                () = self.keep_plans() => {}
+                () = self.collect_expired_records() => {}
+                () = self.run_scheduler() => {}
             }
         }
     }
@@ -59,38 +59,38 @@ impl<R: Replicator> LeaderService<R> {
         loop {
             // From here on every event wakes the task, so none is lost between the look and the
             // sleep.
-            self.alarm.sleep_until(None);
-            let next_look = tokio::time::sleep(LOOK_PAUSE);
-            let (due, forgets_at, tick, applied) =
+            self.expiry_timer.sleep_until(None);
+            let next_scan = tokio::time::sleep(SCAN_INTERVAL_MIN);
+            let (due, next_eviction_at, tick, applied) =
                 self.replicator.with_machine(|machine: &Machine| {
-                    let tick = match (machine.has_pending(), machine.awaits_only_builds()) {
-                        (true, false) => Some(ADVANCE_EVERY),
-                        (true, true) => Some(ADVANCE_FOR_DAYS_EVERY),
+                    let tick = match (machine.has_pending(), machine.has_only_build_deadlines()) {
+                        (true, false) => Some(ADVANCE_INTERVAL),
+                        (true, true) => Some(IDLE_ADVANCE_INTERVAL),
                         (false, _) => None,
                     };
-                    (machine.next_due(), machine.forgets_at(), tick, machine.now())
+                    (machine.next_due(), machine.next_eviction_at(), tick, machine.now())
                 });
-            is_forgetting = forgets_at.is_some_and(|at| is_forgetting && at <= applied);
+            is_forgetting = next_eviction_at.is_some_and(|at| is_forgetting && at <= applied);
             let slack_ms = if is_forgetting { 0 } else { FORGET_SLACK_MS };
-            let forgets_at = forgets_at.map(|at| at.plus_ms(slack_ms));
+            let next_eviction_at = next_eviction_at.map(|at| at.plus_ms(slack_ms));
             // Followers know only the time of the last entry, and reject an expired token by that.
             let token_due = self.access.credentials.next_expiry(applied);
-            let due = due.into_iter().chain(token_due).chain(forgets_at).min();
-            let every = tick.or(token_due.map(|_| ADVANCE_FOR_DAYS_EVERY));
+            let due = due.into_iter().chain(token_due).chain(next_eviction_at).min();
+            let every = tick.or(token_due.map(|_| IDLE_ADVANCE_INTERVAL));
             let now = self.replicator.lease_now();
             let idle = Duration::from_millis(now.ms_since(applied));
             if due.is_some_and(|due| due <= now) || every.is_some_and(|every| idle >= every) {
                 is_forgetting = true;
                 // The outcome is empty; what expired is reported by events.
                 if self.replicator.propose(Command::Advance).await.is_err() {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 continue;
             }
-            let stands_still = last_now.replace(now) == Some(now);
-            let least = if stands_still { STILL_SLEEP_MIN } else { SLEEP_MIN };
+            let is_clock_stopped = last_now.replace(now) == Some(now);
+            let least = if is_clock_stopped { STOPPED_CLOCK_SLEEP_MIN } else { SLEEP_MIN };
             let tick = every.map(|every| every.saturating_sub(idle));
-            self.sleep(due, tick, now, least, next_look).await;
+            self.sleep(due, tick, now, least, next_scan).await;
         }
     }
 
@@ -102,16 +102,16 @@ impl<R: Replicator> LeaderService<R> {
         tick: Option<Duration>,
         now: LeaseTime,
         least: Duration,
-        next_look: Sleep,
+        next_scan: Sleep,
     ) {
         let until_due = due.map(|due| Duration::from_micros(due.0.saturating_sub(now.0)));
-        self.alarm.sleep_until(due);
+        self.expiry_timer.sleep_until(due);
         let pause = until_due.into_iter().chain(tick).min();
         let sleeping = pause.map(|pause| tokio::time::sleep(pause.max(least)));
         tokio::select! {
             biased;
             Some(()) = OptionFuture::from(sleeping) => {}
-            () = async { self.alarm.woken().await; next_look.await } => {}
+            () = async { self.expiry_timer.woken().await; next_scan.await } => {}
         }
     }
 }

@@ -7,45 +7,45 @@
 //! ```
 //! No other file of the service changes the replicated state.
 
-mod ended;
 mod execute;
 mod expiry;
-mod expiry_alarm;
-mod force;
-mod in_turn;
+mod expiry_timer;
+mod force_release;
+mod freeze_reserve;
+mod latched_txn;
+mod latches;
 mod members;
-mod plans;
 mod quota;
-mod records;
-mod reserve;
+mod record_gc;
+mod scheduler;
+mod system_records;
 mod tokens;
-mod turns;
 mod waiters;
-mod wakes;
+mod wake_waiters;
 
 use std::sync::{Arc, OnceLock};
 
 use oarlock_core::command::Command;
-use oarlock_core::fills::Fill;
 use oarlock_core::machine::Machine;
+use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, Notify, watch};
 
 pub(crate) use self::tokens::CREDENTIALS_MAX;
 use crate::SharedIds;
 use crate::access::Access;
-use crate::call::{Call, NodeId, Query, Reply, ReplyBody};
-use crate::descriptor::Descriptor;
-use crate::error::ServiceError;
-use crate::leader::expiry_alarm::ExpiryAlarm;
-use crate::leader::turns::Turns;
+use crate::leader::expiry_timer::ExpiryTimer;
+use crate::leader::latches::LatchManager;
 use crate::leader::waiters::Waiters;
-use crate::observer::Observer;
-use crate::observer::OfClients;
-use crate::queries::look;
+use crate::read::queries::query_local;
 use crate::replicator::{Leadership, Replicator};
-use crate::stoppage::Stoppage;
-use crate::trace_facts;
-use crate::traces::{Fact, TraceStep};
+use crate::rpc::alarm::Alarm;
+use crate::rpc::command_info::CommandInfo;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{NodeId, Query, ResponseBody, RpcRequest, RpcResponse};
+use crate::telemetry::observer::ClientQueryFn;
+use crate::telemetry::observer::Observer;
+use crate::telemetry::span_attributes;
+use crate::telemetry::traces::{SpanAttribute, TraceStep};
 use crate::wait_estimate::HoldTimes;
 
 /// The leader's part of the service. Every node has one. While the node does not lead, it answers only what it knows
@@ -61,20 +61,20 @@ pub(super) struct LeaderService<R: Replicator> {
     waiters: Waiters,
     /// Calls that may wait in queues at once.
     waiters_max: usize,
-    alarm: ExpiryAlarm,
+    expiry_timer: ExpiryTimer,
     /// Clients that change the same locks.
-    turns: Turns,
+    latches: LatchManager,
     /// Held while a call proposes an `Advance` that may answer others too.
-    advance_turn: Mutex<()>,
+    advance_mutex: Mutex<()>,
     /// Held while the members change, one change at a time.
-    members_turn: Mutex<()>,
+    membership_mutex: Mutex<()>,
     /// Held while the credentials change.
-    tokens_turn: Mutex<()>,
+    credential_mutex: Mutex<()>,
     /// Held while a planned freeze changes.
-    plans_turn: Mutex<()>,
+    schedule_mutex: Mutex<()>,
     plans_changed: Notify,
     /// Answers questions about the clients of this node.
-    pub(super) of_clients: OnceLock<OfClients>,
+    pub(super) client_query: OnceLock<ClientQueryFn>,
 }
 
 impl<R: Replicator> LeaderService<R> {
@@ -97,32 +97,32 @@ impl<R: Replicator> LeaderService<R> {
             draining,
             waiters: Waiters::default(),
             waiters_max,
-            alarm: ExpiryAlarm::default(),
-            turns: Turns::default(),
-            advance_turn: Mutex::default(),
-            members_turn: Mutex::default(),
-            tokens_turn: Mutex::default(),
-            plans_turn: Mutex::default(),
+            expiry_timer: ExpiryTimer::default(),
+            latches: LatchManager::default(),
+            advance_mutex: Mutex::default(),
+            membership_mutex: Mutex::default(),
+            credential_mutex: Mutex::default(),
+            schedule_mutex: Mutex::default(),
             plans_changed: Notify::new(),
-            of_clients: OnceLock::new(),
+            client_query: OnceLock::new(),
         }
     }
 
     /// What this node says about its clients. Without a surface that knows such questions it has none.
-    pub(super) fn of_clients_here(&self, question: &[Vec<u8>]) -> Vec<u8> {
-        self.of_clients.get().map(|answer| answer(question)).unwrap_or_default()
+    pub(super) fn query_local_clients(&self, query: &[Vec<u8>]) -> Vec<u8> {
+        self.client_query.get().map(|handler| handler(query)).unwrap_or_default()
     }
 
     /// Calls that wait in queues, and how many may.
-    pub(super) fn calls_waiting(&self) -> Fill {
-        Fill::of(self.waiters.len(), self.waiters_max)
+    pub(super) fn calls_waiting(&self) -> LimitUsage {
+        LimitUsage::of(self.waiters.len(), self.waiters_max)
     }
 
     /// Why this node refuses requests of all clients while it leads.
-    pub(super) fn stoppages(&self) -> Vec<Stoppage> {
-        let mut all = self.replicator.stoppages();
-        all.extend(self.calls_waiting().is_full.then_some(Stoppage::WaitingCallsFull));
-        all.extend(Stoppage::of_state(&self.replicator.with_machine(Machine::fills)));
+    pub(super) fn alarms(&self) -> Vec<Alarm> {
+        let mut all = self.replicator.alarms();
+        all.extend(self.calls_waiting().is_full.then_some(Alarm::WaitingCallsFull));
+        all.extend(Alarm::of_state(&self.replicator.with_machine(Machine::fills)));
         all
     }
 
@@ -131,52 +131,56 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn serve_as(
         &self,
         credential_id: Option<&str>,
-        call: &Call,
-    ) -> Result<Reply, ServiceError> {
+        call: &RpcRequest,
+    ) -> Result<RpcResponse, ServiceError> {
         self.access.authorize_id(credential_id, call)?;
         if *self.draining.borrow() {
             return Err(ServiceError::ShuttingDown);
         }
-        if matches!(call, Call::StateSums) {
-            let body = ReplyBody::StateSums(self.replicator.state_sums());
-            return Ok(Reply { now: self.replicator.lease_now(), body });
+        if matches!(call, RpcRequest::StateHashes) {
+            let body = ResponseBody::StateHashes(self.replicator.state_sums());
+            return Ok(RpcResponse { now: self.replicator.lease_now(), body });
         }
-        if let Call::OfClients(question) = call {
-            let body = ReplyBody::OfClients(self.of_clients_here(question));
-            return Ok(Reply { now: self.replicator.lease_now(), body });
+        if let RpcRequest::ClientQuery(query) = call {
+            let body = ResponseBody::ClientQuery(self.query_local_clients(query));
+            return Ok(RpcResponse { now: self.replicator.lease_now(), body });
         }
         let leadership = *self.leadership.borrow();
         if !leadership.serving_here {
             return Err(ServiceError::NotLeader(leadership.leader_id));
         }
-        if let Some(level) = call.level_of_feature() {
+        if let Some(level) = call.required_feature_level() {
             self.admit_feature(credential_id, call, level)?;
         }
         match call {
-            Call::Propose(command @ Command::ForceRelease { .. }) => {
+            RpcRequest::Propose(command @ Command::ForceRelease { .. }) => {
                 Box::pin(self.force_release(command)).await
             }
-            Call::Propose(command) => {
-                let _turn = self.turn_behind(std::slice::from_ref(command)).await;
+            RpcRequest::Propose(command) => {
+                let _latches = self.wait_for_latches(std::slice::from_ref(command)).await;
                 self.execute_within_quota(credential_id, command).await
             }
-            Call::ProposeAll(commands) => Box::pin(self.execute_all(credential_id, commands)).await,
-            Call::InTurn { turn, command } => {
-                Box::pin(self.execute_in_turn(credential_id, *turn, command)).await
+            RpcRequest::ProposeAll(commands) => {
+                Box::pin(self.execute_all(credential_id, commands)).await
+            }
+            RpcRequest::LatchedTxn { latch_id, command } => {
+                Box::pin(self.execute_latched(credential_id, *latch_id, command)).await
             }
             // Boxed, because they would make the future of every command larger.
-            Call::Read(query) => Box::pin(self.read(query)).await,
-            Call::Position | Call::StateSums | Call::OfClients(_) => {
+            RpcRequest::Read(query) => Box::pin(self.read(query)).await,
+            RpcRequest::Position | RpcRequest::StateHashes | RpcRequest::ClientQuery(_) => {
                 Box::pin(self.position()).await
             }
-            Call::Stoppages => {
-                let body = ReplyBody::Stoppages(self.stoppages());
-                Ok(Reply { now: self.replicator.lease_now(), body })
+            RpcRequest::Alarms => {
+                let body = ResponseBody::Alarms(self.alarms());
+                Ok(RpcResponse { now: self.replicator.lease_now(), body })
             }
-            Call::TransferLeader(to) => Box::pin(self.transfer_leader(*to)).await,
-            Call::Members(call) => Box::pin(self.members(call.clone())).await,
-            Call::Tokens(call) => Box::pin(self.tokens(call.clone())).await,
-            Call::Plans(call) => Box::pin(self.answer_plans(credential_id, call)).await,
+            RpcRequest::TransferLeader(to) => Box::pin(self.transfer_leader(*to)).await,
+            RpcRequest::Members(call) => Box::pin(self.members(call.clone())).await,
+            RpcRequest::Tokens(call) => Box::pin(self.tokens(call.clone())).await,
+            RpcRequest::Schedules(call) => {
+                Box::pin(self.handle_schedule_request(credential_id, call)).await
+            }
         }
     }
 
@@ -184,40 +188,43 @@ impl<R: Replicator> LeaderService<R> {
     fn admit_feature(
         &self,
         credential_id: Option<&str>,
-        call: &Call,
+        call: &RpcRequest,
         level: u16,
     ) -> Result<(), ServiceError> {
         // A cluster that knows no freezes has none, which is a true answer.
-        let lists_freezes = matches!(call, Call::Read(Query::Freezes { .. }));
+        let lists_freezes = matches!(call, RpcRequest::Read(Query::Freezes { .. }));
         if !lists_freezes && !self.replicator.writes_level(level) {
             return Err(ServiceError::NotUpgraded);
         }
-        let Call::Propose(command) = call else { return Ok(()) };
-        let holder = Descriptor::of(command).ruled_holder;
+        let RpcRequest::Propose(command) = call else { return Ok(()) };
+        let holder = CommandInfo::of(command).affected_holder;
         holder.map_or(Ok(()), |holder| self.access.permit_all_of(credential_id, holder))
     }
 
     /// Answers a query as leader. A majority confirms the leadership after the query arrived, so
     /// the answer contains every change that was acknowledged before.
-    async fn read(&self, query: &Query) -> Result<Reply, ServiceError> {
-        let span = trace_facts::step(TraceStep::Confirm, &self.leadership);
+    async fn read(&self, query: &Query) -> Result<RpcResponse, ServiceError> {
+        let span = span_attributes::step(TraceStep::Confirm, &self.leadership);
         if let Some(name) = query.lock() {
-            span.record(Fact::Lock(name));
+            span.record(SpanAttribute::Lock(name));
         }
         self.replicator.read_barrier().await?;
-        Ok(look(self.replicator.as_ref(), query).await)
+        Ok(query_local(self.replicator.as_ref(), query).await)
     }
 
     /// Answers with a log position that covers every change acknowledged before the call.
-    async fn position(&self) -> Result<Reply, ServiceError> {
+    async fn position(&self) -> Result<RpcResponse, ServiceError> {
         self.replicator.read_barrier().await?;
         let applied_index = self.replicator.status().applied_index;
-        Ok(Reply { now: self.replicator.lease_now(), body: ReplyBody::Position(applied_index) })
+        Ok(RpcResponse {
+            now: self.replicator.lease_now(),
+            body: ResponseBody::Position(applied_index),
+        })
     }
 
     /// Transfers leadership from this node to another voter.
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<Reply, ServiceError> {
+    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<RpcResponse, ServiceError> {
         let transfer = self.replicator.transfer_leader(to).await?;
-        Ok(Reply { now: self.replicator.lease_now(), body: ReplyBody::Transfer(transfer) })
+        Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Transfer(transfer) })
     }
 }

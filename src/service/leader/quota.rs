@@ -2,11 +2,11 @@
 
 use oarlock_core::command::Command;
 
-use crate::call::{Reply, ReplyBody};
-use crate::error::ServiceError;
+use crate::access::quota::{account_of, charged, within_quota};
 use crate::leader::LeaderService;
-use crate::quota::{account_of, charged, within_quota};
 use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{ResponseBody, RpcResponse};
 
 impl<R: Replicator> LeaderService<R> {
     /// Step 5, quota: executes a command if that keeps its identity within its quotas.
@@ -14,12 +14,12 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         credential_id: Option<&str>,
         command: &Command,
-    ) -> Result<Reply, ServiceError> {
-        if let Some(refused) = self.beyond_reserve(credential_id, command) {
-            self.observer.outcome(&refused);
-            return Ok(Reply {
+    ) -> Result<RpcResponse, ServiceError> {
+        if let Some(rejection) = self.check_freeze_reserve(credential_id, command) {
+            self.observer.outcome(&rejection);
+            return Ok(RpcResponse {
                 now: self.replicator.lease_now(),
-                body: ReplyBody::Outcome(refused),
+                body: ResponseBody::Outcome(rejection),
             });
         }
         let Some(account) = account_of(credential_id, &self.access) else {
@@ -30,8 +30,8 @@ impl<R: Replicator> LeaderService<R> {
             // Refuse without a log entry: a client above its quota may ask as often as it likes.
             let charged = charged(command, account, self.replicator.as_ref())?;
             let mut reply = self.execute(&charged).await?;
-            if let ReplyBody::Outcome(outcome) = reply.body {
-                reply.body = ReplyBody::Outcome(within_quota(command, outcome)?);
+            if let ResponseBody::Outcome(outcome) = reply.body {
+                reply.body = ResponseBody::Outcome(within_quota(command, outcome)?);
             }
             Ok(reply)
         })

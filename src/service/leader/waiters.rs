@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use oarlock_core::command::Command;
 use oarlock_core::ids::LeaseId;
-use oarlock_core::outcome::{Ended, Grant};
+use oarlock_core::outcome::{Grant, LeaseEnd};
 use tokio::sync::oneshot;
 
 use crate::replicator::Replicator;
@@ -21,7 +21,7 @@ pub(super) enum Wake {
     /// The lease is granted, but an attach has to confirm it: the connection was thought lost, or
     /// the lease is one of several.
     AttachFirst,
-    Ended(Ended),
+    Ended(LeaseEnd),
 }
 
 #[derive(Debug, Default)]

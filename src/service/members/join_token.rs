@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
 
-use crate::call::{JoinToken, Secret};
+use crate::rpc::messages::{JoinToken, Secret};
 
 /// Prefix, with the version of the format.
 const VERSION: &str = "oarlock1";

@@ -1,15 +1,15 @@
 //! Calls of named holders that lose their answer, their client or their leader.
 
-use oarlock_core::command::{AcquireAs, AcquireMany, Claim, LEVEL_OF_TERMS};
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, LEVEL_OF_TERMS};
 use oarlock_core::ids::HolderName;
 use oarlock_core::named::{
-    AcquireWith, AsHolder, HolderAction, HolderId, HolderRequest, LeaseKind, NewHolderTtl,
+    AcquireExtended, AsHolder, HolderAction, HolderId, HolderRequest, LeaseKind, NewHolderTtl,
     ReleaseHolder,
 };
-use oarlock_core::terms::Terms;
 
-use super::cancelled::{is_held, left_before};
-use super::doubts::Scripted;
+use super::cancellation::{cancel_during_election, is_held};
+use super::queued_failures::Scripted;
 use super::*;
 use crate::request::Cancellation;
 
@@ -20,26 +20,26 @@ fn holder() -> HolderId {
 }
 
 /// A request of the holder without a request id.
-fn acquire_as(lease_id: u128, kind: LeaseKind) -> Call {
+fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
     let claim = Claim {
         lease_id: LeaseId(lease_id),
         name: name(),
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
-    let ttl = LeaseTerm::Ttl(Ttl::new(60_000).expect("a TTL"));
+    let ttl = LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL"));
     let request = AcquireMany {
         claims: vec![claim],
         owner: Owner::new("me").expect("an owner"),
-        term: if kind == LeaseKind::Inside { ttl } else { LeaseTerm::Forever },
+        term: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
     };
-    let asked = AcquireAs { request, terms: Terms::default() };
+    let asked = AcquireWithOptions { request, terms: AcquireOptions::default() };
     let holder = Some(AsHolder { id: holder(), kind, only_if_held: false });
-    Call::Propose(Command::AcquireWith(Box::new(AcquireWith {
+    RpcRequest::Propose(Command::AcquireExtended(Box::new(AcquireExtended {
         asked,
         holder,
         take_over: None,
@@ -47,22 +47,26 @@ fn acquire_as(lease_id: u128, kind: LeaseKind) -> Call {
     })))
 }
 
-fn release_all() -> Call {
-    Call::Propose(Command::ReleaseHolder(Box::new(ReleaseHolder { holder: holder(), lock: None })))
+fn release_all() -> RpcRequest {
+    RpcRequest::Propose(Command::ReleaseHolder(Box::new(ReleaseHolder {
+        holder: holder(),
+        lock: None,
+    })))
 }
 
-fn lease_count(solo: &Solo) -> usize {
-    solo.with_machine(|machine| machine.named_holder(&holder())).map_or(0, |it| it.leases.len())
+fn lease_count(node: &SingleNode) -> usize {
+    node.with_machine(|machine| machine.named_holder(&holder())).map_or(0, |it| it.leases.len())
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_kept_acquire_whose_answer_is_lost_is_repeated_and_holds_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
-    let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
-    let reply = near.call_as(&Request::default(), acquire_as(101, KEPT)).await.expect("a reply");
-    assert!(matches!(reply.body, ReplyBody::Outcome(Outcome::Granted(_))), "{reply:?}");
-    assert_eq!(lease_count(&pair.far_solo), 1);
+    let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
+    let reply =
+        local.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a reply");
+    assert!(matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_))), "{reply:?}");
+    assert_eq!(lease_count(&pair.leader_node), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,15 +75,16 @@ async fn a_cancelled_request_gives_back_its_inside_lease_and_never_a_kept_one() 
         // The second request has the lease id of the first, as a repeat within a node does.
         for lease_id in if kind == KEPT { [101, 102] } else { [102, 103] } {
             let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-            let Call::Propose(earlier) = acquire_as(101, KEPT) else { unreachable!() };
-            pair.far_solo.apply(earlier).expect("the earlier job holds the lock");
+            let RpcRequest::Propose(earlier) = acquire_as(101, KEPT) else { unreachable!() };
+            pair.leader_node.apply(earlier).expect("the earlier job holds the lock");
             let follower = Arc::clone(&pair.follower);
-            let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
+            let local =
+                Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
             let cancellation = Cancellation::default();
-            let request = Request::default().until(&cancellation);
-            let call = near.call_as(&request, acquire_as(lease_id, kind.clone()));
+            let request = RequestContext::default().until(&cancellation);
+            let call = local.call_as(&request, acquire_as(lease_id, kind.clone()));
             let _ = tokio::join!(call, async { cancellation.cancel() });
-            assert_eq!(lease_count(&pair.far_solo), 1, "{kind:?} {lease_id}");
+            assert_eq!(lease_count(&pair.leader_node), 1, "{kind:?} {lease_id}");
         }
     }
 }
@@ -87,15 +92,15 @@ async fn a_cancelled_request_gives_back_its_inside_lease_and_never_a_kept_one() 
 #[tokio::test(start_paused = true)]
 async fn release_by_name_with_request_id_is_retried_after_lost_response() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-    let Call::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
-    pair.far_solo.apply(acquire).expect("the pipeline holds the lock");
+    let RpcRequest::Propose(acquire) = acquire_as(101, KEPT) else { unreachable!() };
+    pair.leader_node.apply(acquire).expect("the pipeline holds the lock");
     let follower = Arc::clone(&pair.follower);
-    let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
+    let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
     let action = HolderAction::Release(ReleaseHolder { holder: holder(), lock: None });
     let request = HolderRequest { request_id: RequestId(7), action };
-    let call = Call::Propose(Command::HolderRequest(Box::new(request)));
-    let reply = near.call_as(&Request::default(), call).await.expect("a reply");
-    let ReplyBody::Outcome(Outcome::HolderReleased { ended, .. }) = reply.body else {
+    let call = RpcRequest::Propose(Command::HolderRequest(Box::new(request)));
+    let reply = local.call_as(&RequestContext::default(), call).await.expect("a reply");
+    let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = reply.body else {
         panic!("{reply:?}")
     };
     assert_eq!((ended.len(), pair.follower.sent().len()), (1, 2));
@@ -105,29 +110,32 @@ async fn release_by_name_with_request_id_is_retried_after_lost_response() {
 async fn release_by_name_without_request_id_is_not_retried() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
-    let near = Service::new(follower, Arc::new(Silent), counting_ids(), Options::default());
-    let answer = near.call_as(&Request::default(), release_all()).await;
-    assert!(matches!(answer, Err(ServiceError::Unknown(_))), "{answer:?}");
+    let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
+    let result = local.call_as(&RequestContext::default(), release_all()).await;
+    assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
     assert_eq!(pair.follower.sent().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_release_by_name_is_not_sent_after_its_client_left() {
-    let (solo, service) = leader();
-    service.call_as(&Request::default(), acquire_as(101, KEPT)).await.expect("a grant");
-    assert_eq!(left_before(&solo, &service, release_all()).await, Err(ServiceError::NoLeader));
-    assert!(is_held(&solo), "a later job may rely on the lock");
+    let (node, service) = leader();
+    service.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a grant");
+    assert_eq!(
+        cancel_during_election(&node, &service, release_all()).await,
+        Err(ServiceError::NoLeader)
+    );
+    assert!(is_held(&node), "a later job may rely on the lock");
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_call_of_a_holder_is_served_until_all_members_know_holders() {
-    let (replicator, service) = Scripted::new(Vec::new());
+    let (replicator, service) = ScriptedLeader::new(Vec::new());
     replicator.level.store(LEVEL_OF_TERMS, Ordering::Relaxed);
-    let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(Call::Read);
+    let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(RpcRequest::Read);
     for call in [acquire_as(101, KEPT), release_all()].into_iter().chain(reads) {
         assert!(call.level() > LEVEL_OF_TERMS, "an older leader could not read {call:?}");
-        let answer = service.call_as(&Request::default(), call).await;
-        assert_eq!(answer, Err(ServiceError::NotUpgraded));
+        let result = service.call_as(&RequestContext::default(), call).await;
+        assert_eq!(result, Err(ServiceError::NotUpgraded));
     }
     assert!(ServiceError::NotUpgraded.to_string().contains("upgrade all nodes"));
 }

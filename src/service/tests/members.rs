@@ -1,20 +1,20 @@
 //! Removals of members that a leader completes for an earlier one.
 
-use oarlock_core::command::Expected;
+use oarlock_core::command::RecordPrecondition;
 use oarlock_core::ids::{RecordKey, RecordValue};
 
 use super::*;
-use crate::call::{Join, MembersCall, MembersReply};
+use crate::rpc::messages::{JoinRequest, MembershipRequest, MembershipResponse};
 
-async fn put(service: &Service<Solo>, under: &str) {
+async fn put(service: &Service<SingleNode>, under: &str) {
     let key = RecordKey::new(under).expect("a key");
     let value = Some(RecordValue::new(b"1").expect("a value"));
-    let command = Command::PutRecord { key, value, expected: Expected::Absent };
+    let command = Command::PutRecord { key, value, expected: RecordPrecondition::Absent };
     let put = service.replicator.propose(command).await.expect("proposed");
     assert!(matches!(put, Outcome::RecordPut(_)), "{put:?}");
 }
 
-fn is_there(service: &Service<Solo>, under: &str) -> bool {
+fn is_there(service: &Service<SingleNode>, under: &str) -> bool {
     let key = RecordKey::new(under).expect("a key");
     service.replicator.with_machine(|machine| machine.cluster_record(&key).is_some())
 }
@@ -38,19 +38,21 @@ async fn a_removal_that_lost_its_leader_before_its_record_is_recorded_by_the_nex
 
 #[tokio::test(start_paused = true)]
 async fn that_a_member_leaves_is_noted_before_the_change_is_asked_for() {
-    for call in
-        [MembersCall::Remove { node_id: 1, force: false }, MembersCall::Replace { old: 1, new: 2 }]
-    {
+    for call in [
+        MembershipRequest::Remove { node_id: 1, force: false },
+        MembershipRequest::Replace { old: 1, new: 2 },
+    ] {
         let (_solo, service) = leader();
-        let reply = service.call(Call::Members(call), REQUEST_DEADLINE).await.expect("answered");
+        let reply =
+            service.call(RpcRequest::Members(call), REQUEST_DEADLINE).await.expect("answered");
         // The change is refused, and its record stays, because another change may be in progress.
-        let refused = matches!(reply.body, ReplyBody::Members(MembersReply::Refused(_)));
-        assert!(refused, "{:?}", reply.body);
+        let rejected = matches!(reply.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
+        assert!(rejected, "{:?}", reply.body);
         assert!(is_there(&service, "leaving/1") && !is_there(&service, "removed/1"));
     }
     // A node that is not a member leaves no record.
     let (_solo, service) = leader();
-    let call = Call::Members(MembersCall::Remove { node_id: 9, force: false });
+    let call = RpcRequest::Members(MembershipRequest::Remove { node_id: 9, force: false });
     service.call(call, REQUEST_DEADLINE).await.expect("answered");
     assert!(!is_there(&service, "leaving/9") && !is_there(&service, "removed/9"));
 }
@@ -58,16 +60,19 @@ async fn that_a_member_leaves_is_noted_before_the_change_is_asked_for() {
 #[tokio::test(start_paused = true)]
 async fn a_machine_with_a_misleading_address_is_refused_and_may_ask_again() {
     let (_solo, service) = leader();
-    let ask = async |call| {
-        let reply = service.call(Call::Members(call), REQUEST_DEADLINE).await.expect("answered");
-        let ReplyBody::Members(reply) = reply.body else { panic!("{reply:?}") };
+    let submit = async |call| {
+        let reply =
+            service.call(RpcRequest::Members(call), REQUEST_DEADLINE).await.expect("answered");
+        let ResponseBody::Members(reply) = reply.body else { panic!("{reply:?}") };
         reply
     };
-    let invite = MembersCall::Invite { node_id: None, ttl_ms: 60_000 };
-    let MembersReply::Invited { token, .. } = ask(invite).await else { panic!("not invited") };
+    let invite = MembershipRequest::Invite { node_id: None, ttl_ms: 60_000 };
+    let MembershipResponse::Invited { token, .. } = submit(invite).await else {
+        panic!("not invited")
+    };
     let join = |instance_id, peer: &str, api: &str| {
         let (peer_address, api_address) = (peer.to_owned(), api.to_owned());
-        MembersCall::Join(Box::new(Join {
+        MembershipRequest::Join(Box::new(JoinRequest {
             token: token.clone(),
             instance_id,
             peer_address,
@@ -76,11 +81,11 @@ async fn a_machine_with_a_misleading_address_is_refused_and_may_ask_again() {
     };
     let (good, inside) = ("node-2:7401", "169.254.169.254:80");
     for (peer, api) in [(good, inside), (inside, good)] {
-        let refused = ask(join(101, peer, api)).await;
-        let address = MembersRefusal::Address(inside.to_owned());
-        assert_eq!(refused, MembersReply::Refused(address));
+        let rejected = submit(join(101, peer, api)).await;
+        let address = MembershipError::Address(inside.to_owned());
+        assert_eq!(rejected, MembershipResponse::Rejected(address));
     }
     // The refusal does not use up the join token.
-    let joined = ask(join(102, good, "node-2:7400")).await;
-    assert!(matches!(joined, MembersReply::Joined(_)), "{joined:?}");
+    let joined = submit(join(102, good, "node-2:7400")).await;
+    assert!(matches!(joined, MembershipResponse::Joined(_)), "{joined:?}");
 }

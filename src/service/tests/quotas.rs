@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use oarlock_core::command::{LEVEL_OF_QUOTAS, OpenSession};
 use oarlock_core::ids::SessionId;
 
-use super::doubts::{Failure, Scripted};
+use super::queued_failures::{Failure, ScriptedLeader};
 use super::*;
-use crate::access::ShownCredential;
+use crate::access::PresentedCredential;
 use crate::auth::credential::Quotas;
-use crate::auth::right::Right;
-use crate::called::tokens::NewCredential;
+use crate::auth::permission::Permission;
+use crate::gateway::tokens::NewCredential;
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };
@@ -20,13 +20,14 @@ fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
 
 /// Creates a credential with these quotas, after an administrator. Returns its id.
 async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) -> String {
-    let first = NewCredential { rights: Right::all(), ..bounded(None, None) };
-    let made = service.create_credential(&Request::default(), first, true).await;
-    let key = made.expect("an answer").expect("made").1.expect("a key");
-    let admin =
-        service.identify(ShownCredential::Key(&key.word()), format_args!("a test")).expect("known");
+    let first = NewCredential { rights: Permission::all(), ..bounded(None, None) };
+    let created = service.create_credential(&RequestContext::default(), first, true).await;
+    let key = created.expect("an answer").expect("made").1.expect("a key");
+    let admin = service
+        .identify(PresentedCredential::Token(&key.to_text()), format_args!("a test"))
+        .expect("known");
     service
-        .create_credential(&Request::new(admin.clone()), wanted, false)
+        .create_credential(&RequestContext::new(admin.clone()), wanted, false)
         .await
         .expect("an answer")
         .expect("made")
@@ -34,26 +35,26 @@ async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) 
 }
 
 /// An acquire of that lock.
-fn on(name: &str, call: Call) -> Call {
-    let Call::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
+fn on(name: &str, call: RpcRequest) -> RpcRequest {
+    let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
     acquire.name = LockName::new(name).expect("a name");
-    Call::Propose(Command::Acquire(acquire))
+    RpcRequest::Propose(Command::Acquire(acquire))
 }
 
 /// An acquire whose lock is named after the lease.
-fn take(id: u128, request: Option<u128>) -> Call {
+fn take(id: u128, request: Option<u128>) -> RpcRequest {
     on(&format!("lock-{id}"), acquire(id, 0, request))
 }
 
 /// An acquire whose lease belongs to a session.
-fn under(session: u128, call: Call) -> Call {
-    let Call::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
-    acquire.term = LeaseTerm::Session(SessionId(session));
-    Call::Propose(Command::Acquire(acquire))
+fn under(session: u128, call: RpcRequest) -> RpcRequest {
+    let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
+    acquire.term = LeaseLifetime::Session(SessionId(session));
+    RpcRequest::Propose(Command::Acquire(acquire))
 }
 
-fn open(id: u128) -> Call {
-    Call::Propose(Command::OpenSession(OpenSession {
+fn open(id: u128) -> RpcRequest {
+    RpcRequest::Propose(Command::OpenSession(OpenSession {
         session_id: SessionId(id),
         owner: Owner::new("me").expect("an owner"),
         ttl: Ttl::new(30_000).expect("a TTL"),
@@ -62,8 +63,8 @@ fn open(id: u128) -> Call {
     }))
 }
 
-fn is_over(answer: &Result<Reply, ServiceError>) -> bool {
-    matches!(answer, Err(ServiceError::OverQuota { .. }))
+fn is_over(result: &Result<RpcResponse, ServiceError>) -> bool {
+    matches!(result, Err(ServiceError::OverQuota { .. }))
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,18 +73,18 @@ async fn a_credential_holds_no_more_locks_and_sessions_than_its_quota() {
     let one = credential(&service, bounded(Some(2), Some(1))).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     assert!(by(take(1, Some(91))).await.is_ok() && by(take(2, None)).await.is_ok());
-    let refused = by(take(3, None)).await;
-    assert!(is_over(&refused), "{refused:?}");
-    let told = refused.expect_err("refused");
-    assert!(told.is_not_done() && told.to_string().contains("2 locks"), "{told}");
+    let rejected = by(take(3, None)).await;
+    assert!(is_over(&rejected), "{rejected:?}");
+    let reported = rejected.expect_err("refused");
+    assert!(reported.is_not_done() && reported.to_string().contains("2 locks"), "{reported}");
     // A repeat creates nothing, and must not report that nothing was done.
-    let repeat = on("lock-1", take(8, Some(91)));
-    let repeat = by(repeat).await.expect("answered by the first one's lease");
-    let ReplyBody::Outcome(Outcome::Granted(grant)) = repeat.body else { panic!("{repeat:?}") };
+    let retry = on("lock-1", take(8, Some(91)));
+    let retry = by(retry).await.expect("answered by the first one's lease");
+    let ResponseBody::Outcome(Outcome::Granted(grant)) = retry.body else { panic!("{retry:?}") };
     assert_eq!(grant.lease_id, LeaseId(1));
     // The quota of one identity does not limit another one.
     assert!(service.call_of_peer(None, take(9, None)).await.is_err(), "nobody is asked for");
-    assert!(by(Call::Propose(release(2))).await.is_ok());
+    assert!(by(RpcRequest::Propose(release(2))).await.is_ok());
     assert!(by(take(4, None)).await.is_ok(), "what ended counts no more");
     assert!(is_over(&by(take(5, None)).await));
     sleep(Duration::from_secs(31)).await;
@@ -91,32 +92,32 @@ async fn a_credential_holds_no_more_locks_and_sessions_than_its_quota() {
     assert!(by(take(6, None)).await.is_ok(), "nor does what ran out");
 
     assert!(by(open(71)).await.is_ok());
-    let refused = by(open(72)).await;
-    assert!(is_over(&refused) && format!("{refused:?}").contains("sessions"), "{refused:?}");
+    let rejected = by(open(72)).await;
+    assert!(is_over(&rejected) && format!("{rejected:?}").contains("sessions"), "{rejected:?}");
     let close = Command::CloseSession { session_id: SessionId(71) };
-    assert!(by(Call::Propose(close)).await.is_ok() && by(open(73)).await.is_ok());
+    assert!(by(RpcRequest::Propose(close)).await.is_ok() && by(open(73)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_knows_what_each_credential_has() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     let one = credential(&service, bounded(Some(3), Some(1))).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     assert!(by(take(1, None)).await.is_ok() && by(open(71)).await.is_ok());
     for id in 20..30 {
         let held = by(on("lock-1", take(id, None))).await.expect("an answer");
-        assert!(matches!(held.body, ReplyBody::Outcome(Outcome::Rejected(_))), "{held:?}");
+        assert!(matches!(held.body, ResponseBody::Outcome(Outcome::Rejected(_))), "{held:?}");
     }
     assert!(by(under(71, take(2, None))).await.is_ok(), "what was refused is not there");
     assert!(by(under(71, take(3, None))).await.is_ok());
 
     // Another service on the same state stands for a new leader.
     let options = Options::default();
-    let next = Service::new(Arc::clone(&solo), Arc::new(Silent), counting_ids(), options);
+    let next = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
     let by = async |call| next.call_of_peer(Some(one.clone()), call).await;
     assert!(is_over(&by(take(4, None)).await) && is_over(&by(open(72)).await));
     let close = Command::CloseSession { session_id: SessionId(71) };
-    assert!(by(Call::Propose(close)).await.is_ok());
+    assert!(by(RpcRequest::Propose(close)).await.is_ok());
     assert!(by(take(4, None)).await.is_ok() && by(take(5, None)).await.is_ok());
     assert!(is_over(&by(take(6, None)).await));
 }
@@ -126,11 +127,11 @@ async fn commands_that_come_together_count_one_by_one() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(Some(2), None)).await;
     let commands = [1, 2, 3].map(|id| {
-        let Call::Propose(command) = take(id, None) else { panic!("a command") };
+        let RpcRequest::Propose(command) = take(id, None) else { panic!("a command") };
         command
     });
-    let reply = service.call_of_peer(Some(one), Call::ProposeAll(commands.to_vec())).await;
-    let ReplyBody::Outcomes(results) = reply.expect("an answer").body else { panic!("results") };
+    let reply = service.call_of_peer(Some(one), RpcRequest::ProposeAll(commands.to_vec())).await;
+    let ResponseBody::Outcomes(results) = reply.expect("an answer").body else { panic!("results") };
     let [Ok(_), Ok(_), Err(ServiceError::OverQuota { limit: 2, .. })] = &results[..] else {
         panic!("{results:?}")
     };
@@ -138,25 +139,26 @@ async fn commands_that_come_together_count_one_by_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_above_its_quota_costs_no_log_entry() {
-    let (solo, service) = leader();
+    let (node, service) = leader();
     let one = credential(&service, bounded(Some(1), None)).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     assert!(by(take(1, None)).await.is_ok());
     // Each entry moves the clock of the state. The leader itself makes one entry now, and the next in a second.
-    let clock = || solo.with_machine(Machine::now);
+    let clock = || node.with_machine(Machine::now);
     tokio::time::advance(Duration::from_secs(1)).await;
     let before = clock();
     tokio::time::advance(Duration::from_millis(1)).await;
     assert!(is_over(&by(take(2, None)).await));
     let command =
-        |id| if let Call::Propose(command) = take(id, None) { Some(command) } else { None };
-    let reply = by(Call::ProposeAll((3..6).filter_map(command).collect())).await.expect("a reply");
-    let ReplyBody::Outcomes(results) = reply.body else { panic!("{reply:?}") };
+        |id| if let RpcRequest::Propose(command) = take(id, None) { Some(command) } else { None };
+    let reply =
+        by(RpcRequest::ProposeAll((3..6).filter_map(command).collect())).await.expect("a reply");
+    let ResponseBody::Outcomes(results) = reply.body else { panic!("{reply:?}") };
     let is_over = |result: &Result<_, _>| matches!(result, Err(ServiceError::OverQuota { .. }));
     assert!(results.len() == 3 && results.iter().all(is_over), "{results:?}");
     assert_eq!(clock(), before);
     let release = Command::Release { lease_id: LeaseId(1) };
-    assert!(by(Call::Propose(release)).await.is_ok() && clock() > before);
+    assert!(by(RpcRequest::Propose(release)).await.is_ok() && clock() > before);
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,51 +174,50 @@ async fn a_repeat_without_a_request_id_does_not_count_twice() {
 
 #[tokio::test(start_paused = true)]
 async fn a_repeat_that_comes_before_its_first_was_applied_counts_once() {
-    let (replicator, service) = Scripted::new(Vec::new());
+    let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| Upcalls::call(&*service, Some(one.clone()), call).await;
-    let repeat = || on("lock-1", take(2, Some(91)));
+    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
+    let retry = || on("lock-1", take(2, Some(91)));
     let second = Duration::from_secs(1);
     replicator.then(Failure::Delayed(second));
-    let (first, repeated) = tokio::join!(by(take(1, Some(91))), by(repeat()));
-    assert_eq!(first.expect("granted").body, repeated.expect("the same").body);
+    let (first, retried) = tokio::join!(by(take(1, Some(91))), by(retry()));
+    assert_eq!(first.expect("granted").body, retried.expect("the same").body);
     assert!(is_over(&by(take(3, None)).await), "one lock is held");
-    assert!(by(Call::Propose(release(2))).await.is_ok());
+    assert!(by(RpcRequest::Propose(release(2))).await.is_ok());
 
     // The client of the first call closed the connection, and the outcome is unknown.
     replicator.then(Failure::Hangs);
-    let hung_up = tokio::time::timeout(second, by(take(5, Some(92)))).await;
-    assert!(hung_up.is_err());
+    let disconnected = tokio::time::timeout(second, by(take(5, Some(92)))).await;
+    assert!(disconnected.is_err());
     assert!(by(on("lock-5", take(6, Some(92)))).await.is_ok());
     assert!(is_over(&by(take(7, None)).await));
     // A request whose calls are all rejected does not count.
-    assert!(by(Call::Propose(release(6))).await.is_ok());
-    let busy = || Failure::Answers(ProposeError::NotDone("busy"));
+    assert!(by(RpcRequest::Propose(release(6))).await.is_ok());
+    let busy = || Failure::Fails(ProposeError::NotDone("busy"));
     replicator.then(busy());
     replicator.then(busy());
-    let (first, repeated) =
-        tokio::join!(by(take(8, Some(93))), by(on("lock-8", take(9, Some(93)))));
-    assert!(first.is_err() && repeated.is_err());
+    let (first, retried) = tokio::join!(by(take(8, Some(93))), by(on("lock-8", take(9, Some(93)))));
+    assert!(first.is_err() && retried.is_err());
     assert!(by(take(10, None)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_hung_up_before_its_refusal_does_not_count() {
-    let (replicator, service) = Scripted::new(Vec::new());
+    let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| Upcalls::call(&*service, Some(one.clone()), call).await;
+    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
     replicator.then(Failure::Hangs);
-    let hung_up = tokio::time::timeout(Duration::from_millis(10), by(take(1, None))).await;
-    assert!(hung_up.is_err());
+    let disconnected = tokio::time::timeout(Duration::from_millis(10), by(take(1, None))).await;
+    assert!(disconnected.is_err());
     let next = by(take(2, None)).await;
     assert!(next.is_ok(), "the machine does not know the first one: {next:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn quotas_do_not_apply_until_all_members_know_them() {
-    let (replicator, service) = Scripted::new(Vec::new());
+    let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
-    let by = async |call| Upcalls::call(&*service, Some(one.clone()), call).await;
+    let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
     replicator.level.store(LEVEL_OF_QUOTAS - 1, Ordering::Relaxed);
     assert!(by(take(1, None)).await.is_ok() && by(take(2, None)).await.is_ok());
     replicator.level.store(LEVEL_OF_QUOTAS, Ordering::Relaxed);

@@ -10,7 +10,10 @@ const NAME_BYTES_MAX: usize = 253;
 
 /// Whether members must not connect to the address. `others` are the same addresses of the current
 /// members: a loopback address is accepted only if they have one too.
-pub(super) fn is_refused<'a>(address: &str, mut others: impl Iterator<Item = &'a str>) -> bool {
+pub(super) fn is_unsafe_for_peers<'a>(
+    address: &str,
+    mut others: impl Iterator<Item = &'a str>,
+) -> bool {
     let Some(host) = host_of(address) else { return true };
     if is_loopback(address) {
         return !others.any(is_loopback);
@@ -78,13 +81,13 @@ mod tests {
     const NETWORK: [&str; 2] = ["10.0.0.1:7401", "node-2:7401"];
     const ONE_MACHINE: [&str; 2] = ["127.0.0.1:7401", "localhost:7411"];
 
-    fn refused(address: &str, others: [&str; 2]) -> bool {
-        is_refused(address, others.into_iter())
+    fn rejected(address: &str, others: [&str; 2]) -> bool {
+        is_unsafe_for_peers(address, others.into_iter())
     }
 
     #[test]
     fn an_address_that_points_inside_is_no_address_of_a_member() {
-        for astray in [
+        for invalid in [
             "0.0.0.0:7401",
             "[::]:7401",
             "169.254.169.254:80",
@@ -109,17 +112,17 @@ mod tests {
             "me@node-4:7401",
             "node-4:7401\r\nx:1",
         ] {
-            assert!(refused(astray, NETWORK) && refused(astray, ONE_MACHINE), "{astray:?}");
+            assert!(rejected(invalid, NETWORK) && rejected(invalid, ONE_MACHINE), "{invalid:?}");
         }
-        assert!(refused(&format!("{}:7401", "a.".repeat(200)), NETWORK), "too long for a name");
-        for fine in [
+        assert!(rejected(&format!("{}:7401", "a.".repeat(200)), NETWORK), "too long for a name");
+        for valid in [
             "10.0.0.4:7401",
             "[fd00::4]:7401",
             "node-4:7401",
             "node_4.cluster.local.:1",
             "3f2a9c8b7d6e:7401",
         ] {
-            assert!(!refused(fine, NETWORK) && !refused(fine, ONE_MACHINE), "{fine:?}");
+            assert!(!rejected(valid, NETWORK) && !rejected(valid, ONE_MACHINE), "{valid:?}");
         }
     }
 
@@ -134,8 +137,8 @@ mod tests {
             "LocalHost.:7431",
             "node.localhost:7431",
         ] {
-            assert!(refused(own, NETWORK), "{own:?}");
-            assert!(!refused(own, ONE_MACHINE), "{own:?}");
+            assert!(rejected(own, NETWORK), "{own:?}");
+            assert!(!rejected(own, ONE_MACHINE), "{own:?}");
         }
     }
 }

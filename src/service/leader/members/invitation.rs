@@ -5,9 +5,9 @@ use std::fmt;
 
 use oarlock_core::time::LeaseTime;
 
+use crate::auth::access_token::{Hash, same};
 use crate::auth::credential::{hash_of, hex};
-use crate::auth::key::{Hash, same};
-use crate::call::{JoinToken, TokenProblem};
+use crate::rpc::messages::{JoinToken, JoinTokenError};
 
 /// An invitation as the cluster stores it, under the id of the new member. The text has a version,
 /// the hash, the expiry in lease time, and the instance that used the invitation or `-`.
@@ -63,22 +63,22 @@ impl JoinCheck {
         &self,
         token: &JoinToken,
         instance_id: u128,
-    ) -> Result<Option<Invitation>, TokenProblem> {
+    ) -> Result<Option<Invitation>, JoinTokenError> {
         if token.cluster_id != self.cluster_id {
-            return Err(TokenProblem::OtherCluster);
+            return Err(JoinTokenError::OtherCluster);
         }
         if self.removed {
-            return Err(TokenProblem::Removed);
+            return Err(JoinTokenError::Removed);
         }
-        let invitation = self.invitation.as_ref().ok_or(TokenProblem::Unknown)?;
+        let invitation = self.invitation.as_ref().ok_or(JoinTokenError::Unknown)?;
         if !same(&invitation.hash, &token.secret.hash()) {
-            return Err(TokenProblem::Unknown);
+            return Err(JoinTokenError::Unknown);
         }
         match invitation.instance_id {
-            Some(_) if self.votes => Err(TokenProblem::Used),
+            Some(_) if self.votes => Err(JoinTokenError::Used),
             Some(bound) if bound == instance_id => Ok(None),
-            Some(_) => Err(TokenProblem::Used),
-            None if self.now >= invitation.expires_at => Err(TokenProblem::Expired),
+            Some(_) => Err(JoinTokenError::Used),
+            None if self.now >= invitation.expires_at => Err(JoinTokenError::Expired),
             None => Ok(Some(Invitation { instance_id: Some(instance_id), ..invitation.clone() })),
         }
     }
@@ -87,7 +87,7 @@ impl JoinCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call::Secret;
+    use crate::rpc::messages::Secret;
 
     const TOKEN: JoinToken = JoinToken { cluster_id: 7, node_id: 4, secret: Secret(99 << 80) };
 
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_voter_whose_disk_went_back_is_not_let_in_by_its_old_token() {
         let voter = JoinCheck { votes: true, ..check(Some(5)) };
-        assert_eq!(voter.accept(&TOKEN, 5), Err(TokenProblem::Used));
+        assert_eq!(voter.accept(&TOKEN, 5), Err(JoinTokenError::Used));
     }
 
     #[test]
@@ -110,30 +110,30 @@ mod tests {
         assert_eq!(bound.instance_id, Some(5));
         assert_eq!(bound.hash, TOKEN.secret.hash());
         assert_eq!(check(Some(5)).accept(&TOKEN, 5), Ok(None), "a repeat by the same");
-        assert_eq!(check(Some(5)).accept(&TOKEN, 6), Err(TokenProblem::Used), "by another");
+        assert_eq!(check(Some(5)).accept(&TOKEN, 6), Err(JoinTokenError::Used), "by another");
     }
 
     #[test]
     fn an_invitation_ends_unless_it_was_used() {
         let late = |instance_id| JoinCheck { now: LeaseTime(1_000), ..check(instance_id) };
-        assert_eq!(late(None).accept(&TOKEN, 5), Err(TokenProblem::Expired));
+        assert_eq!(late(None).accept(&TOKEN, 5), Err(JoinTokenError::Expired));
         assert_eq!(late(Some(5)).accept(&TOKEN, 5), Ok(None), "its answer may have been lost");
-        assert_eq!(late(Some(5)).accept(&TOKEN, 6), Err(TokenProblem::Used));
+        assert_eq!(late(Some(5)).accept(&TOKEN, 6), Err(JoinTokenError::Used));
     }
 
     #[test]
     fn a_word_of_another_cluster_or_with_another_secret_opens_nothing() {
         let foreign = JoinToken { cluster_id: 8, ..TOKEN };
-        assert_eq!(check(None).accept(&foreign, 5), Err(TokenProblem::OtherCluster));
+        assert_eq!(check(None).accept(&foreign, 5), Err(JoinTokenError::OtherCluster));
         for bit in 0..128 {
             let guess = JoinToken { secret: Secret(TOKEN.secret.0 ^ (1 << bit)), ..TOKEN };
-            assert_eq!(check(None).accept(&guess, 5), Err(TokenProblem::Unknown));
-            assert_eq!(check(Some(5)).accept(&guess, 5), Err(TokenProblem::Unknown), "also used");
+            assert_eq!(check(None).accept(&guess, 5), Err(JoinTokenError::Unknown));
+            assert_eq!(check(Some(5)).accept(&guess, 5), Err(JoinTokenError::Unknown), "also used");
         }
         let nobody = JoinCheck { invitation: None, ..check(None) };
-        assert_eq!(nobody.accept(&TOKEN, 5), Err(TokenProblem::Unknown));
+        assert_eq!(nobody.accept(&TOKEN, 5), Err(JoinTokenError::Unknown));
         let removed = JoinCheck { removed: true, ..check(Some(5)) };
-        assert_eq!(removed.accept(&TOKEN, 5), Err(TokenProblem::Removed));
+        assert_eq!(removed.accept(&TOKEN, 5), Err(JoinTokenError::Removed));
     }
 
     #[test]

@@ -1,0 +1,71 @@
+//! Quotas of locks and sessions, which hold for the whole cluster. The log counts them: the leader
+//! names the account and the quotas of the identity in each command that creates a lease, a session or
+//! a value. Identities without such a quota cost nothing.
+//!
+//! While a member runs a build that does not know such commands, these quotas do not apply.
+
+use oarlock_core::command::{Account, Command, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
+use oarlock_core::outcome::{Outcome, Rejection};
+
+use crate::access::Access;
+use crate::access::caller::digest;
+use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+
+/// The command with the account that it charges, or the error if that is above its quota now. While a member
+/// runs a build that cannot read it, a value costs nothing.
+pub(crate) fn charged(
+    command: &Command,
+    account: Account,
+    replicator: &impl Replicator,
+) -> Result<Command, ServiceError> {
+    let is_value = matches!(command, Command::SetValue { .. });
+    if is_value && !replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
+        return Ok(command.clone());
+    }
+    let charged = command.clone().charged_to(account);
+    if let Command::Charged(request) = &charged
+        && let Some(limit) = replicator.with_machine(|machine| machine.exceeded_quota(request))
+    {
+        return Err(over_quota(command, limit));
+    }
+    Ok(charged)
+}
+
+/// The account that the identity with that id is charged to; `None` without a quota of locks or
+/// sessions.
+pub(crate) fn account_of(
+    credential_id: Option<&str>,
+    access: &Access<impl Replicator>,
+) -> Option<Account> {
+    let credential = access.credentials.credential(credential_id?)?;
+    let leases_max = credential.quotas.locks;
+    let sessions_max = credential.quotas.sessions;
+    if leases_max.is_none() && sessions_max.is_none() {
+        return None;
+    }
+    let account = Account { id: digest(&credential.id), leases_max, sessions_max };
+    access.replicator.writes_level(LEVEL_OF_QUOTAS).then_some(account)
+}
+
+/// The outcome of a charged command, or the error that its client gets above the quota.
+pub(crate) fn within_quota(command: &Command, outcome: Outcome) -> Result<Outcome, ServiceError> {
+    match outcome {
+        Outcome::Rejected(Rejection::OverQuota { limit }) => Err(over_quota(command, limit)),
+        outcome => Ok(outcome),
+    }
+}
+
+fn over_quota(command: &Command, limit: u64) -> ServiceError {
+    let what = match command {
+        Command::OpenSession(_) => "open sessions",
+        Command::SetValue { .. } => "values",
+        Command::AcquireExtended(_) | Command::HandOverTo(_) => {
+            "locks, or of sessions and holders with a name"
+        }
+        Command::AcquireOnce(_) => "locks, or of values and remembered ticks",
+        _ => "locks held, waited for, or closed after it lost them",
+    };
+    let limit = u32::try_from(limit).unwrap_or(u32::MAX);
+    ServiceError::OverQuota { what: what.to_owned(), limit }
+}

@@ -1,0 +1,292 @@
+//! The right that each call requires, and what a caller may see of a reply. The service checks
+//! every call here, so no surface can forget to. The matches are exhaustive: a new call does not
+//! compile until it has a right.
+
+use oarlock_core::command::Command;
+use oarlock_core::ids::{LockName, Owner};
+use oarlock_core::outcome::{CycleStep, Freeze, Outcome, Rejection};
+
+use crate::auth::credential::Credential;
+use crate::auth::permission::{Action, Scope};
+use crate::auth::route_actions;
+use crate::rpc::command_info::CommandInfo;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    CredentialRequest, MembershipRequest, Query, ResponseBody, RpcRequest, RpcResponse,
+    ScheduleRequest,
+};
+
+/// What the names of all Redis keys begin with.
+const REDIS: &str = "redis/";
+
+/// Whether the call needs no credential: `members` checks the token of a machine that joins, and sums
+/// and counts tell nothing about locks. The node that received the command of a client checks its right to count.
+pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
+    matches!(
+        call,
+        RpcRequest::Members(MembershipRequest::Join(_))
+            | RpcRequest::StateHashes
+            | RpcRequest::ClientQuery(_)
+    )
+}
+
+/// Whether the call creates the first administrator, for which no credential can exist.
+pub(crate) fn is_first_credential(call: &RpcRequest) -> bool {
+    matches!(call, RpcRequest::Tokens(CredentialRequest::Create { first: true, .. }))
+}
+
+/// Rejects a call for which the credential lacks a right. A call about several locks needs the
+/// right over each of them.
+pub(crate) fn check(credential: &Credential, call: &RpcRequest) -> Result<(), ServiceError> {
+    match call {
+        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
+            check_command(credential, command)
+        }
+        RpcRequest::ProposeAll(commands) => {
+            commands.iter().try_for_each(|command| check_command(credential, command))
+        }
+        RpcRequest::Read(query) => check_query(credential, query),
+        RpcRequest::Members(MembershipRequest::Join(_))
+        | RpcRequest::StateHashes
+        | RpcRequest::ClientQuery(_) => Ok(()),
+        RpcRequest::Alarms => require(credential, route_actions::LIST, Scope::Any),
+        RpcRequest::Position => require(credential, route_actions::BACK_UP, Scope::Any),
+        RpcRequest::Schedules(
+            ScheduleRequest::Create { covers, .. } | ScheduleRequest::CreateNamed { covers, .. },
+        ) => require(credential, route_actions::HOLD, scope_of(&covers.of_freeze())),
+        // Only the leader knows what the plan freezes.
+        RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => {
+            require(credential, route_actions::UNPLAN, Scope::Any)
+        }
+        RpcRequest::TransferLeader(_) | RpcRequest::Members(_) | RpcRequest::Tokens(_) => {
+            require(credential, route_actions::ADMINISTER, Scope::Any)
+        }
+    }
+}
+
+fn check_command(credential: &Credential, command: &Command) -> Result<(), ServiceError> {
+    let info = CommandInfo::of(command);
+    let Some(action) = info.required_action else {
+        return Err(ServiceError::Forbidden("only the cluster itself may do this".to_owned()));
+    };
+    let mut locks = info.locks().peekable();
+    if locks.peek().is_none() {
+        // Messages are for clients of Redis.
+        let sends = matches!(command, Command::Transact(it) if !it.messages.is_empty());
+        if sends
+            && permitted_prefixes(credential, &[action], REDIS).is_some_and(|part| part.is_empty())
+        {
+            return require(credential, &[action], Scope::Prefix(REDIS));
+        }
+        // Commands without a name carry a lease or session id, a random number that only its owner
+        // knows, or the name of a holder, whose locks the leader checks. So the right over any name is enough.
+        return require(credential, &[action], Scope::Any);
+    }
+    let forces = info.overrides.or(info.takes_over).map(|_| Action::Force);
+    locks.try_for_each(|name| {
+        let mut actions = [action].into_iter().chain(forces);
+        actions.try_for_each(|action| require(credential, &[action], scope_of(name)))
+    })
+}
+
+/// A name, or for a freeze what it covers.
+pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
+    match name.frozen() {
+        Some("/") => Scope::Prefix(""),
+        Some(prefix) if prefix.ends_with('/') => Scope::Prefix(prefix),
+        Some(_) | None => Scope::Name(name.shown()),
+    }
+}
+
+fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceError> {
+    let inspect = |scope| require(credential, route_actions::LIST, scope);
+    let either =
+        |name: &LockName| require(credential, route_actions::ASK, Scope::Name(name.as_str()));
+    match query {
+        Query::Lock { name, waiters_max: 0 } | Query::Fence { name, .. } => either(name),
+        Query::Keys(names) => names.iter().try_for_each(either),
+        Query::KeyPage { prefix, .. } => {
+            require(credential, route_actions::ASK, Scope::Prefix(prefix))
+        }
+        Query::Lock { name, .. } | Query::History { name, .. } => {
+            inspect(Scope::Name(name.as_str()))
+        }
+        Query::Locks { prefix, .. } => inspect(Scope::Prefix(prefix)),
+        Query::Freezes { .. } => require(credential, route_actions::ASK, Scope::Any),
+        // Only the reply names the lock; `redact` removes it if the caller may not see it.
+        Query::Token(_) => inspect(Scope::Any),
+        Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
+            require(credential, route_actions::HOLD, Scope::Any)
+        }
+        Query::FreezesOf(covers) => {
+            require(credential, route_actions::FORCE, scope_of(&covers.of_freeze()))
+        }
+    }
+}
+
+/// Requires one of the rights, and names the first one in the error.
+pub(crate) fn require(
+    credential: &Credential,
+    actions: &[Action],
+    scope: Scope<'_>,
+) -> Result<(), ServiceError> {
+    if actions.iter().any(|action| credential.may(*action, scope)) {
+        return Ok(());
+    }
+    let action = actions.first().copied().unwrap_or(Action::Admin);
+    let name = &credential.name;
+    let about = match scope {
+        Scope::Name(lock) => format!(" over `{lock}`"),
+        Scope::Prefix("") => " over all names; name a prefix that it has".to_owned(),
+        Scope::Prefix(prefix) => format!(" over all names that begin with `{prefix}`"),
+        Scope::Any => String::new(),
+    };
+    Err(ServiceError::Forbidden(format!("`{name}` lacks the right {action}{about}")))
+}
+
+/// The part of the names with a prefix over which the credential has one of the rights: beginnings of names, in order.
+/// `None` if it has the right over all of them.
+pub(crate) fn permitted_prefixes(
+    credential: &Credential,
+    actions: &[Action],
+    prefix: &str,
+) -> Option<Vec<String>> {
+    if actions.iter().any(|action| credential.may(*action, Scope::Prefix(prefix))) {
+        return None;
+    }
+    let rights = credential.rights.iter().filter(|right| actions.contains(&right.verb));
+    let below = rights.filter(|right| right.prefix.starts_with(prefix));
+    let mut parts: Vec<String> = below.map(|right| right.prefix.clone()).collect();
+    parts.sort();
+    // A shorter one comes first, and covers those behind it.
+    parts.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
+    Some(parts)
+}
+
+/// Removes from a reply the locks that the caller may not see.
+pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
+    let may = |action, name: &LockName| credential.may(action, Scope::Name(name.as_str()));
+    match &mut reply.body {
+        ResponseBody::Grant(grant) => {
+            if grant.as_ref().is_some_and(|grant| !may(Action::Inspect, &grant.name)) {
+                *grant = None;
+            }
+        }
+        ResponseBody::Outcome(Outcome::Rejected(rejection)) => {
+            redact_rejection(credential, rejection);
+        }
+        ResponseBody::Outcomes(results) => {
+            for outcome in results.iter_mut().flatten() {
+                if let Outcome::Rejected(rejection) = outcome {
+                    redact_rejection(credential, rejection);
+                }
+            }
+        }
+        ResponseBody::Freezes(freezes) => redact_freezes(credential, freezes),
+        ResponseBody::Holder(Some(holder))
+        | ResponseBody::Outcome(Outcome::HolderRenewed(holder)) => {
+            // Credentials of one name may have other rights, and a lease id is the right to release its lock.
+            let may_hold = |name: &LockName| credential.may(Action::Acquire, scope_of(name));
+            holder.leases.retain(|lease| may_hold(&lease.grant.name));
+            holder.waiting.retain(|place| may_hold(&place.name));
+        }
+        ResponseBody::Outcome(_)
+        | ResponseBody::Holder(None)
+        | ResponseBody::FreezesOf(_)
+        | ResponseBody::Lock(_)
+        | ResponseBody::Locks(_)
+        | ResponseBody::Lease(_)
+        | ResponseBody::Session(_)
+        | ResponseBody::Fence(_)
+        | ResponseBody::History(_)
+        | ResponseBody::Position(_)
+        | ResponseBody::Alarms(_)
+        | ResponseBody::StateHashes(_)
+        | ResponseBody::ClientQuery(_)
+        | ResponseBody::Conflict { .. }
+        | ResponseBody::Transfer(_)
+        | ResponseBody::Members(_)
+        | ResponseBody::Tokens(_)
+        | ResponseBody::Keys(_)
+        | ResponseBody::KeyPage(_)
+        | ResponseBody::Schedules(_) => {}
+    }
+}
+
+/// Removes the names of locks that the caller may not see from the reason of a refusal.
+pub(crate) fn redact_rejection(credential: &Credential, rejection: &mut Rejection) {
+    match rejection {
+        Rejection::Deadlock(cycle) => {
+            let may = |action, name: &LockName| credential.may(action, Scope::Name(name.as_str()));
+            let sees = |name: &LockName| may(Action::Inspect, name) || may(Action::Acquire, name);
+            cycle.iter_mut().filter(|step| !sees(&step.waits_for)).for_each(hide);
+        }
+        Rejection::Frozen(frozen) => redact_freezes(credential, &mut frozen.freezes),
+        _ => {}
+    }
+}
+
+/// Keeps the freezes that concern the caller, with the exceptions that do.
+pub(crate) fn redact_freezes(credential: &Credential, freezes: &mut Vec<Freeze>) {
+    freezes.retain(|freeze| freeze_is_visible(credential, &freeze.covers));
+    for freeze in freezes {
+        freeze.except.retain(|except| freeze_is_visible(credential, except));
+    }
+}
+
+/// Whether a freeze covers a lock that the caller may take or see.
+pub(crate) fn freeze_is_visible(credential: &Credential, covers: &LockName) -> bool {
+    let covers = if covers.as_str() == "/" { "" } else { covers.as_str() };
+    let is_prefix = covers.is_empty() || covers.ends_with('/');
+    credential.rights.iter().any(|right| {
+        matches!(right.verb, Action::Acquire | Action::Inspect | Action::Admin)
+            && (is_prefix && right.prefix.starts_with(covers)
+                || covers.starts_with(right.prefix.as_str()))
+    })
+}
+
+/// Hides names in a step of a deadlock. The caller has to learn that there is a cycle, but not
+/// which locks of other clients it runs through.
+fn hide(step: &mut CycleStep) {
+    if let (Ok(lock), Ok(owner)) = (LockName::new("another lock"), Owner::new("another client")) {
+        *step = CycleStep { owner: owner.clone(), waits_for: lock, held_by: owner };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::access_token::AccessToken;
+    use crate::auth::credential::tests::credential;
+
+    #[test]
+    fn the_part_of_a_caller_names_no_lock_twice() {
+        let rights = ["inspect:dev/", "inspect:stage/", "inspect:dev/web", "acquire:prod/"];
+        let caller = credential(&AccessToken::new(1, 2), "ci", &rights);
+        let part = |prefix| permitted_prefixes(&caller, &[Action::Inspect], prefix);
+        assert_eq!(part(""), Some(vec!["dev/".to_owned(), "stage/".to_owned()]));
+        assert_eq!(part("st"), Some(vec!["stage/".to_owned()]));
+        assert_eq!(part("prod/"), Some(Vec::new()));
+        assert_eq!(part("dev/web"), None);
+    }
+
+    #[test]
+    fn a_caller_sees_the_freezes_that_concern_its_locks() {
+        let sees = |right: &str, covers: &str| {
+            let caller = credential(&AccessToken::new(1, 2), "ci", &[right]);
+            freeze_is_visible(&caller, &LockName::new(covers).expect("a name"))
+        };
+        for covers in ["/", "prod/", "prod/web"] {
+            assert!(sees("acquire:prod/web", covers) && sees("inspect", covers), "{covers}");
+        }
+        for (right, covers) in [
+            ("inspect:team-a/", "secret/"),
+            ("acquire:team-b/", "team"),
+            ("acquire:prod/web", "prod/mail"),
+            ("backup", "prod/"),
+            ("force:prod/", "prod/"),
+        ] {
+            assert!(!sees(right, covers), "{right} {covers}");
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The ends of credentials that an operator has to know in advance.
+//!
+//! A credential counts as lasting once this node has seen it with more than a day left. Others are made for one job, and
+//! their end is no news. A record does not say when it was made, so a node that starts on the last day of a credential
+//! takes it for a short-lived one; the other nodes still announce it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oarlock_core::time::LeaseTime;
+
+use crate::auth::index::CredentialIndex;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// Maximum number of names that are announced, so that the number of series is bounded. Those that end first count.
+const NAMES_MAX: usize = 100;
+
+/// The ids of the lasting credentials.
+#[derive(Debug, Default)]
+pub(crate) struct LongLivedCredentials(BTreeSet<String>);
+
+/// What a node announces of its credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExpiryReport {
+    /// Names with the seconds until their last credential ends; negative for a day after that.
+    pub left_s: Vec<(String, i64)>,
+    /// Valid credentials that are too short-lived to be announced.
+    pub short_lived: usize,
+    /// All credentials that have not expired.
+    pub valid: usize,
+}
+
+impl LongLivedCredentials {
+    /// Notes the credentials that last, and returns what to announce. `now` is not before the newest one was made.
+    pub(crate) fn report(&mut self, index: &CredentialIndex, now: LeaseTime) -> ExpiryReport {
+        let mut report = ExpiryReport::default();
+        let mut before = std::mem::take(&mut self.0);
+        let mut last = BTreeMap::new();
+        let never = LeaseTime(u64::MAX);
+        for credential in index.all() {
+            let end = credential.expires_at.unwrap_or(never);
+            report.valid += usize::from(end > now);
+            let is_new = || (end > now.plus_ms(DAY_MS)).then(|| credential.id.clone());
+            if let Some(id) = before.take(&credential.id).or_else(is_new) {
+                self.0.insert(id);
+                let known = last.entry(&credential.name).or_insert(end);
+                *known = end.max(*known);
+            } else {
+                report.short_lived += usize::from(end > now);
+            }
+        }
+        let seconds = |time: LeaseTime| (time.0 / 1_000_000).cast_signed();
+        let ending = last.into_iter().filter(|(_, end)| *end != never && end.plus_ms(DAY_MS) > now);
+        report.left_s =
+            ending.map(|(name, end)| (name.clone(), seconds(end) - seconds(now))).collect();
+        report.left_s.sort_by_key(|(_, left_s)| *left_s);
+        report.left_s.truncate(NAMES_MAX);
+        report
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::access_token::AccessToken;
+    use crate::auth::credential::Credential;
+    use crate::auth::credential::tests::credential;
+
+    fn hour(hours: u64) -> LeaseTime {
+        LeaseTime(0).plus_ms(hours * 3_600_000)
+    }
+
+    /// Credentials by name and the hour of their end.
+    fn index(all: &[(&str, Option<u64>)]) -> CredentialIndex {
+        let made = (0_u64..).zip(all).map(|(n, (name, end))| Credential {
+            id: format!("{n:016x}"),
+            expires_at: end.map(hour),
+            ..credential(&AccessToken::new(1, 2), name, &["inspect"])
+        });
+        let records: Vec<_> = made.map(|it| (it.record(), it.encode())).collect();
+        CredentialIndex::read(records.iter().map(|(key, text)| (key.as_str(), text.as_bytes())))
+    }
+
+    #[test]
+    fn a_lasting_token_is_announced_until_a_day_after_its_end() {
+        let index = index(&[("ci", Some(100)), ("ci", Some(2)), ("admin", None)]);
+        let mut long_lived = LongLivedCredentials::default();
+        let mut left = |at| long_lived.report(&index, hour(at)).left_s;
+        assert_eq!(left(0), [("ci".to_owned(), 360_000)]);
+        assert_eq!(left(99), [("ci".to_owned(), 3_600)]);
+        assert_eq!(left(101), [("ci".to_owned(), -3_600)]);
+        assert_eq!(left(124), []);
+    }
+
+    #[test]
+    fn a_token_that_was_replaced_is_not_announced() {
+        let index = index(&[("ci", Some(30)), ("ci", Some(900)), ("cd", Some(30)), ("cd", None)]);
+        let report = LongLivedCredentials::default().report(&index, hour(0));
+        assert_eq!(report.left_s, [("ci".to_owned(), 900 * 3_600)]);
+    }
+
+    #[test]
+    fn thousands_of_tokens_make_few_series_and_short_lived_ones_none() {
+        let names: Vec<String> = (0..2_000).map(|n| format!("job-{n}")).collect();
+        let report = |first_end: u64, step: u64| {
+            let ends = (0..).map(|n| Some(first_end + n * step));
+            let all: Vec<_> = names.iter().map(String::as_str).zip(ends).collect();
+            LongLivedCredentials::default().report(&index(&all), hour(0))
+        };
+        assert_eq!(
+            report(24, 0),
+            ExpiryReport { left_s: Vec::new(), short_lived: 2_000, valid: 2_000 }
+        );
+        let long_lived = report(25, 1).left_s;
+        assert_eq!((long_lived.len(), long_lived[0].0.as_str()), (NAMES_MAX, "job-0"));
+    }
+}

@@ -1,0 +1,123 @@
+//! All credentials of the cluster at one moment, found by a token or a certificate.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use oarlock_core::time::LeaseTime;
+
+use crate::auth::access_token::{AccessToken, same};
+use crate::auth::credential::{AuthMethod, CERTIFICATE, Credential, RECORDS};
+use crate::auth::permission::{Action, Scope};
+
+/// The credentials by id.
+#[derive(Debug, Clone, Default)]
+pub struct CredentialIndex {
+    by_id: BTreeMap<String, Arc<Credential>>,
+    /// Ids of records that this build cannot read. They identify no caller, but they show that an
+    /// administrator restricted access.
+    unreadable: BTreeSet<String>,
+}
+
+impl CredentialIndex {
+    /// Reads the book from keys and texts of records.
+    pub fn read<'a>(records: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
+        let mut index = Self::default();
+        for (key, text) in records {
+            index.set(key, Some(text));
+        }
+        index
+    }
+
+    /// Enters the text of one record, or its deletion. Returns the credential that it has now.
+    pub(crate) fn set(&mut self, key: &str, text: Option<&[u8]>) -> Option<Arc<Credential>> {
+        let id = key.strip_prefix(RECORDS)?;
+        self.by_id.remove(id);
+        self.unreadable.remove(id);
+        let Some(credential) = Credential::decode(key, text?).map(Arc::new) else {
+            self.unreadable.insert(id.to_owned());
+            return None;
+        };
+        self.by_id.insert(id.to_owned(), Arc::clone(&credential));
+        Some(credential)
+    }
+
+    /// Whether there is no credential, not even an expired or unreadable one.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty() && self.unreadable.is_empty()
+    }
+
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.by_id.len() + self.unreadable.len()
+    }
+
+    /// All of them, in the order of their ids.
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Credential>> {
+        self.by_id.values()
+    }
+
+    /// The credential that this key proves. An unknown id takes the same time.
+    pub fn find_by_token(&self, key: &AccessToken) -> Option<&Arc<Credential>> {
+        let found = self.by_id.get(&key.id);
+        let kept = match found.map(|it| &it.proof) {
+            Some(AuthMethod::Token(hash)) => *hash,
+            Some(AuthMethod::Certificate) | None => [0; 32],
+        };
+        let proves = same(&kept, &key.hash());
+        found.filter(|it| proves && matches!(it.proof, AuthMethod::Token(_)))
+    }
+
+    /// The credential of the client certificate with this name.
+    pub fn find_by_certificate(&self, name: &str) -> Option<&Arc<Credential>> {
+        let found = self.by_id.get(&format!("{CERTIFICATE}{name}"));
+        found.filter(|it| it.proof == AuthMethod::Certificate)
+    }
+
+    /// Whether a credential other than `besides` gives the right to administer at that time.
+    pub fn has_admin(&self, now: LeaseTime, besides: Option<&str>) -> bool {
+        let others = self.all().filter(|it| besides != Some(it.id.as_str()));
+        others.filter(|it| !it.is_expired(now)).any(|it| it.may(Action::Admin, Scope::Any))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::credential::tests::credential;
+
+    fn index(credentials: &[Credential]) -> CredentialIndex {
+        let records: Vec<_> = credentials.iter().map(|it| (it.record(), it.encode())).collect();
+        CredentialIndex::read(records.iter().map(|(key, text)| (key.as_str(), text.as_bytes())))
+    }
+
+    #[test]
+    fn a_key_is_known_by_all_of_it() {
+        let (key, other) = (AccessToken::new(1, 2), AccessToken::new(1, 3));
+        let ours = credential(&key, "ci", &["admin"]);
+        let index = index(std::slice::from_ref(&ours));
+        assert_eq!(index.find_by_token(&key).map(|it| it.name.as_str()), Some("ci"));
+        assert!(index.find_by_token(&other).is_none(), "the id alone proves nothing");
+        assert!(index.find_by_token(&AccessToken::new(9, 2)).is_none(), "nor does the secret");
+        assert!(index.find_by_certificate("ci").is_none(), "a key is not a certificate");
+        assert!(index.has_admin(LeaseTime(4), None) && !index.has_admin(LeaseTime(5), None));
+        assert!(!index.has_admin(LeaseTime(4), Some(&ours.id)));
+    }
+
+    #[test]
+    fn a_certificate_is_not_a_key() {
+        let key = AccessToken::new(1, 2);
+        let id = format!("{CERTIFICATE}ci");
+        let ours = Credential { id, proof: AuthMethod::Certificate, ..credential(&key, "ci", &[]) };
+        let index = index(&[ours]);
+        assert!(
+            index.find_by_certificate("ci").is_some() && index.find_by_certificate("cj").is_none()
+        );
+        assert!(index.find_by_token(&key).is_none());
+    }
+
+    #[test]
+    fn a_record_that_cannot_be_read_still_closes_the_door() {
+        let index = CredentialIndex::read([("auth/1", &b"version 9"[..])].into_iter());
+        assert!(!index.is_empty() && index.len() == 1);
+    }
+}

@@ -1,0 +1,190 @@
+//! Rights: a verb, and the prefix of the lock names for which it is given.
+
+use std::fmt;
+use std::str::FromStr;
+
+use oarlock_core::limits;
+
+/// What a right allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// Take, renew, release and hand over locks; open and keep sessions; write values.
+    Acquire,
+    /// Look: at locks, histories, values, events, the cluster and its metrics.
+    Inspect,
+    /// Take locks away from their holders.
+    Force,
+    /// Members, leadership, backups and tokens. Not about names.
+    Admin,
+    /// Backups alone. Not about names.
+    Backup,
+}
+
+impl Action {
+    /// All of them.
+    pub const ALL: [Self; 5] =
+        [Self::Acquire, Self::Inspect, Self::Force, Self::Admin, Self::Backup];
+
+    /// The text form.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Acquire => "acquire",
+            Self::Inspect => "inspect",
+            Self::Force => "force",
+            Self::Admin => "admin",
+            Self::Backup => "backup",
+        }
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// One verb over all names that begin with a prefix; every name begins with the empty one. Written
+/// `verb:prefix`, or the verb alone for all names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Permission {
+    pub verb: Action,
+    pub prefix: String,
+}
+
+impl Permission {
+    /// All rights, in verbs that older builds know.
+    pub fn all() -> Vec<Self> {
+        let verbs = [Action::Acquire, Action::Inspect, Action::Force, Action::Admin];
+        verbs.map(|verb| Self { verb, prefix: String::new() }).into()
+    }
+
+    /// Reads a right for a new credential. Its prefix has to fit some name; records may have others.
+    pub fn for_new(text: &str) -> Result<Self, InvalidPermissionError> {
+        let right: Self = text.parse()?;
+        let Self { verb, prefix } = &right;
+        if let Some(before) = prefix.strip_suffix('*') {
+            return Err(InvalidPermissionError(format!(
+                "a right covers every name that begins with its prefix: write `{verb}:{before}` without `*`"
+            )));
+        }
+        let (whole, _last) = prefix.rsplit_once('/').unwrap_or(("a", ""));
+        if whole.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
+            return Err(InvalidPermissionError(format!(
+                "no name begins with {prefix:?}: a segment, between slashes, is never empty, `.` or `..`"
+            )));
+        }
+        Ok(right)
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { verb, prefix } = self;
+        if prefix.is_empty() { write!(f, "{verb}") } else { write!(f, "{verb}:{prefix}") }
+    }
+}
+
+/// Why a text is not a right, as a sentence for the user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvalidPermissionError(pub String);
+
+impl FromStr for Permission {
+    type Err = InvalidPermissionError;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPermissionError> {
+        let (word, prefix) = text.split_once(':').unwrap_or((text, ""));
+        let verb = Action::ALL.into_iter().find(|verb| verb.as_str() == word).ok_or_else(|| {
+            InvalidPermissionError(format!(
+                "a right is acquire, inspect or force, each with `:` and the beginning of the names \
+                 it is for, or backup or admin; not {:?}",
+                text.chars().take(40).collect::<String>()
+            ))
+        })?;
+        if matches!(verb, Action::Admin | Action::Backup) && !prefix.is_empty() {
+            return Err(InvalidPermissionError(format!(
+                "{verb} is not about names: it takes no prefix"
+            )));
+        }
+        if prefix.len() > limits::NAME_BYTES_MAX || prefix.chars().any(char::is_control) {
+            return Err(InvalidPermissionError(format!(
+                "a prefix is the beginning of a name: at most {} bytes, no control characters",
+                limits::NAME_BYTES_MAX
+            )));
+        }
+        Ok(Self { verb, prefix: prefix.to_owned() })
+    }
+}
+
+/// What a call needs a right for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope<'a> {
+    /// One name.
+    Name(&'a str),
+    /// All names with this prefix.
+    Prefix(&'a str),
+    /// No lock name: the call has none, or has an id that only its owner knows.
+    Any,
+}
+
+/// Whether one of these rights is enough. `admin` covers backups: older builds know no verb for them.
+pub fn allow(rights: &[Permission], verb: Action, scope: Scope<'_>) -> bool {
+    let is_it = |held: Action| held == verb || (held, verb) == (Action::Admin, Action::Backup);
+    rights.iter().filter(|right| is_it(right.verb)).any(|right| match scope {
+        Scope::Name(text) | Scope::Prefix(text) => text.starts_with(&right.prefix),
+        Scope::Any => true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rights(texts: &[&str]) -> Vec<Permission> {
+        texts.iter().map(|text| text.parse().expect("a right")).collect()
+    }
+
+    #[test]
+    fn a_right_reads_back_as_it_is_written() {
+        for text in ["acquire:team-a/", "inspect", "force:a:b", "admin", "backup"] {
+            assert_eq!(text.parse::<Permission>().expect("a right").to_string(), text);
+        }
+        for bad in ["", "own", "Acquire:a", "admin:a", "backup:a", "acquire:\n", " acquire"] {
+            assert!(bad.parse::<Permission>().is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_right_has_a_prefix_that_names_can_have() {
+        for good in ["acquire:ci/", "acquire:ci", "inspect:a/b.", "force", "acquire:.ci", "admin"] {
+            assert_eq!(Permission::for_new(good), good.parse(), "{good}");
+        }
+        for bad in [
+            "acquire:ci/*",
+            "acquire:*",
+            "inspect:/ci",
+            "acquire:ci//x",
+            "acquire:/",
+            "force:a/../",
+        ] {
+            assert!(bad.parse::<Permission>().is_ok(), "a record may have {bad}");
+            assert!(Permission::for_new(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_right_covers_names_and_prefixes_that_begin_with_its_own() {
+        let all = rights(&["acquire:team-a/", "inspect:team-a/jobs", "inspect:b"]);
+        let may = |verb, scope| allow(&all, verb, scope);
+        assert!(may(Action::Acquire, Scope::Name("team-a/x")));
+        assert!(!may(Action::Acquire, Scope::Name("team-a")), "shorter than the prefix");
+        assert!(!may(Action::Acquire, Scope::Name("team-b/x")));
+        assert!(!may(Action::Acquire, Scope::Name("x/team-a/")), "the beginning, not a part");
+        assert!(!may(Action::Force, Scope::Name("team-a/x")), "another verb");
+        assert!(may(Action::Inspect, Scope::Prefix("team-a/jobs/")));
+        assert!(!may(Action::Inspect, Scope::Prefix("team-a/")), "wider than what was given");
+        assert!(!may(Action::Inspect, Scope::Prefix("")));
+        assert!(may(Action::Inspect, Scope::Any) && !may(Action::Admin, Scope::Any));
+        assert!(Action::ALL.iter().all(|verb| allow(&Permission::all(), *verb, Scope::Prefix(""))));
+        assert!(!allow(&rights(&["backup"]), Action::Admin, Scope::Any));
+    }
+}

@@ -1,0 +1,104 @@
+//! Members, as a node without the lead sees them: it forwards the request of a joining machine, and tells the
+//! leader its own addresses if these are not those in the membership.
+//!
+//! The message of a member that moved is a request to join without a secret, from an instance that is a member
+//! already. A leader of an earlier release refuses it as a join token that it does not know, and the node asks
+//! the next leader. A node that the leader does not find has no leader, or only knows a former one. Then it sends
+//! the message through any other node that it knows, also from its configuration.
+
+use std::time::Duration;
+
+use crate::Service;
+use crate::members::{NO_SECRET, known};
+use crate::replicator::{BoxFuture, Replicator};
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    JoinRequest, JoinToken, MembershipError, MembershipRequest, MembershipResponse,
+};
+use crate::rpc::typed;
+
+/// Pause before the node looks again whether the membership has its addresses.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Pause after a leader that does not know such requests.
+const OLD_LEADER_RETRY_DELAY: Duration = Duration::from_mins(1);
+
+impl<R: Replicator> Service<R> {
+    /// Forwards the request of a joining machine to the leader.
+    pub async fn forward_join(
+        &self,
+        join: JoinRequest,
+    ) -> Result<MembershipResponse, ServiceError> {
+        let join = typed::members(MembershipRequest::Join(Box::new(join)));
+        Ok(self.send(&RequestContext::default(), join).await?.body)
+    }
+
+    /// Returns once the membership has these addresses of this node, or the leader has refused
+    /// them. `through_members` has the members ask the leader.
+    pub async fn advertise_addresses(
+        &self,
+        peer_address: String,
+        api_address: String,
+        through_members: impl Fn(JoinRequest) -> BoxFuture<Option<MembershipResponse>>,
+    ) {
+        let mut leadership = self.replicator.leadership();
+        let mut has_warned = false;
+        loop {
+            let found = leadership.wait_for(|now| now.leader_id.is_some());
+            let knows_leader = matches!(tokio::time::timeout(RETRY_DELAY, found).await, Ok(Ok(_)));
+            let status = self.replicator.status();
+            let own = status.members.iter().find(|member| member.id == status.node_id).map(known);
+            let Some(own) = own.filter(|own| own.instance_id != 0) else {
+                // A node that has just joined has not applied the membership yet.
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
+            if own.peer_address == peer_address && own.api_address == api_address {
+                return;
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(
+                    peer_from = own.peer_address,
+                    peer_to = peer_address,
+                    api_from = own.api_address,
+                    api_to = api_address,
+                    "this node has other addresses than the cluster knows, and tells the leader"
+                );
+            }
+            let join = JoinRequest {
+                token: JoinToken {
+                    cluster_id: status.cluster_id.unwrap_or_default(),
+                    node_id: status.node_id,
+                    secret: NO_SECRET,
+                },
+                instance_id: own.instance_id,
+                peer_address: peer_address.clone(),
+                api_address: api_address.clone(),
+            };
+            // The leader of which its log tells may be gone, with all others that were members then.
+            let direct =
+                if knows_leader { self.forward_join(join.clone()).await.ok() } else { None };
+            let reply = match direct {
+                Some(reply) => Some(reply),
+                None => through_members(join).await,
+            };
+            let delay = match reply {
+                Some(MembershipResponse::Rejected(MembershipError::Address(refused))) => {
+                    tracing::error!(
+                        refused,
+                        "the leader refuses an address of this node, because no member may connect \
+                         there: correct it in `members`, or in advertise_peer_address and \
+                         advertise_api_address, and start the node again"
+                    );
+                    return;
+                }
+                Some(MembershipResponse::Rejected(MembershipError::Token(_))) => {
+                    OLD_LEADER_RETRY_DELAY
+                }
+                Some(_) | None => RETRY_DELAY,
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+}

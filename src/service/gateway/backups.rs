@@ -1,0 +1,88 @@
+//! Copies of the whole state, which a node writes from its own disk.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::Service;
+use crate::replicator::{Backup, Replicator};
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::typed;
+
+/// Time between two looks at how far a backup is.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Looks in a row at which a backup is no closer to its end, after which it is given up: two minutes.
+const IDLE_POLLS_MAX: u32 = 120;
+
+/// What is left until a node has written its present state.
+#[derive(Debug, Clone, Copy)]
+pub struct BackupBacklog {
+    /// Entries that it has not applied yet. Each may bring new rows.
+    pub entries: u64,
+    pub rows: u64,
+}
+
+impl<R: Replicator> Service<R> {
+    /// Copies the state of this node, with every change that was acknowledged before the call.
+    pub async fn backup(&self, request: &RequestContext) -> Result<Backup, ServiceError> {
+        let backup = async {
+            let applied_index = self.send(request, typed::position()).await?.body;
+            Ok(self.replicator.backup(applied_index).await?)
+        };
+        tokio::select! {
+            done = backup => done,
+            () = stalled(|| self.backup_backlog()) => Err(ServiceError::Overloaded(
+                "the copy makes no progress: look at the disk of this node, or ask another one"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    /// What this node has to do until a copy of its present state is complete.
+    pub fn backup_backlog(&self) -> BackupBacklog {
+        let status = self.replicator.status();
+        let entries = status.last_log_index.saturating_sub(status.applied_index);
+        BackupBacklog { entries, rows: self.replicator.rows_to_back_up() }
+    }
+}
+
+/// Returns once there was no progress for two minutes.
+async fn stalled(backlog: impl Fn() -> BackupBacklog) {
+    let mut least = BackupBacklog { entries: u64::MAX, rows: u64::MAX };
+    let mut idle_polls = 0;
+    while idle_polls < IDLE_POLLS_MAX {
+        let now = backlog();
+        if now.entries < least.entries {
+            (least, idle_polls) = (now, 0);
+        } else if now.rows < least.rows {
+            (least.rows, idle_polls) = (now.rows, 0);
+        } else {
+            idle_polls += 1;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_is_given_up_two_minutes_after_its_last_progress() {
+        let begun = Instant::now();
+        let seconds = || begun.elapsed().as_secs();
+        // It applies an entry every 100 s for an hour, each with new rows, and then writes a row every 100 s.
+        let backlog = || match seconds() {
+            at @ 0..3_600 => BackupBacklog { entries: 36 - at / 100, rows: 10 + at },
+            at => BackupBacklog {
+                entries: 0,
+                rows: 100_u64.saturating_sub((at - 3_600) / 100).max(90),
+            },
+        };
+        stalled(backlog).await;
+        assert_eq!(seconds(), 3_600 + 1_000 + u64::from(IDLE_POLLS_MAX) + 1);
+    }
+}

@@ -1,0 +1,49 @@
+//! What replication calls back into: the results of every applied log entry, and calls that another
+//! node forwarded to this leader.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use oarlock_core::event::{Event, EventKind};
+use oarlock_core::outcome::Outcome;
+
+use crate::Service;
+use crate::replicator::{BoxFuture, ReplicationCallbacks, Replicator};
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{RpcRequest, RpcResponse, deadline_of};
+
+/// A forwarded call ends this long after its deadline at the node that forwarded it.
+const FORWARDED_SLACK: Duration = Duration::from_secs(5);
+
+impl<R: Replicator> ReplicationCallbacks for Service<R> {
+    fn applied(&self, events: Vec<Event>, outcomes: &[Outcome]) {
+        self.access.credentials.applied(outcomes);
+        for event in &events {
+            if let EventKind::Ended { ended, held_ms, .. } = &event.kind
+                && ended.token.is_some()
+            {
+                self.hold_times.add(&ended.name, *held_ms);
+            }
+        }
+        self.leader.applied(&events, outcomes);
+        self.recent_events.push(events);
+    }
+
+    fn call(
+        &self,
+        credential_id: Option<String>,
+        call: RpcRequest,
+    ) -> BoxFuture<Result<RpcResponse, ServiceError>> {
+        let this = Weak::clone(&self.this);
+        Box::pin(async move {
+            let Some(service) = this.upgrade() else { return Err(ServiceError::ShuttingDown) };
+            // The other node keeps the real deadline. This one ends calls whose node is gone
+            // without closing the connection.
+            let deadline = deadline_of(&call) + FORWARDED_SLACK;
+            let response = service.leader.serve_as(credential_id.as_deref(), &call);
+            tokio::time::timeout(deadline, response)
+                .await
+                .unwrap_or_else(|_| Err(ServiceError::unknown("no answer within the deadline")))
+        })
+    }
+}

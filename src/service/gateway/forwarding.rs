@@ -1,0 +1,508 @@
+//! A call on the node that received it: this node finds the leader, forwards the call, and decides
+//! what a lost answer means (P9).
+//!
+//! ```text
+//!  not done  the leader certainly did nothing: try again, at the next leader if there is one
+//!  in doubt  the leader may have done it: repeat the call if a repeat has no second effect, resume an
+//!            acquire by its lease id, else answer `Unknown`. If a later leader does not know the lease,
+//!            the acquire was not done, unless that is the same node: it may not have read it yet
+//! ```
+//! Every call ends by its deadline. If the leader may have received it by then, the answer is
+//! `Unknown`. `cancelled` has the rules for a request that is cancelled.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use oarlock_core::command::Command;
+use oarlock_core::ids::LeaseId;
+use oarlock_core::outcome::{Outcome, Rejection};
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::cancellation::{Cancellable, acquires_lock, stops_at_cancel};
+use crate::Service;
+use crate::replicator::{ForwardError, Leadership, Replicator};
+use crate::request::RequestContext;
+use crate::rpc::command_info::{CommandInfo, RetryPolicy};
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    CredentialRequest, MembershipRequest, NodeId, REQUEST_DEADLINE, ResponseBody, RpcRequest,
+    RpcResponse, ScheduleRequest,
+};
+use crate::rpc::typed::TypedRequest;
+use crate::telemetry::span_attributes;
+use crate::telemetry::traces::{self, SpanAttribute, TraceStep};
+
+/// Bounds of the backoff between two attempts. The backoff is a quarter of the time since the
+/// request arrived or the leader changed. A new leader is elected a moment before it serves, so a
+/// backoff that carried over from the lost leader would outlast the failover.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+const DEADLINE_EXCEEDED: &str = "no answer within the deadline";
+
+/// Whether another copy of a refused command may still take the lock. The cluster remembers how a lease ended, and which
+/// ids were used, but not that a lock was held.
+fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
+    let Outcome::Rejected(rejection) = outcome else { return false };
+    let is_final = matches!(
+        rejection,
+        Rejection::LeaseGone(_)
+            | Rejection::RequestIdReused
+            | Rejection::ClaimsInvalid
+            | Rejection::TransactInvalid
+    );
+    acquires_lock(command) && !is_final
+}
+
+/// What to do when the answer to a call was lost.
+fn retry_policy(call: &RpcRequest) -> RetryPolicy {
+    match call {
+        RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
+            CommandInfo::of(command).retry
+        }
+        RpcRequest::ProposeAll(commands)
+            if commands.iter().all(|it| CommandInfo::of(it).retry == RetryPolicy::Idempotent) =>
+        {
+            RetryPolicy::Idempotent
+        }
+        // A repeat would make the next leader give up leadership too, use up another node id, or
+        // find the credential of the first try and report a conflict.
+        // The commands of a batch may already be applied in part.
+        RpcRequest::TransferLeader(_)
+        | RpcRequest::ProposeAll(_)
+        | RpcRequest::Members(MembershipRequest::Invite { .. })
+        | RpcRequest::Tokens(CredentialRequest::Create { .. })
+        | RpcRequest::Schedules(
+            ScheduleRequest::Create { .. } | ScheduleRequest::CreateNamed { .. },
+        ) => RetryPolicy::Never,
+        RpcRequest::Read(_)
+        | RpcRequest::Position
+        | RpcRequest::Alarms
+        | RpcRequest::Members(_)
+        | RpcRequest::Tokens(_)
+        | RpcRequest::StateHashes
+        | RpcRequest::ClientQuery(_)
+        | RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => RetryPolicy::Idempotent,
+    }
+}
+
+/// A call that has no answer yet.
+struct PendingRequest<'a> {
+    call: RpcRequest,
+    cancellable: Option<Cancellable<'a>>,
+    has_ended: bool,
+    /// The id of the caller's credential, which the leader checks again.
+    credential_id: Option<String>,
+    /// The current try may have reached the leader.
+    is_in_flight: bool,
+    /// The last of the earlier tries that may have taken effect, or may still do so.
+    ambiguous: Option<AmbiguousAttempt>,
+    /// Set while `call` asks for the lease of an acquire whose answer was lost.
+    lost: Option<RpcRequest>,
+}
+
+/// A try whose answer was lost.
+#[derive(Clone, Copy)]
+struct AmbiguousAttempt {
+    /// The newest term known when it was sent.
+    term: u64,
+    /// The node to which it was sent; `None` for this one.
+    sent_to: Option<NodeId>,
+}
+
+impl AmbiguousAttempt {
+    /// Whether that node may still have the try on an older connection, and carry it out after a later one.
+    fn may_still_reach(self, leader: Option<NodeId>) -> bool {
+        leader.is_some() && self.sent_to == leader
+    }
+}
+
+impl PendingRequest<'_> {
+    /// The call as the client made it.
+    fn original(&self) -> &RpcRequest {
+        self.lost.as_ref().unwrap_or(&self.call)
+    }
+
+    /// Whether the next try must not be sent. The question for the lease of a lost acquire is sent in any case.
+    fn is_cancelled(&self) -> bool {
+        self.lost.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
+    }
+
+    /// Notes the answer. Returns the leases to release, because no client will ever know them.
+    fn end(&mut self, result: &Result<RpcResponse, ServiceError>) -> Vec<LeaseId> {
+        self.has_ended = true;
+        self.cancellable
+            .as_ref()
+            .map_or_else(Vec::new, |it| it.on_response(self.original(), result))
+    }
+
+    /// Prepares the next try after the answer to one in `term` was lost. Returns false if there must
+    /// not be one.
+    fn prepare_retry(&mut self, term: u64, sent_to: Option<NodeId>) -> bool {
+        self.ambiguous = Some(AmbiguousAttempt { term, sent_to });
+        match retry_policy(&self.call) {
+            RetryPolicy::Idempotent => true,
+            RetryPolicy::Resume(lease_id) => {
+                let attach = RpcRequest::Propose(Command::Attach { lease_id });
+                self.lost = Some(std::mem::replace(&mut self.call, attach));
+                true
+            }
+            RetryPolicy::Never => false,
+        }
+    }
+
+    /// Decides what a reply in `term` means. `None`: another leader of a later term does not know the
+    /// lease of a lost acquire, so that one was not done and has to be sent again.
+    fn on_response(
+        &mut self,
+        reply: RpcResponse,
+        term: u64,
+        sent_to: Option<NodeId>,
+    ) -> Option<Result<RpcResponse, ServiceError>> {
+        let Some(ambiguous) = self.ambiguous else { return Some(Ok(reply)) };
+        let no_lease = ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseUnknown));
+        let Some(lost) = self.lost.take_if(|_| reply.body == no_lease) else {
+            return Some(self.after_ambiguous_attempt(reply, ambiguous.may_still_reach(sent_to)));
+        };
+        if ambiguous.term >= term || ambiguous.may_still_reach(sent_to) {
+            return Some(Err(ServiceError::unknown("the leader was lost before it answered")));
+        }
+        self.call = lost;
+        self.ambiguous = None;
+        None
+    }
+
+    /// A reply after a try without an answer. What it refuses may have been done before, or be done later if the first
+    /// try `may_come` after it.
+    fn after_ambiguous_attempt(
+        &self,
+        mut reply: RpcResponse,
+        may_still_arrive: bool,
+    ) -> Result<RpcResponse, ServiceError> {
+        let is_ambiguous =
+            |command, outcome: &Outcome| may_still_arrive && may_be_granted_later(command, outcome);
+        let ambiguous_error =
+            || ServiceError::unknown("an earlier try is on its way, and may take the lock");
+        match (&self.call, &mut reply.body) {
+            (RpcRequest::Propose(command), ResponseBody::Outcome(outcome))
+                if is_ambiguous(command, outcome) =>
+            {
+                return Err(ambiguous_error());
+            }
+            (RpcRequest::ProposeAll(commands), ResponseBody::Outcomes(results)) => {
+                for (command, result) in commands.iter().zip(results) {
+                    match result {
+                        Ok(outcome) if is_ambiguous(command, outcome) => {
+                            *result = Err(ambiguous_error())
+                        }
+                        Ok(_) => {}
+                        Err(error) => *result = Err(self.final_error(error.clone())),
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(reply)
+    }
+
+    /// What an error of the last try means after the tries before it.
+    fn final_error(&self, error: ServiceError) -> ServiceError {
+        if self.ambiguous.is_some() && self.changes_state() && error.is_not_done() {
+            return ServiceError::unknown(&error.to_string());
+        }
+        error
+    }
+
+    /// What it means that the call ends without an answer.
+    fn timeout_error(&self, why: &str) -> ServiceError {
+        if self.changes_state() && (self.is_in_flight || self.ambiguous.is_some()) {
+            return ServiceError::unknown(why);
+        }
+        ServiceError::NoLeader
+    }
+
+    fn changes_state(&self) -> bool {
+        !matches!(self.call, RpcRequest::Read(_) | RpcRequest::Position | RpcRequest::Alarms)
+    }
+}
+
+impl Drop for PendingRequest<'_> {
+    /// A surface drops a call whose client is gone. A request in a queue then leaves it by itself.
+    fn drop(&mut self) {
+        let may_be_done = !self.has_ended && (self.is_in_flight || self.ambiguous.is_some());
+        if let Some(cancellable) = &self.cancellable
+            && may_be_done
+            && self.original().wait().is_none()
+        {
+            cancellable.count(self.original(), None);
+        }
+    }
+}
+
+impl<R: Replicator> Service<R> {
+    /// Answers the call of a request with the type that it names.
+    pub async fn send<T>(
+        &self,
+        request: &RequestContext,
+        typed: impl Into<TypedRequest<T>>,
+    ) -> Result<RpcResponse<T>, ServiceError> {
+        let TypedRequest { call, decoder } = typed.into();
+        decoder.of(self.call_as(request, call).await?)
+    }
+
+    /// Answers the call of a request. A surface may drop the future when its client is gone.
+    pub fn call_as(
+        &self,
+        request: &RequestContext,
+        call: RpcRequest,
+    ) -> impl Future<Output = Result<RpcResponse, ServiceError>> {
+        let deadline = request.deadline() + call.wait().unwrap_or_default();
+        self.audited(request, call, deadline)
+    }
+
+    /// Answers an anonymous call, which a cluster with credentials rejects. The deadline includes any wait in a queue.
+    pub async fn call(
+        &self,
+        call: RpcRequest,
+        deadline: Duration,
+    ) -> Result<RpcResponse, ServiceError> {
+        self.audited(&RequestContext::default(), call, deadline).await
+    }
+
+    /// Step 1, audit: answers a call and reports it to the audit log.
+    async fn audited(
+        &self,
+        request: &RequestContext,
+        call: RpcRequest,
+        deadline: Duration,
+    ) -> Result<RpcResponse, ServiceError> {
+        let audit = self.audit(&request.caller, &call);
+        let result = self.call_with_deadline(request, call, deadline).await;
+        if let Some(audit) = audit {
+            audit.end(&result);
+        }
+        result
+    }
+
+    /// Step 2, deadline: ends a call at its deadline, and a waiting one when its credential is
+    /// revoked.
+    async fn call_with_deadline(
+        &self,
+        request: &RequestContext,
+        call: RpcRequest,
+        deadline: Duration,
+    ) -> Result<RpcResponse, ServiceError> {
+        let caller = &request.caller;
+        self.access.authorize(caller, &call)?;
+        if self.is_draining() {
+            return Err(ServiceError::ShuttingDown);
+        }
+        let is_named = span_attributes::of_call(&call, traces::record);
+        let waits = call.wait().is_some();
+        let is_too_late =
+            request.is_overdue() && (matches!(call, RpcRequest::Read(_)) || stops_at_cancel(&call));
+        let mut pending = PendingRequest {
+            cancellable: Cancellable::new(request, &call, self.observer()),
+            call,
+            has_ended: false,
+            credential_id: caller.id(),
+            is_in_flight: false,
+            ambiguous: None,
+            lost: None,
+        };
+        if is_too_late || pending.is_cancelled() {
+            return Err(ServiceError::NoLeader);
+        }
+        let in_time = if waits {
+            let _waiting_guard = caller.count_waiting()?;
+            tokio::select! {
+                biased;
+                result = timeout(deadline, self.retry_at_leader(&mut pending)) => result.map_err(|_| DEADLINE_EXCEEDED),
+                () = self.access.revoked(caller) => return Err(ServiceError::Revoked),
+                // The majority serves those who wait there.
+                why = self.contact_lost() => Err(why),
+            }
+        } else {
+            timeout(deadline, self.retry_at_leader(&mut pending))
+                .await
+                .map_err(|_| DEADLINE_EXCEEDED)
+        };
+        let result = in_time.unwrap_or_else(|why| {
+            request.mark_overdue();
+            Err(pending.timeout_error(why))
+        });
+        let leases = pending.end(&result);
+        if !leases.is_empty() {
+            return self.release_undelivered(request, leases, &pending).await;
+        }
+        let mut reply = result?;
+        span_attributes::of_reply(&reply, is_named, traces::record);
+        caller.redact(&mut reply);
+        Ok(reply)
+    }
+
+    /// Releases what a cancelled request was granted. Without its answer, no client knows these leases.
+    fn release_undelivered<'a>(
+        &'a self,
+        request: &'a RequestContext,
+        leases: Vec<LeaseId>,
+        pending: &'a PendingRequest<'_>,
+    ) -> BoxFuture<'a, Result<RpcResponse, ServiceError>> {
+        Box::pin(async move {
+            let request = RequestContext::new(request.caller.clone());
+            for lease_id in leases {
+                let release = RpcRequest::Propose(Command::Release { lease_id });
+                let released = self.call_as(&request, release).await;
+                if let (Err(error), Some(cancellable)) = (released, &pending.cancellable) {
+                    cancellable.count(pending.original(), None);
+                    return Err(ServiceError::unknown(&error.to_string()));
+                }
+            }
+            Err(ServiceError::NoLeader)
+        })
+    }
+
+    /// Step 3, retry: asks the leader, this node or another one, until one answers.
+    async fn retry_at_leader(
+        &self,
+        pending: &mut PendingRequest<'_>,
+    ) -> Result<RpcResponse, ServiceError> {
+        let mut leadership = self.replicator.leadership();
+        // The leader and term of the last failed attempt, and when attempts began to fail there.
+        let mut failing: Option<((NodeId, u64), Instant)> = None;
+        let mut give_up_at = None;
+        loop {
+            let known = self.leader_in(&leadership.borrow_and_update());
+            let leader = match known {
+                Some(leader) => Some(leader),
+                None if pending.ambiguous.is_some() => {
+                    Box::pin(self.find_leader(&mut leadership)).await
+                }
+                // No leader has the call, so it has no place in a queue that a long deadline would
+                // keep.
+                None => {
+                    let until =
+                        *give_up_at.get_or_insert_with(|| Instant::now() + REQUEST_DEADLINE);
+                    let found = timeout_at(until, self.find_leader(&mut leadership));
+                    Box::pin(found).await.map_err(|_| ServiceError::NoLeader)?
+                }
+            };
+            let Some(leader) = leader else {
+                return Err(pending.final_error(ServiceError::ShuttingDown));
+            };
+            if known.is_none() || failing.is_some() {
+                // After a wait, the surface may have a reason to cancel and no turn yet.
+                yield_now().await;
+            }
+            if pending.is_cancelled() {
+                return Err(pending.final_error(ServiceError::NoLeader));
+            }
+            let term = leadership.borrow().term;
+            let sent_to = Some(leader).filter(|leader| *leader != self.node_id);
+            pending.is_in_flight = true;
+            let result = if leader == self.node_id {
+                let credential_id = pending.credential_id.as_deref();
+                self.leader.serve_as(credential_id, &pending.call).await
+            } else {
+                Box::pin(self.forward(leader, pending, &mut leadership)).await
+            };
+            match result {
+                Ok(reply) => {
+                    if let Some(result) = pending.on_response(reply, term, sent_to) {
+                        return result;
+                    }
+                }
+                // Nothing was done, so the next try may do it.
+                Err(ServiceError::NotLeader(_) | ServiceError::NoLeader) => {}
+                Err(ServiceError::Unknown(why)) => {
+                    if !pending.prepare_retry(term, sent_to) {
+                        return Err(ServiceError::Unknown(why));
+                    }
+                }
+                // Another try would end in the same way.
+                Err(error) => return Err(pending.final_error(error)),
+            }
+            pending.is_in_flight = false;
+            if self.is_draining() {
+                return Err(pending.final_error(ServiceError::ShuttingDown));
+            }
+            let now = Instant::now();
+            failing.take_if(|(at, _)| *at != (leader, term));
+            let (_, since) = *failing.get_or_insert(((leader, term), now));
+            let backoff = ((now - since) / 4).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            // A new leader ends the backoff early.
+            let _ = timeout(backoff, leadership.changed()).await;
+        }
+    }
+
+    /// Waits until a leader is known. `None` if this node shuts down before that.
+    async fn find_leader(&self, leadership: &mut watch::Receiver<Leadership>) -> Option<NodeId> {
+        let mut draining = self.draining.subscribe();
+        tokio::select! {
+            biased;
+            known = leadership.wait_for(|now| self.leader_in(now).is_some()) => {
+                known.ok().and_then(|now| self.leader_in(&now))
+            }
+            _ = draining.wait_for(|draining| *draining) => None,
+        }
+    }
+
+    /// The node that answers calls: this one only once it serves, not as soon as it is elected.
+    fn leader_in(&self, now: &Leadership) -> Option<NodeId> {
+        if now.serving_here {
+            return Some(self.node_id);
+        }
+        now.leader_id.filter(|&id| id != self.node_id)
+    }
+
+    /// Sends the call to another node and waits for the answer. `NoLeader` means that this try did nothing.
+    async fn forward(
+        &self,
+        leader: NodeId,
+        pending: &PendingRequest<'_>,
+        leadership: &mut watch::Receiver<Leadership>,
+    ) -> Result<RpcResponse, ServiceError> {
+        let attempt = async {
+            let span = span_attributes::step(TraceStep::Forward, &self.leadership);
+            span.record(SpanAttribute::Leader(leader));
+            let credential_id = pending.credential_id.clone();
+            let call = pending.call.clone();
+            let result = self.replicator.forward(leader, credential_id, call).await;
+            span_attributes::of_forward_result(&result, |fact| span.record(fact));
+            result
+        };
+        if retry_policy(&pending.call) == RetryPolicy::Never {
+            return attempt.await.map_err(remote_error);
+        }
+        // A leader that hangs may keep the connection open. So a new leader ends this try.
+        let waits = pending.call.wait().is_some();
+        let mut draining = self.draining.subscribe();
+        tokio::select! {
+            biased;
+            result = attempt => result.map_err(remote_error),
+            _ = leadership.wait_for(|now| self.leader_in(now).is_some_and(|id| id != leader)) => {
+                Err(ServiceError::unknown("the leader changed before it answered"))
+            }
+            _ = draining.wait_for(|draining| *draining && waits) => {
+                Err(ServiceError::Leaving)
+            }
+        }
+    }
+}
+
+/// What an error of another node, or of the connection to it, means for the try.
+fn remote_error(error: ForwardError) -> ServiceError {
+    match error {
+        // A leader that shuts down transfers leadership, and the next leader answers.
+        ForwardError::NotSent(_) | ForwardError::Remote(ServiceError::ShuttingDown) => {
+            ServiceError::NoLeader
+        }
+        ForwardError::Broken(why) => ServiceError::Unknown(why),
+        ForwardError::Remote(error @ ServiceError::Leaving) => {
+            ServiceError::Unknown(error.to_string())
+        }
+        ForwardError::Remote(error) => error,
+    }
+}

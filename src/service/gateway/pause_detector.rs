@@ -1,0 +1,82 @@
+//! Notices when this process stood still: stopped by a signal, frozen with its machine, or without a processor.
+//!
+//! What clients sent meanwhile has waited for an unknown time. So a request that is read soon after a pause may be old.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use oarlock_core::time::ms;
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A busy machine is late by less than this.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// A node reads within this time after a pause what had waited.
+const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// The last pause of this process.
+#[derive(Debug, Default)]
+pub struct ProcessPauseDetector {
+    /// Set by the first look.
+    started: OnceLock<Instant>,
+    /// The last look, in milliseconds since `began`.
+    last_tick_ms: AtomicU64,
+    /// When the requests of the last pause are read, in milliseconds since `began`.
+    caught_up_at_ms: AtomicU64,
+}
+
+impl ProcessPauseDetector {
+    /// Reads the clock at short intervals, until the future is dropped.
+    pub async fn watch(&self) {
+        loop {
+            self.tick();
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn tick(&self) {
+        let now = Instant::now();
+        let now_ms = ms(now - *self.started.get_or_init(|| now));
+        if self.is_late(now_ms) {
+            self.caught_up_at_ms.store(now_ms + ms(CATCH_UP), Relaxed);
+        }
+        self.last_tick_ms.store(now_ms, Relaxed);
+    }
+
+    fn is_late(&self, now_ms: u64) -> bool {
+        now_ms > self.last_tick_ms.load(Relaxed) + ms(POLL_INTERVAL + PAUSE_MIN)
+    }
+
+    /// Whether a request that is read now may have waited during a pause.
+    pub fn is_catching_up(&self) -> bool {
+        let Some(started) = self.started.get() else { return false };
+        let now_ms = ms(Instant::now() - *started);
+        now_ms < self.caught_up_at_ms.load(Relaxed) || self.is_late(now_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_noticed_before_the_next_look_and_for_a_while_after_it() {
+        let pauses = ProcessPauseDetector::default();
+        assert!(!pauses.is_catching_up(), "nothing watches it");
+        pauses.tick();
+        advance(POLL_INTERVAL + PAUSE_MIN).await;
+        assert!(!pauses.is_catching_up(), "a busy machine is no pause");
+        advance(POLL_INTERVAL).await;
+        assert!(pauses.is_catching_up());
+        pauses.tick();
+        assert!(pauses.is_catching_up());
+        for _ in 0..CATCH_UP.as_millis() / POLL_INTERVAL.as_millis() {
+            advance(POLL_INTERVAL).await;
+            pauses.tick();
+        }
+        assert!(!pauses.is_catching_up());
+    }
+}

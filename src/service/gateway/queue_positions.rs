@@ -1,0 +1,103 @@
+//! The positions in the queues of locks, for the streams that report them to waiting clients.
+//!
+//! One task for each lock reads its queue once a second and wakes the streams only if the queue
+//! or a freeze changed. So the cost does not grow with the number of grants. Positions come from the state of
+//! this node, also on a follower; they are for display, and nothing depends on them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use oarlock_core::ids::{LeaseId, LockName, Token};
+use oarlock_core::outcome::HOLDERS_SHOWN_MAX;
+use oarlock_core::query::LockView;
+use tokio::sync::watch;
+
+use crate::replicator::Replicator;
+
+/// How often a queue is read.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A lock and its queue at one moment.
+#[derive(Debug)]
+pub struct QueueSnapshot {
+    pub view: LockView,
+    /// The tokens of the freezes that cover the lock.
+    pub frozen_by: Vec<Token>,
+    positions: HashMap<LeaseId, u64>,
+}
+
+impl QueueSnapshot {
+    /// The position of a lease, where 1 is next; `None` if it does not wait.
+    pub fn position(&self, lease_id: LeaseId) -> Option<u64> {
+        self.positions.get(&lease_id).copied()
+    }
+}
+
+type Sender = watch::Sender<Arc<QueueSnapshot>>;
+
+/// The queues that streams watch. The standard lock is never held across an await.
+pub struct QueuePositions<R> {
+    replicator: Arc<R>,
+    queues: Mutex<HashMap<LockName, Sender>>,
+}
+
+impl<R: Replicator> QueuePositions<R> {
+    pub(crate) fn new(replicator: Arc<R>) -> Arc<Self> {
+        Arc::new(Self { replicator, queues: Mutex::default() })
+    }
+
+    fn queues(&self) -> MutexGuard<'_, HashMap<LockName, Sender>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Watches the queue of a lock. The receiver wakes at most once a second.
+    pub fn watch(self: &Arc<Self>, name: &LockName) -> watch::Receiver<Arc<QueueSnapshot>> {
+        let mut queues = self.queues();
+        if let Some(sender) = queues.get(name.as_str()) {
+            return sender.subscribe();
+        }
+        let (sender, receiver) = watch::channel(Arc::new(self.read(name)));
+        queues.insert(name.clone(), sender);
+        let this = Arc::downgrade(self);
+        let name = name.clone();
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let Some(positions) = this.upgrade() else { return };
+                if !positions.update(&name) {
+                    return;
+                }
+            }
+        });
+        receiver
+    }
+
+    /// Reads a queue and wakes the streams if it changed. Returns false, and forgets the queue, if
+    /// no stream watches it any more.
+    fn update(&self, name: &LockName) -> bool {
+        let new = self.read(name);
+        let mut queues = self.queues();
+        let Some(sender) = queues.get(name.as_str()) else { return false };
+        if sender.receiver_count() == 0 {
+            queues.remove(name.as_str());
+            return false;
+        }
+        sender.send_if_modified(|last| {
+            let has_changed = last.positions != new.positions || last.frozen_by != new.frozen_by;
+            if has_changed {
+                *last = Arc::new(new);
+            }
+            has_changed
+        });
+        true
+    }
+
+    fn read(&self, name: &LockName) -> QueueSnapshot {
+        self.replicator.with_machine(|machine| QueueSnapshot {
+            view: machine.lock(name, HOLDERS_SHOWN_MAX, 0),
+            frozen_by: machine.freezes_over(name).iter().map(|it| it.holder.token).collect(),
+            positions: machine.queue(name).into_iter().zip(1..).collect(),
+        })
+    }
+}

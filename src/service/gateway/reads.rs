@@ -1,0 +1,238 @@
+//! Reads of the replicated state: linearizable at the leader (P6), or from the state of this node.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::Command;
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
+use oarlock_core::machine::Machine;
+use oarlock_core::named::AcquireExtended;
+use oarlock_core::outcome::{Freeze, Rejection};
+use oarlock_core::query::overview::{Overview, OverviewSearch};
+use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearch};
+use oarlock_core::query::{LeaseView, SessionView, WaiterView};
+
+use crate::Service;
+use crate::access::caller::Caller;
+use crate::access::quota::{account_of, charged};
+use crate::auth::permission::{Action, Scope};
+use crate::auth::route_actions;
+use crate::read::chunked::{GRANTS_PER_CHUNK, LOCKS_PER_CHUNK, read_in_chunks};
+use crate::read::queries::{query_local, wait_until_applied};
+use crate::replicator::Replicator;
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{RpcRequest, RpcResponse};
+use crate::rpc::typed::{self, TypedQuery};
+
+/// Grants that one answer about many locks has.
+const RECENT_MAX: usize = 10_000;
+/// Bytes of the texts in such an answer. Usual grants have some 100; only long metadata reach this first.
+const RECENT_BYTES_MAX: usize = 8 << 20;
+
+/// What was found about two parts of the names. A freeze may cover locks of both.
+fn merge(mut all: RecentGrants, found: RecentGrants) -> RecentGrants {
+    // The exceptions of a freeze have its token.
+    let key = |grant: &PastGrant| (grant.token, grant.is_exception().then(|| grant.name.clone()));
+    let known: BTreeSet<(Token, Option<LockName>)> = all.grants.iter().map(key).collect();
+    let new = found.grants.into_iter().filter(|grant| !known.contains(&key(grant)));
+    all.grants.extend(new);
+    // Held ones first, then the newest end, as in each part.
+    all.grants.sort_by_key(|grant| Reverse(grant.end.as_ref().map_or(u64::MAX, |end| end.wall_ms)));
+    all.complete_from_wall_ms = all.complete_from_wall_ms.max(found.complete_from_wall_ms);
+    (all.more, all.next) = (all.more || found.more, all.next.min(found.next));
+    all
+}
+
+/// Whether the name of a lock begins with one of these, or a freeze covers such a lock.
+pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| match name.frozen() {
+        None => name.as_str().starts_with(prefix),
+        Some(frozen) => {
+            let is_above = frozen == "/" || frozen.ends_with('/') && prefix.starts_with(frozen);
+            is_above || frozen.starts_with(prefix)
+        }
+    })
+}
+
+impl<R: Replicator> Service<R> {
+    /// Answers a query from the state of this node, and says how old that may be; `None` if
+    /// unknown.
+    pub async fn read_stale<T>(
+        &self,
+        caller: &Caller,
+        TypedQuery { query, decoder }: TypedQuery<T>,
+    ) -> Result<(RpcResponse<T>, Option<Duration>), ServiceError> {
+        let call = RpcRequest::Read(query);
+        self.access
+            .authorize(caller, &call)
+            .inspect_err(|error| self.audit_denied_read(caller, &call, error))?;
+        let RpcRequest::Read(query) = &call else { return Err(ServiceError::NoLeader) };
+        // Read first, so that the state is at most this old.
+        let age = self.replicator.staleness();
+        let mut reply = query_local(self.replicator.as_ref(), query).await;
+        caller.redact(&mut reply);
+        Ok((decoder.of(reply)?, age))
+    }
+
+    /// Reads a session for its owner. That never changes, so the state of this node is enough if it
+    /// has the session.
+    pub async fn session(
+        &self,
+        request: &RequestContext,
+        id: SessionId,
+    ) -> Result<SessionView, ServiceError> {
+        self.permit(&request.caller, Action::Acquire, Scope::Any)?;
+        let known = self.replicator.with_machine(|machine| machine.session(id));
+        if let SessionView::Open(_) = known {
+            return Ok(known);
+        }
+        Ok(self.send(request, typed::session(id)).await?.body)
+    }
+
+    /// A page of locks for a caller that froze them, as this node knows them once it knows that freeze. Each of them also
+    /// tells who refuses the caller.
+    pub async fn frozen_locks<T>(
+        &self,
+        freeze: LeaseId,
+        read: TypedQuery<T>,
+    ) -> Result<RpcResponse<T>, ServiceError> {
+        let knows = |machine: &Machine| !matches!(machine.lease(freeze), LeaseView::Unknown);
+        wait_until_applied(|| self.replicator.with_machine(knows)).await;
+        read.decoder.of(query_local(self.replicator.as_ref(), &read.query).await)
+    }
+
+    /// The part of the names with a prefix that the caller may see, as beginnings of names; `None` for all of them. Fails if
+    /// it may see none.
+    pub fn visible_prefixes(
+        &self,
+        caller: &Caller,
+        prefix: &str,
+    ) -> Result<Option<Vec<String>>, ServiceError> {
+        match self.access.permitted_prefixes(caller, route_actions::LIST, prefix) {
+            Some(part) if !part.is_empty() => Ok(Some(part)),
+            _ => self.permit(caller, Action::Inspect, Scope::Prefix(prefix)).map(|()| None),
+        }
+    }
+
+    /// The part of the names whose freezes the caller may see: those that it may inspect or acquire. `None` for all names;
+    /// empty if the caller may see no freeze.
+    pub fn visible_freeze_prefixes(&self, caller: &Caller, prefix: &str) -> Option<Vec<String>> {
+        self.access.permitted_prefixes(caller, route_actions::ASK, prefix)
+    }
+
+    /// The freezes that cover a lock, and the newest build that was granted it, as far as this node knows now.
+    pub fn coordination_of(&self, caller: &Caller, name: &LockName) -> (Vec<Freeze>, Option<u64>) {
+        let (mut freezes, newest_build) = self
+            .replicator
+            .with_machine(|machine| (machine.freezes_over(name), machine.newest_build(name)));
+        caller.redact_freezes(&mut freezes);
+        (freezes, newest_build)
+    }
+
+    /// Whether a freeze keeps a request with these terms from a lock, and the newer build that does.
+    pub fn kept_out(&self, name: &LockName, terms: &AcquireOptions) -> (bool, Option<u64>) {
+        self.replicator.with_machine(|machine| machine.kept_out(name, terms))
+    }
+
+    /// Whether a request would get its locks now, as far as this node knows.
+    pub fn would_grant(&self, caller: &Caller, with: &AcquireExtended) -> Result<bool, Rejection> {
+        let result = self.replicator.with_machine(|machine| match with {
+            AcquireExtended { asked, holder: None, take_over: None, any_count: None } => {
+                machine.would_grant(asked)
+            }
+            with => machine.would_grant_with(with),
+        });
+        result.map_err(|mut rejection| {
+            caller.redact_rejection(&mut rejection);
+            rejection
+        })
+    }
+
+    /// Why a command would exceed a quota of its caller at this moment, if it would.
+    pub fn quota_error(&self, caller: &Caller, command: &Command) -> Option<ServiceError> {
+        let id = &caller.identity.as_ref()?.credential.id;
+        let account = account_of(Some(id), &self.access)?;
+        charged(command, account, self.replicator.as_ref()).err()
+    }
+
+    /// The first request that waits for a lock, how many wait, and the newest build among them, as far as this node
+    /// knows now.
+    pub fn first_waiter(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
+        self.replicator.with_machine(|machine| machine.wanted(name))
+    }
+
+    /// Whether this node knows that the log is still written below this feature level. A node that
+    /// has applied nothing yet does not, and leaves the decision to the leader.
+    pub fn is_below_level(&self, level: u16) -> bool {
+        (1..level).contains(&self.replicator.with_machine(Machine::level))
+    }
+
+    /// Whether the log is written at this behaviour level or a later one, as far as this node has applied it.
+    pub fn is_at_level(&self, level: u16) -> bool {
+        self.replicator.with_machine(Machine::level) >= level
+    }
+
+    /// An overview of the locks with a prefix that the caller may see, as this node knows them, and how old its state may be;
+    /// `None` if unknown. [`OverviewSearch::new`] explains the search and the page.
+    pub async fn overview(
+        &self,
+        caller: &Caller,
+        prefix: &str,
+        find: &str,
+        skip: u64,
+        limit: u32,
+    ) -> Result<(RpcResponse<Overview>, Option<Duration>), ServiceError> {
+        let prefixes =
+            self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
+        // Read first, so that the state is at most this old.
+        let age = self.replicator.staleness();
+        let [skip, limit] =
+            [skip, limit.into()].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+        let search = OverviewSearch::new(prefixes, find, skip, limit);
+        let replicator = self.replicator.as_ref();
+        let body =
+            read_in_chunks(replicator, search, LOCKS_PER_CHUNK, Machine::search_overview).await;
+        Ok((RpcResponse { now: replicator.lease_now(), body }, age))
+    }
+
+    /// The grants that are held or ended since an earlier answer, as this node knows them, and how old its state may be;
+    /// `None` if unknown.
+    pub async fn recent_grants(
+        &self,
+        caller: &Caller,
+        asked: HistoryScope,
+        after: u64,
+    ) -> Result<(RecentGrants, Option<Duration>), ServiceError> {
+        let part = match &asked {
+            HistoryScope::Lock(name) => {
+                self.permit(caller, Action::Inspect, Scope::Name(name.as_str()))?;
+                None
+            }
+            HistoryScope::Prefix(prefix) => self.visible_prefixes(caller, prefix)?,
+        };
+        // Read first, so that the state is at most this old.
+        let age = self.replicator.staleness();
+        let asked = part.map_or_else(
+            || vec![asked],
+            |part| part.into_iter().map(HistoryScope::Prefix).collect(),
+        );
+        let replicator = self.replicator.as_ref();
+        let grants_max = RECENT_MAX / asked.len().max(1);
+        let bytes_max = RECENT_BYTES_MAX / asked.len().max(1);
+        let mut all: Option<RecentGrants> = None;
+        for asked in asked {
+            let search = RecentSearch::new(asked, after, grants_max, bytes_max);
+            let found =
+                read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_recent).await;
+            all = Some(match all {
+                Some(all) => merge(all, found),
+                None => found,
+            });
+        }
+        Ok((all.unwrap_or_default(), age))
+    }
+}

@@ -1,0 +1,118 @@
+//! The status of one node and its cluster: readiness, leadership, and numbers for metrics.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use oarlock_core::machine::Machine;
+use oarlock_core::query::Totals;
+use oarlock_core::query::utilization::LimitUsage;
+use oarlock_core::time::LeaseTime;
+
+use crate::Service;
+use crate::auth::expiry_warnings::ExpiryReport;
+use crate::leader::CREDENTIALS_MAX;
+use crate::replicator::{ClusterStatus, Leadership, Replicator};
+use crate::rpc::alarm::Alarm;
+use crate::schedule::missing;
+
+/// A node whose state may be older than this is not ready. Several heartbeats long, so that one
+/// lost heartbeat changes nothing.
+const READY_STALENESS_MAX: Duration = Duration::from_secs(3);
+
+/// Time between two looks for lasting credentials while no request asks for them.
+const EXPIRY_SCAN_INTERVAL: Duration = Duration::from_mins(10);
+
+/// The numbers of one node at one moment.
+#[derive(Debug, Clone)]
+pub struct NodeState {
+    pub status: ClusterStatus,
+    pub leadership: Leadership,
+    pub totals: Totals,
+    pub lease_now: LeaseTime,
+    pub staleness: Option<Duration>,
+    pub calls_waiting: u64,
+    /// Planned freezes that should be in force and are not.
+    pub freezes_missing: usize,
+    pub ready: bool,
+    /// Why this node grants nothing; empty unless it leads.
+    pub stoppages: Vec<Alarm>,
+    /// The use of each limit that all clients share, by its label.
+    pub fills: Vec<(&'static str, LimitUsage)>,
+    pub credentials: ExpiryReport,
+}
+
+impl<R: Replicator> Service<R> {
+    /// What this node knows of its cluster.
+    pub fn status(&self) -> ClusterStatus {
+        self.replicator.status()
+    }
+
+    /// Everything that the status and the metrics show.
+    pub fn node_state(&self) -> NodeState {
+        let leadership = self.leadership();
+        let credentials = self.credential_expiry_report();
+        let fills = self.replicator.with_machine(Machine::fills);
+        let calls_waiting = self.leader.calls_waiting();
+        NodeState {
+            status: self.replicator.status(),
+            leadership,
+            totals: self.replicator.with_machine(Machine::totals),
+            lease_now: self.replicator.lease_now(),
+            staleness: self.replicator.staleness(),
+            calls_waiting: calls_waiting.used,
+            freezes_missing: missing(self.replicator.as_ref()),
+            ready: self.readiness().is_ok(),
+            stoppages: if leadership.serving_here { self.leader.alarms() } else { Vec::new() },
+            fills: vec![
+                ("access-tokens", LimitUsage::of(credentials.valid, CREDENTIALS_MAX)),
+                ("join-tokens", self.leader.invitations()),
+                ("records", fills.records),
+                ("leases", fills.leases),
+                ("sessions", fills.sessions),
+                ("answers", fills.answers),
+                ("values", fills.values),
+                ("payload-bytes", fills.payload_bytes),
+                ("waiting-calls", calls_waiting),
+            ],
+            credentials,
+        }
+    }
+
+    fn credential_expiry_report(&self) -> ExpiryReport {
+        let credentials = self.access.credentials.current();
+        let now = self.replicator.lease_now();
+        self.long_lived
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .report(&credentials.index, now)
+    }
+
+    /// Notes which credentials last, so that their last day is announced without an earlier request. Never returns.
+    pub async fn watch_credential_expiry(&self) {
+        loop {
+            self.credential_expiry_report();
+            tokio::time::sleep(EXPIRY_SCAN_INTERVAL).await;
+        }
+    }
+
+    /// Whether a load balancer should send requests to this node; if not, why not.
+    pub fn readiness(&self) -> Result<(), &'static str> {
+        if self.is_draining() {
+            return Err("this node is shutting down");
+        }
+        if self.leadership().leader_id.is_none() {
+            return Err("no leader is known");
+        }
+        if self.replicator.is_commit_stalled() {
+            return Err(Alarm::CommitStalled.detail());
+        }
+        match self.replicator.staleness() {
+            None => Err("this node has not heard from a leader with a majority"),
+            Some(age) if age > READY_STALENESS_MAX => Err(
+                "this node lost touch with the leader, or the leader with its majority, or the \
+                     leader cannot commit",
+            ),
+            Some(_) => Ok(()),
+        }
+    }
+}

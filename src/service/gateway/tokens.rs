@@ -1,0 +1,99 @@
+//! Creates and revokes credentials: access tokens, and rights for client certificates.
+//!
+//! The node that a client asks creates the key and returns it. Only the hash goes to the leader and
+//! into the log.
+
+use std::sync::Arc;
+
+use crate::Service;
+use crate::auth::access_token::{AccessToken, Hash};
+use crate::auth::credential::{CERTIFICATE, Credential, Quotas};
+use crate::auth::permission::Permission;
+use crate::read::queries::wait_until_applied;
+use crate::replicator::Replicator;
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{CredentialError, CredentialRequest};
+use crate::rpc::typed;
+
+/// Longest time to live. A longer one means the same as none.
+pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
+/// Shortest time to live.
+pub const TTL_MS_MIN: u64 = 1_000;
+
+/// A request for a credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewCredential {
+    pub name: String,
+    /// Whether clients prove it by a certificate with that name, instead of an access token.
+    pub certificate: bool,
+    pub rights: Vec<Permission>,
+    pub ttl_ms: Option<u64>,
+    pub quotas: Quotas,
+}
+
+impl<R: Replicator> Service<R> {
+    /// Creates a credential. Returns its id, and its key unless it belongs to a certificate.
+    pub async fn create_credential(
+        &self,
+        request: &RequestContext,
+        params: NewCredential,
+        first: bool,
+    ) -> Result<Result<(String, Option<AccessToken>), CredentialError>, ServiceError> {
+        let key = (!params.certificate).then(|| AccessToken::new((self.ids)(), (self.ids)()));
+        let certificate = || format!("{CERTIFICATE}{}", params.name);
+        let id = key.as_ref().map_or_else(certificate, |key| key.id.clone());
+        let call = create_request(id.clone(), key.as_ref().map(AccessToken::hash), params, first);
+        let created = self.send(request, typed::tokens(call)).await?.body;
+        if created.is_ok() {
+            wait_until_applied(|| self.access.credentials.credential(&id).is_some()).await;
+        }
+        Ok(created.map(|_| (id, key)))
+    }
+
+    /// Revokes a credential. Returns whether it existed.
+    pub async fn revoke_credential(
+        &self,
+        request: &RequestContext,
+        id: &str,
+    ) -> Result<Result<bool, CredentialError>, ServiceError> {
+        let revoke = typed::tokens(CredentialRequest::Revoke { id: id.to_owned() });
+        let revoked = self.send(request, revoke).await?.body;
+        if revoked.is_ok() {
+            wait_until_applied(|| self.access.credentials.credential(id).is_none()).await;
+        }
+        Ok(revoked)
+    }
+
+    /// The credentials as this node knows them, each with its remaining lifetime in milliseconds.
+    pub fn credentials(&self) -> Vec<(Arc<Credential>, Option<u64>)> {
+        let now = self.replicator.lease_now();
+        let credentials = self.access.credentials.latest();
+        let left = |it: &Arc<Credential>| it.expires_at.map(|at| at.ms_since(now));
+        credentials.index.all().map(|it| (Arc::clone(it), left(it))).collect()
+    }
+}
+
+/// The call that creates a credential.
+fn create_request(
+    id: String,
+    hash: Option<Hash>,
+    params: NewCredential,
+    first: bool,
+) -> CredentialRequest {
+    let NewCredential { name, rights, ttl_ms, quotas, certificate: _ } = params;
+    let Quotas { requests_per_second, waiting, streams, locks, sessions } = quotas;
+    CredentialRequest::Create {
+        id,
+        name,
+        hash,
+        rights: rights.iter().map(ToString::to_string).collect(),
+        ttl_ms,
+        waiting,
+        streams,
+        requests_per_second,
+        locks,
+        sessions,
+        first,
+    }
+}

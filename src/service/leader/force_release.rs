@@ -1,0 +1,78 @@
+//! Force releases, which one command of the log cannot always do.
+//!
+//! One command ends a bounded number of grants, so the leader goes on with the others that were there when
+//! the call arrived: it names each of them, and ends none that began since.
+
+use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_NAMED_OPENING};
+use oarlock_core::ids::{LockName, Token};
+use oarlock_core::outcome::Outcome;
+
+use crate::leader::LeaderService;
+use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{ResponseBody, RpcResponse};
+
+/// Grants that are ended with one call to the log.
+const RELEASE_BATCH_SIZE: usize = 512;
+/// Maximum size of the ended grants in one answer. A message between nodes has 16 MiB at most.
+const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Bytes of an ended grant, without the name of its lock.
+const ENDED_BYTES: usize = 64;
+
+impl<R: Replicator> LeaderService<R> {
+    /// Answers a force release as leader.
+    pub(super) async fn force_release(
+        &self,
+        command: &Command,
+    ) -> Result<RpcResponse, ServiceError> {
+        let Command::ForceRelease { name, target, reason, lock_delay } = command else {
+            return self.execute(command).await;
+        };
+        let force = |target| Command::ForceRelease {
+            name: name.clone(),
+            target,
+            reason: reason.clone(),
+            lock_delay: *lock_delay,
+        };
+        if let ForceTarget::Token(token) = target {
+            // Before all members know that rule, the look and the command are two steps.
+            let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
+            let opens = is_older && lock_delay.is_some() && self.is_left_closed(name, *token);
+            return self.execute(&force(if opens { ForceTarget::All } else { *target })).await;
+        }
+        let newest = self.tokens_of(name).pop();
+        let mut reply = self.execute(command).await?;
+        let ResponseBody::Outcome(Outcome::ForceReleased(ended)) = &mut reply.body else {
+            return Ok(reply);
+        };
+        let reported_max = RESPONSE_BYTES_MAX / (name.as_str().len() + ENDED_BYTES);
+        loop {
+            let left = self.tokens_of(name).into_iter().filter(|token| Some(*token) <= newest);
+            let commands: Vec<Command> = left
+                .take(RELEASE_BATCH_SIZE)
+                .map(|token| force(ForceTarget::Token(token)))
+                .collect();
+            if commands.is_empty() {
+                return Ok(reply);
+            }
+            for result in self.propose_in_order(commands).await {
+                let outcome = result.map_err(|error| ServiceError::unknown(&error.to_string()))?;
+                if let Outcome::ForceReleased(others) = outcome {
+                    let capacity = reported_max.saturating_sub(ended.len());
+                    ended.extend(others.into_iter().take(capacity));
+                }
+            }
+        }
+    }
+
+    /// Whether the grant with this token was the last of its lock, which is closed since.
+    fn is_left_closed(&self, name: &LockName, token: Token) -> bool {
+        let lock = self.replicator.with_machine(|machine| machine.lock(name, 0, 0));
+        lock.holder_count == 0 && lock.last_token == Some(token) && lock.closed_until.is_some()
+    }
+
+    /// The tokens of all grants of a lock, in their order.
+    fn tokens_of(&self, name: &LockName) -> Vec<Token> {
+        self.replicator.with_machine(|machine| machine.tokens_of(name))
+    }
+}

@@ -1,0 +1,75 @@
+//! At the leader: transactions that were computed from a state of their locks. [`turns`](super::turns) says why they
+//! take turns.
+
+use std::collections::BTreeSet;
+
+use oarlock_core::command::{Command, Mutation, Txn};
+use oarlock_core::ids::LockName;
+use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
+
+use crate::leader::LeaderService;
+use crate::leader::latches::LatchGuard;
+use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{ResponseBody, RpcResponse};
+
+impl<R: Replicator> LeaderService<R> {
+    /// Proposes a transaction if its locks are as it expects. If not, the caller keeps the turn and gets the state. A
+    /// transaction that changes nothing is no log entry, but a read (P6).
+    pub(super) async fn execute_latched(
+        &self,
+        credential_id: Option<&str>,
+        latch_id: Option<u64>,
+        command: &Command,
+    ) -> Result<RpcResponse, ServiceError> {
+        let transact = match command {
+            Command::Transact(transact) => transact,
+            Command::TransactAs(bound) => &bound.transact,
+            _ => return self.execute_within_quota(credential_id, command).await,
+        };
+        let names: BTreeSet<&LockName> = transact.steps.iter().map(|step| &step.name).collect();
+        let parked =
+            latch_id.and_then(|id| self.latches.resume(id)).filter(|guard| guard.covers(&names));
+        let guard = match parked {
+            Some(guard) => guard,
+            None => self.latches.acquire(names).await,
+        };
+        let only_reads = only_reads(transact);
+        if only_reads {
+            self.replicator.read_barrier().await?;
+        }
+        if self.replicator.with_machine(|machine| machine.meets(transact)) {
+            if only_reads {
+                let done = Outcome::Transacted(vec![TxnOpResult::Unchanged; transact.steps.len()]);
+                let now = self.replicator.lease_now();
+                return Ok(RpcResponse { now, body: ResponseBody::Outcome(done) });
+            }
+            let reply = self.execute_within_quota(credential_id, command).await?;
+            let has_changed = matches!(
+                reply.body,
+                ResponseBody::Outcome(Outcome::Rejected(Rejection::Unexpected { .. }))
+            );
+            if !has_changed {
+                return Ok(reply);
+            }
+        }
+        let now = self.replicator.lease_now();
+        let views = self.replicator.with_machine(|machine| machine.keys_of(transact, now));
+        let id = self.latches.park(guard);
+        Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
+    }
+
+    /// The turn behind the clients that take turns at locks of these transactions now. `None` if there are none.
+    pub(super) async fn wait_for_latches(&self, commands: &[Command]) -> Option<LatchGuard> {
+        let steps = commands.iter().flat_map(|command| match command {
+            Command::Transact(transact) => transact.steps.as_slice(),
+            _ => &[],
+        });
+        self.latches.acquire_contended(steps.map(|step| &step.name)).await
+    }
+}
+
+fn only_reads(transact: &Txn) -> bool {
+    transact.messages.is_empty()
+        && transact.steps.iter().all(|step| step.change == Mutation::Nothing)
+}

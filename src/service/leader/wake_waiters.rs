@@ -1,0 +1,69 @@
+//! Wakes what waits on this leader for the events of a log entry: calls in queues, and the task that expires leases.
+
+use oarlock_core::event::{Event, EventKind};
+use oarlock_core::outcome::Outcome;
+
+use crate::leader::LeaderService;
+use crate::leader::waiters::Wake;
+use crate::replicator::Replicator;
+
+impl<R: Replicator> LeaderService<R> {
+    /// Called with each applied entry.
+    pub(crate) fn applied(&self, events: &[Event], outcomes: &[Outcome]) {
+        // A force release can shorten the lock-delay of a closed lock, a transaction the TTL of a lease, and a renewal that of
+        // a named holder. There is no event for these.
+        let shortens = |outcome: &Outcome| {
+            matches!(
+                outcome,
+                Outcome::ForceReleased(_) | Outcome::Transacted(_) | Outcome::HolderRenewed(_)
+            )
+        };
+        if outcomes.iter().any(shortens) {
+            self.expiry_timer.wake_now();
+        }
+        let is_leader = self.leadership.borrow().serving_here;
+        for event in events {
+            self.handle_event(event);
+            if is_leader {
+                self.observer.event(event);
+            }
+        }
+    }
+
+    fn handle_event(&self, event: &Event) {
+        match &event.kind {
+            EventKind::Granted { grant, attached, queued, in_group } => {
+                self.expiry_timer.due_at(grant.deadline);
+                if grant.name.frozen().is_some() {
+                    // Waiters that the new freeze does not keep out may pass those that it does.
+                    self.expiry_timer.wake_now();
+                }
+                if *queued {
+                    // An event names one grant. Only an attach returns all grants of one request.
+                    let wake = if *attached && !*in_group {
+                        Wake::Granted(grant.clone())
+                    } else {
+                        Wake::AttachFirst
+                    };
+                    self.waiters.wake(grant.lease_id, &wake);
+                }
+            }
+            EventKind::Ended { ended, .. } => {
+                // A lock-delay may have begun, and waiters may be left for the next `Advance`.
+                self.expiry_timer.wake_now();
+                self.waiters.wake(ended.lease_id, &Wake::Ended(ended.clone()));
+            }
+            EventKind::LeaseChanged { lease_id, .. } => {
+                self.expiry_timer.wake_now();
+                self.waiters.wake(*lease_id, &Wake::AttachFirst);
+            }
+            EventKind::Queued { .. } | EventKind::SessionOpened { .. } => {
+                self.expiry_timer.wake_now()
+            }
+            EventKind::SessionEnded { .. }
+            | EventKind::Reopened { .. }
+            | EventKind::ValueChanged { .. }
+            | EventKind::Published(_) => {}
+        }
+    }
+}

@@ -1,0 +1,2 @@
+pub(crate) mod chunked;
+pub(crate) mod queries;

@@ -1,0 +1,107 @@
+//! Reads the state of this node: answers to queries, and records of the cluster. The leader reads it in the same way,
+//! once a majority has confirmed that it leads.
+
+use std::time::Duration;
+
+use oarlock_core::ids::RecordKey;
+use oarlock_core::machine::Machine;
+use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
+use oarlock_core::query::listing::PageBuilder;
+use oarlock_core::system_records::Record;
+use tokio::time::{sleep, timeout};
+
+use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, read_in_chunks};
+use crate::replicator::Replicator;
+use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
+
+/// Holders that the view of a lock names. It counts the others.
+const HOLDERS_MAX: usize = 1_000;
+
+/// How long a node waits until it has applied a change itself.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Answers a query from the state of this node.
+pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> RpcResponse {
+    let now = replicator.lease_now();
+    let body = match query {
+        Query::Lock { name, waiters_max } => ResponseBody::Lock(
+            replicator
+                .with_machine(|machine| machine.lock(name, HOLDERS_MAX, as_count(*waiters_max))),
+        ),
+        Query::Lease(id) => {
+            ResponseBody::Lease(replicator.with_machine(|machine| machine.lease(*id)))
+        }
+        Query::Session(id) => {
+            ResponseBody::Session(replicator.with_machine(|machine| machine.session(*id)))
+        }
+        Query::Keys(names) => {
+            ResponseBody::Keys(replicator.with_machine(|machine| machine.keys(names.iter(), now)))
+        }
+        // Decided by the log alone, not by the clock of this leader: a lease that is due but not
+        // ended in the log may continue under the next leader, whose clock starts at the last log
+        // entry.
+        Query::Fence { name, token } => {
+            ResponseBody::Fence(replicator.with_machine(|machine| machine.fence(name, *token).ok()))
+        }
+        Query::Freezes { lock, prefix } => {
+            ResponseBody::Freezes(replicator.with_machine(|machine| match lock {
+                Some(name) => machine.freezes_over(name),
+                None => machine.freezes(prefix),
+            }))
+        }
+        Query::FreezesOf(covers) => {
+            let mut freezes = replicator.with_machine(|machine| machine.freezes(covers.as_str()));
+            freezes.retain(|freeze| freeze.covers == *covers);
+            ResponseBody::FreezesOf(freezes)
+        }
+        Query::Holder(id) => ResponseBody::Holder(
+            replicator.with_machine(|machine| machine.named_holder(id)).map(Box::new),
+        ),
+        // The others look at many locks or grants. Boxed, because most reads do not.
+        Query::Locks { prefix, after, limit } => {
+            let search = PageBuilder::new(prefix, after.as_deref(), as_count(*limit));
+            let page = read_in_chunks(replicator, search, CLIENTS_PER_CHUNK, Machine::list_locks);
+            ResponseBody::Locks(Box::pin(page).await)
+        }
+        Query::KeyPage { prefix, after, limit } => {
+            let search = PageBuilder::new(prefix, after.as_deref(), as_count(*limit));
+            let page = read_in_chunks(replicator, search, CLIENTS_PER_CHUNK, Machine::list_keys);
+            ResponseBody::KeyPage(Box::pin(page).await)
+        }
+        Query::History { name, before, limit } => {
+            let search = HistorySearch::new(name.clone(), *before, as_count(*limit));
+            let page =
+                read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_history);
+            ResponseBody::History(Box::pin(page).await)
+        }
+        Query::Token(token) => {
+            let search = TokenSearch::new(*token);
+            let found = read_in_chunks(replicator, search, GRANTS_PER_CHUNK, Machine::search_token);
+            ResponseBody::Grant(Box::pin(found).await)
+        }
+    };
+    RpcResponse { now, body }
+}
+
+/// Waits until this node has applied a change itself, because its client is likely to send the next request here
+/// too. Returns after a while in any case.
+pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
+    let applied = async {
+        while !is_applied() {
+            sleep(APPLY_POLL_INTERVAL).await;
+        }
+    };
+    // The caller goes on after the timeout, too.
+    let _ = timeout(APPLY_WAIT_MAX, applied).await;
+}
+
+/// A record of the cluster, as this node has applied the log.
+pub(crate) fn record(replicator: &impl Replicator, key: &str) -> Option<Record> {
+    let key = RecordKey::new(key).ok()?;
+    replicator.with_machine(|machine| machine.cluster_record(&key).cloned())
+}
+
+fn as_count(number: u32) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,155 @@
+//! What the records of a cluster become in a restore. Credentials and plans stay; the records of its members go.
+
+use std::collections::BTreeSet;
+
+use oarlock_core::ids::{RecordKey, RecordValue};
+use oarlock_core::machine::Machine;
+use oarlock_core::time::LeaseTime;
+
+use crate::auth::credential::{Credential, RECORDS};
+use crate::schedule::key_of;
+
+/// What becomes of access tokens and the rights of certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessChoice {
+    Keep,
+    Drop,
+}
+
+/// The credentials and plans that a restored state had.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoredRecords {
+    /// Each credential with the milliseconds that it has left, which are 0 once it has expired.
+    pub credentials: Vec<(Credential, Option<u64>)>,
+    /// Planned freezes, which all stay.
+    pub plans: usize,
+}
+
+/// Keeps or drops the credentials of a restored state that was written `age_ms` ago.
+///
+/// The lease clock goes on where that state left it. So each credential loses the time in between here: otherwise one that
+/// expired meanwhile would be valid again.
+pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> RestoredRecords {
+    let now = machine.now();
+    let records: Vec<(RecordKey, RecordValue)> =
+        machine.cluster_records(RECORDS).map(|(key, it)| (key.clone(), it.value.clone())).collect();
+    let mut credentials = Vec::new();
+    for (key, text) in records {
+        if choice == AccessChoice::Drop {
+            machine.amend_record(&key, None);
+        }
+        let Some(mut credential) = Credential::decode(key.as_str(), text.as_bytes()) else {
+            continue;
+        };
+        if let Some(at) = &mut credential.expires_at {
+            *at = LeaseTime(at.0.saturating_sub(age_ms.saturating_mul(1_000)));
+            // The text is no longer than it was.
+            if let Ok(text) = RecordValue::new(credential.encode().as_bytes()) {
+                machine.amend_record(&key, Some(&text));
+            }
+        }
+        let left_ms = credential.expires_at.map(|at| at.ms_since(now));
+        credentials.push((credential, left_ms));
+    }
+    RestoredRecords { credentials, plans: machine.cluster_records(&key_of("")).count() }
+}
+
+/// Prefix of the records that name the clusters which a restore has replaced. They are under
+/// `KEPT_RECORDS`, so a chain of restores remembers all of its predecessors.
+const REPLACED: &str = "keep/replaced/";
+
+/// Records that the restored cluster replaces `cluster_id`, whose nodes then exit when they meet it.
+pub fn record_replaced_cluster(machine: &mut Machine, cluster_id: u128) {
+    let key = RecordKey::new(&format!("{REPLACED}{cluster_id:032x}"));
+    if let (Ok(key), Ok(value)) = (key, RecordValue::new(b"restored")) {
+        machine.amend_record(&key, Some(&value));
+    }
+}
+
+/// Makes a restored cluster a drill, which stops no other cluster.
+pub fn forget_replaced_clusters(machine: &mut Machine) {
+    let keys: Vec<RecordKey> =
+        machine.cluster_records(REPLACED).map(|(key, _)| key.clone()).collect();
+    for key in keys {
+        machine.amend_record(&key, None);
+    }
+}
+
+/// Returns the ids of the clusters that this one has replaced.
+pub fn replaced_clusters(machine: &Machine) -> BTreeSet<u128> {
+    let id = |key: &RecordKey| u128::from_str_radix(key.as_str().strip_prefix(REPLACED)?, 16).ok();
+    machine.cluster_records(REPLACED).filter_map(|(key, _)| id(key)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_core::command::{Command, Entry, LEVEL, RecordPrecondition};
+    use oarlock_core::ids::Token;
+
+    use super::*;
+    use crate::auth::access_token::AccessToken;
+    use crate::auth::credential::tests::credential;
+    use crate::auth::index::CredentialIndex;
+
+    /// A restored state at 100 s, with credentials that expire at 50 s, 110 s, 200 s and never.
+    fn restored() -> Machine {
+        let put = |(end_s, number): (Option<u64>, u128)| {
+            let expires_at = end_s.map(|seconds| LeaseTime(seconds * 1_000_000));
+            let key = AccessToken::new((number << 64) | number, 2);
+            let kept =
+                Credential { expires_at, ..credential(&key, &number.to_string(), &["admin"]) };
+            let key = RecordKey::new(&kept.record()).expect("a key");
+            let value = RecordValue::new(kept.encode().as_bytes()).ok();
+            (
+                LeaseTime(100_000_000),
+                Command::PutRecord { key, value, expected: RecordPrecondition::Absent },
+            )
+        };
+        let commands =
+            [Some(50), Some(110), Some(200), None].into_iter().zip(1..).map(put).collect();
+        let mut machine = Machine::new();
+        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+        machine.restored(Token(0)).expect("there are tokens");
+        machine
+    }
+
+    fn valid(machine: &Machine) -> Vec<String> {
+        let records = machine.cluster_records(RECORDS);
+        let index =
+            CredentialIndex::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
+        let valid = index.all().filter(|it| !it.is_expired(machine.now()));
+        let mut names: Vec<String> = valid.map(|it| it.name.clone()).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn a_credential_that_expired_since_the_backup_stays_expired() {
+        let mut machine = restored();
+        let carried = carry_over(&mut machine, AccessChoice::Keep, 30_000);
+        let mut left: Vec<_> = carried.credentials.iter().map(|(_, left_ms)| *left_ms).collect();
+        left.sort();
+        assert_eq!(left, [None, Some(0), Some(0), Some(70_000)]);
+        assert_eq!(valid(&machine), ["3", "4"]);
+        machine.check().expect("every invariant holds");
+    }
+
+    #[test]
+    fn replaced_clusters_survive_another_restore_but_not_a_drill() {
+        let mut machine = restored();
+        record_replaced_cluster(&mut machine, 7);
+        machine.restored(Token(0)).expect("there are tokens");
+        record_replaced_cluster(&mut machine, u128::MAX);
+        assert_eq!(replaced_clusters(&machine), [7, u128::MAX].into());
+        machine.check().expect("every invariant holds");
+        forget_replaced_clusters(&mut machine);
+        assert_eq!(replaced_clusters(&machine), [].into());
+    }
+
+    #[test]
+    fn dropped_credentials_are_named_and_gone() {
+        let mut machine = restored();
+        assert_eq!(carry_over(&mut machine, AccessChoice::Drop, 0).credentials.len(), 4);
+        assert_eq!(machine.cluster_records(RECORDS).count(), 0);
+    }
+}

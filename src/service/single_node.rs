@@ -1,0 +1,229 @@
+//! A replicator of one node without log and disk, for tests of the surfaces. It applies commands at
+//! once, under the clock of tokio, which tests can pause. Nothing survives a restart.
+
+use std::io;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::machine::Machine;
+use oarlock_core::outcome::Outcome;
+use oarlock_core::time::LeaseTime;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::replicator::{
+    Backup, ClusterStatus, ForwardError, Leadership, MemberChange, MemberStatus, ProposeError,
+    ReplicationCallbacks, Replicator,
+};
+use crate::rpc::messages::{MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult};
+use crate::telemetry::observer::NoopObserver;
+use crate::{Options, Service};
+
+/// The wall clock at the start, 2026-01-01. It is constant, so that tests are repeatable.
+const START_WALL_MS: u64 = 1_767_225_600_000;
+const NODE_ID: NodeId = 1;
+
+/// A cluster of one node, in memory.
+pub struct SingleNode {
+    started: Instant,
+    /// The wall clock at `born`, in milliseconds since 1970.
+    started_wall_ms: AtomicU64,
+    /// The feature level at which entries are written.
+    level: AtomicU16,
+    machine: Mutex<Machine>,
+    callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
+    leadership: watch::Sender<Leadership>,
+}
+
+/// A service on a new cluster of one node. Nothing expires until the caller runs `expire`.
+pub fn service() -> Arc<Service<SingleNode>> {
+    serve(&SingleNode::new())
+}
+
+/// [`service`] on this cluster.
+pub fn serve(node: &Arc<SingleNode>) -> Arc<Service<SingleNode>> {
+    serve_with(node, Options::default())
+}
+
+/// Starts the service of a single node with these options.
+pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service<SingleNode>> {
+    let next = AtomicU64::new(1);
+    let ids = Box::new(move || next.fetch_add(1, Ordering::Relaxed).into());
+    let service = Service::new(Arc::clone(node), Arc::new(NoopObserver), ids, options);
+    let callbacks: Arc<dyn ReplicationCallbacks> = service.clone();
+    node.attach(Arc::downgrade(&callbacks));
+    service
+}
+
+impl SingleNode {
+    /// An empty machine that leads from the start.
+    pub fn new() -> Arc<Self> {
+        let leadership = Leadership { leader_id: Some(NODE_ID), term: 1, serving_here: true };
+        Arc::new(Self {
+            started: Instant::now(),
+            started_wall_ms: AtomicU64::new(START_WALL_MS),
+            level: AtomicU16::new(LEVEL),
+            machine: Mutex::new(Machine::new()),
+            callbacks: OnceLock::new(),
+            leadership: watch::Sender::new(leadership),
+        })
+    }
+
+    /// Sets the service that receives events. Call it once, before the first proposal.
+    pub fn attach(&self, callbacks: Weak<dyn ReplicationCallbacks>) {
+        let _ = self.callbacks.set(callbacks);
+    }
+
+    /// Moves the wall clock and no lease time, as an outage of the cluster does.
+    pub fn advance_wall_clock(&self, ms: u64) {
+        self.started_wall_ms.fetch_add(ms, Ordering::Relaxed);
+    }
+
+    /// Writes entries at an older feature level, as a cluster with an older member does.
+    pub fn pin_level(&self, level: u16) {
+        self.level.store(level, Ordering::Relaxed);
+    }
+
+    /// Simulates a change of leadership.
+    pub fn set_leadership(&self, leadership: Leadership) {
+        self.leadership.send_replace(leadership);
+    }
+
+    /// Applies a command at once. Events are reported while the state is locked, which keeps their
+    /// order.
+    pub fn apply(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let mut machine = self.machine();
+        let at = self.lease_now();
+        let wall_ms = self.wall_ms();
+        let level = self.level.load(Ordering::Relaxed);
+        let entry = Entry { level, wall_ms, commands: vec![(at, command)] };
+        let applied = machine
+            .apply(&entry)
+            .map_err(|_| ProposeError::NotDone("the machine does not know its own level"))?;
+        if let Some(callbacks) = self.callbacks.get().and_then(Weak::upgrade) {
+            callbacks.applied(applied.events, &applied.outcomes);
+        }
+        let outcome = applied.outcomes.into_iter().next();
+        outcome.ok_or(ProposeError::Unknown("no outcome"))
+    }
+
+    fn machine(&self) -> MutexGuard<'_, Machine> {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Replicator for SingleNode {
+    fn writes_level(&self, level: u16) -> bool {
+        level <= self.level.load(Ordering::Relaxed)
+    }
+
+    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.read_barrier().await?;
+        self.apply(command)
+    }
+
+    fn propose_detached(&self, command: Command) {
+        if self.leadership.borrow().serving_here {
+            let _ = self.apply(command);
+        }
+    }
+
+    async fn read_barrier(&self) -> Result<(), ProposeError> {
+        let leadership = *self.leadership.borrow();
+        if leadership.serving_here {
+            Ok(())
+        } else {
+            Err(ProposeError::NotLeader(leadership.leader_id))
+        }
+    }
+
+    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
+        let here = to == Some(NODE_ID);
+        Ok(if here { TransferResult::To(NODE_ID) } else { TransferResult::NoSuchVoter })
+    }
+
+    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
+        let state = format!("{:?}", self.machine().totals()).into_bytes();
+        let bytes = state.len() as u64;
+        let read_at = move |buffer: &mut [u8], offset: u64| {
+            let rest = usize::try_from(offset)
+                .ok()
+                .and_then(|at| state.get(at..at + buffer.len()))
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
+            buffer.copy_from_slice(rest);
+            Ok(())
+        };
+        Ok(Backup { applied_index, bytes, read_at: Box::new(read_at) })
+    }
+
+    fn rows_to_back_up(&self) -> u64 {
+        0
+    }
+
+    async fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> Result<Result<(), MembershipError>, ProposeError> {
+        // Returns one refusal of each kind, so that surfaces can be tested with them.
+        Ok(match change {
+            MemberChange::Add(_) | MemberChange::Move(_) | MemberChange::Promote(NODE_ID) => Ok(()),
+            MemberChange::Promote(node_id) | MemberChange::Replace { new: node_id, .. } => {
+                Err(MembershipError::Behind { node_id, entries: Some(7) })
+            }
+            MemberChange::Remove { force: true, .. } => Err(MembershipError::Busy),
+            MemberChange::Remove { .. } => Err(MembershipError::TooFew { left: 0 }),
+        })
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.subscribe()
+    }
+
+    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
+        read(&self.machine())
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.started_wall_ms.load(Ordering::Relaxed).saturating_add(self.lease_now().0 / 1000)
+    }
+
+    fn lease_now(&self) -> LeaseTime {
+        let micros = self.started.elapsed().as_micros();
+        LeaseTime(u64::try_from(micros).unwrap_or(u64::MAX))
+    }
+
+    async fn forward(
+        &self,
+        _: NodeId,
+        _: Option<String>,
+        _: RpcRequest,
+    ) -> Result<RpcResponse, ForwardError> {
+        Err(ForwardError::NotSent("there is no other node".to_owned()))
+    }
+
+    fn status(&self) -> ClusterStatus {
+        let leadership = *self.leadership.borrow();
+        ClusterStatus {
+            cluster_id: Some(1),
+            node_id: NODE_ID,
+            leader_id: leadership.leader_id,
+            term: leadership.term,
+            members: vec![MemberStatus {
+                id: NODE_ID,
+                api_address: "127.0.0.1:7400".to_owned(),
+                peer_address: "127.0.0.1:7401".to_owned(),
+                voter: true,
+                instance_id: 1,
+                lag_entries: Some(0),
+            }],
+            quorum_age: Some(Duration::ZERO),
+            ..ClusterStatus::default()
+        }
+    }
+
+    fn staleness(&self) -> Option<Duration> {
+        self.leadership.borrow().serving_here.then_some(Duration::ZERO)
+    }
+}

@@ -1,0 +1,95 @@
+//! Short words for outcomes, rejections and ends of leases, the same in the API, metrics, audit log
+//! and traces. They are fixed texts, so nothing that a client sent can get into a log.
+
+use oarlock_core::outcome::{EndReason, Outcome, Rejection};
+
+/// The outcome of a command; for a rejection its reason.
+pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
+    match outcome {
+        Outcome::Done | Outcome::DetachedSome => "done",
+        Outcome::Granted(_) | Outcome::GrantedMany(_) => "granted",
+        Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_) => "queued",
+        Outcome::Renewed(_) => "renewed",
+        Outcome::Released(_) => "released",
+        Outcome::ForceReleased(_) => "force-released",
+        Outcome::SessionOpened(_) => "session-opened",
+        Outcome::SessionRenewed(_) => "session-renewed",
+        Outcome::SessionClosed { .. } => "session-closed",
+        Outcome::HolderRenewed(_) => "holder-renewed",
+        Outcome::HolderReleased { .. } => "holder-released",
+        Outcome::ValueSet(_) => "value-set",
+        Outcome::ValueDeleted { .. } => "value-deleted",
+        Outcome::RecordPut(_) => "record-put",
+        Outcome::Transacted(_) => "transacted",
+        Outcome::Rejected(reason) => rejection(reason),
+    }
+}
+
+/// Why the core rejected a command.
+pub fn rejection(rejection: &Rejection) -> &'static str {
+    match rejection {
+        Rejection::LockHeld(_) => "lock-held",
+        Rejection::QueueFull { .. } => "queue-full",
+        Rejection::HoldersFull { .. } => "holders-full",
+        Rejection::LeasesFull { .. } => "leases-full",
+        Rejection::SessionsFull { .. } => "sessions-full",
+        Rejection::SessionLeasesFull { .. } => "session-leases-full",
+        Rejection::AnswersFull { .. } => "answers-full",
+        Rejection::RequestIdReused => "request-id-reused",
+        Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
+            lease_end(EndReason::WaitTimeout)
+        }
+        Rejection::LeaseGone(ended) if ended.how == EndReason::Superseded => "superseded",
+        Rejection::LeaseGone(_) => "lease-gone",
+        Rejection::LeaseUnknown => "lease-unknown",
+        Rejection::LeaseWaiting => "lease-waiting",
+        Rejection::SessionGone { .. } => "session-gone",
+        Rejection::SessionUnknown => "session-unknown",
+        Rejection::TokensExhausted => "tokens-exhausted",
+        Rejection::PermitLimitDiffers { .. } => "permit-limit-differs",
+        Rejection::LeaseOfOtherLock => "lease-of-another-lock",
+        Rejection::ClaimsInvalid => "claims-invalid",
+        Rejection::GrantShared => "grant-shared",
+        Rejection::Deadlock(_) => "deadlock",
+        Rejection::ValuesFull { .. } => "values-full",
+        Rejection::RecordChanged { .. } => "record-changed",
+        Rejection::RecordsFull { .. } => "records-full",
+        Rejection::Unexpected { .. } => "unexpected",
+        Rejection::TransactInvalid => "transact-invalid",
+        Rejection::PayloadsFull { .. } => "payloads-full",
+        Rejection::OverQuota { .. } => "over-quota",
+        Rejection::Frozen(_) => "frozen",
+        Rejection::Superseded { .. } => "superseded",
+        Rejection::FreezesFull { .. } => "freezes-full",
+        Rejection::TtlNeeded => "ttl-needed",
+        Rejection::TickTaken { run, .. } if run.has_failed() => "tick-failed",
+        Rejection::TickTaken { .. } => "tick-done",
+        Rejection::HolderUnknown => "holder-unknown",
+        Rejection::NotHeld(_) => "not-held",
+        Rejection::HeldInOtherMode { .. } => "held-in-other-mode",
+        Rejection::MetadataFull { .. } => "metadata-full",
+    }
+}
+
+/// How a lease ended.
+pub fn lease_end(reason: EndReason) -> &'static str {
+    lease_end_with_sentence(reason).0
+}
+
+/// How a lease ended, as a word for programs and as a sentence for people.
+pub fn lease_end_with_sentence(reason: EndReason) -> (&'static str, &'static str) {
+    match reason {
+        EndReason::Released => ("released", "it was released"),
+        EndReason::Expired => ("expired", "its time ran out"),
+        EndReason::Forced => ("forced", "it was force-released"),
+        EndReason::SessionClosed => ("session-closed", "its session was closed"),
+        EndReason::SessionExpired => {
+            ("session-expired", "its session was not renewed within its TTL")
+        }
+        EndReason::WaitTimeout => ("wait-timeout", "its wait timed out before it was granted"),
+        EndReason::Abandoned => ("abandoned", "its connection was gone for longer than grace_ms"),
+        EndReason::HandedOver => ("handed-over", "its holder handed the lock over"),
+        EndReason::Overwritten => ("overwritten", "another client overwrote it"),
+        EndReason::Superseded => ("superseded", "a newer build took its place in the queue"),
+    }
+}

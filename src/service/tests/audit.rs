@@ -1,0 +1,143 @@
+//! The calls that a node reports to the audit log, with the credential of the caller.
+
+use super::*;
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
+use crate::auth::credential::Quotas;
+use crate::auth::permission::{Action, Permission, Scope};
+use crate::gateway::tokens::NewCredential;
+use crate::telemetry::observer::CallEnd;
+
+type AuditLines = Arc<Mutex<Vec<String>>>;
+
+/// Collects one line for each call: identity, action, locks and result.
+fn record_audit<R: Replicator>(service: &Service<R>) -> AuditLines {
+    let lines_seen = AuditLines::default();
+    let reported = Arc::clone(&lines_seen);
+    service.on_call(Box::new(move |called| {
+        let end = match called.end {
+            CallEnd::Answered(reply) => match &reply.body {
+                ResponseBody::Outcome(Outcome::Granted(_)) => "granted".to_owned(),
+                ResponseBody::Outcome(Outcome::Rejected(_)) => "rejected".to_owned(),
+                _ => "answered".to_owned(),
+            },
+            CallEnd::Failed(error) => error.to_string(),
+            CallEnd::Abandoned => "unheard".to_owned(),
+        };
+        let locks: Vec<&str> = called.locks.iter().map(LockName::as_str).collect();
+        let line = format!("{} {} [{}] {end}", called.identity, called.action, locks.join(" "));
+        reported.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+    }));
+    lines_seen
+}
+
+fn taken(lines_seen: &AuditLines) -> Vec<String> {
+    std::mem::take(&mut *lines_seen.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+fn new_credential(name: &str, rights: Vec<Permission>) -> NewCredential {
+    let quotas = Quotas::default();
+    NewCredential { name: name.to_owned(), certificate: false, rights, ttl_ms: None, quotas }
+}
+
+/// Creates the administrator. Returns its id and its access token.
+async fn first_of<R: Replicator>(service: &Service<R>) -> (String, String) {
+    let nobody = Caller::default();
+    let created = service
+        .create_credential(
+            &RequestContext::new(nobody.clone()),
+            new_credential("root", Permission::all()),
+            true,
+        )
+        .await;
+    let (id, key) = created.expect("an answer").expect("made");
+    (id, key.expect("a key").to_text())
+}
+
+fn known<R: Replicator>(service: &Service<R>, token_text: &str) -> Caller {
+    service.identify(PresentedCredential::Token(token_text), format_args!("a test")).expect("known")
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_changes_something_is_told_with_who_asked_and_renewals_are_not() {
+    let (_solo, service) = leader();
+    let lines_seen = record_audit(&service);
+    service.call(take_any(1), REQUEST_DEADLINE).await.expect("open to anybody");
+    assert_eq!(taken(&lines_seen), [] as [&str; 0], "nobody is asked who they are");
+    service.call(RpcRequest::Propose(release(1)), REQUEST_DEADLINE).await.expect("released");
+
+    let (id, key) = first_of(&service).await;
+    assert_eq!(taken(&lines_seen), [format!("anonymous create-token {id} [] answered")]);
+    let root = known(&service, &key);
+    let call = async |call| service.call_as(&RequestContext::new(root.clone()), call).await;
+    call(take_any(2)).await.expect("granted");
+    call(RpcRequest::Propose(Command::Renew { lease_id: LeaseId(2) })).await.expect("renewed");
+    call(RpcRequest::Read(Query::Lease(LeaseId(2)))).await.expect("read");
+    call(take_any(3)).await.expect("told");
+    call(RpcRequest::Propose(release(2))).await.expect("released");
+    let secret = service.revoke_credential(&RequestContext::new(root.clone()), &key).await;
+    assert_eq!(secret, Ok(Ok(false)), "the word itself is no id");
+    let by = format!("root/{id}");
+    assert_eq!(
+        taken(&lines_seen),
+        [
+            format!("{by} acquire [deploy] granted"),
+            format!("{by} acquire [deploy] rejected"),
+            format!("{by} release [] answered"),
+            format!("{by} revoke-token [] answered"),
+        ]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_is_denied_or_hangs_up_is_told_of_too() {
+    let (_solo, service) = leader();
+    let (root_id, key) = first_of(&service).await;
+    let root = known(&service, &key);
+    let narrow = vec!["acquire:ci/".parse().expect("a right")];
+    let (id, key) = service
+        .create_credential(&RequestContext::new(root.clone()), new_credential("ci", narrow), false)
+        .await
+        .expect("an answer")
+        .expect("made");
+    let ci = known(&service, &key.expect("a key").to_text());
+    let lines_seen = record_audit(&service);
+    let denied = |asked: &str, why: &str| {
+        let lines = taken(&lines_seen);
+        let begins = format!("ci/{id} {asked} ");
+        let fits = lines.len() == 1 && lines[0].starts_with(&begins) && lines[0].contains(why);
+        assert!(fits, "{asked}: {lines:?}");
+    };
+    service.call_as(&RequestContext::new(ci.clone()), take_any(1)).await.expect_err("no right");
+    denied("acquire", "lacks the right acquire over `deploy`");
+    let read = || crate::rpc::typed::lock(name(), 1);
+    service.send(&RequestContext::new(ci.clone()), read()).await.expect_err("no right");
+    denied("read", "lacks the right inspect");
+    service.read_stale(&ci, read()).await.expect_err("no right");
+    denied("read", "lacks the right inspect");
+    service.permit(&ci, Action::Force, Scope::Name("deploy")).expect_err("no right");
+    denied("force", "lacks the right force");
+    let verbs = [Action::Inspect, Action::Admin];
+    service.permit_one_of(&ci, &verbs, format_args!("GET /v1/x")).expect_err("no right");
+    denied("GET /v1/x", "lacks the right inspect");
+    let shown =
+        PresentedCredential::Token("oarkey1-0000000000000000-00000000000000000000000000000000");
+    service.identify(shown, format_args!("GET /v1/x")).expect_err("unknown");
+    assert!(taken(&lines_seen)[0].starts_with("an unknown token GET /v1/x [] "));
+    let nobody = Caller::default();
+    service.call_as(&RequestContext::new(nobody.clone()), take_any(1)).await.expect_err("nobody");
+    assert!(taken(&lines_seen)[0].starts_with("anonymous acquire [deploy] "));
+
+    service.call_as(&RequestContext::new(root.clone()), take_any(2)).await.expect("granted");
+    let waits = acquire(4, 60_000, None);
+    let request = RequestContext::new(root.clone());
+    let waiting = service.call_as(&request, waits);
+    assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_err(), "it waits");
+    let reported = taken(&lines_seen);
+    assert_eq!(reported.last(), Some(&format!("root/{root_id} acquire [deploy] unheard")));
+}
+
+/// An acquire of the usual lock without a wait.
+fn take_any(id: u128) -> RpcRequest {
+    acquire(id, 0, None)
+}

@@ -1,0 +1,148 @@
+//! Requests that are cancelled while their calls wait for a leader, or while the leader has them.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
+use oarlock_core::ids::Payload;
+
+use super::*;
+use crate::request::Cancellation;
+use crate::telemetry::observer::Observer;
+
+#[derive(Default)]
+struct UnreadGrants(AtomicUsize);
+
+impl Observer for UnreadGrants {
+    fn grant_unread(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn put(value: &str) -> Mutation {
+    let (owner, payload) = (Owner::new("me").expect("an owner"), payload(value));
+    Mutation::Put(Put { lease_id: LeaseId(7), owner, payload, ttl: NewTtl::Never })
+}
+
+fn payload(value: &str) -> Payload {
+    Payload::new(value.as_bytes()).expect("a payload")
+}
+
+fn step(expect: Precondition, change: Mutation) -> RpcRequest {
+    let steps = vec![TxnOp { name: name(), expect, change }];
+    RpcRequest::Propose(Command::Transact(Txn { steps, messages: Vec::new() }))
+}
+
+pub(super) fn is_held(node: &SingleNode) -> bool {
+    node.with_machine(|machine| machine.lock(&name(), 0, 0).holder_count > 0)
+}
+
+/// Makes a call without a leader, whose client hangs up before the next one leads.
+pub(super) async fn cancel_during_election(
+    node: &SingleNode,
+    service: &Service<SingleNode>,
+    call: RpcRequest,
+) -> Result<(), ServiceError> {
+    let cancellation = Cancellation::default();
+    let request = RequestContext::default().until(&cancellation);
+    node.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let (result, ()) = tokio::join!(service.call_as(&request, call), async {
+        sleep(Duration::from_millis(400)).await;
+        cancellation.cancel();
+        sleep(Duration::from_secs(1)).await;
+        node.set_leadership(serves(3));
+    });
+    result.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_left_before_an_election_ended_gets_no_lock() {
+    let (node, service) = leader();
+    for call in [
+        acquire(101, 0, None),
+        acquire(102, 0, Some(5)),
+        acquire(103, 60_000, None),
+        step(Precondition::Free, put("a")),
+        step(Precondition::Anything, put("a")),
+    ] {
+        let result = cancel_during_election(&node, &service, call).await;
+        assert_eq!(result, Err(ServiceError::NoLeader));
+        assert!(!is_held(&node));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_given_back_after_its_client_left_unless_a_later_holder_could_lose_it() {
+    let (node, service) = leader();
+    let delete = |expect| step(expect, Mutation::Release);
+    granted(&service, acquire(101, 0, None)).await;
+    cancel_during_election(&node, &service, RpcRequest::Propose(release(101)))
+        .await
+        .expect("released");
+    assert!(!is_held(&node));
+    submit(&service, step(Precondition::Free, put("a"))).await.expect("an outcome");
+    let result = cancel_during_election(&node, &service, delete(Precondition::Anything)).await;
+    assert_eq!(result, Err(ServiceError::NoLeader));
+    cancel_during_election(&node, &service, delete(Precondition::Is(payload("b"))))
+        .await
+        .expect("an outcome");
+    assert!(is_held(&node), "it belongs to another client now");
+    cancel_during_election(&node, &service, delete(Precondition::Is(payload("a"))))
+        .await
+        .expect("an outcome");
+    assert!(!is_held(&node));
+}
+
+/// The leader grants a lock, and its answer is lost together with the client.
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_only_the_lost_answer_names_is_given_back_and_any_other_is_counted() {
+    for (call, is_released) in [
+        (acquire(101, 0, None), true),
+        (acquire(101, 0, Some(5)), false),
+        (step(Precondition::Free, put("a")), false),
+    ] {
+        let pair = follower_of(&[ForwardFailure::BrokenAfter]);
+        let unread = Arc::new(UnreadGrants::default());
+        let observer = Arc::clone(&unread);
+        let follower = Arc::clone(&pair.follower);
+        let local = Service::new(follower, observer, counting_ids(), Options::default());
+        let cancellation = Cancellation::default();
+        let request = RequestContext::default().until(&cancellation);
+        let (result, ()) = tokio::join!(local.call_as(&request, call), async {
+            cancellation.cancel();
+        });
+        assert_eq!(result.is_err_and(|error| error.is_not_done()), is_released);
+        assert_eq!(is_held(&pair.leader_node), !is_released);
+        assert_eq!(unread.0.load(Ordering::Relaxed), usize::from(!is_released));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_dropped_while_the_leader_has_it_is_counted() {
+    let pair = follower_of(&[ForwardFailure::Hangs]);
+    let unread = Arc::new(UnreadGrants::default());
+    let (follower, observer) = (Arc::clone(&pair.follower), Arc::clone(&unread));
+    let local = Service::new(follower, observer, counting_ids(), Options::default());
+    let request = RequestContext::default().until(&Cancellation::default());
+    let call = local.call_as(&request, acquire(101, 0, None));
+    let _given_up = tokio::time::timeout(Duration::from_millis(400), call).await;
+    assert_eq!(unread.0.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_for_a_lock_begins_behind_one_that_took_all_its_time() {
+    let (node, service) = leader();
+    let timeout = Duration::from_secs(2);
+    let mut request = RequestContext::default().within(timeout);
+    request.begin_series();
+    node.set_leadership(Leadership { leader_id: None, term: 2, serving_here: false });
+    let started = Instant::now();
+    for id in 101..110 {
+        let result = service.call_as(&request, acquire(id, 0, None)).await;
+        assert_eq!(result.map(drop), Err(ServiceError::NoLeader));
+    }
+    assert_eq!(started.elapsed(), timeout);
+    request.begin_series();
+    node.set_leadership(serves(3));
+    service.call_as(&request, acquire(101, 0, None)).await.expect("the next request");
+    assert!(is_held(&node));
+}

@@ -1,0 +1,102 @@
+//! Calls that need more than one command of the log, or more than one look at the state.
+
+use oarlock_core::ids::Token;
+use oarlock_core::query::recent_grants::HistoryScope;
+
+use super::*;
+
+/// A reader of the one lock, or the holder of a lock of its own.
+fn taken(id: u128, lock: &LockName, mode: Mode) -> Command {
+    let RpcRequest::Propose(Command::Acquire(mut acquire)) = acquire_for(60_000, id, 0, None)
+    else {
+        panic!("an acquire")
+    };
+    (acquire.name, acquire.mode) = (lock.clone(), mode);
+    Command::Acquire(acquire)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_force_release_of_all_ends_every_grant_that_was_there() {
+    let (node, service) = leader();
+    for id in 0..700 {
+        node.apply(taken(id, &name(), Mode::Shared)).expect("it is applied");
+    }
+    let reason = Reason::new("stuck").expect("a reason");
+    let force = |target, lock_delay| Command::ForceRelease {
+        name: name(),
+        target,
+        lock_delay,
+        reason: reason.clone(),
+    };
+    let outcome = submit(&service, RpcRequest::Propose(force(ForceTarget::All, None))).await;
+    let Ok(Outcome::ForceReleased(ended)) = outcome else { panic!("{outcome:?}") };
+    let tokens: Vec<Token> = ended.iter().filter_map(|ended| ended.token).collect();
+    assert_eq!(tokens, (1..=700).map(Token).collect::<Vec<_>>());
+    let inspect = || node.with_machine(|machine| machine.lock(&name(), 0, 0));
+    assert!(inspect().holder_count == 0 && inspect().closed_until.is_some());
+
+    let open = force(ForceTarget::Token(Token(700)), Some(LockDelay::NONE));
+    let opened = submit(&service, RpcRequest::Propose(open)).await;
+    assert_eq!(opened, Ok(Outcome::ForceReleased(vec![])));
+    assert_eq!(inspect().closed_until, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_question_that_looks_at_every_lock_lets_others_work_in_between() {
+    let (node, service) = leader();
+    let own = |id: u128| LockName::new(&format!("own/{id}")).expect("a name");
+    for id in 0..40_000 {
+        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("it is applied");
+    }
+    // Its grant is in the history from now on.
+    node.apply(release(0)).expect("it is applied");
+    let started = Instant::now();
+    let submit = async |query| {
+        let reply =
+            service.call(RpcRequest::Read(query), REQUEST_DEADLINE).await.expect("an answer");
+        reply.body
+    };
+    let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(39_000))).await else {
+        panic!("it is held")
+    };
+    assert_eq!(grant.name, own(38_999));
+    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+    let ResponseBody::Grant(Some(grant)) = submit(Query::Token(Token(1))).await else {
+        panic!("it is remembered")
+    };
+    assert_eq!((grant.name, grant.end.is_some()), (own(0), true));
+
+    let started = Instant::now();
+    let page = Query::Locks { prefix: "own/".to_owned(), after: None, limit: 1_000 };
+    let ResponseBody::Locks(page) = submit(page).await else { panic!("a page") };
+    assert_eq!(
+        (page.locks.len(), page.next.as_ref()),
+        (1_000, page.locks.last().map(|it| &it.name))
+    );
+    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_newest_grants_of_many_locks_are_bounded_and_let_others_work_in_between() {
+    let (node, service) = leader();
+    let own = |id: u128| LockName::new(&format!("own/{}", id % 3)).expect("a name");
+    for id in 0..10_300 {
+        node.apply(taken(id, &own(id), Mode::Exclusive)).expect("it is applied");
+        node.apply(release(id)).expect("it is applied");
+    }
+    let submit = async |asked: HistoryScope, after| {
+        let found = service.recent_grants(&Caller::default(), asked, after).await;
+        found.expect("an answer").0
+    };
+    let all = || HistoryScope::Prefix("own/".to_owned());
+    let started = Instant::now();
+    let found = submit(all(), 0).await;
+    assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
+    assert_eq!((found.grants.len(), found.more), (10_000, true));
+    assert_eq!(found.grants.first().map(|grant| grant.token), Some(Token(10_300)));
+    let since = submit(all(), found.next).await;
+    assert!(since.grants.len() < 1_000 && !since.more, "{}", since.grants.len());
+    assert_eq!(since.grants.first(), found.grants.first());
+    let one = submit(HistoryScope::Lock(own(1)), 0).await;
+    assert_eq!((one.grants.len(), one.more), (3_433, false));
+}

@@ -1,0 +1,287 @@
+//! Access control on a follower and its leader: the leader decides, and a node uses new credentials
+//! as soon as it has applied them.
+
+use std::sync::atomic::Ordering;
+
+use oarlock_core::command::RecordPrecondition;
+use oarlock_core::ids::{RecordKey, RecordValue};
+use oarlock_core::time::LeaseTime;
+
+use super::queued_failures::{Failure, ScriptedLeader};
+use super::*;
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
+use crate::auth::access_token::AccessToken;
+use crate::auth::credential::{Quotas, RECORDS};
+use crate::auth::permission::{Action, Permission, Scope};
+use crate::gateway::tokens::NewCredential;
+use crate::rpc::messages::{CredentialError, ScheduleError};
+use crate::schedule::scheduled_freeze::Schedule;
+
+pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredential {
+    NewCredential {
+        name: "one".to_owned(),
+        certificate: false,
+        rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
+        ttl_ms,
+        quotas: Quotas::default(),
+    }
+}
+
+/// Creates the administrator, and a token with those rights. Returns its id and its text.
+pub(super) async fn enable_auth<R: Replicator>(
+    service: &Service<R>,
+    rights: &[&str],
+) -> (Caller, String, String) {
+    let first = NewCredential { rights: Permission::all(), ..new_credential(&[], None) };
+    let created = service.create_credential(&RequestContext::default(), first, true).await;
+    let (_, key) = created.expect("an answer").expect("made");
+    let token_text = key.expect("a key").to_text();
+    let admin = service
+        .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
+        .expect("known");
+    let created = service
+        .create_credential(&RequestContext::new(admin.clone()), new_credential(rights, None), false)
+        .await;
+    let (id, key) = created.expect("an answer").expect("made");
+    (admin, id, key.expect("a key").to_text())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_decides_again_what_a_follower_let_in() {
+    let pair = follower_of(&[]);
+    let (admin, id, token_text) = enable_auth(&pair.leader, &["acquire:deploy"]).await;
+    // The follower has not applied any credential, and accepts every caller.
+    assert!(!pair.local.requires_credentials());
+    let rejected = submit(&pair.local, acquire(7, 0, None)).await;
+    assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
+    let by = |by: &str, call: RpcRequest| pair.leader.call_of_peer(Some(by.to_owned()), call);
+    assert!(by(&id, acquire(7, 0, None)).await.is_ok());
+    let other =
+        RpcRequest::Propose(Command::DeleteValue { name: LockName::new("x").expect("a name") });
+    let rejected = by(&id, other).await;
+    assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
+    let rejected = by("0123456789abcdef", acquire(8, 0, None)).await;
+    assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
+
+    let caller = pair
+        .leader
+        .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
+        .expect("known");
+    let revoked = pair.leader.revoke_credential(&RequestContext::new(admin.clone()), &id).await;
+    assert_eq!(revoked, Ok(Ok(true)));
+    let rejected = by(&id, RpcRequest::Propose(release(7))).await;
+    assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
+    // A caller that was accepted before is rejected too.
+    assert!(pair.leader.permit(&caller, Action::Acquire, Scope::Any).is_err());
+    assert_eq!(
+        pair.leader.revoke_credential(&RequestContext::new(admin.clone()), &id).await,
+        Ok(Ok(false))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_member_gets_a_right_that_it_does_not_know() {
+    let (replicator, service) = ScriptedLeader::new(vec![]);
+    replicator.level.store(4, Ordering::Relaxed);
+    let (admin, ..) = enable_auth(&service, &["acquire"]).await;
+    let admin = RequestContext::new(admin);
+    let create = || service.create_credential(&admin, new_credential(&["backup"], None), false);
+    assert_eq!(create().await, Ok(Err(CredentialError::NotUpgraded)));
+    replicator.level.store(5, Ordering::Relaxed);
+    assert!(matches!(create().await, Ok(Ok(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_forwarded_carries_the_name_of_its_caller() {
+    let pair = follower_of(&[]);
+    let (_, id, token_text) = enable_auth(&pair.leader, &["acquire"]).await;
+    // The follower applies the same log.
+    for (key, record) in pair.leader_node.with_machine(|machine| {
+        let all = machine.cluster_records("auth/");
+        all.map(|(key, it)| (key.clone(), it.value.clone())).collect::<Vec<_>>()
+    }) {
+        let expected = RecordPrecondition::Anything;
+        pair.follower.local.set_leadership(serves(1));
+        let put = Command::PutRecord { key, value: Some(record), expected };
+        pair.follower.local.propose(put).await.expect("applied");
+    }
+    pair.follower.local.set_leadership(leads(2, 1));
+    pair.local.access.credentials.detect_snapshot();
+    let caller = pair
+        .local
+        .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
+        .expect("known there as well");
+    assert_eq!(caller.name(), "one");
+    let call = acquire(7, 0, None);
+    let reply = pair
+        .local
+        .call_as(&RequestContext::new(caller.clone()), call)
+        .await
+        .expect("let in by both");
+    assert!(matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_))), "{reply:?}");
+    let by = pair.follower.by.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    assert_eq!(by, [Some(id)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_credential_ends_by_the_lease_clock_at_both_ends() {
+    let (node, service) = leader();
+    let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
+    let created = service
+        .create_credential(
+            &RequestContext::new(admin.clone()),
+            new_credential(&["acquire"], Some(60_000)),
+            false,
+        )
+        .await;
+    let (id, key) = created.expect("an answer").expect("made");
+    let token_text = key.expect("a key").to_text();
+    assert!(
+        service.identify(PresentedCredential::Token(&token_text), format_args!("a test")).is_ok()
+    );
+    assert!(node.lease_now() < LeaseTime(60_000_000));
+    sleep(Duration::from_secs(61)).await;
+    assert!(
+        service.identify(PresentedCredential::Token(&token_text), format_args!("a test")).is_err()
+    );
+    let rejected = service.call_of_peer(Some(id), acquire(7, 0, None)).await;
+    assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_two_revocations_at_once_one_finds_the_last_administrator() {
+    let slow = || Some(Failure::Delayed(Duration::from_secs(1)));
+    let (_replicator, service) =
+        ScriptedLeader::new(vec![None, None, slow(), slow(), slow(), slow()]);
+    let (admin, other, token_text) = enable_auth(&service, &["admin"]).await;
+    let first = service.credentials().into_iter().find(|(it, _)| it.id != other).expect("there").0;
+    let another = service
+        .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
+        .expect("known");
+    let [admin, another] = [admin, another].map(RequestContext::new);
+    let (one, two) = tokio::join!(
+        service.revoke_credential(&admin, &other),
+        service.revoke_credential(&another, &first.id),
+    );
+    let done = [&one, &two].into_iter().filter(|it| **it == Ok(Ok(true))).count();
+    assert_eq!(done, 1, "{one:?} {two:?}");
+    assert!([one, two].contains(&Ok(Err(CredentialError::LastAdmin))));
+    assert!(service.requires_credentials());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_asks_again_who_calls() {
+    let (node, service) = leader();
+    node.set_leadership(Leadership::default());
+    let call = start(&service, acquire(7, 0, None));
+    settle().await;
+    let key = RecordKey::new(&format!("{RECORDS}0123456789abcdef")).expect("a key");
+    let value = Some(RecordValue::new(b"of a newer version").expect("a value"));
+    let expected = RecordPrecondition::Absent;
+    node.apply(Command::PutRecord { key, value, expected }).expect("applied");
+    node.set_leadership(serves(3));
+    let rejected = call.await.expect("no panic");
+    assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_of_the_configuration_opens_when_no_other_does_and_every_use_is_told() {
+    let pair = follower_of(&[]);
+    let (_admin, _, _) = enable_auth(&pair.leader, &["inspect"]).await;
+    let spare = AccessToken::new(1, 77);
+    let shown = spare.to_text();
+    let open =
+        || pair.leader.identify(PresentedCredential::Token(&shown), format_args!("GET /v1/tokens"));
+    assert!(open().is_err(), "it is configured nowhere");
+    let lines_seen = Arc::new(Mutex::new(Vec::new()));
+    let reported = Arc::clone(&lines_seen);
+    pair.leader.on_break_glass(Box::new(move |asked| {
+        reported.lock().unwrap_or_else(PoisonError::into_inner).push(asked.to_owned());
+    }));
+    assert!(pair.leader.set_break_glass(Some(spare.hash())));
+    assert!(!pair.leader.set_break_glass(Some(spare.hash())), "that is no change");
+    let caller = open().expect("no other way is left");
+    assert_eq!(caller.name(), "break-glass");
+    for verb in Action::ALL {
+        pair.leader.permit(&caller, verb, Scope::Any).expect("all rights");
+    }
+    let created = pair
+        .leader
+        .create_credential(
+            &RequestContext::new(caller.clone()),
+            new_credential(&["admin"], None),
+            false,
+        )
+        .await;
+    assert!(matches!(created, Ok(Ok(_))), "{created:?}");
+    assert_eq!(*lines_seen.lock().unwrap_or_else(PoisonError::into_inner), ["GET /v1/tokens"]);
+
+    // The leader trusts a member, but not with commands that only the cluster itself proposes.
+    let by = |call| pair.leader.call_of_peer(Some("break-glass".to_owned()), call);
+    assert!(by(acquire(9, 0, None)).await.is_ok());
+    let rejected = by(RpcRequest::Propose(Command::Advance)).await;
+    assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
+
+    assert!(pair.leader.set_break_glass(None));
+    assert!(open().is_err(), "and it is over with the setting");
+    assert!(pair.leader.permit(&caller, Action::Admin, Scope::Any).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
+    let (node, service) = leader();
+    let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
+    sleep(Duration::from_mins(10)).await;
+    let applied = || node.with_machine(Machine::now);
+    assert!(applied() < LeaseTime(60_000_000), "nothing runs out, and nothing is written");
+    let admin = RequestContext::new(admin);
+    let created = |ttl_ms| {
+        service.create_credential(&admin, new_credential(&["inspect"], Some(ttl_ms)), false)
+    };
+    let (_, key) = created(3_600_000).await.expect("an answer").expect("made");
+    let token_text = key.expect("a key").to_text();
+    let started = applied();
+    // A change of leaders loses the time since the last log entry.
+    sleep(Duration::from_mins(30)).await;
+    assert!(applied() >= started.plus_ms(28 * 60_000), "{:?}", applied());
+    // A follower knows only the time of the last log entry.
+    sleep(Duration::from_millis(30 * 60_000 + 100)).await;
+    assert!(applied() >= started.plus_ms(3_600_000), "{:?}", applied());
+    assert!(
+        service.identify(PresentedCredential::Token(&token_text), format_args!("a test")).is_err()
+    );
+    let over = applied();
+    sleep(Duration::from_mins(10)).await;
+    assert_eq!(applied(), over, "nothing is left to run out");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_without_force_leaves_plans_for_those_who_have_it() {
+    let (_solo, service) = leader();
+    let (admin, _, token_text) = enable_auth(&service, &["acquire"]).await;
+    let one = service
+        .identify(PresentedCredential::Token(&token_text), format_args!("a test"))
+        .expect("known");
+    let plan = async |caller: &Caller, number: u128| {
+        let every = "daily 12:00 to 13:00".to_owned();
+        let when = Schedule::Weekly { every, zone: "UTC".to_owned() };
+        let owner = Owner::new("me").expect("an owner");
+        let id = Some(RequestId(number));
+        let plan = service.new_plan(id, name(), owner, Metadata::default(), Vec::new(), when);
+        service
+            .plan_freeze(&RequestContext::new(caller.clone()), plan)
+            .await
+            .map(|created| created.map(drop))
+    };
+    let full = |limit| Ok(Err(ScheduleError::TooMany { limit }));
+    for number in 0..80 {
+        assert_eq!(plan(&one, number).await, Ok(Ok(())), "{number}");
+    }
+    assert_eq!(plan(&one, 80).await, full(80));
+    assert_eq!(plan(&one, 79).await, Ok(Ok(())), "a repeat makes no further plan");
+    for number in 80..100 {
+        assert_eq!(plan(&admin, number).await, Ok(Ok(())), "{number}");
+    }
+    assert_eq!(plan(&admin, 100).await, full(100));
+}

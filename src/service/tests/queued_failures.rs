@@ -1,0 +1,347 @@
+//! Calls that end or fail while their request stands in the queue of a lock.
+
+use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::task::{Context, Waker};
+
+use oarlock_core::command::LEVEL;
+use oarlock_core::limits::EXPIRIES_PER_ADVANCE_MAX;
+use oarlock_core::query::LeaseView;
+
+use super::*;
+
+type Hook = Box<dyn Fn(&Command) + Send + Sync>;
+
+/// A leader that rejects, delays or loses proposals as scripted, and applies the others.
+pub(super) struct ScriptedLeader {
+    node: Arc<SingleNode>,
+    /// One for each proposal; `None` applies it.
+    script: Mutex<VecDeque<Option<Failure>>>,
+    on_detached: Mutex<Option<Hook>>,
+    detached: Mutex<Vec<Command>>,
+    advances: Mutex<Advances>,
+    /// The level that all members know.
+    pub(super) level: AtomicU16,
+}
+
+/// The number of `Advance` proposals.
+#[derive(Default)]
+struct Advances {
+    all: usize,
+    under_way: usize,
+    most_under_way: usize,
+}
+
+pub(super) enum Failure {
+    Fails(ProposeError),
+    Hangs,
+    /// Applies the proposal and answers after this time.
+    Late(Duration),
+    /// Applies the proposal after this time.
+    Delayed(Duration),
+}
+
+impl ScriptedLeader {
+    pub(super) fn new(script: Vec<Option<Failure>>) -> (Arc<Self>, Arc<Service<Self>>) {
+        Self::with(script, Options::default())
+    }
+
+    fn with(script: Vec<Option<Failure>>, options: Options) -> (Arc<Self>, Arc<Service<Self>>) {
+        let (replicator, service) = Self::without_expiry(script, options);
+        let expiring = Arc::clone(&service);
+        tokio::spawn(async move { expiring.expire().await });
+        (replicator, service)
+    }
+
+    /// A service without a task that expires leases.
+    fn without_expiry(
+        script: Vec<Option<Failure>>,
+        options: Options,
+    ) -> (Arc<Self>, Arc<Service<Self>>) {
+        let replicator = Arc::new(Self {
+            node: SingleNode::new(),
+            script: Mutex::new(script.into()),
+            on_detached: Mutex::default(),
+            detached: Mutex::default(),
+            advances: Mutex::default(),
+            level: AtomicU16::new(LEVEL),
+        });
+        let local = Arc::clone(&replicator);
+        let service = Service::new(local, Arc::new(NoopObserver), counting_ids(), options);
+        let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
+        let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
+        replicator.node.attach(upcalls);
+        (replicator, service)
+    }
+
+    fn next(&self) -> Option<Failure> {
+        self.script.lock().unwrap_or_else(PoisonError::into_inner).pop_front().flatten()
+    }
+
+    fn advances(&self) -> MutexGuard<'_, Advances> {
+        self.advances.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Proposes an `Advance` once all other ready tasks have run.
+    async fn advance(&self) -> Result<Outcome, ProposeError> {
+        {
+            let mut advances = self.advances();
+            advances.all += 1;
+            advances.under_way += 1;
+            advances.most_under_way = advances.most_under_way.max(advances.under_way);
+        }
+        tokio::task::yield_now().await;
+        self.advances().under_way -= 1;
+        self.node.propose(Command::Advance).await
+    }
+
+    /// The scripted result of the next proposal.
+    pub(super) fn then(&self, failure: Failure) {
+        self.script.lock().unwrap_or_else(PoisonError::into_inner).push_back(Some(failure));
+    }
+
+    fn detached(&self) -> Vec<Command> {
+        self.detached.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Replicator for ScriptedLeader {
+    fn writes_level(&self, level: u16) -> bool {
+        level <= self.level.load(Ordering::Relaxed)
+    }
+
+    async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        if matches!(command, Command::Advance) {
+            return self.advance().await;
+        }
+        match self.next() {
+            None => self.node.propose(command).await,
+            Some(Failure::Fails(error)) => Err(error),
+            Some(Failure::Hangs) => std::future::pending().await,
+            Some(Failure::Delayed(time)) => {
+                sleep(time).await;
+                self.node.propose(command).await
+            }
+            Some(Failure::Late(time)) => {
+                let outcome = self.node.propose(command).await;
+                sleep(time).await;
+                outcome
+            }
+        }
+    }
+
+    fn propose_detached(&self, command: Command) {
+        self.detached.lock().unwrap_or_else(PoisonError::into_inner).push(command.clone());
+        if let Some(upon) = &*self.on_detached.lock().unwrap_or_else(PoisonError::into_inner) {
+            upon(&command);
+        }
+        self.node.propose_detached(command);
+    }
+
+    async fn read_barrier(&self) -> Result<(), ProposeError> {
+        self.node.read_barrier().await
+    }
+
+    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
+        self.node.transfer_leader(to).await
+    }
+
+    async fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> Result<Result<(), MembershipError>, ProposeError> {
+        self.node.change_members(change).await
+    }
+
+    async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
+        self.node.backup(applied_index).await
+    }
+
+    fn rows_to_back_up(&self) -> u64 {
+        self.node.rows_to_back_up()
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.node.leadership()
+    }
+
+    fn with_machine<T>(&self, inspect: impl FnOnce(&Machine) -> T) -> T {
+        self.node.with_machine(inspect)
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.node.wall_ms()
+    }
+
+    fn lease_now(&self) -> LeaseTime {
+        self.node.lease_now()
+    }
+
+    async fn forward(
+        &self,
+        _to: NodeId,
+        _by: Option<String>,
+        _call: RpcRequest,
+    ) -> Result<RpcResponse, ForwardError> {
+        Err(ForwardError::NotSent("it leads itself".to_owned()))
+    }
+
+    fn status(&self) -> ClusterStatus {
+        self.node.status()
+    }
+
+    fn staleness(&self) -> Option<Duration> {
+        None
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_stands_in_the_queue_is_never_answered_as_not_done() {
+    let rejected = Failure::Fails(ProposeError::NotDone("too many commands wait"));
+    // The holder, the waiter, its repeat, and the attach of the repeat, which is rejected.
+    let (replicator, service) = ScriptedLeader::new(vec![None, None, None, Some(rejected)]);
+    granted(&service, acquire(101, 0, None)).await;
+    let _first = start(&service, acquire(102, 60_000, Some(7)));
+    settle().await;
+    let retry = service.leader.serve_as(None, &acquire(103, 60_000, Some(7))).await;
+    assert!(matches!(retry, Err(ServiceError::Unknown(_))), "{retry:?}");
+    assert_eq!(queue_length(&replicator.node), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_that_finds_no_seat_denies_nothing_that_stands() {
+    let options = Options { waiting_calls_max: 2, ..Options::default() };
+    let (replicator, service) = ScriptedLeader::with(vec![], options);
+    granted(&service, acquire(101, 0, None)).await;
+    let first = start(&service, acquire(102, 60_000, Some(7)));
+    settle().await;
+    first.abort();
+    settle().await;
+    let _other = start(&service, acquire(103, 60_000, None));
+    settle().await;
+    // The repeat has the last place until it learns its first lease id. Then that place is free for
+    // it.
+    let retry = start(&service, acquire(104, 60_000, Some(7)));
+    settle().await;
+    assert!(!retry.is_finished(), "its own seat is free by then");
+    let late = service.leader.serve_as(None, &acquire(105, 60_000, Some(7))).await;
+    assert!(matches!(late, Err(ServiceError::Overloaded(_))), "{late:?}");
+    assert_eq!(queue_length(&replicator.node), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_detach_has_not_the_last_word_over_a_new_connection() {
+    let (replicator, service) = ScriptedLeader::new(vec![]);
+    granted(&service, acquire(101, 0, None)).await;
+    let first = start(&service, acquire(102, 60_000, Some(7)));
+    settle().await;
+    // Another connection registers just when the end of the first one is reported.
+    let again = Arc::clone(&service);
+    let again: Hook = Box::new(move |command| {
+        if matches!(command, Command::Detach { .. }) {
+            let service = Arc::clone(&again);
+            let retry = async move { submit(&service, acquire(103, 60_000, Some(7))).await };
+            let mut retry = Box::pin(retry);
+            let polled = retry.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            assert!(polled.is_pending(), "it waits");
+            std::mem::forget(retry);
+        }
+    });
+    *replicator.on_detached.lock().expect("no panic") = Some(again);
+    first.abort();
+    settle().await;
+    let lease_id = LeaseId(102);
+    let said = [Command::Detach { lease_id }, Command::Attach { lease_id }];
+    assert_eq!(replicator.detached(), said);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(queue_length(&replicator.node), 1, "it was attached last");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_dropped_in_flight_leaves_the_grace_running() {
+    // The holder, the waiter, its repeat, and the attach of the repeat, which is never answered.
+    let (replicator, service) = ScriptedLeader::new(vec![None, None, None, Some(Failure::Hangs)]);
+    granted(&service, acquire(101, 0, None)).await;
+    let first = start(&service, acquire(102, 60_000, Some(7)));
+    settle().await;
+    first.abort();
+    sleep(Duration::from_millis(1_500)).await;
+    let retry = start(&service, acquire(103, 60_000, Some(7)));
+    settle().await;
+    retry.abort();
+    sleep(Duration::from_millis(3_600)).await;
+    assert_eq!(queue_length(&replicator.node), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_leader_a_long_wait_is_no_reason_to_hang() {
+    let pair = follower_of(&[]);
+    pair.follower.local.set_leadership(Leadership::default());
+    let started = Instant::now();
+    let result = submit(&pair.local, acquire(101, 600_000, None)).await;
+    assert_eq!(result, Err(ServiceError::NoLeader));
+    assert_eq!(started.elapsed().as_secs(), REQUEST_DEADLINE.as_secs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_by_the_node_itself_does_not_prolong_the_wait() {
+    let pair = follower_of(&[]);
+    granted(&pair.local, acquire(101, 0, None)).await;
+    let started = Instant::now();
+    let waiter = start(&pair.local, acquire(102, 5_000, Some(7)));
+    sleep(Duration::from_secs(3)).await;
+    pair.follower.local.set_leadership(leads(3, 2));
+    match waiter.await.expect("no panic") {
+        Ok(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
+            assert_eq!(ended.how, EndReason::WaitTimeout);
+        }
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(started.elapsed().as_secs(), 5);
+    assert_eq!(pair.follower.sent().last().map(|(to, _)| *to), Some(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_that_comes_too_late_is_over_in_the_log_before_anybody_is_told() {
+    let late = Failure::Late(Duration::from_mins(2));
+    let (replicator, service) =
+        ScriptedLeader::without_expiry(vec![Some(late)], Options::default());
+    let reply = service.leader.serve_as(None, &acquire(101, 0, None)).await.expect("answered");
+    let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = reply.body else {
+        panic!("{reply:?}");
+    };
+    assert_eq!(ended.how, EndReason::Expired);
+    let known = replicator.node.with_machine(|machine| machine.lease(ended.lease_id));
+    assert_eq!(known, LeaseView::Ended(ended));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_answers_that_come_too_late_wait_for_one_end_after_the_other() {
+    let count = EXPIRIES_PER_ADVANCE_MAX + 36;
+    let late = || Some(Failure::Late(Duration::from_secs(1)));
+    let script = (0..count).map(|_| late()).collect();
+    let (replicator, service) = ScriptedLeader::without_expiry(script, Options::default());
+    let acquire_own = |id: usize| {
+        // The lease has ended when the call is answered, which is within the deadline.
+        let RpcRequest::Propose(Command::Acquire(mut acquire)) =
+            acquire_for(100, id as u128, 0, None)
+        else {
+            panic!("an acquire")
+        };
+        acquire.name = LockName::new(&format!("own/{id}")).expect("a name");
+        start(&service, RpcRequest::Propose(Command::Acquire(acquire)))
+    };
+    let calls: Vec<_> = (1..=count).map(acquire_own).collect();
+    for call in calls {
+        let result = call.await.expect("no panic");
+        let over = matches!(&result, Ok(Outcome::Rejected(Rejection::LeaseGone(ended)))
+            if ended.how == EndReason::Expired);
+        assert!(over, "{result:?}");
+    }
+    let advances = replicator.advances();
+    assert_eq!(
+        (advances.all, advances.most_under_way),
+        (2, 1),
+        "as many ends as fit into one each"
+    );
+}
