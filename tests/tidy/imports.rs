@@ -18,7 +18,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_tls::", "tls"),
     ("oarlock_observe::", "observe"),
     ("oarlock_raft::", "raft"),
-    ("oarlock_protocols::", "surfaces"),
+    ("oarlock_protocols::", "protocols"),
     ("oarlock_node::", "node"),
     ("oarlock_bench::", "bench"),
     ("oarlock_jepsen::", "jepsen"),

@@ -20,7 +20,7 @@ struct Ban {
 // `solo` replaces `raft`, including its clock, for a node without a cluster.
 const CLOCKS: &[&str] = &[
     "src/raft/clock.rs",
-    "src/service/solo.rs",
+    "src/service/single_node.rs",
     "src/storage/",
     "src/client/",
     "src/node/config/",
@@ -32,8 +32,8 @@ const CLOCKS: &[&str] = &[
 /// `CLOCKS`, plus the modules that compute timeouts from tokio's clock, which tests can pause.
 const TIMERS: &[&str] = &[
     "src/raft/clock.rs",
-    "src/service/solo.rs",
-    "src/service/called/",
+    "src/service/single_node.rs",
+    "src/service/gateway/",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
     "src/storage/",
@@ -44,7 +44,7 @@ const TIMERS: &[&str] = &[
     "src/observe/",
 ];
 
-const RANDOMNESS: &[&str] = &["src/raft/birth.rs", "src/client/", "src/cli/", "src/bench/"];
+const RANDOMNESS: &[&str] = &["src/raft/startup/bootstrap.rs", "src/client/", "src/cli/", "src/bench/"];
 
 const FILES: &[&str] = &[
     "src/storage/",
@@ -56,7 +56,7 @@ const FILES: &[&str] = &[
     // A resource that checks fencing tokens stores them itself; it has no oarlock node.
     "src/client/fence/file.rs",
     // The system's time zone database and its version are read from files.
-    "src/service/plans/zone.rs",
+    "src/service/schedule/zone.rs",
 ];
 
 const PRINTERS: &[&str] = &["src/main.rs", "src/cli/", "src/bench/"];
@@ -86,7 +86,7 @@ const BANS: &[Ban] = &[
     Ban { word: "openraft", banned_in: SRC, except: &["src/raft/", "src/storage/"], instead: "go through the port in `service/replicator.rs`" },
     Ban { word: "sled", banned_in: SRC, except: &["src/storage/"], instead: "go through the port in `service/replicator.rs`" },
     Ban { word: "bincode", banned_in: SRC, except: &["src/storage/codec.rs"], instead: "use `storage/codec.rs`" },
-    Ban { word: "opentelemetry", banned_in: SRC, except: &["src/service/traces/"], instead: "open a span of `traces`, which can be told nothing secret" },
+    Ban { word: "opentelemetry", banned_in: SRC, except: &["src/service/telemetry/traces/"], instead: "open a span of `traces`, which can be told nothing secret" },
     Ban { word: "oarlock_jepsen", banned_in: SRC, except: &["src/cli/"], instead: "the proof looks at the product from outside; only `oarlock prove` carries it" },
     Ban { word: "HashMap", banned_in: CORE, except: &[], instead: "use `BTreeMap`: hash order differs between nodes" },
     Ban { word: "HashSet", banned_in: CORE, except: &[], instead: "use `BTreeSet`: hash order differs between nodes" },
@@ -97,14 +97,14 @@ const BANS: &[Ban] = &[
 
 #[test]
 fn protocols_do_not_import_each_other() {
-    passes(mixed_surfaces(&rust()));
-    let surface = |text| {
+    passes(mixed_protocols(&rust()));
+    let protocol = |text| {
         let other = File::new("src/protocols/redis/mod.rs", "");
-        mixed_surfaces(&[File::new("src/protocols/http/a/b.rs", text), other])
+        mixed_protocols(&[File::new("src/protocols/http/a/b.rs", text), other])
     };
-    fails(surface("use crate::redis::x;\n"), "imports another surface, `redis`");
-    fails(surface("use super::super::super::redis::x;\n"), "imports another surface, `redis`");
-    passes(surface("use crate::net::x;\nuse crate::http::y;\n// crate::redis\n"));
+    fails(protocol("use crate::redis::x;\n"), "imports another protocol, `redis`");
+    fails(protocol("use super::super::super::redis::x;\n"), "imports another protocol, `redis`");
+    passes(protocol("use crate::net::x;\nuse crate::http::y;\n// crate::redis\n"));
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn stale_prefixes(files: &[File]) -> Vec<String> {
     stale.map(|prefix| format!("BANS: no file matches `{prefix}`")).collect()
 }
 
-fn mixed_surfaces(files: &[File]) -> Vec<String> {
-    let is_surface = |name: &str| {
+fn mixed_protocols(files: &[File]) -> Vec<String> {
+    let is_protocol = |name: &str| {
         let dir = format!("src/protocols/{name}/");
         name != "net" && files.iter().any(|file| file.path.starts_with(&dir))
     };
@@ -144,12 +144,12 @@ fn mixed_surfaces(files: &[File]) -> Vec<String> {
     for file in files.iter().filter(|file| file.path.starts_with("src/protocols/")) {
         let own = file.module();
         for target in imports(&file.code(), &own) {
-            if let ([_, surface, ..], [top, other, ..]) = (&own[..], &target[..])
+            if let ([_, protocol, ..], [top, other, ..]) = (&own[..], &target[..])
                 && top == "protocols"
-                && other != surface
-                && is_surface(other)
+                && other != protocol
+                && is_protocol(other)
             {
-                violations.push(format!("{}: imports another surface, `{other}`", file.path));
+                violations.push(format!("{}: imports another protocol, `{other}`", file.path));
             }
         }
     }
