@@ -60,7 +60,7 @@ fuzz-api examples="500" seed="1":
 # Ten million names take 20 minutes.
 # Acquire and release `count` distinct locks, and check that memory and disk usage stay flat.
 names count="10000000":
-    OARLOCK_NAMES={{count}} cargo test --release --locked --test it names_that_were_used_once -- --nocapture
+    OARLOCK_NAMES={{count}} cargo test --release --locked --test it released_names_leak -- --nocapture
 
 # Fuzz each decoder with `runs` inputs.
 fuzz runs="100000" seed="1":
@@ -137,7 +137,7 @@ hold rounds="300" seed="1":
 
 # Let Rust and Python clients compete for one lock over faulty links.
 holders seconds="300":
-    OARLOCK_HOLDERS_SECONDS={{seconds}} cargo test --locked --test it of_12_rust_and_12_python -- --nocapture
+    OARLOCK_HOLDERS_SECONDS={{seconds}} cargo test --locked --test it rust_and_python_holders -- --nocapture
 
 # Run the client conformance suite with ten seeds, for the given drivers or for all.
 conformance *drivers:
@@ -192,4 +192,4 @@ otel:
 # condition. Needs root, and promtool from the prometheus package.
 # Run a cluster through a year of operational incidents in `minutes` minutes.
 year minutes="60":
-    OARLOCK_YEAR_MINUTES={{minutes}} cargo test --locked --test it a_year_has_no_error -- --nocapture
+    OARLOCK_YEAR_MINUTES={{minutes}} cargo test --locked --test it simulated_year -- --nocapture

@@ -1,5 +1,5 @@
-//! What clients see of a healthy cluster: all nodes answer, waiters get their lock, and repeats are
-//! safe.
+//! Basic behaviour of the HTTP API: any node serves requests, waiters are granted the lock, retries
+//! are deduplicated, and requests fail cleanly without a quorum.
 
 mod holders;
 mod links;
@@ -13,7 +13,7 @@ use crate::support::http::{ask, send_only};
 const LONG: Duration = Duration::from_secs(40);
 
 #[test]
-fn every_node_answers_and_a_waiter_gets_the_lock_when_it_is_released() {
+fn any_node_serves_requests_and_release_grants_waiter() {
     let cluster = Cluster::shared();
     let first = cluster.acquire("waited-for", r#"{"owner":"one","ttl_ms":60000}"#);
     assert_eq!(first.status, 200);
@@ -53,7 +53,7 @@ fn every_node_answers_and_a_waiter_gets_the_lock_when_it_is_released() {
 }
 
 #[test]
-fn of_a_thousand_acquires_at_once_exactly_one_holds() {
+fn concurrent_acquires_grant_exactly_one_lease() {
     let cluster = Cluster::shared();
     let (threads, each) = (50, 20);
     let start = Barrier::new(threads);
@@ -79,7 +79,7 @@ fn of_a_thousand_acquires_at_once_exactly_one_holds() {
 }
 
 #[test]
-fn a_request_repeated_after_every_kind_of_cut_has_one_token() {
+fn retried_acquire_returns_same_lease_after_disconnect_and_failover() {
     let mut cluster = Cluster::start();
     let id = "7f2c1d8e-0b1a-4c7d-9e55-1a2b3c4d5e6f";
     let body = format!(r#"{{"owner":"me","ttl_ms":600000,"request_id":"{id}"}}"#);
@@ -87,7 +87,7 @@ fn a_request_repeated_after_every_kind_of_cut_has_one_token() {
     drop(send_only(cluster.api(1), "POST", "/v1/locks/once", &body).expect("sent"));
     let first = cluster.acquire("once", &body);
     assert_eq!(first.status, 200);
-    // The client repeats the request at every node, and after the leader was killed.
+    // The client retries at every node, and again after the leader is killed.
     for id in 1..=3 {
         let again = ask(cluster.api(id), "POST", "/v1/locks/once", &body, LONG).expect("an answer");
         assert_eq!((again.status, again.number("token")), (200, first.number("token")));
@@ -103,7 +103,7 @@ fn a_request_repeated_after_every_kind_of_cut_has_one_token() {
 }
 
 #[test]
-fn a_client_that_goes_away_leaves_the_queue_after_its_grace() {
+fn disconnected_waiter_is_dequeued_after_grace() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("left", r#"{"owner":"one","ttl_ms":600000}"#);
     assert_eq!(held.status, 200);
@@ -119,7 +119,7 @@ fn a_client_that_goes_away_leaves_the_queue_after_its_grace() {
 }
 
 #[test]
-fn without_a_majority_every_call_ends_and_says_what_is_known() {
+fn requests_without_quorum_fail_with_their_outcome() {
     let mut cluster = Cluster::start();
     let held = cluster.acquire("before", r#"{"owner":"one","ttl_ms":600000}"#);
     assert_eq!(held.status, 200);

@@ -1,5 +1,10 @@
-//! Leaders are killed while clients hang up that have waited for as long as common libraries do. A client that left
-//! before its command could reach a leader holds nothing; each of the others that may hold a lock is in a log.
+//! Tests of clients that time out and disconnect during a failover or a process pause.
+//!
+//! Common client libraries give up sooner than an election may take. If the node still submitted
+//! such a request later, the lock would be held by a client that does not know about it. These
+//! tests check two rules. A client that disconnected before its command could reach a leader holds
+//! no lock. In any other case the outcome is ambiguous, and if the lock was granted, a node log
+//! identifies the lock or the client.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -12,21 +17,23 @@ use crate::support::cluster::{Cluster, PATIENCE, eventually, free_ports};
 use crate::support::http::ask;
 use crate::support::stop_guard::Stop;
 
-/// The time-outs of redsync, redis-rb and Jedis, in milliseconds.
+/// The timeouts of redsync, redis-rb and Jedis, in milliseconds.
 const PATIENCE_MS: [u64; 3] = [400, 1_000, 2_000];
-/// The pace of the long form. The short one kills as soon as enough clients work.
+/// Interval between kills when `OARLOCK_HANG_UPS` requests a long run. The default run kills the
+/// next leader as soon as the previous one has restarted.
 const KILL_EVERY: Duration = Duration::from_secs(10);
-/// Settings with which an election takes longer than most of these clients wait.
+/// Settings that make an election outlast the timeout of most clients.
 const SLOW_ELECTIONS: &str = "election_timeout_min_ms = 1500\nelection_timeout_max_ms = 2000\n";
-/// Pause of a client between two locks.
+/// Delay between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How a client asks for the lock of a name.
+/// Template of an acquire request in one protocol.
 struct Way {
-    /// What the native API puts before the name.
+    /// Prefix of the resulting lock name in the native API.
     prefix: &'static str,
     is_redis: bool,
-    /// The request, with `NAME` for the name.
+    /// HTTP method and path, empty for Redis. Here and in `body`, `NAME` is replaced by the lock
+    /// name.
     path: &'static str,
     body: &'static str,
 }
@@ -71,22 +78,22 @@ const WAYS: [Way; 7] = [
     },
 ];
 
-/// The addresses of a node.
+/// The HTTP and Redis addresses of a node.
 pub(crate) struct Addresses {
     api: String,
     pub(crate) redis: String,
 }
 
-/// A client that hung up without an answer.
+/// A client that timed out and disconnected without a response.
 struct Left {
     lock: String,
-    /// How the logs name the client.
+    /// The client's socket address, as it appears in node logs.
     address: String,
     asked_at: Instant,
     gone_at: Instant,
 }
 
-/// Asks for a lock, and waits for the answer. Returns a client that had to give up.
+/// Sends one acquire request. If it times out, disconnects and returns the details of the attempt.
 fn ask_once(way: &Way, node: &Addresses, name: &str, patience: Duration) -> Option<Left> {
     let request = if way.is_redis {
         way.body.replace("NAME", name)
@@ -102,7 +109,7 @@ fn ask_once(way: &Way, node: &Addresses, name: &str, patience: Duration) -> Opti
     stream.write_all(request.as_bytes()).ok()?;
     match stream.read(&mut [0; 1024]) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-        // An answer, or the node was killed.
+        // The node responded, or it was killed.
         Ok(_) | Err(_) => return None,
     }
     let gone_at = Instant::now();
@@ -110,7 +117,7 @@ fn ask_once(way: &Way, node: &Addresses, name: &str, patience: Duration) -> Opti
     Some(Left { lock: format!("{}{name}", way.prefix), address, asked_at, gone_at })
 }
 
-/// Takes one lock after the other, at changing nodes.
+/// Acquires a new lock in each round, rotating through the nodes, and records the timeouts.
 fn client(number: usize, nodes: &[Addresses], left: &Mutex<Vec<Left>>, stop: &AtomicBool) {
     let way = &WAYS[number % WAYS.len()];
     let patience = Duration::from_millis(PATIENCE_MS[number / WAYS.len()]);
@@ -125,7 +132,8 @@ fn client(number: usize, nodes: &[Addresses], left: &Mutex<Vec<Left>>, stop: &At
     }
 }
 
-/// Kills the leader. Returns a time in which no node could pass a command on to a leader.
+/// Kills the leader. Returns its id, and the start and end of an interval in which no node could
+/// forward a command to a leader.
 fn without_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
     let killed = cluster.leader(None);
     cluster.kill(killed);
@@ -147,7 +155,7 @@ fn without_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
     (killed, begins, ends)
 }
 
-/// A cluster that serves all protocols.
+/// Starts a cluster with all protocols enabled and slow elections.
 pub(crate) fn cluster_of_all() -> (Cluster, Vec<Addresses>) {
     let mut cluster = Cluster::configured(0, ALL);
     let mut nodes = Vec::new();
@@ -163,7 +171,7 @@ pub(crate) fn cluster_of_all() -> (Cluster, Vec<Addresses>) {
 }
 
 #[test]
-fn clients_that_gave_up_while_their_node_was_suspended_hold_nothing() {
+fn clients_that_time_out_at_paused_node_hold_no_lock() {
     let (cluster, nodes) = cluster_of_all();
     let follower = cluster.leader(None) % 3 + 1;
     let node = &nodes[follower as usize - 1];
@@ -173,7 +181,7 @@ fn clients_that_gave_up_while_their_node_was_suspended_hold_nothing() {
         WAYS.iter().filter_map(|way| ask_once(way, node, "first", patience)).collect();
     assert_eq!(left.len(), WAYS.len(), "a suspended node answers nobody");
     cluster.signal(follower, "-CONT");
-    // The node reads these after the requests that had waited.
+    // The node reads these requests after those that were buffered during the pause.
     for way in &WAYS {
         assert!(ask_once(way, node, "second", PATIENCE).is_none(), "it answers again");
     }
@@ -184,7 +192,7 @@ fn clients_that_gave_up_while_their_node_was_suspended_hold_nothing() {
 }
 
 #[test]
-fn clients_that_hang_up_while_leaders_are_killed_hold_nothing_that_no_log_names() {
+fn disconnects_during_failover_leave_no_unlogged_lock() {
     let kills = std::env::var("OARLOCK_HANG_UPS").ok().map(|it| it.parse().expect("a number"));
     let (mut cluster, nodes) = cluster_of_all();
     let (left, stop, mut gaps) = (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());

@@ -1,5 +1,8 @@
-//! Guards refuse a holder that was paused past its TTL: each test pauses a real writer right before it writes, gives
-//! its lock to another one, and wakes it up.
+//! Tests that fenced resources reject a holder that was paused for longer than its TTL.
+//!
+//! The typical test stops a real writer process just before it writes, lets its lease expire, and
+//! has a second holder write with a higher token. It then resumes the first writer, whose write
+//! must fail.
 
 mod databases;
 mod store;
@@ -20,7 +23,7 @@ use crate::support::requires::{BASH, CURL, FLOCK, lacks};
 
 const FENCED_WRITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/shell/fenced-write");
 
-/// Starts a program that stops itself before its first step, as a machine does that is suspended.
+/// Starts a command that is stopped with SIGSTOP before it runs, to simulate a suspended host.
 fn paused(line: &[String]) -> Child {
     let mut command = Command::new("sh");
     command.args(["-c", "kill -STOP $$; exec \"$0\" \"$@\""]).args(line);
@@ -38,15 +41,16 @@ fn run(line: &[String]) -> Output {
     command.args(&line[1..]).stdin(Stdio::null()).output().expect("it runs")
 }
 
-/// All that a program said.
+/// Returns standard output followed by standard error.
 fn said(output: &Output) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     text(&output.stdout) + &text(&output.stderr)
 }
 
-/// Two holders of a lock write with the command that `write` returns for a token. The first is paused
-/// before its second write, and wakes up after the second holder has written. Returns its refusal, and the token of
-/// the second holder.
+/// Runs the stale-writer scenario. `write` returns the command line that writes with a given token.
+///
+/// The first holder writes once and is paused before its second write. It resumes after the second
+/// holder has written. Returns the output of the rejected write and the second holder's token.
 fn refusal_of_a_woken_holder(write: impl Fn(u64) -> Vec<String>) -> (Output, u64) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let cluster = Cluster::shared();
@@ -73,7 +77,7 @@ fn words(line: &[&str]) -> Vec<String> {
     line.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// Serves on a free port for as long as the runtime lives. Returns the address.
+/// Serves `service` on a free port until the runtime is dropped, and returns the address.
 fn serve(runtime: &Runtime, service: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.set_nonblocking(true).expect("a socket for tokio");
@@ -86,7 +90,7 @@ fn serve(runtime: &Runtime, service: Router) -> String {
 }
 
 #[test]
-fn an_http_service_refuses_a_holder_that_was_paused() {
+fn http_fence_layer_rejects_paused_holder() {
     if lacks(&[CURL]) {
         return;
     }
@@ -104,7 +108,7 @@ fn an_http_service_refuses_a_holder_that_was_paused() {
 }
 
 #[test]
-fn a_script_that_asks_right_before_it_writes_learns_that_its_token_is_stale() {
+fn fence_command_reports_stale_token() {
     let cluster = Cluster::shared();
     let endpoint = cluster.api(1).to_owned();
     let ask = |token: &str| {
@@ -134,18 +138,19 @@ fn a_script_that_asks_right_before_it_writes_learns_that_its_token_is_stale() {
     }
 }
 
-/// The command that writes its own token to a file or an object.
+/// Returns a command line that writes `by TOKEN` to a file or an object.
 fn fenced_write(target: &str, token: &str) -> Vec<String> {
     words(&["bash", "-c", "echo \"by $2\" | \"$0\" \"$@\"", FENCED_WRITE, target, token])
 }
 
-/// The command that shows a token before it reads.
+/// Returns a command line that records a token at the target without changing its content. A holder
+/// does this before it reads.
 fn claim(target: &str, token: &str) -> Vec<String> {
     words(&["bash", FENCED_WRITE, "--claim", target, token])
 }
 
-/// Token 4 belongs to a holder that was paused before its write. The next one has claimed the target with 5, and has
-/// only read since.
+/// Asserts that token 4 is rejected after the next holder has claimed the target with token 5, even
+/// though that holder has not written yet.
 fn refuses_the_former_holder_after_a_claim(target: &str) {
     for late in [fenced_write(target, "4"), claim(target, "4")] {
         let refused = run(&late);
@@ -155,7 +160,7 @@ fn refuses_the_former_holder_after_a_claim(target: &str) {
 }
 
 #[test]
-fn a_claim_shows_the_token_and_keeps_the_file() {
+fn file_claim_records_token_and_keeps_content() {
     if lacks(&[BASH, FLOCK]) {
         return;
     }
@@ -172,7 +177,7 @@ fn a_claim_shows_the_token_and_keeps_the_file() {
 }
 
 #[test]
-fn a_file_keeps_the_text_of_the_newest_holder() {
+fn fenced_file_rejects_paused_holder() {
     if lacks(&[BASH, FLOCK]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! Clients that know one address, with the load balancer that `cluster/haproxy.cfg` describes before the nodes.
+//! Tests single-address clients behind HAProxy, configured with the shipped `cluster/haproxy.cfg`.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, eventually, free_ports};
 use crate::support::http::ask;
 use crate::support::requires::{HAPROXY, lacks};
 
-/// A running balancer. Dropping it kills it.
+/// An HAProxy process, which is killed on drop.
 struct Balancer(Child);
 
 impl Drop for Balancer {
@@ -18,7 +18,7 @@ impl Drop for Balancer {
     }
 }
 
-/// Starts the balancer as the file describes it, with the ports of this cluster.
+/// Starts HAProxy with the shipped configuration, substituting the addresses of this cluster.
 fn balance(cluster: &Cluster, port: u16) -> Balancer {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
     let mut text = fs::read_to_string(shipped).expect("a configuration");
@@ -28,7 +28,7 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
         text = text.replace(&documented, &node.api);
     }
     text = text.replace("bind :7400", &format!("bind 127.0.0.1:{port}"));
-    // This cluster has no port for clients of Redis.
+    // Omit the Redis section, because this cluster has no Redis listener.
     let end = text.find("# Clients of Redis.").expect("a second part");
     let config = cluster.dir.path().join("haproxy.cfg");
     fs::write(&config, &text[..end]).expect("written");
@@ -38,7 +38,7 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
 }
 
 #[test]
-fn behind_a_balancer_clients_with_one_address_keep_their_locks_while_each_node_dies() {
+fn clients_behind_load_balancer_keep_locks_when_node_dies() {
     if lacks(&[HAPROXY]) {
         return;
     }
@@ -56,7 +56,8 @@ fn behind_a_balancer_clients_with_one_address_keep_their_locks_while_each_node_d
         let held: Vec<String> = systems.iter().map(take).collect();
         cluster.kill(id);
         for (system, held) in systems.iter().zip(&held) {
-            // No call fails for want of a node, and no lock is lost.
+            // The release must succeed at the first attempt although a node is down, and the lock
+            // must still be held.
             assert_eq!(
                 system.release(&address, held),
                 Some(()),

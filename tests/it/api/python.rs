@@ -1,4 +1,4 @@
-//! Runs the tests of the Python client against clusters of the program that was just built.
+//! Runs the test suite of the Python client against the binary under test.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::{fs, thread};
 use crate::support::requires::{PYTHON, SIGNALS, lacks};
 
 #[test]
-fn the_python_client_passes_its_tests() -> Result<(), &'static str> {
+fn python_client_test_suite_passes() -> Result<(), &'static str> {
     if lacks(&[PYTHON, SIGNALS]) {
         return Ok(());
     }
@@ -16,7 +16,7 @@ fn the_python_client_passes_its_tests() -> Result<(), &'static str> {
     let files = fs::read_dir(client.join("tests")).expect("its tests");
     let files = files.map(|file| file.expect("a file").file_name());
     let tests = files.filter(|name| name.to_string_lossy().starts_with("test_"));
-    // Most of them wait for a node or a deadline, so all files run at the same time.
+    // The tests mostly wait for nodes or timeouts, so run all files concurrently.
     let reports: Vec<(OsString, String)> = thread::scope(|scope| {
         let client = &client;
         let runs =
@@ -30,19 +30,20 @@ fn the_python_client_passes_its_tests() -> Result<(), &'static str> {
         summary.push(format!("{} failed:", file.display()));
         summary.extend(headlines(report).map(|line| format!("  {line:.200}")));
     }
-    // An error prints no backtrace, so the summary stays at the end of a log that is cut.
+    // Return an error instead of panicking. Without a backtrace, the summary stays at the end of
+    // the output, where it survives log truncation.
     eprintln!("{}", summary.join("\n"));
     if reports.is_empty() { Ok(()) } else { Err("tests of the Python client failed") }
 }
 
-/// The lines of a report of `unittest` that name a failed test or its exception, and the verdict.
+/// Extracts the failed test names, their exceptions and the final result from a `unittest` report.
 fn headlines(report: &str) -> impl Iterator<Item = &str> {
     let failures = report.split_once("\n======").map_or(report, |(_, failures)| failures);
     let starts_with_word = |line: &&str| line.starts_with(char::is_alphabetic);
     failures.lines().filter(starts_with_word).filter(|line| !line.starts_with("Traceback"))
 }
 
-/// Runs the tests of one file, and returns their report if one failed or was skipped.
+/// Runs one test file. Returns its report if a test failed or was skipped.
 fn failure(client: &Path, file: &OsStr) -> Option<String> {
     let mut tests = Command::new("python3");
     for (name, _) in std::env::vars_os() {

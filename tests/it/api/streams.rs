@@ -1,5 +1,5 @@
-//! Long-lived connections in a real cluster: a watch at a follower, a wait that reports its
-//! position, a hold that ends with its client's process, and a client that closes its sending side.
+//! Tests of long-lived HTTP connections: watches, waits that stream their queue position, holds
+//! that are tied to a connection, and half-closed connections.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -68,7 +68,7 @@ fn follower(cluster: &Cluster) -> (u64, u64) {
 }
 
 #[test]
-fn a_watch_at_a_follower_sees_a_grant_made_at_another_node() {
+fn watch_at_follower_sees_grant_at_leader() {
     if lacks(&[CURL]) {
         return;
     }
@@ -89,7 +89,7 @@ fn a_watch_at_a_follower_sees_a_grant_made_at_another_node() {
 }
 
 #[test]
-fn a_wait_over_events_at_a_follower_is_queued_then_granted() {
+fn streamed_wait_at_follower_is_queued_then_granted() {
     if lacks(&[CURL]) {
         return;
     }
@@ -112,7 +112,7 @@ fn a_wait_over_events_at_a_follower_is_queued_then_granted() {
 }
 
 #[test]
-fn a_hold_whose_client_is_killed_is_free_within_its_grace() {
+fn hold_of_killed_client_is_released_within_grace() {
     if lacks(&[CURL]) {
         return;
     }
@@ -124,7 +124,7 @@ fn a_hold_whose_client_is_killed_is_free_within_its_grace() {
     );
     let mut hold = Curl::start(&[&url]);
     hold.line("event: granted");
-    // This many pings take longer than one TTL, so the lease was renewed.
+    // Five pings take longer than one TTL, so the lease must have been renewed.
     (0..5).for_each(|_| drop(hold.line(": ping")));
     assert_eq!(cluster.insist("GET", "/v1/locks/streams/held", "").body["held"], true);
     hold.kill();
@@ -132,12 +132,12 @@ fn a_hold_whose_client_is_killed_is_free_within_its_grace() {
     eventually("the lock is free", || {
         (cluster.insist("GET", "/v1/locks/streams/held", "").body["held"] == false).then_some(())
     });
-    // The grace, 200 ms (P4), and a margin for a busy machine.
+    // Allow for the 3 s grace period, the 200 ms of guarantee P4, and a margin for a busy host.
     assert!(killed.elapsed() < Duration::from_secs(5), "{:?}", killed.elapsed());
 }
 
 #[test]
-fn a_client_that_closes_its_sending_side_is_answered_unless_it_is_queued() {
+fn half_closed_client_gets_response_unless_queued() {
     let cluster = Cluster::shared();
     let (leader, follower) = follower(&cluster);
     for (node, name) in [(leader, "streams/leader"), (follower, "streams/follower")] {
@@ -145,7 +145,8 @@ fn a_client_that_closes_its_sending_side_is_answered_unless_it_is_queued() {
         let ask = |body: &str| {
             ask_and_hang_up(cluster.api(node), "POST", &path, body, Duration::from_mins(1))
         };
-        // A node that had no processor for a moment takes these clients for gone.
+        // A node that was briefly starved of CPU treats a half-closed client as disconnected, so
+        // retry.
         let answer = |body: &str| {
             eventually("an answer", || ask(body).ok().filter(|answer| answer.status != 503))
         };

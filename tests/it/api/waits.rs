@@ -1,5 +1,5 @@
-//! Clients that wait: many tasks of one program, beside a suspended node, and `oarlock acquire` when a signal
-//! ends it.
+//! Tests of waiting clients: many tasks that share one client, requests while a node is paused, and
+//! `oarlock acquire` when it is interrupted by a signal.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};
@@ -33,8 +33,10 @@ fn signalled(child: Child, signal: &str) -> Output {
     child.wait_with_output().expect("it ends")
 }
 
-/// Takes the lock five times, and notes each token while it holds the lock. The first task holds it for longer than a wait on a
-/// shared connection lasts; some others give a wait up.
+/// Acquires the lock five times, and records the token at the start and end of each hold.
+///
+/// Task 0 sometimes holds the lock for longer than a wait may last on a multiplexed connection.
+/// Every fourth task also cancels a wait in each round.
 async fn take_turns(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
     let turn = || client.lock("waits/turns").ttl(10 * PATIENCE).wait(PATIENCE).acquire();
     for round in 0..5 {
@@ -52,9 +54,9 @@ async fn take_turns(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
 }
 
 #[test]
-fn tasks_of_one_program_take_turns_over_short_and_long_waits_and_leave_nothing() {
+fn tasks_sharing_a_client_exclude_each_other_and_leak_no_waiter() {
     let cluster = Cluster::shared();
-    // Each node in turn, so that followers forward the waits.
+    // Use each node as the only endpoint, so that waits are also forwarded by followers.
     for endpoint in endpoints(&cluster) {
         let client = Client::new(Options { endpoints: vec![endpoint], ..Options::default() });
         let tokens = Arc::<Mutex<Vec<u64>>>::default();
@@ -71,7 +73,7 @@ fn tasks_of_one_program_take_turns_over_short_and_long_waits_and_leave_nothing()
 }
 
 #[test]
-fn a_session_lives_while_an_acquire_waits_with_it() {
+fn waiting_acquire_keeps_its_session_alive() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("waits/session", r#"{"owner":"one","ttl_ms":3000}"#);
     assert_eq!(held.status, 200);
@@ -82,7 +84,7 @@ fn a_session_lives_while_an_acquire_waits_with_it() {
 }
 
 #[test]
-fn a_signal_takes_a_waiting_acquire_out_of_the_queue_at_once() {
+fn signal_dequeues_waiting_acquire_immediately() {
     if lacks(&[SIGNALS]) {
         return;
     }
@@ -90,7 +92,8 @@ fn a_signal_takes_a_waiting_acquire_out_of_the_queue_at_once() {
     let held = cluster.acquire("waits/busy", r#"{"owner":"one","ttl_ms":600000}"#);
     assert_eq!(held.status, 200);
     let length = || cluster.insist("GET", "/v1/locks/waits/busy", "").number("queue_length");
-    // Without the release by the signal, the place in the queue would outlive the test.
+    // With this grace period, the waiter would outlive the test unless the signal handler cancels
+    // it.
     let waits = ["--wait", "1h", "--grace", "5m"];
     for (signal, code, names) in [
         ("-INT", 130, ["waits/busy"].as_slice()),
@@ -110,7 +113,7 @@ fn a_signal_takes_a_waiting_acquire_out_of_the_queue_at_once() {
 }
 
 #[test]
-fn an_acquire_whose_outcome_is_unknown_prints_how_to_repeat_it() {
+fn acquire_with_unknown_outcome_prints_retry_arguments() {
     // This listener accepts connections and never replies.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("an address").to_string();
@@ -131,7 +134,7 @@ fn an_acquire_whose_outcome_is_unknown_prints_how_to_repeat_it() {
     }
 }
 
-/// A client that asks this node first.
+/// Creates a client that tries node `first` before the others.
 fn client_of(cluster: &Cluster, first: u64) -> Client {
     let mut endpoints = endpoints(cluster);
     endpoints.rotate_left(first as usize - 1);
@@ -139,7 +142,7 @@ fn client_of(cluster: &Cluster, first: u64) -> Client {
 }
 
 #[test]
-fn a_request_that_was_refused_takes_no_lock_when_a_suspended_node_continues() {
+fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
     let cluster = Cluster::start();
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
@@ -167,7 +170,7 @@ fn a_request_that_was_refused_takes_no_lock_when_a_suspended_node_continues() {
 }
 
 #[test]
-fn a_lease_is_renewed_past_suspended_nodes() {
+fn renew_succeeds_while_first_endpoint_is_paused() {
     let cluster = Cluster::start();
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;

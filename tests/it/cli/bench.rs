@@ -1,6 +1,5 @@
-//! `oarlock bench` against a cluster of real processes: each workload for a moment, its JSON
-//! report, its cleanup, and the arguments that it rejects. The figures are not judged, because
-//! machines may be slow.
+//! Tests `oarlock bench`: a short run of each workload, the JSON report, cleanup and argument
+//! validation. The measurements have no performance thresholds, because the host may be slow.
 
 use std::fs;
 use std::process::{Command, Output, Stdio};
@@ -48,7 +47,7 @@ fn sessions(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn every_workload_runs_tells_its_cost_and_leaves_nothing_behind() {
+fn every_workload_reports_measurements_and_cleans_up() {
     let cluster = Cluster::start();
     for (workload, kinds) in [
         ("pairs", &["acquire", "release"][..]),
@@ -59,8 +58,8 @@ fn every_workload_runs_tells_its_cost_and_leaves_nothing_behind() {
         ("failover", &["acquire", "release"]),
         ("names", &["acquire", "release"]),
     ] {
-        // The length is a number of operations: with this many, one client meets all kinds of the
-        // mixed workload on any machine.
+        // Limit the run by operation count, not by time. With 60 operations, at least one client
+        // performs every operation of the mixed workload, however slow the host is.
         let (report, progress) = report(&cluster, &["--workload", workload, "--operations", "60"]);
         assert_eq!((&report["workload"], &report["clients"]), (&workload.into(), &4.into()));
         assert_eq!(report["operations"], 60, "{report}");
@@ -85,7 +84,7 @@ fn every_workload_runs_tells_its_cost_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn live_locks_are_held_while_others_are_measured_and_given_back() {
+fn live_locks_are_held_during_run_and_released() {
     let cluster = Cluster::start();
     for in_sessions in [&[][..], &["--live-in-sessions"]] {
         let arguments = [&["--live", "2500", "--duration", "5s"], in_sessions].concat();
@@ -108,7 +107,7 @@ fn live_locks_are_held_while_others_are_measured_and_given_back() {
 }
 
 #[test]
-fn a_fixed_rate_is_kept_and_drawn() {
+fn fixed_rate_is_kept_and_plotted() {
     let cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let svg = out.path().join("latency.svg");
@@ -129,7 +128,7 @@ fn a_fixed_rate_is_kept_and_drawn() {
 }
 
 #[test]
-fn a_gap_shows_when_the_leader_dies_and_the_rest_is_cleaned_up() {
+fn failover_workload_reports_gap_and_cleans_up() {
     let mut cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let progress = out.path().join("progress");
@@ -157,7 +156,7 @@ fn a_gap_shows_when_the_leader_dies_and_the_rest_is_cleaned_up() {
 }
 
 #[test]
-fn an_interrupted_bench_reports_what_there_is_and_cleans_up() {
+fn interrupted_bench_reports_partial_results_and_cleans_up() {
     let cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let progress = out.path().join("progress");
@@ -177,7 +176,7 @@ fn an_interrupted_bench_reports_what_there_is_and_cleans_up() {
 }
 
 #[test]
-fn what_cannot_be_measured_is_refused_in_a_sentence() {
+fn invalid_bench_arguments_are_rejected() {
     let refused = |arguments: &[&str], code: i32, word: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.arg("bench").args(arguments).args(["--timeout", "1s"]);

@@ -1,4 +1,5 @@
-//! `--ci`: jobs of one pipeline replace each other, and jobs of different ones never do.
+//! Tests `--ci`: a newer job supersedes older jobs of the same pipeline, but never those of
+//! another.
 
 use std::process::{Command, Output, Stdio};
 
@@ -8,7 +9,8 @@ use crate::support::cluster::{Cluster, eventually};
 
 const LINK: &str = "https://gitlab.example/acme/shop/-/jobs/5";
 
-/// A command outside of any CI system, also if one runs these tests.
+/// Builds a command with a clean environment, so that it detects no CI system even if the tests run
+/// in one.
 fn person(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -25,7 +27,7 @@ fn job(cluster: &Cluster, branch: &str, number: u64, line: &str) -> Command {
     command
 }
 
-/// The exit code, and all that the command printed.
+/// Returns the exit code and the combined output.
 fn ended(output: std::io::Result<Output>) -> (i32, String) {
     let output = output.expect("it runs");
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
@@ -38,7 +40,7 @@ fn inspected(cluster: &Cluster, lock: &str) -> Value {
 }
 
 #[test]
-fn a_job_gives_build_link_and_reason_and_options_win() {
+fn job_sets_build_link_and_reason_unless_overridden() {
     let cluster = Cluster::shared();
     assert_eq!(ended(job(&cluster, "main", 41, "acquire ci/a --ci --ttl 10m").output()).0, 0);
     let lock = inspected(&cluster, "ci/a");
@@ -67,7 +69,7 @@ fn a_job_gives_build_link_and_reason_and_options_win() {
 }
 
 #[test]
-fn a_job_that_waits_is_skipped_for_a_newer_one() {
+fn waiting_job_is_superseded_by_newer_job() {
     let cluster = Cluster::shared();
     assert_eq!(ended(person(&cluster, "lock ci/queue --for 1h").output()).0, 0);
     let line = "run ci/queue --ci -- echo deployed";
@@ -83,7 +85,7 @@ fn a_job_that_waits_is_skipped_for_a_newer_one() {
 }
 
 #[test]
-fn numbers_count_only_within_a_pipeline() {
+fn build_numbers_are_compared_only_within_a_pipeline() {
     let cluster = Cluster::shared();
     let deploy = |branch, number, options: &str| {
         let line = format!("run ci/web --ci {options}-- echo deployed");

@@ -1,4 +1,4 @@
-//! The commands against a real cluster: exit codes, output for people and for scripts, help.
+//! Tests the basic CLI commands: exit codes, text and JSON output, and help.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -18,7 +18,7 @@ fn run_with(variables: &[(&str, &str)], arguments: &[&str]) -> Output {
     command.args(arguments).envs(variables.iter().copied()).output().expect("it runs")
 }
 
-/// Exit code, standard output and standard error.
+/// Returns the exit code, standard output and standard error.
 fn told(output: &Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
@@ -39,7 +39,7 @@ fn json(endpoints: &str, arguments: &[&str]) -> Value {
 }
 
 #[test]
-fn every_command_answers_people_scripts_and_exit_codes() {
+fn basic_commands_return_text_json_and_exit_codes() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     let lease = json(&to, &["acquire", "commands/prod", "--ttl", "10m", "--owner", "one"]);
@@ -66,7 +66,7 @@ fn every_command_answers_people_scripts_and_exit_codes() {
 }
 
 #[test]
-fn a_session_is_opened_used_shown_and_closed() {
+fn session_can_be_opened_renewed_shown_and_closed() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     let opened = json(&to, &["session", "open", "--owner", "me", "--ttl", "10m"]);
@@ -79,7 +79,7 @@ fn a_session_is_opened_used_shown_and_closed() {
 }
 
 #[test]
-fn several_locks_are_taken_together_and_one_is_handed_over() {
+fn multi_lock_acquire_is_atomic_and_hand_over_replaces_lease() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     let granted = json(
@@ -104,7 +104,7 @@ fn several_locks_are_taken_together_and_one_is_handed_over() {
 }
 
 #[test]
-fn a_command_that_can_never_succeed_ends_with_2_and_names_what_to_change() {
+fn failed_commands_suggest_a_fix_with_the_right_exit_code() {
     let cluster = Cluster::start();
     let to = endpoints(&cluster);
     let id = "6f1f64c0-3c4b-4f57-9d0a-5d8a3a1b2c3d";
@@ -131,7 +131,7 @@ fn a_command_that_can_never_succeed_ends_with_2_and_names_what_to_change() {
 }
 
 #[test]
-fn a_failure_is_a_problem_in_json_for_scripts_and_a_sentence_for_people() {
+fn failure_prints_json_problem_and_text_message() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     json(&to, &["acquire", "problems", "--ttl", "10m", "--owner", "one"]);
@@ -154,7 +154,7 @@ fn a_failure_is_a_problem_in_json_for_scripts_and_a_sentence_for_people() {
 }
 
 #[test]
-fn variables_of_clients_may_be_empty_quoted_or_wrong_where_no_cluster_is_asked() {
+fn client_variables_may_be_empty_quoted_or_unused() {
     let cluster = Cluster::shared();
     let api = cluster.api(1);
     for name in [
@@ -190,7 +190,7 @@ fn variables_of_clients_may_be_empty_quoted_or_wrong_where_no_cluster_is_asked()
 }
 
 #[test]
-fn a_missing_token_and_a_mismatch_of_tls_are_named() {
+fn missing_token_and_tls_mismatch_are_explained() {
     let mut cluster = Cluster::configured(0, "");
     let file = |name: &str| cluster.dir.path().join("pki").join(name).display().to_string();
     let (ca, certificate, key, dir) =
@@ -231,7 +231,7 @@ fn a_missing_token_and_a_mismatch_of_tls_are_named() {
 }
 
 #[test]
-fn a_closed_lock_and_the_lag_of_members_are_shown() {
+fn lock_delay_and_member_lag_are_shown() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     json(&to, &["acquire", "closed", "--ttl", "10m", "--owner", "one", "--metadata", "job=7"]);
@@ -249,7 +249,7 @@ fn a_closed_lock_and_the_lag_of_members_are_shown() {
 }
 
 #[test]
-fn status_asks_all_nodes_at_once_and_names_those_that_are_silent() {
+fn status_queries_nodes_concurrently_and_lists_unresponsive_ones() {
     let silent: Vec<TcpListener> =
         (0..8).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
     let address = |it: &TcpListener| it.local_addr().expect("an address").to_string();
@@ -257,12 +257,12 @@ fn status_asks_all_nodes_at_once_and_names_those_that_are_silent() {
     let began = Instant::now();
     let (code, _, why) = told(&run(&all.join(", "), &["status"]));
     assert!(code == Some(3) && all.iter().all(|it| why.contains(it)), "{why}");
-    // One request after the other would take longer, even on a fast machine.
+    // Querying the eight nodes sequentially would exceed this limit, even on a fast host.
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
 }
 
 #[test]
-fn watch_shows_the_time_of_the_users_time_zone() {
+fn watch_prints_local_time() {
     let cluster = Cluster::shared();
     text(&run(cluster.api(1), &["acquire", "watched-hours", "--ttl", "10m"]));
     let lock = json(cluster.api(1), &["inspect", "watched-hours"]);
@@ -281,7 +281,7 @@ fn watch_shows_the_time_of_the_users_time_zone() {
 }
 
 #[test]
-fn a_result_that_finds_no_room_is_an_error() {
+fn failed_write_to_stdout_is_an_error() {
     let full = File::options().write(true).open("/dev/full").expect("it takes nothing");
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.args(["acquire", "cli/full"]).env("OARLOCK_ENDPOINTS", endpoints(&Cluster::shared()));
@@ -291,7 +291,7 @@ fn a_result_that_finds_no_room_is_an_error() {
 }
 
 #[test]
-fn an_unreachable_cluster_is_an_error_within_the_deadline() {
+fn unreachable_cluster_fails_within_timeout() {
     // One endpoint accepts connections and never replies; the other one is closed.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -308,7 +308,7 @@ fn an_unreachable_cluster_is_an_error_within_the_deadline() {
 }
 
 #[test]
-fn help_names_every_command_and_exit_code() {
+fn help_lists_commands_and_exit_codes() {
     let help = text(&run("", &["--help"]));
     for word in [
         "dev",
@@ -332,7 +332,7 @@ fn help_names_every_command_and_exit_code() {
 }
 
 #[test]
-fn wrong_usage_is_a_problem_for_each_way_to_ask_for_json() {
+fn usage_error_is_json_for_every_form_of_output_flag() {
     for line in ["why -o json", "why -ojson", "-o=json why", "why --output json"] {
         let (code, problem, _) = told(&run("", &line.split(' ').collect::<Vec<_>>()));
         let problem: Value = serde_json::from_str(&problem).expect(line);

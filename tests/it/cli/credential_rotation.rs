@@ -1,4 +1,4 @@
-//! Credentials that are renewed while commands run.
+//! Tests the rotation of an access token while `oarlock run` holds or waits for a lock.
 
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};
@@ -15,14 +15,14 @@ fn oarlock(cluster: &Cluster, token: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// The answer to a command of the administrator.
+/// Runs a command as the administrator. Returns its JSON output, or `None` if it fails.
 fn answer(cluster: &Cluster, arguments: &[&str]) -> Option<Value> {
     let ran = oarlock(cluster, "admin", &[&["--output", "json"], arguments].concat()).output();
     let Output { status, stdout, .. } = ran.expect("it runs");
     status.success().then(|| serde_json::from_slice(&stdout).expect("JSON"))
 }
 
-/// Puts a new token for the jobs into their file, and returns its id.
+/// Creates an access token, writes it to the jobs' token file, and returns its id.
 fn renew(cluster: &Cluster, name: &str) -> String {
     let made = answer(cluster, &["tokens", "create", name, "--right", "acquire"]).expect("a token");
     let text = |field: &str| made[field].as_str().expect("a text").to_owned();
@@ -36,7 +36,7 @@ fn code(child: Child) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_renewed_token_keeps_the_lock_of_a_command_and_the_place_of_the_next_one() {
+fn token_rotation_keeps_lock_and_queue_position() {
     let cluster = Cluster::start();
     let at = |name: &str| cluster.dir.path().join(name);
     fs::write(at("admin"), "").expect("written");

@@ -1,4 +1,4 @@
-//! A team's day on the command line: deploy, freeze, an urgent fix, a newer build.
+//! Tests deployment workflows on the command line: freezes, overrides, build ordering and drains.
 
 use std::process::{Command, Output};
 use std::time::{Duration, SystemTime};
@@ -18,7 +18,7 @@ impl Team {
         command.output().expect("it runs")
     }
 
-    /// Runs a command that ends with this code, and returns all that it said.
+    /// Runs a command, asserts its exit code, and returns its combined output.
     fn says(&self, code: i32, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
@@ -28,7 +28,7 @@ impl Team {
 }
 
 #[test]
-fn a_freeze_keeps_deployments_out_until_it_is_lifted() {
+fn freeze_blocks_deployments_until_lifted() {
     let team = Team { cluster: Cluster::start() };
     team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--reason", "version 1.4"]);
     let held = team.says(1, &["acquire", "prod/api"]);
@@ -56,7 +56,7 @@ fn a_freeze_keeps_deployments_out_until_it_is_lifted() {
 }
 
 #[test]
-fn an_older_build_never_follows_a_newer_one() {
+fn older_build_is_rejected_after_newer_build() {
     let team = Team { cluster: Cluster::start() };
     team.says(0, &["run", "web", "--build", "12", "--", "true"]);
     let old = ["run", "web", "--build", "11", "--", "echo", "deployed"];
@@ -68,7 +68,7 @@ fn an_older_build_never_follows_a_newer_one() {
 }
 
 #[test]
-fn a_planned_freeze_begins_at_its_time_and_ends_with_its_plan() {
+fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
     let team = Team { cluster: Cluster::start() };
     let at = |seconds| {
         let at = SystemTime::now() + Duration::from_secs(seconds);
@@ -97,7 +97,7 @@ fn a_planned_freeze_begins_at_its_time_and_ends_with_its_plan() {
 }
 
 #[test]
-fn a_lock_is_kept_after_a_failure_if_that_was_asked_for() {
+fn on_failure_keep_retains_lock() {
     let team = Team { cluster: Cluster::start() };
     let fail = ["run", "prod/web", "--on-failure", "keep", "--", "sh", "-c"];
     assert!(team.says(0, &[&fail[..], &["exit 0"]].concat()).is_empty());
@@ -130,7 +130,7 @@ fn a_lock_is_kept_after_a_failure_if_that_was_asked_for() {
 }
 
 #[test]
-fn a_command_gives_way_to_the_next_client() {
+fn give_way_yields_lock_to_waiter() {
     let team = Team { cluster: Cluster::start() };
     let (held, next) = std::thread::scope(|scope| {
         let held = scope.spawn(|| {
@@ -150,7 +150,7 @@ fn a_command_gives_way_to_the_next_client() {
 }
 
 #[test]
-fn a_migration_runs_once_nobody_holds_a_frozen_lock() {
+fn drain_waits_until_frozen_locks_are_released() {
     let team = Team { cluster: Cluster::start() };
     team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
     let program = env!("CARGO_BIN_EXE_oarlock");
@@ -162,7 +162,7 @@ fn a_migration_runs_once_nobody_holds_a_frozen_lock() {
 }
 
 #[test]
-fn a_migration_waits_for_the_lock_of_a_lost_holder() {
+fn drain_is_blocked_by_lock_delay_of_expired_holder() {
     let team = Team { cluster: Cluster::start() };
     team.says(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
     let closed = || team.says(0, &["inspect", "prod/api"]).contains("closed for").then_some(());
@@ -173,7 +173,7 @@ fn a_migration_waits_for_the_lock_of_a_lost_holder() {
 }
 
 #[test]
-fn a_command_may_run_for_most_of_the_longest_hold() {
+fn max_hold_terminates_only_long_command() {
     let team = Team { cluster: Cluster::start() };
     let held = ["run", "web", "--max-hold", "6s", "--"];
     assert_eq!(team.says(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");

@@ -1,4 +1,4 @@
-//! `oarlock dev` and the commands that it suggests.
+//! Tests `oarlock dev` and the commands that it suggests.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
@@ -16,7 +16,7 @@ struct Dev {
     child: Child,
     port: u16,
     pids: Vec<u32>,
-    /// The shell commands that it suggests.
+    /// The example shell commands that `oarlock dev` printed at startup.
     suggested: Vec<String>,
 }
 
@@ -33,7 +33,8 @@ fn oarlock() -> Command {
     command
 }
 
-/// A base port for which all ports are free and below the kernel's ephemeral ports. No two calls return the same.
+/// Returns a base port below the kernel's ephemeral range, with all derived ports free. Each call
+/// returns a different one.
 fn free_base() -> u16 {
     static TRIED: AtomicU16 = AtomicU16::new(0);
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -49,7 +50,8 @@ fn start_dev() -> Dev {
     let port = free_base();
     let mut child = oarlock()
         .args(["dev", "--port-base", &port.to_string()])
-        // Variables for a single node, as the image has them, do not reach the three.
+        // The container image sets such variables for a single node. The three nodes must not
+        // inherit them.
         .envs([("OARLOCK_DATA_DIR", "/dev/null/data"), ("OARLOCK_NODE_ID", "7")])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -74,12 +76,12 @@ fn start_dev() -> Dev {
 }
 
 fn runs(pid: u32) -> bool {
-    // A zombie has ended, but its parent has not waited for it yet.
+    // A zombie has exited, but its parent has not reaped it yet.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 #[test]
-fn dev_ends_with_the_reason_when_a_node_cannot_start() {
+fn dev_exits_with_reason_when_node_cannot_start() {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("node2"), "no directory").expect("a file");
     let port = free_base().to_string();
@@ -92,7 +94,7 @@ fn dev_ends_with_the_reason_when_a_node_cannot_start() {
 }
 
 #[test]
-fn dev_brings_up_a_cluster_that_locks_and_sigterm_stops_all_of_it() {
+fn dev_cluster_serves_locks_and_stops_on_sigterm() {
     let mut dev = start_dev();
     let api = format!("127.0.0.1:{}", dev.port);
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
@@ -113,7 +115,7 @@ fn dev_brings_up_a_cluster_that_locks_and_sigterm_stops_all_of_it() {
 }
 
 #[test]
-fn the_commands_that_dev_suggests_work_when_pasted_elsewhere() {
+fn suggested_commands_work_in_another_directory() {
     let dev = start_dev();
     let elsewhere = tempfile::tempdir().expect("a directory");
     let (no_curl, no_redis) = (lacks(&[CURL]), lacks(&[REDIS_CLI]));
@@ -136,7 +138,7 @@ fn the_commands_that_dev_suggests_work_when_pasted_elsewhere() {
 }
 
 #[test]
-fn the_nodes_end_when_dev_is_killed() {
+fn nodes_exit_when_dev_is_killed() {
     let mut dev = start_dev();
     dev.child.kill().expect("killed");
     dev.child.wait().expect("gone");
@@ -144,7 +146,7 @@ fn the_nodes_end_when_dev_is_killed() {
 }
 
 #[test]
-fn a_busy_port_is_named() {
+fn dev_reports_port_in_use() {
     let port = free_base();
     let _busy = TcpListener::bind(("127.0.0.1", port + 10)).expect("it was free");
     let output = oarlock()
@@ -158,7 +160,7 @@ fn a_busy_port_is_named() {
 }
 
 #[test]
-fn unreachable_nodes_and_wrong_settings_have_their_own_exit_codes() {
+fn unreachable_node_and_bad_config_have_distinct_exit_codes() {
     let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = gone.local_addr().expect("an address").to_string();
     drop(gone);

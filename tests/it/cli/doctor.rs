@@ -1,4 +1,4 @@
-//! `oarlock doctor` on healthy and faulty machines and clusters.
+//! Tests `oarlock doctor` on healthy and faulty hosts and clusters.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -19,7 +19,8 @@ fn doctor(arguments: &[&str]) -> (Output, Value) {
     (output, findings)
 }
 
-/// The verdict and text of one check.
+/// Returns the verdict and the message of one check. Also asserts that exactly the checks that do
+/// not pass come with advice.
 fn verdict(findings: &Value, check: &str) -> (String, String) {
     let all = findings["findings"].as_array().expect("a list");
     let found = all.iter().find(|it| it["check"] == check);
@@ -30,7 +31,7 @@ fn verdict(findings: &Value, check: &str) -> (String, String) {
 }
 
 #[test]
-fn a_machine_is_examined_without_a_node_and_left_as_it_was() {
+fn host_check_needs_no_node_and_creates_no_files() {
     let cluster = Cluster::configured(0, "");
     let config = cluster.config(1);
     let arguments = ["--config", config.to_str().expect("a path")];
@@ -51,7 +52,7 @@ fn a_machine_is_examined_without_a_node_and_left_as_it_was() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_written_to_fails() {
+fn unwritable_data_directory_fails() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let config = dir.path().join("node.toml");
     // No user can create files there, not even root.
@@ -63,11 +64,11 @@ fn a_directory_that_cannot_be_written_to_fails() {
 }
 
 #[test]
-fn an_address_of_another_machine_fails() {
+fn non_local_listen_address_fails() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let config = dir.path().join("node.toml");
     let data = dir.path().join("data");
-    // This network is reserved for documentation. The doctor only tries to bind.
+    // 192.0.2.0/24 is reserved for documentation. The command only tries to bind to the address.
     let text = format!(
         "data_dir = {data:?}\ninsecure_bind = true\nauth_required = true\nadmin_address = \"192.0.2.1:7403\""
     );
@@ -78,7 +79,7 @@ fn an_address_of_another_machine_fails() {
 }
 
 #[test]
-fn a_low_limit_of_open_files_fails_and_a_wrong_configuration_is_told() {
+fn low_open_file_limit_and_invalid_config_are_reported() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let config = dir.path().join("node.toml");
     let program = env!("CARGO_BIN_EXE_oarlock");
@@ -98,10 +99,10 @@ fn a_low_limit_of_open_files_fails_and_a_wrong_configuration_is_told() {
 }
 
 #[test]
-fn a_cluster_is_examined_and_a_stopped_node_found() {
+fn cluster_check_detects_paused_node_and_quorum_loss() {
     let mut cluster = Cluster::start();
     let all: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
-    // One endpoint is enough, because that node knows the others.
+    // One endpoint is enough, because that node reports the other members.
     let findings = eventually("all is well", || {
         let (output, findings) = doctor(&["--endpoint", &all[0]]);
         let well = findings["warnings"] == 0 && output.status.success();
@@ -125,7 +126,7 @@ fn a_cluster_is_examined_and_a_stopped_node_found() {
     assert!(warned == "warn" && found.contains(cluster.api(follower)), "{found}");
     cluster.signal(follower, "-CONT");
 
-    // Two of three nodes are down, so there is no majority.
+    // Two of three nodes are down, so there is no quorum.
     (1..=2).for_each(|id| cluster.kill(id));
     eventually("it is told", || {
         let (output, findings) = doctor(&["--endpoint", &all[2]]);
@@ -141,7 +142,7 @@ fn a_cluster_is_examined_and_a_stopped_node_found() {
 }
 
 #[test]
-fn a_wide_api_is_judged_by_what_it_answers_to_nobody_in_particular() {
+fn public_listener_fails_unless_authentication_is_required() {
     let mut cluster = Cluster::start();
     let config = cluster.dir.path().join("wide.toml");
     let port = cluster.api(1).rsplit_once(':').expect("a port").1.to_owned();
@@ -169,7 +170,7 @@ fn pki(arguments: &[&str]) {
 }
 
 #[test]
-fn certificates_are_read_and_what_is_wrong_with_them_is_told() {
+fn certificate_problems_are_reported() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (config, made) = (dir.path().join("node.toml"), dir.path().join("pki"));
     let place = made.to_str().expect("a path");
@@ -194,7 +195,8 @@ fn certificates_are_read_and_what_is_wrong_with_them_is_told() {
     let well = judged(1, "node-1.crt", "node-1.key", "ca.crt");
     assert_eq!(verdict(&well, "peer cert").0, "pass", "{well}");
     assert_eq!(verdict(&well, "api cert").0, "pass", "{well}");
-    // This certificate has a short life by design, so there is no warning before its last third.
+    // This certificate is short-lived by design, so there is no warning until the last third of its
+    // lifetime.
     let short = judged(2, "node-2.crt", "node-2.key", "ca.crt");
     let (passed, found) = verdict(&short, "peer cert");
     assert!(passed == "pass" && found.contains("days"), "{found}");

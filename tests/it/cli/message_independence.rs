@@ -1,4 +1,5 @@
-//! The commands take facts from fields, never from the sentences of a node, which may change with each release.
+//! Tests that the CLI reads structured response fields and never parses a node's human-readable
+//! messages, which may change in any release.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// What the mock node says to people. No release has these words.
+/// The human-readable message of the mock node. No release uses this wording.
 const SENTENCE: &str = "the gate is shut for now";
 const FREEZE: &str =
     "`prod/` by anna since Thu 2 Jan 2025 03:04 UTC, until it is lifted: \"migration\"";
@@ -40,7 +41,8 @@ fn problem(kind: &str, status: u16) -> Value {
     json!({ "type": kind, "title": "No", "status": status, "detail": SENTENCE, "outcome": "not_done" })
 }
 
-/// A command whose only endpoint is a mock node that gives this answer to every request.
+/// Builds a command whose only endpoint is a mock node that sends the same response to every
+/// request.
 async fn command(status: u16, content_type: &'static str, body: String) -> Command {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
     let address = listener.local_addr().expect("read the address");
@@ -53,7 +55,8 @@ async fn command(status: u16, content_type: &'static str, body: String) -> Comma
     command
 }
 
-/// Standard output and standard error of a command that gets this answer.
+/// Runs a command against a mock node that returns `response`. Returns standard output and standard
+/// error.
 async fn printed(answer: &Value, arguments: &[&str]) -> (String, String) {
     let status = answer["status"].as_u64().map_or(200, |status| status as u16);
     let mut command = command(status, "application/json", answer.to_string()).await;
@@ -62,7 +65,7 @@ async fn printed(answer: &Value, arguments: &[&str]) -> (String, String) {
     (text(&output.stdout), text(&output.stderr))
 }
 
-/// The first line that `oarlock acquire` logs about a wait with this place.
+/// Returns the first progress line that `oarlock acquire` logs for this `queued` event.
 async fn line_of_wait(place: &Value) -> String {
     let event = format!("event: queued\ndata: {place}\n\n");
     let mut command = command(200, "text/event-stream", event).await;
@@ -81,7 +84,7 @@ async fn line_of_wait(place: &Value) -> String {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_freeze_from_its_field() {
+async fn frozen_error_uses_freezes_field() {
     let mut frozen = problem("frozen", 409);
     frozen["lock"] = "prod/web".into();
     frozen["holders"] = json!([holder()]);
@@ -96,7 +99,7 @@ async fn a_refusal_names_the_freeze_from_its_field() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_newer_build_from_its_field_or_shows_the_whole_sentence() {
+async fn superseded_error_uses_build_field_or_full_message() {
     let arguments = ["acquire", "prod/web", "--build", "41"];
     let mut superseded = problem("superseded", 412);
     let (_, without_field) = printed(&superseded, &arguments).await;
@@ -107,7 +110,7 @@ async fn a_refusal_names_the_newer_build_from_its_field_or_shows_the_whole_sente
 }
 
 #[tokio::test]
-async fn a_wait_that_timed_out_shows_the_whole_reason() {
+async fn wait_timeout_shows_full_reason() {
     let mut timed_out = problem("wait-timeout", 409);
     timed_out["lock"] = "prod/web".into();
     timed_out["holders"] = json!([holder()]);
@@ -120,21 +123,21 @@ async fn a_wait_that_timed_out_shows_the_whole_reason() {
 }
 
 #[tokio::test]
-async fn a_node_at_a_limit_is_not_taken_for_a_lost_network() {
+async fn overloaded_node_is_not_reported_as_unreachable() {
     let (_, text) = printed(&problem("overloaded", 503), &["list", "--timeout", "2s"]).await;
     assert!(text.contains(SENTENCE) && text.contains("try again later"), "{text}");
     assert!(!text.contains("no node could answer") && !text.contains("--endpoint"), "{text}");
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_not_upgraded_is_taken_neither_for_a_busy_nor_for_a_lost_one() {
+async fn not_upgraded_error_is_not_reported_as_overload_or_unreachable() {
     let (_, text) = printed(&problem("not-upgraded", 503), &["list", "--timeout", "2s"]).await;
     assert!(text.contains(SENTENCE) && text.contains("nodes are upgraded"), "{text}");
     assert!(!text.contains("try again later") && !text.contains("--endpoint"), "{text}");
 }
 
 #[tokio::test]
-async fn inspect_shows_the_reason_of_a_held_lock_if_it_is_frozen() {
+async fn inspect_shows_freeze_of_held_lock() {
     let mut lock = json!({
         "lock": "prod/web", "held": true, "holders": [holder()], "holder_count": 1, "waiters": [],
         "queue_length": 0, "last_token": 2, "token_ceiling": 9, "revision": 3, "why": why(),
@@ -147,7 +150,7 @@ async fn inspect_shows_the_reason_of_a_held_lock_if_it_is_frozen() {
 }
 
 #[tokio::test]
-async fn a_wait_names_the_freeze_from_its_field_or_shows_the_whole_sentence() {
+async fn wait_progress_uses_freezes_field_or_full_message() {
     let without_field = json!({ "lock": "prod/web", "position": 1, "why": why() });
     let mut with_field = without_field.clone();
     with_field["freezes"] = freezes();

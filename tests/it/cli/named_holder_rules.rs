@@ -84,7 +84,7 @@ fn inherited_name_keeps_queue_position_and_gets_new_token() {
 }
 
 #[test]
-fn why_agrees_with_run_beside_parallel_job() {
+fn why_agrees_with_run_during_parallel_job() {
     let shell = Shell::new();
     let first = shell.start(&format!("env OARLOCK_AS=agree oarlock run agree/a -- {UNTIL_GO}"));
     shell.waits_for_file("began");
@@ -287,7 +287,7 @@ fn drain_waits_for_parallel_job_of_own_pipeline() {
 }
 
 #[test]
-fn skip_says_who_did_the_work_and_when() {
+fn skip_reports_who_ran_the_job_and_when() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire skipped/held --owner anna --ttl 1h");
     shell.says(0, "oarlock run skipped/done --owner ben --min-hold 1h -- true");
@@ -326,7 +326,7 @@ fn giving_way_frees_lock_that_pipeline_keeps() {
 }
 
 #[test]
-fn failed_keep_beside_parallel_job_does_not_claim_a_release() {
+fn failed_keep_during_parallel_job_does_not_report_a_release() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire unkept/a --as unkept");
     let parallel = shell.start(&format!("oarlock run unkept/a --as unkept -- {UNTIL_GO}"));

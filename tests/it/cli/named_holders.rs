@@ -1,4 +1,4 @@
-//! Holders with a name on the command line: locks that outlive one process.
+//! Tests named holders on the command line. Their locks outlive the process that acquired them.
 
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};
@@ -11,7 +11,8 @@ use crate::cli::run::{is_held, pid, signal, text};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::shared_cluster::Shared;
 
-/// A shell with `oarlock`, in a directory of its own. Each script stands for a job on another machine.
+/// Runs shell scripts in a dedicated directory, with `oarlock` on the `PATH` and the shared cluster
+/// as its endpoint. Each script represents a job on a separate host.
 pub(crate) struct Shell {
     pub(crate) cluster: Shared,
 }
@@ -35,12 +36,12 @@ impl Shell {
         command
     }
 
-    /// Runs a script that ends with this code, and returns all that it printed.
+    /// Runs a script, asserts its exit code, and returns its combined output.
     pub(crate) fn says(&self, code: i32, script: &str) -> String {
         said(code, self.command(script).output().expect("it runs"))
     }
 
-    /// Starts one command, which a signal to the child reaches.
+    /// Starts a single command with `exec`, so that signals to the child reach the command itself.
     pub(crate) fn start(&self, command: &str) -> Child {
         self.command(&format!("exec {command}")).spawn().expect("it runs")
     }
@@ -77,11 +78,11 @@ pub(crate) fn has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in: {text}");
 }
 
-/// A command that writes the file `began`, and runs until the file `go` is there.
+/// A command that creates the file `began` and then runs until the file `go` exists.
 pub(crate) const UNTIL_GO: &str = "sh -c 'echo $$ > began; until [ -e go ]; do sleep 0.05; done'";
 
 #[test]
-fn a_run_has_several_locks_in_all_its_jobs_and_the_next_one_waits_for_longer_than_its_ttl() {
+fn holder_keeps_locks_across_jobs_and_waiter_outlasts_its_ttl() {
     let shell = Shell::new();
     let all = "tenants/a tenants/b tenants/c";
     let first = shell.json(&format!("acquire {all} --as 'tenants 1' --ttl 1h"));
@@ -106,7 +107,7 @@ fn a_run_has_several_locks_in_all_its_jobs_and_the_next_one_waits_for_longer_tha
 }
 
 #[test]
-fn a_script_with_a_lock_of_its_own_works_under_that_of_its_pipeline() {
+fn nested_run_joins_locks_of_its_pipeline() {
     let shell = Shell::new();
     let token = shell.json("acquire inside/a --as inside --ttl 1h")["token"].to_string();
     let nested = "oarlock run inside/b --as inside -- oarlock run inside/b -- oarlock run inside/a -- \
@@ -124,7 +125,7 @@ fn a_script_with_a_lock_of_its_own_works_under_that_of_its_pipeline() {
 }
 
 #[test]
-fn parallel_commands_with_an_inherited_name_exclude_each_other() {
+fn parallel_commands_with_inherited_name_exclude_each_other() {
     let shell = Shell::new();
     let run = "env OARLOCK_AS=parallel oarlock run parallel/a";
     let first = shell.start(&format!("{run} -- {UNTIL_GO}"));
@@ -140,7 +141,7 @@ fn parallel_commands_with_an_inherited_name_exclude_each_other() {
 }
 
 #[test]
-fn a_late_job_learns_that_its_pipeline_lost_the_lock() {
+fn late_job_detects_that_pipeline_lost_lock() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
     shell.says(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
@@ -157,7 +158,7 @@ fn a_late_job_learns_that_its_pipeline_lost_the_lock() {
 }
 
 #[test]
-fn a_cancelled_or_refused_acquire_releases_nothing_of_an_earlier_job() {
+fn cancelled_or_rejected_acquire_keeps_earlier_locks() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire cancel/a --as cancel; oarlock acquire cancel/b --ttl 1h");
     shell.says(1, "oarlock acquire cancel/a cancel/b --as cancel");
@@ -169,7 +170,7 @@ fn a_cancelled_or_refused_acquire_releases_nothing_of_an_earlier_job() {
 }
 
 #[test]
-fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
+fn release_by_name_stops_commands_and_cancels_waits() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire ends/b --ttl 1h");
     let running = shell
@@ -186,7 +187,7 @@ fn a_release_by_name_ends_the_commands_and_the_waits_of_the_holder() {
 }
 
 #[test]
-fn a_new_lock_under_an_inherited_name_does_not_shorten_the_ttl_of_the_holder() {
+fn acquire_with_inherited_name_does_not_shorten_ttl() {
     let shell = Shell::new();
     let ttl_after = |arguments: &str| {
         shell.says(0, &format!("OARLOCK_AS=shorter oarlock acquire {arguments}"));
@@ -199,7 +200,7 @@ fn a_new_lock_under_an_inherited_name_does_not_shorten_the_ttl_of_the_holder() {
 }
 
 #[test]
-fn a_script_that_acquires_and_releases_takes_nothing_from_its_pipeline() {
+fn nested_acquire_and_release_keep_lock_of_pipeline() {
     let shell = Shell::new();
     let token = shell.json("acquire script/a --as script --ttl 1h")["token"].clone();
     let run = "oarlock run script/a --as script --held --";
@@ -219,7 +220,7 @@ fn a_script_that_acquires_and_releases_takes_nothing_from_its_pipeline() {
 }
 
 #[test]
-fn an_acquire_without_a_ttl_makes_no_lock_endless() {
+fn acquire_without_ttl_does_not_make_lock_permanent() {
     let shell = Shell::new();
     shell.says(0, "oarlock lock endless/a --for 8h --as endless");
     for lock in ["endless/a", "endless/b"] {
@@ -234,7 +235,7 @@ fn an_acquire_without_a_ttl_makes_no_lock_endless() {
 }
 
 #[test]
-fn a_rust_program_keeps_a_lock_works_under_it_and_takes_two_of_a_pool() {
+fn rust_client_joins_named_holder_and_acquires_from_pool() {
     let cluster = Cluster::shared();
     let endpoints = vec![cluster.api(1).to_owned()];
     let client = Client::new(Options { endpoints, ..Options::default() });
@@ -259,7 +260,7 @@ fn a_rust_program_keeps_a_lock_works_under_it_and_takes_two_of_a_pool() {
 }
 
 #[test]
-fn a_lock_that_is_kept_after_a_failure_survives_the_last_job() {
+fn lock_kept_on_failure_survives_release_by_name() {
     let shell = Shell::new();
     shell.says(0, "oarlock acquire failed/a --as failed");
     let nested =
@@ -274,7 +275,7 @@ fn a_lock_that_is_kept_after_a_failure_survives_the_last_job() {
 }
 
 #[test]
-fn a_lease_is_handed_over_to_a_holder() {
+fn lease_is_handed_over_to_named_holder() {
     let shell = Shell::new();
     let lease = shell.json("acquire handed/a")["lease_id"].to_string();
     has(&shell.says(0, &format!("oarlock hand-over {lease} --as handed")), "handed's for 15 min");
@@ -284,7 +285,7 @@ fn a_lease_is_handed_over_to_a_holder() {
 }
 
 #[test]
-fn people_lock_queue_in_the_background_and_take_over() {
+fn users_can_lock_queue_in_background_and_take_over() {
     let shell = Shell::new();
     let by = |person: &str, code, arguments: &str| {
         shell.says(code, &format!("OARLOCK_OWNER={person} oarlock {arguments}"))
@@ -297,7 +298,8 @@ fn people_lock_queue_in_the_background_and_take_over() {
     has(&by("eve", 0, "lock people/web --for 1h --take-over outage"), "locked by eve");
     has(&shell.says(0, "oarlock history people/web"), "forced: outage");
     let mut notify = shell.start("oarlock notify people/ --dry-run > notices");
-    // The command reports events from its start on, and does not say when that is.
+    // `notify` reports only events after its start, and does not signal when it has started. Repeat
+    // the scenario until a notification appears.
     eventually("ben is notified", || {
         by("eve", 0, "unlock people/web");
         by("eve", 0, "lock people/web --for 1h --take-over again --now");
@@ -310,7 +312,7 @@ fn people_lock_queue_in_the_background_and_take_over() {
 }
 
 #[test]
-fn a_freeze_is_edited_in_place() {
+fn freeze_is_edited_in_place() {
     let shell = Shell::new();
     let frozen = shell.json("freeze edited/ --for 1h --as editor");
     assert_eq!(shell.json("freeze edited/ --for 2h --as editor")["token"], frozen["token"]);
@@ -332,7 +334,7 @@ fn a_freeze_is_edited_in_place() {
 }
 
 #[test]
-fn wrong_usage_of_a_name_says_what_to_do() {
+fn named_holder_usage_errors_suggest_a_fix() {
     let shell = Shell::new();
     for (script, advice) in [
         ("oarlock acquire a --as ''", "is its variable set?"),

@@ -1,4 +1,5 @@
-//! `oarlock notify` with real nodes, and a webhook that is slow, refuses, redirects and dies.
+//! Tests `oarlock notify` against a fake webhook that can hang, reject requests, redirect or
+//! disconnect.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -10,26 +11,26 @@ use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
 
-/// The part of the URL that no message may show.
+/// The secret part of the webhook URL, which must not appear in any output.
 const SECRET: &str = "T0/B0/s3cr3t";
 
-/// What the webhook does with a request. Without an instruction, it accepts.
+/// A scripted fault for one webhook request. When no fault is left, the webhook accepts requests.
 #[derive(Debug, Clone, Copy)]
 enum Turn {
     Answers(&'static str),
     HangsUp,
-    /// Reads the request and stays silent for as long as the client waits.
+    /// Reads the request and sends nothing until the client disconnects.
     Hangs,
 }
 
 #[derive(Default)]
 struct Heard {
     turns: Vec<Turn>,
-    /// The path and the text of each message, with whether it was accepted.
+    /// The path and text of each request, and whether the webhook accepted it.
     messages: Vec<(String, String, bool)>,
 }
 
-/// A webhook on loopback.
+/// A fake webhook that listens on loopback.
 struct Webhook {
     address: String,
     heard: Arc<Mutex<Heard>>,
@@ -54,7 +55,7 @@ impl Webhook {
         self.heard.lock().expect("no panic").messages.clone()
     }
 
-    /// The texts that were accepted, one line for each.
+    /// Returns the lines of all accepted messages.
     fn told(&self) -> Vec<String> {
         let accepted = self.messages().into_iter().filter(|(_, _, is_accepted)| *is_accepted);
         accepted
@@ -62,7 +63,7 @@ impl Webhook {
             .collect()
     }
 
-    /// Waits until a line with this text was accepted.
+    /// Waits for an accepted line that contains `text`, and returns it.
     fn hears(&self, text: &str) -> String {
         eventually(text, || self.told().into_iter().find(|line| line.contains(text)))
     }
@@ -108,7 +109,7 @@ fn serve(stream: TcpStream, heard: &Mutex<Heard>) {
     let _may_be_gone = reader.get_mut().write_all(answer.as_bytes());
 }
 
-/// One running `oarlock notify`. Dropping it kills it.
+/// An `oarlock notify` process, which is killed on drop.
 struct Instance {
     child: Child,
     log: std::path::PathBuf,
@@ -163,7 +164,7 @@ fn oarlock(cluster: &Cluster, arguments: &[&str]) {
 }
 
 #[test]
-fn a_chat_hears_of_each_thing_once_although_two_instances_run_and_one_dies() {
+fn events_are_delivered_once_across_instance_failover() {
     let cluster = Cluster::start();
     let webhook = Webhook::start(&[]);
     let look = |path: &str| cluster.insist("GET", path, "").body;
@@ -198,7 +199,7 @@ fn a_chat_hears_of_each_thing_once_although_two_instances_run_and_one_dies() {
     first.end();
     oarlock(&cluster, &["thaw", "prod/", "--reason", "done"]);
     oarlock(&cluster, &["force-release", "prod/web", "--all", "--reason", "it hangs"]);
-    // Otherwise its lock would stay held for its TTL.
+    // Force-release the lock of the killed instance, instead of waiting for its TTL.
     oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "it was killed"]);
     assert!(webhook.hears("thawed").ends_with(": done"));
     assert!(webhook.hears("taken from ben").contains(": it hangs"));
@@ -209,7 +210,7 @@ fn a_chat_hears_of_each_thing_once_although_two_instances_run_and_one_dies() {
 }
 
 #[test]
-fn notices_arrive_later_and_in_order_after_a_webhook_hung_up_and_was_busy() {
+fn notifications_are_retried_in_order_after_webhook_errors() {
     let cluster = Cluster::start();
     let busy = "429 Too Many Requests\r\nretry-after: 1\r\n";
     let webhook = Webhook::start(&[Turn::HangsUp, Turn::Answers(busy)]);
@@ -227,7 +228,7 @@ fn notices_arrive_later_and_in_order_after_a_webhook_hung_up_and_was_busy() {
 }
 
 #[test]
-fn an_instance_that_loses_its_lock_while_the_webhook_hangs_leaves_the_notice_to_the_next_one() {
+fn standby_delivers_notification_after_active_instance_loses_lock() {
     let cluster = Cluster::start();
     let webhook = Webhook::start(&[Turn::Hangs]);
     let lock = ["--lock", "chat"];
@@ -245,7 +246,7 @@ fn an_instance_that_loses_its_lock_while_the_webhook_hangs_leaves_the_notice_to_
 }
 
 #[test]
-fn a_frozen_lock_stops_no_notice_and_the_chat_learns_of_it() {
+fn freeze_of_notify_lock_is_reported_and_stops_no_notification() {
     let cluster = Cluster::start();
     let webhook = Webhook::start(&[]);
     oarlock(&cluster, &["freeze", "oarlock/notify/", "--until-lifted", "--owner", "eve"]);
@@ -269,7 +270,7 @@ fn a_frozen_lock_stops_no_notice_and_the_chat_learns_of_it() {
 }
 
 #[test]
-fn a_team_needs_no_right_over_the_locks_of_other_teams() {
+fn notify_needs_permissions_only_for_its_prefix() {
     let cluster = Cluster::start();
     let webhook = Webhook::start(&[]);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
@@ -292,7 +293,7 @@ fn a_team_needs_no_right_over_the_locks_of_other_teams() {
     let own = ["inspect:prod/", "inspect:oarlock/notify/prod/", "acquire:oarlock/notify/prod/"];
     let narrow = start("narrow", &own);
     narrow.says("this instance posts the notices, and holds oarlock/notify/prod/");
-    // A standby learns at its start what it lacks.
+    // A standby instance reports missing permissions at startup, not only when it becomes active.
     start("blind", &own[1..]).says("inspect");
     start("lockless", &own[..1]).says("needs the rights acquire:oarlock/notify/prod/ and");
     let wide =
@@ -302,7 +303,7 @@ fn a_team_needs_no_right_over_the_locks_of_other_teams() {
 }
 
 #[test]
-fn a_webhook_that_redirects_or_knows_no_such_url_is_explained_in_the_log() {
+fn webhook_redirect_and_404_are_explained_in_log() {
     let cluster = Cluster::start();
     let elsewhere = Webhook::start(&[]);
     let moved = format!("307 Moved\r\nlocation: http://{}/\r\n", elsewhere.address);
@@ -320,7 +321,7 @@ fn a_webhook_that_redirects_or_knows_no_such_url_is_explained_in_the_log() {
 }
 
 #[test]
-fn bad_input_is_refused_with_what_to_write_instead() {
+fn invalid_notify_arguments_are_rejected_with_advice() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         fs::write(dir.path().join(name), text).expect("written");

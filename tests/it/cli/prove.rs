@@ -1,5 +1,5 @@
-//! `oarlock prove` against a cluster of real processes. It judges what its clients saw while nodes
-//! fail, can be interrupted, leaves nothing behind, and does not touch foreign locks.
+//! Tests `oarlock prove`. It must check the client history while nodes fail, handle interrupts,
+//! clean up its locks, and leave other locks untouched.
 
 use std::fs;
 use std::path::Path;
@@ -31,7 +31,7 @@ fn progress(out: &Path) -> String {
     fs::read_to_string(out.join("progress")).expect("its progress")
 }
 
-/// Waits until the process ends with this exit code, and returns its JSON output.
+/// Waits for the process, asserts its exit code, and returns its JSON output, if any.
 fn end(child: Child, out: &Path, code: i32) -> Option<Value> {
     let Output { status, stdout, .. } = child.wait_with_output().expect("it ends");
     assert_eq!(
@@ -51,7 +51,7 @@ fn names_below(cluster: &Cluster, prefix: &str) -> usize {
 }
 
 #[test]
-fn prove_judges_a_cluster_whose_leader_dies_and_leaves_nothing_behind() {
+fn prove_passes_during_failover_and_cleans_up() {
     let mut cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let arguments = ["--for", "12s", "--prefix", "scratch/", "--clients", "12"];
@@ -78,7 +78,7 @@ fn prove_judges_a_cluster_whose_leader_dies_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn prove_refuses_a_prefix_that_is_in_use() {
+fn prove_rejects_prefix_in_use() {
     let cluster = Cluster::shared();
     let body = r#"{"owner": "somebody", "ttl_ms": 600000}"#;
     assert_eq!(cluster.acquire("in-use/prod", body).status, 200);
@@ -98,7 +98,7 @@ fn interrupt(child: &Child) {
 }
 
 #[test]
-fn prove_that_is_interrupted_twice_ends_at_once_and_names_its_prefix() {
+fn second_interrupt_aborts_prove_and_prints_prefix() {
     let mut cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let child = prove(&cluster, out.path(), &["--for", "30m", "--prefix", "twice/"]);
@@ -107,8 +107,8 @@ fn prove_that_is_interrupted_twice_ends_at_once_and_names_its_prefix() {
     (1..=3).for_each(|id| cluster.kill(id));
     interrupt(&child);
     eventually("it ends early", || progress(out.path()).contains("ending early").then_some(()));
-    // The process may not listen for a second signal yet, so the test repeats it until the process
-    // ends.
+    // The process may not have installed its handler for the second signal yet, so resend the
+    // signal until it exits.
     let pid = child.id();
     let again = std::thread::spawn(move || {
         while machine::signal(pid, "INT").is_ok() {
@@ -123,7 +123,7 @@ fn prove_that_is_interrupted_twice_ends_at_once_and_names_its_prefix() {
 }
 
 #[test]
-fn prove_ends_early_when_it_is_interrupted_and_judges_what_there_is() {
+fn interrupted_prove_checks_partial_history() {
     let cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
     let child = prove(&cluster, out.path(), &["--for", "30m", "--prefix", "early/"]);

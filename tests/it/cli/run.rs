@@ -1,4 +1,8 @@
-//! `oarlock run` with real commands: its exit codes, and that no command outlives its lock.
+//! Tests `oarlock run` with real child processes: exit codes, signal handling, and the guarantee
+//! that a command does not outlive its lock.
+//!
+//! Below, "wrapper" is the `oarlock run` process. Its child is a watchdog process, which starts and
+//! supervises the command.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -14,7 +18,7 @@ use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::ask;
 use crate::support::requires::{BASH, SCRIPT, SIGNALS, lacks};
 
-/// `oarlock run ARGUMENTS -- sh -c SCRIPT`, which uses only this node.
+/// Builds `oarlock run ARGUMENTS -- sh -c SCRIPT`, with `node` as the only endpoint.
 pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("run").args(arguments).args(["--", "sh", "-c", script]);
@@ -39,14 +43,16 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Runs a command that prints nothing, and returns its exit code and standard error.
+/// Runs a command, asserts that standard output is empty, and returns the exit code and standard
+/// error.
 pub(crate) fn code_of(command: &mut Command) -> (Option<i32>, String) {
     let Output { status, stdout, stderr } = command.output().expect("it runs");
     assert!(stdout.is_empty(), "{}", text(&stdout));
     (status.code(), text(&stderr))
 }
 
-/// Waits until a command has written its process id, and returns it.
+/// Waits until a command has written a complete line, usually its process id, to `file`. Returns
+/// that line.
 pub(crate) fn pid(file: &Path) -> String {
     eventually("the command begins", || {
         fs::read_to_string(file).ok().filter(|text| text.ends_with('\n')).map(|it| it.trim().into())
@@ -58,18 +64,19 @@ pub(crate) fn runs(pid: &str) -> bool {
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
 }
 
-/// The ids of the children of a process.
+/// Returns the ids of a process's children, separated by spaces.
 pub(crate) fn children(process: u32) -> String {
     let path = format!("/proc/{process}/task/{process}/children");
     fs::read_to_string(path).expect("it runs").trim().to_owned()
 }
 
-/// The guard process of a wrapper.
+/// Returns the process id of the wrapper's watchdog.
 pub(crate) fn guard_of(wrapper: &Child) -> u32 {
     children(wrapper.id()).parse().expect("one child")
 }
 
-/// A command that only SIGKILL ends, with a child of the same kind. Both write their process ids.
+/// Returns a script that ignores termination signals and starts a child that does the same. They
+/// write their process ids to `file` and `file.child`.
 fn stubborn(file: &Path) -> String {
     format!(
         "trap '' TERM HUP INT; sh -c 'while :; do sleep 0.05; done' & echo $! > {0}.child; \
@@ -79,7 +86,7 @@ fn stubborn(file: &Path) -> String {
 }
 
 #[test]
-fn the_command_gets_its_lock_and_its_exit_status_is_passed_on() {
+fn command_gets_lock_variables_and_exit_status_is_propagated() {
     let cluster = Cluster::shared();
     let node = cluster.api(1);
     let script =
@@ -101,7 +108,7 @@ fn the_command_gets_its_lock_and_its_exit_status_is_passed_on() {
 }
 
 #[test]
-fn a_second_command_waits_fails_or_is_skipped_while_the_first_runs() {
+fn second_command_waits_fails_or_skips_while_lock_is_held() {
     let cluster = Cluster::shared();
     let (record, go) = (cluster.dir.path().join("record"), cluster.dir.path().join("go"));
     let note = |what: &str| format!("echo {what} >> {}", record.display());
@@ -128,15 +135,16 @@ fn a_second_command_waits_fails_or_is_skipped_while_the_first_runs() {
 }
 
 #[test]
-fn a_command_ends_before_its_lost_lock_is_granted_again() {
+fn command_is_killed_before_lost_lock_is_granted_again() {
     let cluster = Cluster::start();
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
-    // The wrapper knows only one node, which is suspended; or the wrapper is killed; or it is
-    // suspended.
+    // Three ways to lose the lock: the wrapper's only endpoint is paused, the wrapper is killed, or
+    // the wrapper is paused.
     for case in ["cut-off", "killed", "suspended"] {
         let file = cluster.dir.path().join(case);
-        // A fifteenth of the TTL lies between SIGKILL and the end of the lease; a busy machine needs that time.
+        // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy
+        // host enough time.
         let arguments = [case, "--ttl", "9s"];
         let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &stubborn(&file));
         let mut wrapper = wrapper.spawn().expect("it runs");
@@ -162,7 +170,7 @@ fn a_command_ends_before_its_lost_lock_is_granted_again() {
 }
 
 #[test]
-fn a_lock_that_an_operator_takes_away_ends_the_command_or_warns() {
+fn force_release_terminates_command_or_warns() {
     let cluster = Cluster::shared();
     let go = cluster.dir.path().join("go");
     let force = |name: &str| {
@@ -188,7 +196,7 @@ fn a_lock_that_an_operator_takes_away_ends_the_command_or_warns() {
 }
 
 #[test]
-fn a_signal_goes_to_the_command_and_the_lock_is_kept_until_its_children_have_ended() {
+fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
     if lacks(&[SIGNALS]) {
         return;
     }
@@ -197,7 +205,8 @@ fn a_signal_goes_to_the_command_and_the_lock_is_kept_until_its_children_have_end
         let dir = cluster.dir.path().join(name);
         fs::create_dir(&dir).expect("a directory");
         let file = |name: &str| dir.join(name).display().to_string();
-        // The signal ends the shell at once. Its child shuts down properly, which takes a while.
+        // The signal terminates the outer shell immediately. Its child shuts down gracefully, which
+        // lasts until the test creates `go`.
         let child = format!(
             "trap \"echo > {}; until [ -e {} ]; do sleep 0.05; done; exit\" {number}; echo $$ > {}; \
              while :; do sleep 0.05; done",
@@ -214,14 +223,15 @@ fn a_signal_goes_to_the_command_and_the_lock_is_kept_until_its_children_have_end
         assert!(is_held(&cluster, &lock) && runs(&child), "{name}");
         assert_eq!(wrapper.try_wait().expect("it can be asked"), None, "{name}");
         fs::write(dir.join("go"), "").expect("go");
-        // A shell ends its script after Ctrl-C only if the command died of it.
+        // The wrapper must die of the same signal, because a calling shell aborts its script after
+        // Ctrl-C only in that case.
         assert_eq!(wrapper.wait().expect("it ends").signal(), Some(number), "{name}");
         assert!(!is_held(&cluster, &lock) && !runs(&child), "{name}");
     }
 }
 
 #[test]
-fn a_command_that_ignores_a_signal_still_ends_at_its_time_limit() {
+fn time_limit_kills_command_that_ignores_signals() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("command");
     let arguments = ["run/stubborn", "--ttl", "3s", "--at-most", "2s"];
@@ -235,7 +245,7 @@ fn a_command_that_ignores_a_signal_still_ends_at_its_time_limit() {
 }
 
 #[test]
-fn what_cannot_run_is_refused_in_one_line_and_leaves_no_lock() {
+fn startup_errors_print_one_line_and_acquire_no_lock() {
     let cluster = Cluster::shared();
     let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
     let closed = gone.local_addr().expect("an address").to_string();
@@ -262,7 +272,7 @@ fn what_cannot_run_is_refused_in_one_line_and_leaves_no_lock() {
 }
 
 #[test]
-fn a_command_can_read_from_the_terminal() {
+fn command_can_read_from_terminal() {
     if lacks(&[SCRIPT]) {
         return;
     }
@@ -286,13 +296,13 @@ fn a_command_can_read_from_the_terminal() {
 }
 
 #[test]
-fn signals_for_a_service_go_to_the_command_alone_and_end_nothing() {
+fn service_signals_reach_only_the_command() {
     if lacks(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
     let file = |name: &str| cluster.dir.path().join(name);
-    // A signal would end the helper, which has no trap.
+    // The helper has no trap, so it would exit if a signal reached it.
     let script = format!(
         "sleep 60 & echo $! > {0}/helper; for name in HUP USR1 USR2; do trap \"echo > {0}/$name\" $name; done; \
          echo $$ > {0}/pid; until [ -e {0}/go ]; do sleep 0.05; done; exit 4",
@@ -319,7 +329,7 @@ fn signals_for_a_service_go_to_the_command_alone_and_end_nothing() {
 }
 
 #[test]
-fn orphans_of_the_command_are_collected_while_it_runs() {
+fn orphans_are_reaped_while_command_runs() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("pid");
     let script = format!(
@@ -336,7 +346,7 @@ fn orphans_of_the_command_are_collected_while_it_runs() {
 }
 
 #[test]
-fn a_lock_that_was_taken_away_before_the_command_ended_is_no_success() {
+fn lock_lost_before_command_exits_is_reported() {
     let cluster = Cluster::shared();
     for (on_lost, code) in [("end", 79), ("warn", 0)] {
         let file = |name: &str| cluster.dir.path().join(format!("{on_lost}-{name}"));
@@ -345,7 +355,7 @@ fn a_lock_that_was_taken_away_before_the_command_ended_is_no_success() {
             file("pid").display(),
             file("go").display()
         );
-        // No renewal tells of the loss for minutes.
+        // With this TTL, no renewal detects the loss during the test.
         let lock = format!("run/taken-{on_lost}");
         let arguments = [&lock, "--ttl", "1h", "--on-lost", on_lost];
         let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
@@ -361,7 +371,7 @@ fn a_lock_that_was_taken_away_before_the_command_ended_is_no_success() {
 }
 
 #[test]
-fn durations_without_an_end_are_kept() {
+fn maximum_durations_do_not_overflow() {
     if lacks(&[SIGNALS]) {
         return;
     }
@@ -380,7 +390,7 @@ fn durations_without_an_end_are_kept() {
 }
 
 #[test]
-fn a_closed_lock_is_not_skipped_because_no_other_machine_does_the_job() {
+fn lock_delay_fails_instead_of_skipping() {
     let cluster = Cluster::shared();
     cluster.acquire("run/closed", r#"{"owner":"first","ttl_ms":600000}"#);
     assert_eq!(cluster.insist("DELETE", "/v1/locks/run/closed?all=true", "").status, 200);
@@ -390,7 +400,7 @@ fn a_closed_lock_is_not_skipped_because_no_other_machine_does_the_job() {
 }
 
 #[test]
-fn a_job_that_another_machine_has_done_is_skipped_while_its_shortest_hold_lasts() {
+fn job_is_skipped_during_minimum_hold() {
     let cluster = Cluster::shared();
     let job = ["run/nightly", "--min-hold", "10m", "--if-held", "skip"];
     for _ in 0..2 {
@@ -402,7 +412,7 @@ fn a_job_that_another_machine_has_done_is_skipped_while_its_shortest_hold_lasts(
 }
 
 #[test]
-fn a_long_wait_names_the_holder_in_a_log_and_again_when_it_changes() {
+fn long_wait_logs_each_holder() {
     let cluster = Cluster::shared();
     let first = cluster.acquire("run/long-wait", r#"{"owner":"ann","ttl_ms":600000}"#);
     let go = cluster.dir.path().join("go");
@@ -424,7 +434,7 @@ fn a_long_wait_names_the_holder_in_a_log_and_again_when_it_changes() {
 }
 
 #[test]
-fn ctrl_c_ends_the_script_around_the_command() {
+fn ctrl_c_aborts_calling_script() {
     if lacks(&[BASH, SCRIPT, SIGNALS]) {
         return;
     }
@@ -438,7 +448,7 @@ fn ctrl_c_ends_the_script_around_the_command() {
     let held = run.replace("run/typed", "run/held").replace(" --wait", " --owner me --wait");
     for (shown, line) in [
         ("begun", format!("{run} sh -c 'echo begun; exec sleep 60'")),
-        // This one has the terminal, and gets the key itself.
+        // This command owns the terminal, so it receives Ctrl-C directly.
         ("typed", format!("{run} sh -c 'read line; echo typed; exec sleep 60'")),
         ("waiting", format!("{held} true")),
     ] {
@@ -465,7 +475,7 @@ fn ctrl_c_ends_the_script_around_the_command() {
 }
 
 #[test]
-fn a_full_pipe_as_standard_error_costs_no_lock() {
+fn blocked_stderr_does_not_stop_renewals() {
     let cluster = Cluster::shared();
     let dir = tempfile::tempdir().expect("a directory");
     let done = dir.path().join("done");
@@ -480,7 +490,7 @@ fn a_full_pipe_as_standard_error_costs_no_lock() {
     let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "6s"], &script);
     let mut run = run.stderr(writer).spawn().expect("it runs");
     eventually("it has the lock", || is_held(&cluster, "run/unheard").then_some(()));
-    // Now there is something to say.
+    // A waiter makes the wrapper log a message, which blocks on the full pipe.
     let waiter = oarlock_run(cluster.api(1), &["run/unheard", "--wait", "1m"], "true").spawn();
     eventually("it has outlived its TTL", || {
         let lock = cluster.insist("GET", "/v1/locks/run/unheard", "").body;

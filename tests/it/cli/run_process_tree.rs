@@ -1,4 +1,5 @@
-//! All that a command of `oarlock run` started ends before its lock is granted again, in whatever process group it works.
+//! Tests that `oarlock run` terminates the command's whole process tree before the lock is granted
+//! again, including processes in other process groups or sessions.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +14,8 @@ use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::ask;
 use crate::support::requires::{SIGNALS, lacks};
 
-/// What runs a stubborn shell out of reach of signals for the process group of the command.
+/// Ways to run `$WORK` outside of the command's process group, where a signal to that group does
+/// not reach it.
 const ELSEWHERE: [&str; 5] = [
     r#"timeout 60 sh -c "$WORK""#,
     r#"setsid --fork --wait sh -c "$WORK"; true"#,
@@ -22,7 +24,7 @@ const ELSEWHERE: [&str; 5] = [
     r#""$OARLOCK" run "inner/$OARLOCK_TOKEN" --ttl 1m -- sh -c "$WORK""#,
 ];
 
-/// Starts a command that works elsewhere, and returns the wrapper and the process that works.
+/// Runs `work` through `ESCAPES[number]`. Returns the wrapper and the id of the worker process.
 fn elsewhere(
     node: &str,
     arguments: &[&str],
@@ -37,14 +39,15 @@ fn elsewhere(
 }
 
 #[test]
-fn all_that_a_command_started_ends_before_its_lock_is_granted_again() {
+fn process_tree_exits_before_lock_is_granted_again() {
     let cluster = Cluster::shared();
     thread::scope(|scope| {
         for (number, command) in ELSEWHERE.iter().enumerate() {
             let cluster = &cluster;
             scope.spawn(move || {
                 for how in ["forced", "wrapper-killed", "guard-killed"] {
-                    // The short TTL leaves SIGKILL 0.4 s to take effect, which a busy machine can miss. The long one leaves 2 s.
+                    // A 6 s TTL gives SIGKILL 0.4 s to take effect, which a busy host can exceed.
+                    // Confirm a failure with a 30 s TTL, which gives it 2 s.
                     if works_without_its_lock(cluster, number, how, "6s").0 {
                         let (works, stderr) = works_without_its_lock(cluster, number, how, "30s");
                         assert!(!works, "{how}: {command} works on without its lock: {stderr}");
@@ -55,7 +58,8 @@ fn all_that_a_command_started_ends_before_its_lock_is_granted_again() {
     });
 }
 
-/// Whether the work of a command is still there when its lock is granted again, and what `oarlock run` said.
+/// Returns whether the worker is still running when the lock is granted again, and the standard
+/// error of `oarlock run`.
 fn works_without_its_lock(
     cluster: &Cluster,
     number: usize,
@@ -82,14 +86,14 @@ fn works_without_its_lock(
 }
 
 #[test]
-fn a_cancelled_command_is_told_once_wherever_it_works() {
+fn sigterm_reaches_escaped_worker_once() {
     if lacks(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
     for (number, command) in ELSEWHERE.iter().enumerate() {
         let file = cluster.dir.path().join(number.to_string());
-        // The next client may not have the lock before the work has ended.
+        // The worker delays its exit after SIGTERM. The lock must stay held in the meantime.
         let work = format!(
             "trap 'echo told >> {0}.told; until [ -e {0}.go ]; do sleep 0.05; done; exit' TERM; \
              while :; do sleep 0.05; done",
@@ -110,9 +114,10 @@ fn a_cancelled_command_is_told_once_wherever_it_works() {
 }
 
 #[test]
-fn a_command_whose_guard_process_is_killed_at_its_start_ends_before_its_lock_is_free() {
+fn command_exits_before_release_if_watchdog_dies_at_start() {
     let cluster = Cluster::shared();
-    // The signal has to beat the guard's report of the start, which it does in about one run of ten.
+    // The bug needs SIGKILL to arrive before the watchdog reports that the command started. That
+    // happens in about 10 % of runs, so make 60 attempts.
     thread::scope(|scope| {
         for thread in 0..6 {
             let cluster = &cluster;
@@ -125,12 +130,13 @@ fn a_command_whose_guard_process_is_killed_at_its_start_ends_before_its_lock_is_
     });
 }
 
-/// Runs a command that kills its guard process at once, and checks that neither the command nor its lock remains.
+/// Runs a command that immediately kills its watchdog, and asserts that the command is terminated
+/// and its lock released.
 fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
     let file = cluster.dir.path().join(lock);
     let script = format!("echo $$ > {}; kill -KILL $PPID; exec sleep 60", file.display());
     let mut command = oarlock_run(cluster.api(1), &[lock, "--ttl", "1m"], &script);
-    // A command that runs on would keep the pipes open.
+    // A surviving command would keep the pipes open.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     assert!(!command.status().expect("it runs").success());
     assert!(!runs(&pid(&file)), "the command works on without its lock");
@@ -138,7 +144,7 @@ fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
 }
 
 #[test]
-fn what_a_crashed_command_leaves_behind_ends_before_the_lock_is_free() {
+fn children_of_crashed_command_exit_before_release() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("left");
     let script = format!("setsid sleep 60 & echo $! > {}; kill -SEGV $$", file.display());

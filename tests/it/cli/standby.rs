@@ -1,4 +1,4 @@
-//! The one active instance with its probes, and two locks of a pool.
+//! Tests active/standby instances with their health probes, and acquiring two locks of a pool.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,14 +9,15 @@ use crate::cli::run::signal;
 use crate::support::cluster::{eventually, free_ports};
 use crate::support::yaml;
 
-/// A process with `--probe`. It is killed if its test fails.
+/// An `oarlock` process with `--probe`, which is killed on drop.
 struct Instance {
     process: Child,
     address: String,
 }
 
 impl Instance {
-    /// Starts the last container of a Deployment, with more arguments, on a port of loopback.
+    /// Runs the command of the last container in a Deployment recipe, with the probe on a loopback
+    /// port and the given text replacements.
     fn start(shell: &Shell, file: &str, replace: &[(&str, &str)]) -> Self {
         let pod = &yaml::read(&format!("docs/recipes/jobs/{file}"))[0]["spec"]["template"]["spec"];
         let container =
@@ -29,7 +30,7 @@ impl Instance {
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let on_loopback = line.replace("0.0.0.0:8081", &address);
         let line = replace.iter().fold(on_loopback, |line, (from, to)| line.replace(from, to));
-        // Instances that inherit one name still exclude each other.
+        // Instances must exclude each other even if they inherit the same holder name.
         Self { process: shell.start(&format!("env OARLOCK_AS=standby {line}")), address }
     }
 
@@ -61,9 +62,9 @@ impl Drop for Instance {
 }
 
 #[test]
-fn a_deployment_rolls_forward_and_back_and_an_update_may_be_interrupted() {
+fn probes_support_rollout_rollback_and_interrupted_update() {
     let shell = Shell::new();
-    // A node stands in for the health check of the command.
+    // A node's HTTP endpoint serves as the application's health check.
     let pod = |url: &str| {
         let url = format!("{}{url}", shell.cluster.api(1));
         let replace = [("127.0.0.1:8080/healthz", url.as_str()), ("-- worker", "-- sleep 600")];
@@ -87,7 +88,7 @@ fn a_deployment_rolls_forward_and_back_and_an_update_may_be_interrupted() {
 }
 
 #[test]
-fn a_container_beside_the_app_says_who_leads_and_stands_again_after_a_loss() {
+fn sidecar_reports_leadership_and_requeues_after_loss() {
     let shell = Shell::new();
     let sidecar = || Instance::start(&shell, "sidecar.yaml", &[("15s", "3s --ready-file up")]);
     let first = sidecar();
@@ -121,7 +122,7 @@ fn standby_is_not_ready_while_its_lock_is_frozen() {
 }
 
 #[test]
-fn a_job_takes_two_of_a_pool_and_holds_none_while_it_waits() {
+fn pool_acquire_holds_no_lock_while_waiting() {
     let shell = Shell::new();
     let two = "oarlock run --any 2 pool/a pool/b pool/c";
     shell.says(0, "oarlock acquire pool/a pool/b --as pool");

@@ -1,4 +1,4 @@
-//! What a person sees on a real terminal, and what real shells complete. tmux is the terminal.
+//! Tests terminal output and shell completion, with real shells inside tmux.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,7 +11,7 @@ use crate::support::shared_cluster::Shared;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
 
-/// A window of 80 columns in a tmux server of its own.
+/// An 80-column window in a dedicated tmux server.
 struct Window {
     cluster: Shared,
     socket: PathBuf,
@@ -24,7 +24,7 @@ impl Window {
         Self { socket: cluster.dir.path().join("tmux"), cluster }
     }
 
-    /// Runs a program that has to succeed, and returns its output.
+    /// Runs a command, asserts that it succeeds, and returns its standard output.
     fn output(&self, command: &mut Command) -> String {
         let dir = self.cluster.dir.path();
         let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a path"));
@@ -43,12 +43,13 @@ impl Window {
         self.output(Command::new("tmux").args(["-u", "-S"]).arg(&self.socket).args(arguments))
     }
 
-    /// Shows a command in a new session, which later calls of tmux mean.
+    /// Runs a command in a new tmux session with the given name.
     fn open(&self, session: &str, command: &str) {
         self.tmux(&["new-session", "-d", "-s", session, "-x", "80", "-y", "24", command]);
     }
 
-    /// The screen with its colours, once it has this text.
+    /// Waits until the screen contains `text`, and returns the screen including colour escape
+    /// sequences.
     fn showing(&self, session: &str, text: &str) -> String {
         eventually(&format!("{session} shows {text}"), || {
             Some(self.tmux(&["capture-pane", "-ep", "-t", &format!("{session}:")]))
@@ -64,7 +65,7 @@ impl Drop for Window {
 }
 
 #[test]
-fn a_terminal_gets_a_board_that_follows_the_cluster_and_a_pipe_gets_plain_lines() {
+fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
     if lacks(&[TMUX]) {
         return;
     }
@@ -101,7 +102,7 @@ fn a_terminal_gets_a_board_that_follows_the_cluster_and_a_pipe_gets_plain_lines(
 }
 
 #[test]
-fn shells_complete_the_names_of_locks_and_expand_nothing_in_them() {
+fn shells_complete_lock_names_without_expanding_them() {
     if lacks(&[TMUX, BASH, SHELLS]) {
         return;
     }
@@ -117,7 +118,8 @@ fn shells_complete_the_names_of_locks_and_expand_nothing_in_them() {
         window.open(name, shell);
         window.tmux(&["send-keys", "-t", name, &format!("{setup}; echo read''y"), "Enter"]);
         window.showing(name, "ready");
-        // A busy machine may miss the short deadline of a completion, so the keys are typed until they work.
+        // Completion has a short timeout, which a busy host can miss. Retype the keys until it
+        // succeeds.
         let found = window.cluster.dir.path().join(name);
         let keys = format!("oarlock insp\ttab-k\ta:\t > {name}.new; mv {name}.new {name}");
         eventually(name, || {

@@ -18,7 +18,7 @@ fn client(shell: &Shell) -> Client {
 }
 
 #[test]
-fn one_of_several_machines_runs_the_tick_and_the_others_say_who() {
+fn tick_runs_on_one_host_and_others_report_which() {
     let shell = Shell::new();
     let job =
         format!("env OARLOCK_AS=once oarlock run ticks/job {DAILY} --owner vm -- echo worked");
@@ -65,8 +65,8 @@ fn tick_that_nobody_runs_is_an_error() {
 #[test]
 fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
     let shell = Shell::new();
-    // The previous run claims a start 9.5 s ago, so that a tick of 10 s is due immediately. The node
-    // accepts a start up to half a period in the past.
+    // The previous run claims a start 9.5 s ago, so that a tick of 10 s is due immediately. The
+    // node accepts a start up to half a period in the past.
     let period = Duration::from_secs(20);
     let started_ms = tick_of_now(period).started_ms.expect("a clock") - 9_500;
     let once = format!(r#""once":{{"period_ms":20000,"started_ms":{started_ms}}}"#);

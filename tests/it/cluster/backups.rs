@@ -1,4 +1,4 @@
-//! Backups of running clusters, and new clusters that start from them.
+//! Tests backups of a running cluster, and restoring a new cluster from them.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -40,14 +40,14 @@ fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
     file
 }
 
-/// Starts a new cluster from a backup, or from what the arguments name. Returns it with a number that all
-/// its new tokens exceed.
+/// Like [`restored_with`], but returns the cluster and the lower bound of its new fencing tokens.
 pub(crate) fn restored(arguments: &[&str]) -> (Cluster, u64) {
     let (cluster, shown) = restored_with(arguments);
     (cluster, shown["tokens_go_on_above"].as_u64().expect("it says where tokens go on"))
 }
 
-/// Starts a new cluster from what the arguments name. Returns it with what `oarlock restore` printed.
+/// Runs `oarlock restore` with the given arguments and starts the new cluster. Returns the cluster
+/// and the command's JSON output.
 pub(crate) fn restored_with(arguments: &[&str]) -> (Cluster, Value) {
     let mut cluster = Cluster::configured(0, "");
     let config = cluster.config(1);
@@ -64,7 +64,7 @@ fn take(cluster: &Cluster, name: &str) -> (u64, String) {
 }
 
 #[test]
-fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_restored() {
+fn restore_keeps_locks_and_never_reissues_tokens() {
     let mut old = Cluster::start();
     let (first, lease) = take(&old, "deploy/prod");
     let set = format!(r#"{{"lease_id":"{lease}","value":"version 7"}}"#);
@@ -73,8 +73,8 @@ fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_re
     assert_eq!(old.insist("DELETE", &format!("/v1/leases/{released}"), "").status, 200);
     let follower = (1..=3).find(|id| *id != old.leader(None)).expect("two of them");
     let backup = back_up(&old, follower);
-    // The restored cluster lacks everything after the backup, but clients have seen tokens from
-    // that time.
+    // The restore loses all grants after the backup, but clients have seen their tokens. The new
+    // cluster must not issue those tokens again.
     let seen = (0..20).map(|n| take(&old, &format!("later/{n}")).0).max().expect("twenty tokens");
     assert!(seen > first);
     (1..=3).for_each(|id| old.kill(id));
@@ -108,7 +108,7 @@ fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_re
     assert!(more > again);
     (1..=3).for_each(|id| once.kill(id));
 
-    // The operator need not know of the first restore.
+    // Tokens must increase even if the operator is unaware of the earlier restore.
     let (twice, above) = restored(&[path(&backup), "--first-restore"]);
     assert_ne!(cluster_id(&twice), its_id);
     let (last, _) = take(&twice, "deploy/staging");
@@ -116,7 +116,7 @@ fn a_restored_cluster_has_every_lock_and_repeats_no_token_however_often_it_is_re
 }
 
 #[test]
-fn a_folder_keeps_the_newest_backups_and_all_other_files() {
+fn backup_retention_keeps_latest_backups_and_unrelated_files() {
     let cluster = Cluster::start();
     take(&cluster, "deploy/prod");
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -161,7 +161,7 @@ fn a_folder_keeps_the_newest_backups_and_all_other_files() {
 }
 
 #[test]
-fn access_tokens_keep_their_rights_quotas_and_ends_in_a_restored_cluster() {
+fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     let old = Cluster::start();
     let run = |cluster: &Cluster, token: &str, arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -192,7 +192,7 @@ fn access_tokens_keep_their_rights_quotas_and_ends_in_a_restored_cluster() {
 }
 
 #[test]
-fn a_backup_with_a_flipped_bit_or_a_missing_end_is_refused() {
+fn corrupt_or_truncated_backup_is_rejected() {
     let cluster = Cluster::start();
     (0..40).for_each(|n| drop(take(&cluster, &format!("some/{n}"))));
     let backup = back_up(&cluster, 1);
@@ -220,7 +220,7 @@ fn a_backup_with_a_flipped_bit_or_a_missing_end_is_refused() {
 }
 
 #[test]
-fn an_unsafe_restore_is_refused_with_what_to_do_instead() {
+fn unsafe_restore_is_rejected_with_advice() {
     let cluster = Cluster::start();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 2);
@@ -246,7 +246,7 @@ fn an_unsafe_restore_is_refused_with_what_to_do_instead() {
 }
 
 #[test]
-fn a_restored_state_on_a_stopped_cluster_is_refused() {
+fn restore_over_existing_data_is_rejected() {
     let mut cluster = Cluster::start();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 1);
@@ -269,7 +269,7 @@ fn a_restored_state_on_a_stopped_cluster_is_refused() {
 }
 
 #[test]
-fn a_backup_that_root_restores_can_be_opened_by_the_user_of_the_service() {
+fn restore_as_root_keeps_directory_owner() {
     if lacks(&[ROOT]) {
         return;
     }
@@ -289,14 +289,15 @@ fn a_backup_that_root_restores_can_be_opened_by_the_user_of_the_service() {
 }
 
 #[test]
-fn a_restore_says_what_it_needs_before_it_writes() {
+fn restore_reports_missing_flags_before_writing() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("node.toml");
     fs::write(&config, "node_id = 1").expect("written");
     let restore = ["restore", "none.backup", "--config", path(&config)];
     let told = refused(&oarlock(&restore));
     assert!(told.contains("--token-above") && told.contains("--first-restore"), "{told}");
-    // The service may keep its data elsewhere, and would start there without the backup.
+    // The restore requires an explicit data directory. The service might use a different default,
+    // and would then start without the restored state.
     let told = refused(&oarlock(&[&restore[..], &["--first-restore"]].concat()));
     assert!(told.contains("--data-dir"), "{told}");
 }

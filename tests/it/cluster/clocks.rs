@@ -1,4 +1,4 @@
-//! Nodes whose clocks agree only in their rate.
+//! Tests nodes whose clocks run at the same rate but are hours apart.
 
 use serde_json::Value;
 
@@ -7,15 +7,16 @@ use crate::support::requires::{TIME_NAMESPACES, lacks};
 
 const TTL_MS: u64 = 700;
 
-/// The past grants of a lock, as one node knows them.
+/// Returns the grant history of a lock from one node's local state.
 fn past(cluster: &Cluster, node: u64, lock: &str) -> Option<Value> {
     let answer = cluster.get(node, &format!("/v1/history/{lock}?consistency=stale")).ok()?;
     (answer.status == 200).then(|| answer.body["grants"].clone())
 }
 
-/// No node uses its own clock to decide an expiry, so all of them record the same one.
+/// Expiry is decided through the log, not by each node's clock, so all nodes record the same expiry
+/// time.
 #[test]
-fn nodes_whose_clocks_are_hours_apart_agree_on_every_expiry() {
+fn nodes_with_clock_offsets_agree_on_every_expiry() {
     if lacks(&[TIME_NAMESPACES]) {
         return;
     }

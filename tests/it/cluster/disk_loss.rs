@@ -1,4 +1,5 @@
-//! Disks that lose data: the state view, the end of the log, a part of its middle, or everything.
+//! Tests storage faults: a deleted state store, a torn or corrupt log, an emptied, rolled-back or
+//! cloned data directory, and full or hanging disks.
 
 use std::fs;
 use std::ops::Range;
@@ -36,7 +37,7 @@ fn fill(cluster: &Cluster, numbers: Range<usize>) {
 }
 
 #[test]
-fn a_follower_away_past_the_purge_comes_back_by_snapshot() {
+fn follower_behind_purged_log_catches_up_by_snapshot() {
     let mut cluster = Cluster::with("snapshot_log_entries = 20\nlog_segment_bytes = 65536");
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
@@ -58,7 +59,7 @@ fn a_follower_away_past_the_purge_comes_back_by_snapshot() {
 }
 
 #[test]
-fn a_deleted_state_view_is_rebuilt() {
+fn deleted_state_store_is_rebuilt() {
     let mut cluster = Cluster::with("snapshot_log_entries = 20");
     fill(&cluster, 0..50);
     for id in 1..=3 {
@@ -79,13 +80,13 @@ fn a_deleted_state_view_is_rebuilt() {
 }
 
 #[test]
-fn a_log_level_for_oarlock_includes_the_lines_about_its_disk() {
+fn log_level_for_oarlock_includes_storage_messages() {
     let cluster = Cluster::with("log_level = \"warn,oarlock=info\"");
     eventually("the line appears", || cluster.log(1).contains("a new view begins").then_some(()));
 }
 
 #[test]
-fn a_torn_log_tail_is_dropped_and_made_up_for() {
+fn node_recovers_from_torn_log_tail() {
     let mut cluster = Cluster::start();
     fill(&cluster, 0..20);
     let follower = cluster.leader(None) % 3 + 1;
@@ -100,7 +101,7 @@ fn a_torn_log_tail_is_dropped_and_made_up_for() {
 }
 
 #[test]
-fn damage_in_the_middle_of_the_log_is_refused_with_a_sentence() {
+fn node_exits_on_corruption_in_middle_of_log() {
     let mut cluster = Cluster::start();
     fill(&cluster, 0..20);
     let follower = cluster.leader(None) % 3 + 1;
@@ -121,7 +122,7 @@ fn damage_in_the_middle_of_the_log_is_refused_with_a_sentence() {
 }
 
 #[test]
-fn a_node_with_an_emptied_directory_does_not_vote_and_says_how_to_rejoin() {
+fn emptied_node_does_not_vote_and_explains_rejoin() {
     let mut cluster = Cluster::start();
     fill(&cluster, 0..5);
     let follower = cluster.leader(None) % 3 + 1;
@@ -140,7 +141,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_disk_that_went_back_to_an_old_image_is_refused_by_the_peers() {
+fn rolled_back_disk_is_rejected_by_peers() {
     let mut cluster = Cluster::start();
     fill(&cluster, 0..5);
     let follower = cluster.leader(None) % 3 + 1;
@@ -165,7 +166,7 @@ fn a_disk_that_went_back_to_an_old_image_is_refused_by_the_peers() {
     assert!(log.contains("went back") && log.contains("new id"), "{log}");
     assert_eq!(cluster.acquire("after", r#"{"owner":"a","ttl_ms":1000}"#).status, 200);
 
-    // The rejection holds even when no peer is left to repeat it.
+    // The rejection is stored on disk, so it applies even when no peer is running.
     let peers: Vec<u64> = (1..=3).filter(|id| *id != follower).collect();
     for id in &peers {
         cluster.kill(*id);
@@ -183,7 +184,7 @@ fn a_disk_that_went_back_to_an_old_image_is_refused_by_the_peers() {
 }
 
 #[test]
-fn a_node_with_a_copy_of_the_data_of_another_stops_and_the_other_one_goes_on() {
+fn cloned_node_exits_and_original_continues() {
     let mut cluster = Cluster::start();
     let follower = cluster.leader(None) % 3 + 1;
     cluster.kill(follower);
@@ -192,7 +193,8 @@ fn a_node_with_a_copy_of_the_data_of_another_stops_and_the_other_one_goes_on() {
     cluster.restart(follower);
     cluster.wait_ready(follower);
     cluster.restart(twin);
-    // Nothing is written but what the leader writes to find out which of them has less.
+    // No client writes here. The leader must write an entry itself to find out which of the two
+    // nodes is behind.
     assert_eq!(cluster.wait_exit(twin), 2);
     let log = cluster.log(twin);
     assert!(log.contains("it is a copy") && log.contains("new id"), "{log}");
@@ -204,7 +206,7 @@ fn a_node_with_a_copy_of_the_data_of_another_stops_and_the_other_one_goes_on() {
 }
 
 #[test]
-fn the_data_directory_that_a_node_makes_is_for_its_user_alone() {
+fn new_data_directory_has_mode_700() {
     let mut cluster = Cluster::configured(0, "");
     cluster.restart(1);
     let made = eventually("the directory is made", || fs::metadata(cluster.data(1)).ok());
@@ -212,7 +214,7 @@ fn the_data_directory_that_a_node_makes_is_for_its_user_alone() {
 }
 
 #[test]
-fn a_second_process_on_a_directory_is_refused() {
+fn second_process_on_data_directory_is_rejected() {
     let cluster = Cluster::start();
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["serve", "--config"])
@@ -226,7 +228,7 @@ fn a_second_process_on_a_directory_is_refused() {
 }
 
 #[test]
-fn a_node_with_a_full_disk_that_becomes_the_leader_finds_one_with_room() {
+fn leader_with_full_disk_transfers_to_node_with_space() {
     let mut cluster = Cluster::configured(0, "");
     for id in [1, 2] {
         let text = fs::read_to_string(cluster.config(id)).expect("a config");
@@ -245,7 +247,7 @@ fn a_node_with_a_full_disk_that_becomes_the_leader_finds_one_with_room() {
 }
 
 #[test]
-fn with_a_full_disk_releases_pass_new_locks_are_refused_and_work_resumes() {
+fn full_disk_allows_releases_but_rejects_new_locks() {
     let mut cluster = Cluster::start();
     let known =
         r#"{"owner":"h","ttl_ms":600000,"request_id":"5e2f6a5c-8d0b-4b9e-9a43-0b6d5a2f7c11"}"#;
@@ -285,7 +287,7 @@ fn with_a_full_disk_releases_pass_new_locks_are_refused_and_work_resumes() {
 }
 
 #[test]
-fn locks_are_released_on_a_full_disk_with_btrfs() {
+fn locks_can_be_released_on_full_btrfs_disk() {
     if lacks(&[BTRFS]) {
         return;
     }
@@ -310,7 +312,7 @@ fn locks_are_released_on_a_full_disk_with_btrfs() {
 }
 
 #[test]
-fn a_node_whose_disk_hangs_answers_and_stops_all_the_same() {
+fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
     if lacks(&[CC]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! Leaders that change, hang and return, and their effect on leases.
+//! Tests leader failover, paused leaders and leadership transfer, and their effect on leases.
 
 use std::ffi::OsStr;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::support::http::{ask, page};
 use crate::support::stop_guard::Stop;
 
 #[test]
-fn a_leader_that_hung_answers_no_read_from_its_old_state() {
+fn resumed_old_leader_serves_no_stale_read() {
     let cluster = Cluster::start();
     let old = cluster.acquire("watched", r#"{"owner":"old","ttl_ms":600000}"#);
     let leader = cluster.leader(None);
@@ -35,7 +35,7 @@ fn a_leader_that_hung_answers_no_read_from_its_old_state() {
     );
     assert_eq!(taken.expect("an answer").status, 200);
     std::thread::scope(|scope| {
-        // The reads are sent while the node hangs, and answered when it goes on.
+        // Send the reads while the old leader is paused. It processes them as soon as it resumes.
         let reads: Vec<_> = (0..8)
             .map(|_| {
                 scope.spawn(|| {
@@ -66,8 +66,7 @@ fn a_leader_that_hung_answers_no_read_from_its_old_state() {
     });
 }
 
-/// Counts the connections to an address with bytes that its process has not read, from the kernel's
-/// socket table.
+/// Counts the connections to `address` that have unread data, according to `/proc/net/tcp`.
 fn unread_connections(address: &str) -> usize {
     let (_, port) = address.rsplit_once(':').expect("a port");
     let local = format!(":{:04X}", port.parse::<u16>().expect("a port"));
@@ -80,8 +79,8 @@ fn unread_connections(address: &str) -> usize {
     table.lines().filter(has_unread).count()
 }
 
-/// A new leader continues from the lease time in the log. The old one may have been up to a second
-/// ahead of that.
+/// Limit on how much a failover may extend a lease. The new leader resumes the lease clock from the
+/// log, and the old leader may have been up to a second ahead of that.
 const REWIND_MS_MAX: u64 = 2_000;
 
 /// Remaining time of the lease that holds a lock; zero if the lock is free.
@@ -91,7 +90,7 @@ fn remaining_ms(cluster: &Cluster, lock: &str) -> u64 {
 }
 
 #[test]
-fn twenty_leader_changes_lose_no_live_lock_and_free_the_dead_one() {
+fn repeated_failovers_keep_renewed_lease_and_expire_abandoned_lease() {
     let cluster = Cluster::start();
     let live = cluster.acquire("live", r#"{"owner":"alive","ttl_ms":5000}"#);
     let dead = cluster.acquire("dead", r#"{"owner":"gone","ttl_ms":20000}"#);
@@ -143,7 +142,7 @@ fn twenty_leader_changes_lose_no_live_lock_and_free_the_dead_one() {
 }
 
 #[test]
-fn a_waiter_without_a_request_id_survives_a_leader_change() {
+fn waiter_without_request_id_survives_failover() {
     let mut cluster = Cluster::start();
     let held = cluster.acquire("queue", r#"{"owner":"one","ttl_ms":600000}"#);
     let leader = cluster.leader(None);
@@ -167,7 +166,7 @@ fn a_waiter_without_a_request_id_survives_a_leader_change() {
 }
 
 #[test]
-fn leadership_is_handed_over_on_request_and_not_lost_when_nobody_takes_it() {
+fn leadership_transfer_succeeds_or_keeps_leader() {
     let mut cluster = Cluster::start();
     let held = cluster.acquire("held", r#"{"owner":"me","ttl_ms":600000}"#);
     let first = cluster.leader(None);
@@ -183,7 +182,7 @@ fn leadership_is_handed_over_on_request_and_not_lost_when_nobody_takes_it() {
     assert_eq!(transfer(&cluster, &to(9)).status, 404);
     let anybody = transfer(&cluster, "");
     assert_ne!(anybody.number("leader_id"), others[0], "{anybody:?}");
-    // The leader soon gives up on a node that is down, and holders keep their locks.
+    // A transfer to a node that is down fails quickly, and holders keep their locks.
     let leader = cluster.leader(None);
     let down = (1..=3).find(|id| *id != leader).expect("two of them");
     cluster.kill(down);
@@ -198,7 +197,7 @@ fn leadership_is_handed_over_on_request_and_not_lost_when_nobody_takes_it() {
         (refused.text("outcome") == "not_done").then_some(())
     });
     assert!(leaders <= 3, "whoever leads hears nothing from it");
-    // The command reports the rejection and does not ask the next leader.
+    // The CLI reports the rejection and does not retry at another node.
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["transfer", &down.to_string(), "--endpoint", &api])
         .output()
@@ -210,7 +209,7 @@ fn leadership_is_handed_over_on_request_and_not_lost_when_nobody_takes_it() {
 }
 
 const MANY: usize = 20_000;
-/// Locks of one request: the most that the API accepts.
+/// The maximum number of locks in one acquire request.
 const AT_ONCE: usize = 64;
 
 /// Acquires the locks with these numbers in one request, with a TTL that ends at `due`.
@@ -230,10 +229,10 @@ fn held(cluster: &Cluster, node: u64) -> Option<usize> {
 }
 
 #[test]
-fn a_leader_change_loses_none_of_20000_leases_and_they_fall_due_in_time() {
+fn failover_keeps_20000_leases_until_they_expire() {
     let mut cluster = Cluster::start();
-    // The first locks have a long TTL and stay. They also show how long this machine takes for the
-    // rest.
+    // The first 5 % of the locks get a long TTL and must survive. The time to acquire them also
+    // predicts how long this host needs for the rest.
     let begun = Instant::now();
     let kept = MANY / 20 / AT_ONCE * AT_ONCE;
     let hour = begun + Duration::from_hours(1);
@@ -245,8 +244,8 @@ fn a_leader_change_loses_none_of_20000_leases_and_they_fall_due_in_time() {
     let leader = cluster.leader(None);
     cluster.kill(leader);
     let next = cluster.leader(Some(leader));
-    // The new leader answers this only after it has applied everything that its predecessor
-    // acknowledged.
+    // The new leader responds to this read only after it has applied every entry that its
+    // predecessor acknowledged.
     assert_eq!(cluster.insist("GET", "/v1/locks/many/00000", "").status, 200);
     let earliest = due.checked_sub(Duration::from_millis(10)).expect("after the boot");
     let mut early = 0;
@@ -258,7 +257,8 @@ fn a_leader_change_loses_none_of_20000_leases_and_they_fall_due_in_time() {
         }
         (now_held == kept).then_some(())
     });
-    // How late the last lease ends depends on the machine; `oarlock-jepsen drain` measures it.
+    // The delay of the last expiry depends on the host, so it is only printed.
+    // `oarlock-jepsen drain` measures it.
     eprintln!("looked {early} times before; the last one ended {:?} late", due.elapsed());
     let lock = cluster.insist("GET", "/v1/locks/many/00000", "");
     assert_eq!(lock.body["held"], true, "{lock:?}");
@@ -267,7 +267,7 @@ fn a_leader_change_loses_none_of_20000_leases_and_they_fall_due_in_time() {
 }
 
 #[test]
-fn a_node_whose_log_lines_find_no_room_leads_and_stops() {
+fn node_with_unwritable_stderr_can_lead_and_shut_down() {
     let mut cluster = Cluster::start();
     cluster.kill(1);
     let config = cluster.config(1);

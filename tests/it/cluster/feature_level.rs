@@ -1,4 +1,4 @@
-//! An operator holds the behaviour level, so that an upgrade can be undone.
+//! Tests pinning the feature level with `behaviour_level_max`, which keeps a downgrade possible.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +14,7 @@ fn status(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn one_node_holds_the_level_until_its_setting_is_gone_and_never_lowers_it() {
+fn pin_holds_feature_level_but_never_lowers_it() {
     let holding = vec![(3, vec![("OARLOCK_BEHAVIOUR_LEVEL_MAX".to_owned(), "5".to_owned())])];
     let named = r#"{"as":"run 17","ttl_ms":60000}"#;
     let mut cluster = Cluster::configured(0, "");

@@ -1,4 +1,4 @@
-//! Nodes that are killed, under load and all at once.
+//! Tests nodes that are killed or signalled, both one at a time under load and all together.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use crate::support::http::ask;
 use crate::support::stop_guard::Stop;
 
 #[test]
-fn a_killed_leader_costs_no_token_and_no_exclusion_under_32_clients() {
+fn leader_kills_under_load_never_duplicate_a_token() {
     let mut cluster = Cluster::start();
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
@@ -64,7 +64,7 @@ fn a_killed_leader_costs_no_token_and_no_exclusion_under_32_clients() {
 }
 
 #[test]
-fn all_nodes_killed_at_once_forget_nothing_acknowledged() {
+fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start();
     let mut held = Vec::new();
     for n in 0..20 {
@@ -88,7 +88,7 @@ fn all_nodes_killed_at_once_forget_nothing_acknowledged() {
 }
 
 #[test]
-fn a_node_stops_within_ten_seconds_of_sigterm_and_hands_over_first() {
+fn leader_shuts_down_within_ten_seconds_of_sigterm() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(None);
     let began = Instant::now();
@@ -103,11 +103,11 @@ fn a_node_stops_within_ten_seconds_of_sigterm_and_hands_over_first() {
 /// SIGHUP makes a node reload its certificates. By default the signal ends a process, so a node
 /// without certificates has to handle it, too.
 #[test]
-fn a_hangup_does_not_end_a_node_without_tls() {
+fn sighup_does_not_stop_node_without_tls() {
     let cluster = Cluster::start();
     for id in 1..=3 {
         cluster.signal(id, "-HUP");
-        // The node received the signal before it answers this request.
+        // The signal is delivered before the node responds to this request.
         let lives = cluster.get(id, "/livez").expect("it answers");
         assert_eq!(lives.status, 200, "{lives:?}");
     }
@@ -116,7 +116,7 @@ fn a_hangup_does_not_end_a_node_without_tls() {
 }
 
 #[test]
-fn the_loss_of_a_member_is_one_line_in_the_log_and_its_return_another() {
+fn member_outage_and_recovery_do_not_flood_the_log() {
     let mut cluster = Cluster::start();
     let lost = cluster.leader(None) % 3 + 1;
     let others = [1, 2, 3].into_iter().filter(|id| *id != lost);
@@ -135,14 +135,14 @@ fn the_loss_of_a_member_is_one_line_in_the_log_and_its_return_another() {
     };
     cluster.kill(lost);
     says(&cluster, &format!("node {lost} is lost"));
-    // Each of these entries has to be replicated to the node that is down.
+    // Replication of each of these entries to the stopped node fails. This must not flood the log.
     for n in 0..50 {
         let lock = format!("while-away/{n}");
         assert_eq!(cluster.acquire(&lock, r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     }
     cluster.restart(lost);
     says(&cluster, &format!("node {lost} is back after"));
-    // There are two lines, unless a slow machine changes its leader in between.
+    // Expect two lines, but allow for a leader change on a slow host.
     let lines = logged(&cluster);
     assert!(lines.len() < 10, "{lines:#?}");
 }

@@ -1,4 +1,5 @@
-//! Defects of other lock services that no other test reproduces (docs/failure-modes.md).
+//! Checks for defects known from other lock services, where no other test covers them. See
+//! docs/failure-modes.md.
 
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::ask;
@@ -7,7 +8,7 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_mins(1);
 
 #[test]
-fn a_node_cut_from_its_majority_never_grants() {
+fn node_without_quorum_never_grants() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(None);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -27,7 +28,7 @@ fn a_node_cut_from_its_majority_never_grants() {
 }
 
 #[test]
-fn a_waiter_is_granted_when_its_holder_dies_and_nothing_else_moves() {
+fn waiter_is_granted_on_expiry_in_idle_cluster() {
     let cluster = Cluster::start();
     let held = cluster.acquire("quiet", r#"{"owner":"dead","ttl_ms":1500}"#);
     assert_eq!(held.status, 200);
@@ -37,7 +38,7 @@ fn a_waiter_is_granted_when_its_holder_dies_and_nothing_else_moves() {
 }
 
 #[test]
-fn a_lock_is_not_released_by_a_get_or_by_a_stranger() {
+fn release_requires_lease_id_or_force() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("mine", r#"{"owner":"me","ttl_ms":600000}"#);
     let lease = format!("/v1/leases/{}", held.text("lease_id"));
@@ -47,8 +48,7 @@ fn a_lock_is_not_released_by_a_get_or_by_a_stranger() {
     assert_eq!(cluster.insist("DELETE", unknown, "").status, 404);
     let look = cluster.insist("GET", "/v1/locks/mine", "");
     assert_eq!(look.body["holders"][0]["owner"], "me");
-    // An operator who does not have the lease takes the lock by force, with a reason that is
-    // recorded.
+    // An operator can force-release the lock without the lease id. The reason is recorded.
     let force = format!("/v1/locks/mine?token={}&reason=the+job+hung", held.number("token"));
     assert_eq!(cluster.insist("DELETE", &force.replace('+', "%20"), "").status, 200);
     let told = (1..=3).any(|id| {
@@ -61,7 +61,7 @@ fn a_lock_is_not_released_by_a_get_or_by_a_stranger() {
 }
 
 #[test]
-fn a_queue_moves_on_past_waiters_whose_connections_died() {
+fn queue_skips_disconnected_waiters() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("dead-waiters", r#"{"owner":"first","ttl_ms":600000}"#);
     let body = r#"{"owner":"dead","ttl_ms":1000,"wait_ms":600000,"grace_ms":200}"#;
@@ -82,7 +82,7 @@ fn a_queue_moves_on_past_waiters_whose_connections_died() {
 }
 
 #[test]
-fn a_refusal_names_the_holder_and_not_the_one_who_asks() {
+fn rejection_names_holder_not_requester() {
     let cluster = Cluster::shared();
     cluster.acquire("taken", r#"{"owner":"holder","ttl_ms":600000}"#);
     for id in 1..=3 {

@@ -1,4 +1,7 @@
-//! Members that join and leave while a cluster serves.
+//! Tests membership changes: joining, promotion, removal, replacement and new addresses.
+//!
+//! The `Cluster` fixture addresses hosts by number. A host that rejoins after losing its disk keeps
+//! its number, but gets a new node id.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,13 +21,14 @@ fn roles(cluster: &Cluster) -> Vec<(u64, bool)> {
     members.map(|it| role(it).expect("a member")).collect()
 }
 
-/// Waits until the node that answers knows these members.
+/// Waits until the member list equals `expected`, given as pairs of node id and whether the node is
+/// a voter.
 fn wait_roles(cluster: &Cluster, expected: &[(u64, bool)]) {
     let what = format!("the members are {expected:?}");
     eventually(&what, || (roles(cluster) == expected).then_some(()));
 }
 
-/// Lets a machine join and waits until it is ready. Returns its id and join token.
+/// Joins a new host and waits until it is ready. Returns its node id and join token.
 fn let_in(cluster: &mut Cluster) -> (u64, String) {
     let invitation = invite(cluster, "{}");
     assert_eq!(invitation.status, 200, "{invitation:?}");
@@ -40,8 +44,8 @@ fn is_refused(cluster: &mut Cluster, id: u64, why: &str) {
     assert!(cluster.log(id).contains(why), "{}", cluster.log(id));
 }
 
-/// Acquires and releases one lock repeatedly, at all of these nodes in turn. Every token must be
-/// higher than the last, and only a missing leader may cause failures.
+/// Repeatedly acquires and releases one lock, rotating through the nodes. Asserts that tokens
+/// increase, and that requests fail only in ways that a leader change explains.
 fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
     let (mut turn, mut last) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
@@ -49,7 +53,7 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
         let api = &apis[turn % apis.len()];
         let body = r#"{"owner":"worker","ttl_ms":5000,"wait_ms":5000}"#;
         let granted = ask(api, "POST", "/v1/locks/load", body, Duration::from_secs(20));
-        // A node that was removed or killed does not answer.
+        // A removed or killed node does not respond.
         let Ok(granted) = granted else { continue };
         match granted.status {
             200 => {}
@@ -74,7 +78,7 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
 }
 
 #[test]
-fn a_member_joins_by_a_token_and_the_leader_is_removed_under_load() {
+fn member_joins_and_leader_is_removed_under_load() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
@@ -141,10 +145,10 @@ fn a_member_joins_by_a_token_and_the_leader_is_removed_under_load() {
 }
 
 #[test]
-fn tokens_that_expired_or_are_not_of_this_cluster_open_nothing() {
+fn expired_or_foreign_join_tokens_are_rejected() {
     let mut cluster = Cluster::start();
     let invitation = invite(&cluster, r#"{"ttl_ms":1000}"#);
-    // This lease runs on the same clock as the join token.
+    // Use a lease as a timer, because it runs on the same clock as the join token.
     cluster.acquire("second", r#"{"owner":"me","ttl_ms":1100}"#);
     eventually("a second has passed", || {
         (cluster.insist("GET", "/v1/locks/second", "").body["held"] == false).then_some(())
@@ -167,13 +171,13 @@ fn tokens_that_expired_or_are_not_of_this_cluster_open_nothing() {
     let (secret_at, digit) = (word.len() - 1, if word.ends_with('0') { "1" } else { "0" });
     cluster.restart_with(4, &format!("{}{digit}", &word[..secret_at]));
     is_refused(&mut cluster, 4, "the cluster knows no such join token");
-    // Without a token, the machine neither forms a cluster nor joins one.
+    // Without a join token, the host neither bootstraps a cluster nor joins one.
     cluster.restart(4);
     is_refused(&mut cluster, 4, "start it with a token of `oarlock members add`");
     assert_eq!(roles(&cluster).len(), 3);
     let log = cluster.log(4);
     assert!(!log.contains(&word[word.len() - 32..]), "the secret is in the log");
-    // A good token lets it in with the directory as it is.
+    // A valid token works without cleaning the data directory first.
     let good = invite(&cluster, "{}");
     cluster.restart_with(4, &good.text("join_token"));
     cluster.wait_ready(4);
@@ -181,7 +185,7 @@ fn tokens_that_expired_or_are_not_of_this_cluster_open_nothing() {
 }
 
 #[test]
-fn a_machine_that_leads_the_others_astray_is_not_let_in() {
+fn join_with_unreachable_address_is_rejected() {
     let mut cluster = Cluster::start();
     let token = invite(&cluster, "{}").text("join_token");
     assert_eq!(cluster.one_more(4), 4);
@@ -191,7 +195,7 @@ fn a_machine_that_leads_the_others_astray_is_not_let_in() {
     cluster.restart_with(4, &token);
     is_refused(&mut cluster, 4, "no member can reach it at 224.0.0.1:80");
     assert_eq!(roles(&cluster).len(), 3);
-    // With its own address the machine joins with the same token.
+    // With a correct address, the same join token works.
     std::fs::write(cluster.config(4), right).expect("a config");
     cluster.restart_with(4, &token);
     cluster.wait_ready(4);
@@ -199,7 +203,7 @@ fn a_machine_that_leads_the_others_astray_is_not_let_in() {
 }
 
 #[test]
-fn a_member_is_replaced_in_one_change() {
+fn member_is_replaced_in_one_request() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(None);
     let (new, _) = let_in(&mut cluster);
@@ -223,7 +227,7 @@ fn a_member_is_replaced_in_one_change() {
     assert_eq!(taken.status, 200, "{taken:?}");
 }
 
-/// Stops nodes, and empties their directories as new disks would be.
+/// Kills the nodes and deletes their data directories.
 fn lose_disks(cluster: &mut Cluster, ids: &[u64]) {
     for id in ids {
         cluster.kill(*id);
@@ -231,8 +235,8 @@ fn lose_disks(cluster: &mut Cluster, ids: &[u64]) {
     }
 }
 
-/// Replaces member `old`, whose machine lost its disk, by a new one on the same machine with the same
-/// configuration. Returns the id of the new member.
+/// Deletes the data of member `old` on host `machine`, and replaces it with a new member on the
+/// same host with the same configuration. Returns the new node id.
 fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
     lose_disks(cluster, &[machine]);
     cluster.restart(machine);
@@ -246,11 +250,11 @@ fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
     cluster.wait_ready(machine);
     let new = invitation.number("node_id");
     let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
-    // A busy machine may need another try, while the first one is still under way.
+    // On a busy host the request may need a retry while the first attempt is still in progress.
     eventually("the member is replaced", || {
         (cluster.insist("POST", &path, &with).status == 200).then_some(())
     });
-    // From now on it needs no token.
+    // Once it has joined, the node restarts without a join token.
     cluster.kill(machine);
     cluster.restart(machine);
     cluster.wait_ready(machine);
@@ -260,7 +264,7 @@ fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
 }
 
 #[test]
-fn a_machine_with_a_fixed_number_is_a_member_again_after_each_loss_of_its_disk() {
+fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
     assert_eq!(come_back(&mut cluster, 2, 2), 4);
@@ -278,7 +282,7 @@ fn a_machine_with_a_fixed_number_is_a_member_again_after_each_loss_of_its_disk()
 }
 
 #[test]
-fn machines_that_joined_again_and_lose_their_disks_form_no_second_cluster() {
+fn rejoined_hosts_do_not_bootstrap_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
         let (id, _) = let_in(&mut cluster);
@@ -286,14 +290,14 @@ fn machines_that_joined_again_and_lose_their_disks_form_no_second_cluster() {
         assert_eq!(cluster.insist("POST", &path, "").status, 200);
     }
     (1..=3).for_each(|machine| assert_eq!(come_back(&mut cluster, machine, machine), machine + 5));
-    // Nodes 4 and 5 go on, and know these machines as nodes 6 to 8.
+    // Nodes 4 and 5 keep running. Their membership lists these hosts as nodes 6 to 8.
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
     wait_unformed(&cluster, &[1, 2, 3]);
 }
 
 #[test]
-fn a_data_directory_of_another_machine_is_refused() {
+fn data_directory_of_another_node_is_rejected() {
     let mut cluster = Cluster::start();
     assert_eq!(come_back(&mut cluster, 2, 2), 4);
     let swap = |cluster: &mut Cluster| {
@@ -322,10 +326,10 @@ fn a_data_directory_of_another_machine_is_refused() {
 }
 
 #[test]
-fn a_machine_that_says_it_is_at_the_address_of_a_living_member_is_not_let_in() {
+fn join_with_address_of_live_member_is_rejected() {
     let mut cluster = Cluster::start();
     let token = invite(&cluster, "{}").text("join_token");
-    // Its configuration is a copy of that of node 2, but for its own addresses.
+    // The configuration is a copy of node 2's, except for the listen addresses.
     assert_eq!(cluster.one_more(2), 4);
     cluster.restart_with(4, &token);
     is_refused(&mut cluster, 4, "node 2 answers there: set node_id = 4");
@@ -333,7 +337,7 @@ fn a_machine_that_says_it_is_at_the_address_of_a_living_member_is_not_let_in() {
 }
 
 #[test]
-fn a_removed_machine_is_told_how_to_come_back() {
+fn removed_node_explains_how_to_rejoin() {
     let mut cluster = Cluster::start();
     let forced = cluster.insist("DELETE", "/v1/members/2?force=true", "");
     assert_eq!(forced.status, 200, "{forced:?}");
@@ -349,7 +353,8 @@ fn a_removed_machine_is_told_how_to_come_back() {
     wait_roles(&cluster, &[(1, true), (3, true), (4, false)]);
 }
 
-/// Waits until these nodes say why they form no cluster.
+/// Waits until each node logs that it will not bootstrap, and asserts that it has no cluster
+/// identity.
 fn wait_unformed(cluster: &Cluster, ids: &[u64]) {
     for id in ids {
         eventually("it says why no cluster is formed", || {
@@ -360,7 +365,7 @@ fn wait_unformed(cluster: &Cluster, ids: &[u64]) {
 }
 
 #[test]
-fn members_that_lost_their_disks_form_no_second_cluster() {
+fn initial_members_keep_no_second_cluster_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
         let (id, _) = let_in(&mut cluster);
@@ -372,7 +377,8 @@ fn members_that_lost_their_disks_form_no_second_cluster() {
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
     wait_unformed(&cluster, &[1, 2, 3]);
-    // The others are down when the next ones start: they come back to a second cluster.
+    // With nodes 4 and 5 down, nothing prevents a second cluster from bootstrapping. Its nodes must
+    // exit when the older cluster returns.
     lose_disks(&mut cluster, &[1, 2, 3]);
     (4..=5).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.restart(id));
@@ -382,7 +388,7 @@ fn members_that_lost_their_disks_form_no_second_cluster() {
     (1..=3).for_each(|id| is_refused(&mut cluster, id, "an older cluster is back"));
 }
 
-/// Writes the present members into the configurations of these nodes.
+/// Writes the current member list into the configuration files of the given nodes.
 fn list_members(cluster: &Cluster, of: &[u64]) {
     let members = cluster.insist("GET", "/v1/members", "");
     let member = |it: &serde_json::Value| {
@@ -403,12 +409,12 @@ fn list_members(cluster: &Cluster, of: &[u64]) {
 }
 
 #[test]
-fn machines_of_removed_members_form_no_cluster_beside_the_one_that_replaced_them() {
+fn hosts_of_replaced_members_do_not_bootstrap() {
     let mut cluster = Cluster::start();
     for old in 1..=3 {
         let (new, _) = let_in(&mut cluster);
         let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
-        // A busy machine may need another try, while the first one is still under way.
+        // On a busy host the request may need a retry while the first attempt is still in progress.
         eventually("the member is replaced", || {
             (cluster.insist("POST", &path, &with).status == 200).then_some(())
         });
@@ -423,13 +429,14 @@ fn machines_of_removed_members_form_no_cluster_beside_the_one_that_replaced_them
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
     wait_unformed(&cluster, &[1, 2, 3]);
-    // The other machines accept connections, and answer once they are part of a cluster.
+    // The cluster of the replacement nodes still serves requests.
     let wanted = r#"{"owner":"me","ttl_ms":1000}"#;
     let answer = ask(cluster.api(4), "POST", "/v1/locks/still", wanted, Duration::from_secs(30));
     assert_eq!(answer.expect("an answer").status, 200);
 }
 
-/// Gives each of these nodes another peer port, in the configuration of the nodes `told`.
+/// Assigns new peer ports to the nodes `moved`, but updates only the configuration files of the
+/// nodes `updated`.
 fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
     let text = std::fs::read_to_string(cluster.config(1)).expect("a config");
     let peer = |id: u64| {
@@ -451,7 +458,7 @@ fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
     }
 }
 
-/// Waits until the members are listed with the peer addresses of this node's configuration.
+/// Waits until the peer address of every member matches the configuration file of node `updated`.
 fn wait_moved(cluster: &Cluster, told: u64) {
     let text = std::fs::read_to_string(cluster.config(told)).expect("a config");
     eventually("the membership has the new addresses", || {
@@ -465,7 +472,7 @@ fn wait_moved(cluster: &Cluster, told: u64) {
 }
 
 #[test]
-fn a_cluster_whose_nodes_all_moved_serves_again() {
+fn cluster_recovers_after_all_peer_addresses_change() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
     (1..=3).for_each(|id| cluster.kill(id));
@@ -476,14 +483,14 @@ fn a_cluster_whose_nodes_all_moved_serves_again() {
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     wait_moved(&cluster, 1);
 
-    // One node moves, and only its own configuration says so.
+    // One node changes its address, and only its own configuration is updated.
     let moved = cluster.leader(None) % 3 + 1;
     cluster.kill(moved);
     give_ports(&cluster, &[moved], &[moved]);
     cluster.restart(moved);
     cluster.wait_ready(moved);
     wait_moved(&cluster, moved);
-    // The others find it by the membership, also after their own restart.
+    // The other nodes get the new address from the membership, even after they restart.
     for id in (1..=3).filter(|id| *id != moved) {
         cluster.kill(id);
         cluster.restart(id);

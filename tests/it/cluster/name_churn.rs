@@ -1,8 +1,12 @@
-//! Names that are no longer used leave nothing behind, and locks that are held use a limited amount
-//! of memory.
+//! Tests that released lock names leak neither memory nor disk space, and that the memory per held
+//! lock is bounded.
 //!
-//! `OARLOCK_NAMES` sets the number of names. The default only tests the harness; ten million test
-//! the claim: `OARLOCK_NAMES=10000000 cargo test --release --test it names_that_were_used_once -- --nocapture`.
+//! `OARLOCK_NAMES` sets the number of names. The default only exercises the test itself. A
+//! meaningful run needs ten million:
+//!
+//! ```sh
+//! OARLOCK_NAMES=10000000 cargo test --release --test it released_names_leak -- --nocapture
+//! ```
 
 use std::fs;
 use std::path::Path;
@@ -14,13 +18,14 @@ use crate::support::cluster::{Cluster, eventually};
 
 const NAMES: u64 = 5_000;
 const PARTS: u64 = 10;
-/// In these first parts all caches and buffers reach their limits, and the other parts must not
-/// need more. The log grows between snapshots, so single parts cannot be compared.
+/// Number of warm-up phases, in which caches and buffers reach their limits. Later phases must not
+/// need more. The test compares the peaks of the two groups, because the log grows between
+/// snapshots and single phases are not comparable.
 const FILLING: usize = 6;
 const MIB: u64 = 1024 * 1024;
 
-/// Locks that are acquired as fast as possible, and the most memory that one of them may use in
-/// each node, including caches that fill in the meantime.
+/// The number of locks to acquire in a burst, and the memory limit per lock and node. The limit
+/// includes caches that fill during the burst.
 const HELD: u64 = 40_000;
 const BYTES_PER_HELD_LOCK_MAX: u64 = 3_600;
 
@@ -32,7 +37,7 @@ struct Footprint {
 
 fn bytes_on_disk(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else {
-        // A file, or one that was just purged.
+        // The path is a regular file, or it was just purged.
         return fs::metadata(path)
             .map_or(0, |data| std::os::unix::fs::MetadataExt::blocks(&data) * 512);
     };
@@ -63,7 +68,7 @@ fn part(cluster: &Cluster, names: u64) -> Footprint {
 }
 
 #[test]
-fn names_that_were_used_once_leave_no_trace_in_memory_or_on_disk() {
+fn released_names_leak_no_memory_or_disk_space() {
     let names: u64 =
         std::env::var("OARLOCK_NAMES").map_or(NAMES, |text| text.parse().expect("a number"));
     let cluster = Cluster::with("worker_threads = 1\n");
@@ -92,7 +97,7 @@ fn names_that_were_used_once_leave_no_trace_in_memory_or_on_disk() {
 }
 
 #[test]
-fn very_many_locks_taken_at_once_take_little_memory() {
+fn memory_per_held_lock_is_bounded() {
     let cluster = Cluster::with("worker_threads = 1\n");
     let resident = || -> Vec<u64> { cluster.pids().into_iter().map(resident_bytes).collect() };
     let before = resident();

@@ -1,4 +1,5 @@
-//! A majority of the nodes is lost for good, and a new cluster begins with what one that is left has.
+//! Tests recovery from permanent quorum loss, by restoring a new cluster from the data directory of
+//! a surviving node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,10 +17,11 @@ use crate::support::http::ask;
 use crate::support::requires::{BASH, MOUNTS, ROOT, lacks};
 use crate::support::stop_guard::Stop;
 
-/// Snapshots are taken and segments deleted all the time, so that a node has its state in both.
+/// Settings for frequent snapshots and log purges, so that the survivor's state is split between a
+/// snapshot and the log.
 const SETTINGS: &str = "snapshot_log_entries = 40\nlog_segment_bytes = 65536";
 
-/// What clients were told of a lock.
+/// The last outcome that a client observed for a lock.
 #[derive(Debug, Clone, PartialEq)]
 enum Told {
     Held {
@@ -29,7 +31,7 @@ enum Told {
     Released {
         token: u64,
     },
-    /// The answer to the release was lost.
+    /// The release got no successful response, so the lock may or may not be held.
     Unknown {
         token: u64,
     },
@@ -37,7 +39,7 @@ enum Told {
 
 type Answers = BTreeMap<String, Told>;
 
-/// Takes one lock after the other, and releases each third one, until the end.
+/// Acquires new locks until `stop` is set, releases every third one, and records the outcomes.
 fn take_locks(
     client: usize,
     apis: &[String],
@@ -68,8 +70,8 @@ fn take_locks(
     }
 }
 
-/// Loses two of three nodes, one after the other, while clients work. Returns the node that is left,
-/// which did not lead, and what the clients were told.
+/// Kills a follower and then the leader, under load. Returns the surviving follower and the
+/// outcomes that clients observed.
 fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let (answers, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
@@ -86,7 +88,7 @@ fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
         progress();
         let leader = cluster.leader(None);
         cluster.kill(leader % 3 + 1);
-        // From here on every answer needs the node that will be left.
+        // From here on, every commit needs the future survivor for its quorum.
         progress();
         let leader = cluster.leader(None);
         cluster.kill(leader);
@@ -95,7 +97,7 @@ fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
     (left.expect("one runs"), answers.into_inner().expect("no panic"))
 }
 
-/// The blocks of commands in "Lost majority" of docs/backup.md.
+/// Returns the `sh` blocks of the section "Lost majority" in docs/backup.md.
 fn steps() -> Vec<String> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
     let page = fs::read_to_string(page).expect("the page");
@@ -105,7 +107,8 @@ fn steps() -> Vec<String> {
     blocks.map(|lines| lines.map(str::trim).collect::<Vec<_>>().join("\n")).collect()
 }
 
-/// Runs commands of the page on the machine of a node. The test stops and starts the node.
+/// Runs commands from the manual with the paths of node `id`. `systemctl` does nothing, because the
+/// test stops and starts the node itself.
 fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
     let data = cluster.data(id).display().to_string();
     let commands = commands
@@ -118,7 +121,7 @@ fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Leaves only this node in the members of its configuration.
+/// Removes all other nodes from `members` in this node's configuration.
 fn forget_the_others(cluster: &Cluster, id: u64) {
     let text = fs::read_to_string(cluster.config(id)).expect("a configuration");
     let lines = text.lines().map(|line| match line.strip_prefix("members = ") {
@@ -134,7 +137,7 @@ fn forget_the_others(cluster: &Cluster, id: u64) {
 }
 
 #[test]
-fn the_steps_for_a_lost_majority_keep_every_acknowledged_lock_and_repeat_no_token() {
+fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
     if lacks(&[BASH]) {
         return;
     }
@@ -186,7 +189,8 @@ fn restore_on_node_3(cluster: &mut Cluster, flag: &str) {
     cluster.wait_ready(3);
 }
 
-/// Waits until both old nodes have met the restored cluster, and checks that they still grant locks.
+/// Waits until both old nodes have met the restored cluster, and checks that they still grant
+/// locks.
 fn assert_old_cluster_serves(cluster: &Cluster) {
     for id in [1, 2] {
         let has_met = || cluster.log(id).contains("belongs to another cluster").then_some(());
@@ -254,7 +258,7 @@ fn refused(output: &Output) -> String {
 }
 
 #[test]
-fn an_unsafe_restore_from_a_node_is_refused_with_what_to_do_instead() {
+fn unsafe_restore_from_node_is_rejected_with_advice() {
     let mut cluster = Cluster::start();
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     let fresh = Cluster::of(1, 0, "");
@@ -286,16 +290,16 @@ fn an_unsafe_restore_from_a_node_is_refused_with_what_to_do_instead() {
     assert!(with(&["--first-restore"]).status.success());
 }
 
-/// The old machine may be dead, and its disk mounted elsewhere. The user of the service owns what a
-/// restore by root leaves.
+/// The old host may be dead, with its disk mounted read-only elsewhere. When root runs the restore,
+/// the new files must belong to the service user.
 #[test]
-fn a_disk_mounted_for_reading_alone_will_do_and_its_owner_gets_the_new_directory() {
+fn restore_from_read_only_disk_keeps_owner() {
     if lacks(&[ROOT, MOUNTS]) {
         return;
     }
     let mut cluster = Cluster::start();
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
-    // A follower may lack the newest entry.
+    // Node 1 may be a follower that has not applied the grant yet.
     let shown = || cluster.get(1, "/v1/locks/a?consistency=stale").ok();
     eventually("node 1 has the lock", || shown().filter(|it| it.body["held"] == true));
     (1..=3).for_each(|id| cluster.kill(id));

@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId};
-use oarlock_core::listing::Listing;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{EndReason, Holder, Outcome};
+use oarlock_core::query::history_search::HistorySearch;
+use oarlock_core::query::listing::PageBuilder;
 use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
-use oarlock_core::search::HistorySearch;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
-use oarlock_service::auth::book::Book;
-use oarlock_service::auth::credential::{Credential, Proof, RECORDS};
+use oarlock_service::auth::credential::{AuthMethod, Credential, RECORDS};
+use oarlock_service::auth::index::CredentialIndex;
 use oarlock_storage::disk::Disk;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
 use oarlock_storage::snapshot::SnapshotFile;
-use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use openraft::{EntryPayload, RaftLogReader};
 use serde_json::{Map, Value, json};
@@ -247,7 +247,7 @@ fn access_token_json(credential: &Credential) -> Value {
     let mut object = json!(credential.quotas);
     object["token_id"] = json!(credential.id);
     object["name"] = json!(credential.name);
-    object["certificate"] = json!(credential.proof == Proof::Certificate);
+    object["certificate"] = json!(credential.proof == AuthMethod::Certificate);
     object["rights"] = credential.rights.iter().map(ToString::to_string).collect();
     object["expires_in_ms"] = Value::Null;
     object
@@ -259,7 +259,7 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(machine.check(), Ok(()), "{commit}");
     assert_eq!(machine.level(), recording.level, "{commit}");
 
-    let page = machine.list_locks(&mut Listing::new("", None, 1_000), usize::MAX);
+    let page = machine.list_locks(&mut PageBuilder::new("", None, 1_000), usize::MAX);
     let locks = page.break_value().expect("a complete page").locks;
     assert_eq!(locks.iter().map(lock_json).collect::<Value>(), recording.locks(), "{commit}");
 
@@ -289,7 +289,8 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     assert_eq!(actual, json!([session["owner"], session["ttl_ms"], session["leases"]]), "{commit}");
 
     let records = machine.cluster_records(RECORDS);
-    let credentials = Book::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
+    let credentials =
+        CredentialIndex::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
     let tokens: Value = credentials.all().map(|it| access_token_json(it)).collect();
     assert_eq!(tokens, recording.response("tokens.json")["tokens"], "{commit}");
 
@@ -356,7 +357,7 @@ fn acquire(lease_id: u128, name: &str) -> Command {
         name: LockName::new(name).expect("a name"),
         owner: Owner::new("upgraded").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseTerm::Ttl(Ttl::new(60_000).expect("a TTL")),
+        term: LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
@@ -426,7 +427,7 @@ fn released_incarnation_counter_continues() {
         for (node, count) in NODES.into_iter().zip(counts) {
             let dir = recording.copy_node(node);
             let files = Disk::open(dir.path()).expect("the data directory");
-            let starts = Starts::begin(&files, 7).expect("the file `starts` opens");
+            let starts = IncarnationLog::begin(&files, 7).expect("the file `starts` opens");
             assert_eq!(starts.newest().number, count + 1, "{node} of {}", recording.commit);
         }
     }

@@ -1,5 +1,5 @@
-//! Restarts all nodes one after the other while clients work. No call fails after retries with the
-//! same request id, and no client loses its lock.
+//! Tests a rolling restart under load. Every request must succeed when retried with the same
+//! request id, and no client may lose its lock.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -11,12 +11,12 @@ use crate::support::http::{Answer, ask};
 use crate::support::stop_guard::Stop;
 
 const CLIENTS: usize = 8;
-/// Grants before, between and after the restarts.
+/// The number of grants to wait for before, between and after the restarts.
 const GRANTS: usize = 50;
 const DEADLINE: Duration = Duration::from_secs(40);
 
-/// Asks one node after the other until one answers. A node that is down or shutting down returns
-/// 503 or 504 or refuses the connection. Any other status than 200 fails the test.
+/// Sends a request, retrying at the next node until it succeeds. A node that is down or shutting
+/// down refuses the connection or returns 503 or 504. Any other error status fails the test.
 fn retried(apis: &[String], turn: &mut usize, (method, path, body): (&str, &str, &str)) -> Answer {
     eventually(&format!("{method} {path}"), || {
         let answer = ask(&apis[*turn % apis.len()], method, path, body, DEADLINE);
@@ -32,7 +32,7 @@ fn retried(apis: &[String], turn: &mut usize, (method, path, body): (&str, &str,
 }
 
 #[test]
-fn a_rolling_restart_under_load_fails_no_call_beyond_a_retry() {
+fn rolling_restart_under_load_needs_only_retries() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"keeper","ttl_ms":3600000}"#);
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();

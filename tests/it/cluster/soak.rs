@@ -1,6 +1,9 @@
-//! What happens to a cluster in a year, in a minute: planned restarts, full disks, a dead machine, a lost majority and
-//! rotations of the audit; in `dates`, tokens and certificates that run out, and a restore. The logs have no error without a
-//! fault and tell each event once, and Prometheus fires the right alerts.
+//! A soak test that compresses a year of operations into about a minute.
+//!
+//! Each round has rolling restarts, full disks, a dead host, a lost quorum and audit log rotation.
+//! The module `dates` adds expiring tokens and certificates, and a restore. The test checks that
+//! nodes log no error without a fault, that they log each event only once, and that the expected
+//! Prometheus alerts fire.
 
 mod dates;
 
@@ -20,7 +23,7 @@ use crate::support::requires::{MOUNTS, PROMTOOL, lacks};
 use crate::support::small_disks::SmallDisks;
 use crate::support::stop_guard::Stop;
 
-/// How many minutes it takes; one round without it.
+/// Environment variable for the duration in minutes. Without it, the test runs one round.
 const MINUTES: &str = "OARLOCK_YEAR_MINUTES";
 
 const SETTINGS: &str =
@@ -29,7 +32,7 @@ const DISK_MIB: u32 = 64;
 /// Small enough that each round rotates the audit file.
 const AUDIT_BYTES_MAX: u64 = 65_536;
 
-/// The alerts that fire in this year.
+/// The alerts that this test triggers. `monitoring::alerts` covers all others.
 pub(crate) const ALERTS: &[&str] = &[
     "OarlockDiskFull",
     "OarlockLeaderDiskFull",
@@ -52,7 +55,8 @@ fn audit_file(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.dir.path().join(format!("audit{id}.log"))
 }
 
-/// The begin and the end of an event in the log. One follows the other until the node starts again.
+/// Returns pairs of log messages for the start and the end of a condition. Within one run of a
+/// node, the two messages must alternate.
 fn pairs() -> Vec<(String, String)> {
     let of_node = |id| (format!("node {id} is lost"), format!("node {id} is back"));
     let mut pairs: Vec<_> = (1..=3).map(of_node).collect();
@@ -66,7 +70,7 @@ struct Year {
     cluster: Cluster,
     disks: SmallDisks,
     redis: Vec<String>,
-    /// How often a node has said something, when it was last asked about.
+    /// For each node and log message, the number of occurrences at the last check.
     heard: BTreeMap<(u64, String), usize>,
     states: Vec<State>,
 }
@@ -92,7 +96,7 @@ impl Year {
         Self { cluster, disks, redis, heard: BTreeMap::new(), states: Vec::new() }
     }
 
-    /// Waits until the node says this once more than before.
+    /// Waits until the node's log contains `text` more often than at the previous call.
     fn says(&mut self, id: u64, text: &str) {
         let heard = self.heard.entry((id, text.to_owned())).or_default();
         *heard = eventually(&format!("node {id} says: {text}"), || {
@@ -101,9 +105,10 @@ impl Year {
         });
     }
 
-    /// Records a state that lasts while `work` is done.
+    /// Records an alert scenario from one scrape before `work` and one after it.
     fn record(&mut self, name: &'static str, fires: &'static [&'static str], work: impl Fn(&Self)) {
-        // While leadership moves, a node is not ready for a moment. That is no state that lasts.
+        // A node is briefly not ready during a leader change. Retry in that case, because the
+        // scenario would extrapolate the transient state.
         let may_differ = fires.contains(&"OarlockNotReady");
         let lasts = |moment: &Scrape| {
             let mut ready =
@@ -125,7 +130,7 @@ impl Year {
         self.states.push(State { name, begins, goes_on, minutes: 20, fires });
     }
 
-    /// Asks for a lock that no client has asked for.
+    /// Tries to acquire a new lock at node `id`, and returns the HTTP status.
     fn try_lock(&self, id: u64) -> u16 {
         static TRIED: AtomicU32 = AtomicU32::new(0);
         let path = format!("/v1/locks/tried/{}", TRIED.fetch_add(1, Ordering::Relaxed));
@@ -134,7 +139,7 @@ impl Year {
         answer.expect("an answer").status
     }
 
-    /// Stops and starts each node, while clients work.
+    /// Restarts each node gracefully, under load.
     fn planned_restarts(&mut self) {
         let apis: Vec<String> = self.cluster.nodes.iter().map(|node| node.api.clone()).collect();
         let is_over = AtomicBool::new(false);
@@ -173,7 +178,7 @@ impl Year {
         });
     }
 
-    /// Fills the disk of the leader, and then those of the others.
+    /// Fills the leader's disk, then the other disks, and finally frees the space again.
     fn full_disks(&mut self) {
         let leader = self.cluster.leader(None);
         self.disks.fill(&self.cluster.data(leader));
@@ -205,7 +210,8 @@ impl Year {
         self.refuses_to_grant(leader, false);
     }
 
-    /// Waits until `status` and `doctor` at this node say that the disk of the leader is full, or that all is well.
+    /// Waits until `status` and `doctor` at this node report a full leader disk if `is_full`, or
+    /// succeed otherwise.
     fn refuses_to_grant(&self, id: u64, refuses: bool) {
         for command in ["status", "doctor"] {
             eventually(&format!("{command} at node {id} fails: {refuses}"), || {
@@ -217,13 +223,14 @@ impl Year {
         }
     }
 
-    /// Writes until each node has deleted old lines, and verifies those that are left as one chain.
+    /// Generates events until each node has deleted old audit files, and verifies the hash chain of
+    /// the remaining ones.
     fn audit_rotations(&self) {
         for id in 1..=3 {
             let file = audit_file(&self.cluster, id).display().to_string();
             let summary = eventually("old lines are deleted", || {
                 (0..20).for_each(|_| _ = self.try_lock(id));
-                // The node may be in the middle of a line.
+                // Verification can fail while the node is writing a line, so retry.
                 let verified = oarlock(&["audit", "verify", &file, "--output", "json"]);
                 let summary: serde_json::Value = serde_json::from_slice(&verified.stdout).ok()?;
                 (summary["first_line"].as_u64()? > 1).then_some(summary)
@@ -234,7 +241,7 @@ impl Year {
         }
     }
 
-    /// Loses one machine, and then also the one that is left beside the leader.
+    /// Kills one follower, then the other, and restarts both.
     fn dead_machines(&mut self) {
         let leader = self.cluster.leader(None);
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -258,7 +265,8 @@ impl Year {
         ];
         self.record("the leader has lost its majority", fires, |year| {
             assert!(year.try_lock(leader) >= 500);
-            // A command that the leader had sent to the others already has an unknown outcome.
+            // Retry, because a command that the leader has already tried to replicate gets an
+            // unknown outcome instead.
             eventually("the leader refuses commands of Redis", || {
                 let mut redis = TcpStream::connect(&year.redis[leader as usize - 1]).ok()?;
                 redis.write_all(b"SET tried me NX PX 1000\r\n").ok()?;
@@ -281,7 +289,7 @@ impl Year {
         self.says(leader, &format!("node {} is back", others[0]));
     }
 
-    /// Compares the log of a node with what happened.
+    /// Asserts that a node logged no unexpected error and no event twice.
     fn judge(&self, id: u64) {
         let log = self.cluster.log(id);
         let mut begun = BTreeSet::new();
@@ -308,7 +316,7 @@ impl Year {
 }
 
 #[test]
-fn a_year_has_no_error_without_a_fault_and_each_event_once() {
+fn simulated_year_has_expected_logs_and_alerts() {
     if lacks(&[MOUNTS, PROMTOOL]) {
         return;
     }

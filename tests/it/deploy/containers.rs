@@ -1,6 +1,8 @@
-//! Three containers, started with docker-compose.yml. The image consists of the runtime stage of
-//! `cluster/Dockerfile` and the program of this test run, so none is pulled. The real builder stage
-//! provides a static program; this one provides the program with its libraries.
+//! Tests a three-node cluster started from docker-compose.yml.
+//!
+//! To avoid pulling images, the test combines the runtime stage of `cluster/Dockerfile` with a
+//! substitute builder stage. The real builder produces a static binary. The substitute provides the
+//! binary under test and its shared libraries.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +21,7 @@ const RUNTIME_STAGE: &str = "FROM scratch\n";
 /// Time limit of a docker command in seconds, so that a command that hangs fails the test.
 const COMMAND_S: &str = "300";
 
-/// Runs a command to its end and returns its output. Panics with the output if the command fails.
+/// Runs a command and returns its standard output. Panics with the output if the command fails.
 fn told(command: &mut Command) -> String {
     let output = run(command);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
@@ -55,15 +57,15 @@ fn compose() -> Command {
     command
 }
 
-/// The text of cluster/Dockerfile from its last `FROM` on.
+/// Returns the runtime stage of cluster/Dockerfile, which starts at the last `FROM`.
 fn runtime_stage() -> String {
     let text = fs::read_to_string(Path::new(ROOT).join("cluster/Dockerfile")).expect("it is there");
     let (_, stage) = text.rsplit_once(RUNTIME_STAGE).expect("a runtime stage from scratch");
     format!("{RUNTIME_STAGE}{stage}")
 }
 
-/// Copies the program, its loader and its libraries into the image, at the paths where the program
-/// looks for them.
+/// Copies the binary, its dynamic loader and its libraries into the image, at the paths that `ldd`
+/// reports.
 fn fill(image: &Path, program: &Path) {
     let put = |from: &Path, to: &Path| {
         let to = image.join(to.strip_prefix("/").expect("an absolute path"));
@@ -163,7 +165,7 @@ impl Containers {
         ask(&address, method, path, body, Duration::from_secs(30))
     }
 
-    /// Asks these nodes until one answers with a status other than 503 or 504.
+    /// Sends a request, retrying at the given nodes until the status is neither 503 nor 504.
     fn insist(&self, ids: &[u64], method: &str, path: &str, body: &str) -> Answer {
         let mut turn = 0;
         eventually(&format!("{method} {path}"), || {
@@ -203,7 +205,7 @@ impl Drop for Containers {
             let logs = run(self.compose().args(["logs", "--no-color", "--tail", "25"]));
             eprintln!("{}", text(&logs.stdout));
         }
-        // Removes only what has the name of this project.
+        // Remove only the resources of this Compose project.
         let _gone = run(self.compose().args(["down", "--volumes", "--timeout", "5"]));
         let _gone = run(docker().args(["image", "rm", "--force", &self.image]));
         let label = format!("label=test={}", self.project);
@@ -216,7 +218,7 @@ fn others(except: u64) -> Vec<u64> {
 }
 
 #[test]
-fn three_containers_go_on_while_one_is_stopped_and_while_one_is_cut_off() {
+fn compose_cluster_survives_stop_partition_and_recreation() {
     if lacks(&[DOCKER, COMPOSE]) {
         return;
     }
@@ -228,7 +230,7 @@ fn three_containers_go_on_while_one_is_stopped_and_while_one_is_cut_off() {
     let examined = cluster.inside(1, &["doctor", "--config", "/etc/oarlock/oarlock.toml"]);
     assert!(text(&examined.stdout).contains("pass  permissions"), "{examined:?}");
 
-    // Compose stops the leader with SIGTERM, so it transfers its leadership and ends by itself.
+    // Compose stops the leader with SIGTERM, so it transfers leadership and exits cleanly.
     let stopped = cluster.leader(&all);
     told(cluster.compose().args(["stop", &format!("node{stopped}")]));
     assert_eq!(cluster.inspect(stopped, "{{.State.ExitCode}}"), "0", "it ended by itself");
@@ -267,7 +269,7 @@ fn three_containers_go_on_while_one_is_stopped_and_while_one_is_cut_off() {
 }
 
 #[test]
-fn compose_accepts_its_file_with_and_without_metrics() {
+fn compose_file_is_valid_with_and_without_metrics() {
     if lacks(&[COMPOSE]) {
         return;
     }

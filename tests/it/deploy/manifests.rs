@@ -1,5 +1,5 @@
-//! The files for systemd and Kubernetes are valid and hardened. They agree with each other, with
-//! the compose file, and with what the program accepts.
+//! Tests that the systemd unit and the Kubernetes manifests are valid and hardened, and consistent
+//! with each other, with the Compose file and with the binary.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,11 +16,11 @@ use crate::support::yaml;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The highest exposure that systemd may report, in tenths on a scale of ten. It allows for a
-/// service that needs the network and a directory.
+/// Limit for the exposure score of `systemd-analyze security`, in tenths on a scale of 0 to 10. It
+/// allows for a service that needs the network and a data directory.
 const EXPOSURE_MAX_TENTHS: &str = "20";
 
-/// A node ends at most this many seconds after it was asked to stop.
+/// The maximum duration of a graceful shutdown, in seconds.
 const STOP_S: u64 = 10;
 
 /// The names of all fields that the manifests may use. Kubernetes silently drops unknown fields, so
@@ -55,7 +55,7 @@ fn accepted(text: &str, variables: &[(&str, String)]) -> Config {
 }
 
 #[test]
-fn the_systemd_unit_is_valid_and_hardened() {
+fn systemd_unit_is_valid_and_hardened() {
     if lacks(&[SYSTEMD]) {
         return;
     }
@@ -91,7 +91,7 @@ fn the_systemd_unit_is_valid_and_hardened() {
 }
 
 #[test]
-fn every_configuration_that_ships_is_accepted() {
+fn shipped_configurations_are_valid() {
     for id in 1..=3 {
         let config = accepted(&text(&format!("cluster/node{id}.toml")), &[]);
         assert_eq!(config.node_id, id);
@@ -113,7 +113,8 @@ fn every_configuration_that_ships_is_accepted() {
     }
 }
 
-/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `just kubernetes` checks the components.
+/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `just kubernetes` checks
+/// the components.
 fn manifests() -> Vec<Value> {
     let folder = Path::new(ROOT).join("cluster/kubernetes");
     let names = fs::read_dir(folder).expect("the folder is there");
@@ -148,7 +149,7 @@ fn fields_are_known(value: &Value, path: &str) {
 }
 
 #[test]
-fn the_manifests_have_known_kinds_and_fields() {
+fn manifests_use_only_known_kinds_and_fields() {
     let known = [
         ("ConfigMap", "v1"),
         ("Service", "v1"),
@@ -171,7 +172,7 @@ fn the_manifests_have_known_kinds_and_fields() {
 }
 
 #[test]
-fn the_manifests_agree_with_each_other_and_with_the_program() {
+fn manifests_are_consistent_with_configuration() {
     let all = manifests();
     let set = of_kind(&all, "StatefulSet", "oarlock");
     let (pod, labels) =
@@ -193,7 +194,7 @@ fn the_manifests_agree_with_each_other_and_with_the_program() {
     assert_eq!(service["spec"]["clusterIP"], "None", "each pod has a name of its own");
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true, "also before they are ready");
 
-    // The ports that the program binds, the container exposes, and services and probes name.
+    // The ports must match between the configuration, the container, the services and the probes.
     let config = of_kind(&all, "ConfigMap", "oarlock")["data"]["oarlock.toml"].as_str();
     let config = accepted(config.expect("a text"), &[]);
     let shown = container["ports"].as_array().expect("ports");
@@ -219,7 +220,7 @@ fn the_manifests_agree_with_each_other_and_with_the_program() {
         assert!(!described["paths"][path].is_null(), "the program answers {path}");
     }
 
-    // Pod 1 is node 1, with the name from the list of members.
+    // The pod ordinal is the node id, and the pod's DNS name appears in the member list.
     let first = set["spec"]["ordinals"]["start"].as_u64().expect("a number");
     let count = set["spec"]["replicas"].as_u64().expect("a number");
     let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
@@ -231,7 +232,8 @@ fn the_manifests_agree_with_each_other_and_with_the_program() {
     assert_eq!(container["env"][0]["name"], "OARLOCK_NODE_ID");
     let from = &container["env"][0]["valueFrom"]["fieldRef"]["fieldPath"];
     assert_eq!(from, "metadata.labels['apps.kubernetes.io/pod-index']");
-    // A pod that joins has the same addresses, also if the list lacks it. Without a token it starts, too.
+    // A joining pod must advertise the same addresses even if it is not in the member list. The
+    // join token is optional.
     let variable = |name: &str| {
         let all = container["env"].as_array().expect("variables");
         all.iter().find(|it| it["name"] == name).unwrap_or_else(|| panic!("no {name}"))
@@ -262,7 +264,7 @@ fn the_manifests_agree_with_each_other_and_with_the_program() {
 }
 
 #[test]
-fn kustomize_has_the_same_manifests_and_kubernetes_restarts_no_pod_by_itself() {
+fn kustomization_matches_manifests_and_disables_automatic_rollout() {
     let all = manifests();
     let base = &yaml::read("cluster/kubernetes/Kustomization")[0];
     let files = base["resources"].as_array().expect("files").iter();
@@ -278,7 +280,7 @@ fn kustomize_has_the_same_manifests_and_kubernetes_restarts_no_pod_by_itself() {
 }
 
 #[test]
-fn a_busy_pod_is_not_killed_and_a_stopping_one_serves_until_its_endpoint_is_gone() {
+fn probes_and_grace_period_tolerate_busy_or_stopping_pod() {
     let all = manifests();
     let pod = &of_kind(&all, "StatefulSet", "oarlock")["spec"]["template"]["spec"];
     let container = &pod["containers"][0];
@@ -290,7 +292,7 @@ fn a_busy_pod_is_not_killed_and_a_stopping_one_serves_until_its_endpoint_is_gone
         [("startupProbe", 600), ("livenessProbe", 120), ("readinessProbe", 10)]
     {
         let probe = &container[probe];
-        // The default is one second, and a busy machine sometimes takes longer to answer.
+        // The default timeout is one second, which a busy host sometimes exceeds.
         assert!(number(&probe["timeoutSeconds"]) >= 5, "{probe}");
         let patient_s = number(&probe["periodSeconds"]) * number(&probe["failureThreshold"]);
         assert!(patient_s >= patience_s, "{probe}");
@@ -298,7 +300,7 @@ fn a_busy_pod_is_not_killed_and_a_stopping_one_serves_until_its_endpoint_is_gone
 }
 
 #[test]
-fn image_and_user_are_the_same_everywhere() {
+fn image_and_user_match_across_manifests() {
     let all = manifests();
     let pod = &of_kind(&all, "StatefulSet", "oarlock")["spec"]["template"]["spec"];
     let image = pod["containers"][0]["image"].as_str().expect("an image");
@@ -322,7 +324,7 @@ fn image_and_user_are_the_same_everywhere() {
 }
 
 #[test]
-fn the_jobs_of_recipe_and_backup_have_the_label_that_the_policy_asks_of_clients() {
+fn network_policy_admits_example_and_backup_jobs() {
     let all = manifests();
     let rules = &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["ingress"];
     for file in ["docs/recipes/jobs/cronjob.yaml", "cluster/kubernetes/backup/cronjob.yaml"] {
@@ -342,9 +344,10 @@ fn the_jobs_of_recipe_and_backup_have_the_label_that_the_policy_asks_of_clients(
     }
 }
 
-/// Where the system gives huge pages to every program, a node would need half as much memory again.
+/// If transparent huge pages are enabled system-wide, a node would otherwise use about 50 % more
+/// memory.
 #[test]
-fn a_node_uses_no_huge_pages_and_leaves_them_to_other_commands() {
+fn only_serve_disables_transparent_huge_pages() {
     let setting = |pid: &str| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"))?;
@@ -367,7 +370,7 @@ fn a_node_uses_no_huge_pages_and_leaves_them_to_other_commands() {
 }
 
 #[test]
-fn the_policy_lets_in_the_nodes_their_clients_and_prometheus() {
+fn network_policy_admits_peers_clients_and_prometheus() {
     let all = manifests();
     let rules = &of_kind(&all, "NetworkPolicy", "oarlock")["spec"]["ingress"];
     let rules: Vec<(Value, Vec<&str>)> = rules

@@ -1,5 +1,5 @@
-//! What `cluster/package/build` puts into the Debian package and the archive. `just package` installs both in clean
-//! containers.
+//! Checks the contents of the Debian package and the archive that `cluster/package/build` creates.
+//! `just package` additionally installs both in clean containers.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,12 +18,12 @@ fn told(command: &mut Command) -> String {
 }
 
 #[test]
-fn packages_have_all_that_a_node_and_its_users_need() {
+fn packages_contain_all_required_files() {
     if lacks(&[DPKG]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
-    // Stands for the program of the test run, which is too large to be packed in a test.
+    // Package a wrapper script, because the binary under test is too large to pack in a test.
     let program = dir.path().join("program");
     let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", env!("CARGO_BIN_EXE_oarlock"));
     fs::write(&program, script).expect("written");

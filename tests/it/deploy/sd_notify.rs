@@ -1,10 +1,11 @@
-//! When a node reports to systemd that its start is over.
+//! Tests when a node sends `READY=1` to systemd.
 
 use std::os::unix::net::UnixDatagram;
 
 use crate::support::cluster::{Cluster, PATIENCE};
 
-/// Reads reports up to one with these words. Fails if an earlier one ends the start.
+/// Reads notifications until one contains `words`, and returns it. Fails if an earlier one contains
+/// `READY=1`.
 fn next(systemd: &UnixDatagram, words: &str) -> String {
     loop {
         let mut bytes = [0; 1024];
@@ -21,7 +22,7 @@ fn next(systemd: &UnixDatagram, words: &str) -> String {
 }
 
 #[test]
-fn a_start_ends_when_the_node_is_ready_or_has_no_leader_to_wait_for() {
+fn ready_is_sent_when_caught_up_or_peers_are_down() {
     let mut cluster = Cluster::configured(0, "");
     let listen = |cluster: &mut Cluster, name: &str| {
         let path = cluster.dir.path().join(name);
@@ -37,7 +38,8 @@ fn a_start_ends_when_the_node_is_ready_or_has_no_leader_to_wait_for() {
     (2..=3).for_each(|id| cluster.restart(id));
     (1..=3).for_each(|id| cluster.wait_ready(id));
 
-    // The others listen and do not answer: a restart of the next host would be no safe step.
+    // The peers accept connections but do not respond. The node must not report readiness, because
+    // a rolling upgrade would then restart the next host.
     cluster.kill(1);
     (2..=3).for_each(|id| cluster.signal(id, "-STOP"));
     let upgrade = listen(&mut cluster, "upgrade");

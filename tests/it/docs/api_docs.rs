@@ -25,8 +25,8 @@ struct Example {
 }
 
 impl Example {
-    /// Whether this is a request with this method to a path of the description, such as
-    /// `/v1/leases/{id}`. `{name}` stands for the rest of the path.
+    /// Returns whether this example uses the given method and OpenAPI path, such as
+    /// `/v1/leases/{id}`. A trailing `{name}` matches the rest of the path.
     fn calls(&self, method: &str, described: &str) -> bool {
         let after = |start: &str, ends: &[char]| {
             self.script.split_once(start).and_then(|(_, rest)| rest.split(ends).next())
@@ -124,7 +124,7 @@ fn run(page: &str, example: &Example, variables: &mut BTreeMap<String, String>) 
 }
 
 #[test]
-fn every_line_of_the_api_pages_does_what_its_comment_says() {
+fn api_examples_return_documented_responses() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -142,7 +142,7 @@ fn every_line_of_the_api_pages_does_what_its_comment_says() {
 }
 
 #[test]
-fn every_described_call_has_a_line_to_try() {
+fn every_operation_has_an_example() {
     let described = fs::read_to_string(format!("{DIR}/openapi.json")).expect("the description");
     let described: Value = serde_json::from_str(&described).expect("JSON");
     let all: String = pages().into_iter().map(|(_, text)| text).collect();

@@ -1,4 +1,4 @@
-//! The script `docs/recipes/deploy.sh`, run as documented.
+//! Tests the script `docs/recipes/deploy.sh`, used as documented.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,7 +22,7 @@ const SIGTERM: i32 = 15;
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes/deploy.sh");
 
-/// The deployment script with this node, lock and shell command.
+/// Builds a command that runs the deployment script with this node, lock and shell command.
 fn deploy(node: &str, lock: &str, command: &str) -> Command {
     run_script(Path::new(DEPLOY), node, lock, command)
 }
@@ -35,7 +35,8 @@ fn run_script(script: &Path, node: &str, lock: &str, command: &str) -> Command {
     deploy
 }
 
-/// The same with a third of all its times, for tests of a lock that is lost.
+/// Like [`deploy`], but with the script's timeouts cut to a third, for tests in which the lock is
+/// lost.
 fn deploy_quickly(cluster: &Shared, lock: &str, command: &str) -> Command {
     let script = fs::read_to_string(DEPLOY).expect("the script");
     let replaced = |script: String, (time, less): (&str, &str)| {
@@ -60,7 +61,7 @@ fn is_held(cluster: &Cluster, lock: &str) -> bool {
     cluster.insist("GET", &path, "").body["held"].as_bool().expect("a truth value")
 }
 
-/// Reads standard error of the script up to this text, and returns it.
+/// Reads the script's standard error until it contains `text`, and returns what was read.
 fn says(process: &mut Child, text: &str) -> String {
     let mut said = String::new();
     let mut lines = BufReader::new(process.stderr.as_mut().expect("it is piped"));
@@ -72,7 +73,7 @@ fn says(process: &mut Child, text: &str) -> String {
 }
 
 #[test]
-fn a_second_pipeline_waits_its_turn_and_a_failed_one_releases() {
+fn second_pipeline_waits_and_failed_pipeline_releases() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -102,7 +103,7 @@ fn a_second_pipeline_waits_its_turn_and_a_failed_one_releases() {
 }
 
 #[test]
-fn the_lock_that_is_held_has_the_very_name_that_was_given() {
+fn special_characters_in_lock_name_are_preserved() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -136,13 +137,13 @@ fn the_lock_that_is_held_has_the_very_name_that_was_given() {
 }
 
 #[test]
-fn a_signal_reaches_the_command_and_the_lock_is_kept_until_its_children_ended() {
+fn script_forwards_signal_and_holds_lock_until_children_exit() {
     if lacks(&[BASH, CURL, JQ, SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
     let at = |name: &str| cluster.dir.path().join(name);
-    // The child takes time to end, but its shell ends at once.
+    // The child is slow to exit, but its parent shell exits immediately.
     let child = format!(
         "trap 'touch {0}/ending; until [ -e {0}/go ]; do sleep 0.05; done; exit' TERM HUP; \
          touch {0}/began; while :; do sleep 0.05; done",
@@ -169,7 +170,7 @@ fn a_signal_reaches_the_command_and_the_lock_is_kept_until_its_children_ended() 
 }
 
 #[test]
-fn a_cancelled_wait_ends_at_once_and_leaves_the_queue() {
+fn cancelled_wait_leaves_queue_immediately() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -190,7 +191,7 @@ fn a_cancelled_wait_ends_at_once_and_leaves_the_queue() {
 }
 
 #[test]
-fn a_script_that_is_killed_takes_its_command_along_and_keeps_no_output_open() {
+fn killing_script_kills_command_and_closes_pipes() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -202,14 +203,13 @@ fn a_script_that_is_killed_takes_its_command_along_and_keeps_no_output_open() {
     eventually("the command runs", || exists(&began));
     let killed = Instant::now();
     script.kill().expect("killed");
-    // The output pipes close when the last process that has them ends: the command, or the process
-    // that renews the lock.
+    // The pipes close only when both the command and the renewal process have exited.
     let output = script.wait_with_output().expect("it ends");
     assert!(killed.elapsed() < PATIENCE, "{output:?}");
 }
 
 #[test]
-fn a_lock_that_is_taken_away_stops_the_command() {
+fn force_release_stops_command() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -225,7 +225,7 @@ fn a_lock_that_is_taken_away_stops_the_command() {
 }
 
 #[test]
-fn at_a_terminal_the_command_can_ask_and_ctrl_c_reaches_it() {
+fn command_reads_terminal_and_receives_ctrl_c() {
     if lacks(&[BASH, CURL, JQ, SIGNALS, SCRIPT]) {
         return;
     }
@@ -269,7 +269,8 @@ fn request(stream: &mut TcpStream) -> String {
     text + &String::from_utf8_lossy(&body)
 }
 
-/// Answers requests one after the other, each on its own connection, and returns them.
+/// Sends the given responses in order, one per connection. The thread returns the requests that it
+/// received.
 fn answer(
     listener: TcpListener,
     answers: &'static [&'static str],
@@ -278,7 +279,7 @@ fn answer(
         let answered = answers.iter().map(|answer| {
             let (mut stream, _) = listener.accept().expect("a connection");
             let asked = request(&mut stream);
-            // All users can read the arguments of all processes, so no secret may be in them.
+            // Command lines are readable by all users, so the access token must not appear in any.
             for process in fs::read_dir("/proc").expect("processes").flatten() {
                 let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
                 let arguments = String::from_utf8_lossy(&arguments).into_owned();
@@ -291,8 +292,8 @@ fn answer(
     })
 }
 
-// Responses of a proxy, of a node that stops, of a node without a leader, and of a cluster whose
-// lock is held.
+// Canned responses: from a proxy, from a node that is shutting down, from a node without a leader,
+// and for a lock that is held.
 const PAGE: &str = "HTTP/1.1 404 Not Found\r\ncontent-type: text/html\r\nconnection: close\r\n\r\n\
                     <html><body>no such site</body></html>";
 const EMPTY: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n";
@@ -302,7 +303,7 @@ const HELD: &str = "HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n\
                     {\"type\":\"wait-timeout\",\"status\":409,\"outcome\":\"not_done\",\"detail\":\"held by me\"}";
 
 #[test]
-fn what_no_node_says_is_tried_again_and_a_refusal_ends_the_wait() {
+fn transient_errors_are_retried_until_a_rejection() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -323,7 +324,7 @@ fn what_no_node_says_is_tried_again_and_a_refusal_ends_the_wait() {
 }
 
 #[test]
-fn work_in_another_session_ends_with_the_lock_and_a_lost_lock_is_no_success() {
+fn lost_lock_kills_detached_work_and_fails_script() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }

@@ -37,7 +37,7 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-fn one_worker_works_at_a_time_and_the_next_takes_over() {
+fn single_worker_runs_one_instance_at_a_time() {
     let cluster = Cluster::shared();
     let (client, order) = (client(&cluster), Mutex::new(Vec::new()));
     let work = async |token| {
@@ -69,7 +69,7 @@ fn one_worker_works_at_a_time_and_the_next_takes_over() {
 }
 
 #[test]
-fn a_migration_runs_once_however_many_instances_start_it() {
+fn migration_runs_once_across_instances() {
     let cluster = Cluster::shared();
     let (client, runs) = (client(&cluster), AtomicUsize::new(0));
     let migrate = || {
@@ -86,13 +86,13 @@ fn a_migration_runs_once_however_many_instances_start_it() {
 }
 
 #[test]
-fn a_semaphore_admits_three_at_a_time() {
+fn semaphore_admits_three_holders() {
     let cluster = Cluster::shared();
     let (client, inside, most) = (client(&cluster), AtomicUsize::new(0), AtomicUsize::new(0));
     let three = Barrier::new(3);
     let work = || async {
         most.fetch_max(inside.fetch_add(1, SeqCst) + 1, SeqCst);
-        // Each task stays until three are inside.
+        // Each task keeps its permit until three tasks hold one.
         three.wait().await;
         inside.fetch_sub(1, SeqCst);
     };
@@ -106,7 +106,7 @@ fn a_semaphore_admits_three_at_a_time() {
 }
 
 #[test]
-fn followers_hear_of_each_leader_and_the_next_one_leads_after_a_resignation() {
+fn election_followers_observe_each_leader() {
     let cluster = Cluster::shared();
     let client = client(&cluster);
     runtime().block_on(async {
@@ -135,7 +135,7 @@ fn followers_hear_of_each_leader_and_the_next_one_leads_after_a_resignation() {
 }
 
 #[test]
-fn a_store_refuses_the_token_of_a_writer_that_lost_its_lock() {
+fn fenced_writer_rejects_stale_token() {
     let cluster = Cluster::shared();
     let (client, mut store) = (client(&cluster), fenced_writer::Store::default());
     let taken = runtime().block_on(fenced_writer::two_writers(&client, &mut store));

@@ -1,4 +1,5 @@
-//! The commands of `docs/recipes/pipeline.md` and of its files, each in a process of its own, and the file of freezes.
+//! Runs the commands of `docs/recipes/pipeline.md` and its example files, each in a separate
+//! process, and applies the example freeze file.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +19,7 @@ fn recipe(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// The blocks of commands in a section of the page.
+/// Returns the `sh` blocks in one section of `pipeline.md`.
 fn blocks(heading: &str) -> Vec<String> {
     let page = recipe("pipeline.md");
     let section = page.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
@@ -32,7 +33,7 @@ fn write(shell: &Shell, name: &str, text: &str) {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
 }
 
-/// A shell whose scripts print the token that they work under.
+/// Creates a shell with fake deployment scripts, which print their fencing token.
 fn with_scripts() -> Shell {
     let shell = Shell::new();
     for name in ["deploy.sh", "test.sh", "systemctl", "wait-until-healthy.sh"] {
@@ -41,7 +42,7 @@ fn with_scripts() -> Shell {
     shell
 }
 
-/// The commands of these jobs of a workflow of GitHub.
+/// Returns the `run` commands of the given jobs in a GitHub workflow.
 fn github_commands(workflow: &Value, jobs: &[&str]) -> Vec<String> {
     let steps = jobs.iter().flat_map(|job| workflow["jobs"][job]["steps"].as_array().expect(job));
     let commands: Vec<String> =
@@ -52,7 +53,7 @@ fn github_commands(workflow: &Value, jobs: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_pipeline_has_one_lock_from_its_first_job_to_its_last() {
+fn pipeline_holds_one_lock_from_first_to_last_job() {
     let shell = with_scripts();
     let jobs = ["lock", "deploy", "test", "unlock"];
     let github = &yaml::read("docs/recipes/jobs/pipeline-github.yml")[0];
@@ -80,7 +81,7 @@ fn a_pipeline_has_one_lock_from_its_first_job_to_its_last() {
 }
 
 #[test]
-fn a_pull_request_has_its_environment_until_it_is_closed_and_its_title_stays_text() {
+fn pull_request_holds_environment_and_title_is_not_executed() {
     let shell = with_scripts();
     let workflow = &yaml::read("docs/recipes/jobs/pull-request-github.yml")[0];
     let run = |code, job: &str, number: u32, title: &str| {
@@ -101,7 +102,7 @@ fn a_pull_request_has_its_environment_until_it_is_closed_and_its_title_stays_tex
 }
 
 #[test]
-fn the_next_machine_reboots_when_this_one_is_healthy() {
+fn next_host_reboots_after_previous_is_healthy() {
     let shell = with_scripts();
     write(&shell, "uname", "#!/bin/sh\necho $MACHINE\n");
     let [before, after] = &blocks("A reboot")[..] else { panic!("two blocks") };
@@ -116,7 +117,7 @@ fn the_next_machine_reboots_when_this_one_is_healthy() {
 }
 
 #[test]
-fn a_person_is_the_same_holder_in_every_terminal() {
+fn user_is_same_holder_in_every_terminal() {
     let shell = Shell::new();
     for (line, is_locked) in blocks("A person")[0].lines().zip([true, false]) {
         shell.says(0, line);
@@ -124,7 +125,7 @@ fn a_person_is_the_same_holder_in_every_terminal() {
     }
 }
 
-/// Terraform dies within its first apply.
+/// A configuration whose first apply kills Terraform.
 const DYING: &str = r#"
 terraform {
   backend "http" {}
@@ -137,7 +138,7 @@ resource "terraform_data" "one" {
 "#;
 
 #[test]
-fn a_terraform_run_that_is_killed_frees_its_state() {
+fn killed_terraform_run_releases_state_lock() {
     if lacks(&[TERRAFORM]) {
         return;
     }
@@ -147,7 +148,7 @@ fn a_terraform_run_that_is_killed_frees_its_state() {
     let run = |code, id: &str| {
         let mut command = shell.command(&block);
         command.env("NODE", format!("http://{}", shell.cluster.api(1))).env("RUN_ID", id);
-        // Terraform would ask the network for its newest version.
+        // Disable Terraform's online version check.
         said(code, command.env("CHECKPOINT_DISABLE", "1").output().expect("it runs"))
     };
     run(137, "1");
@@ -155,7 +156,7 @@ fn a_terraform_run_that_is_killed_frees_its_state() {
 }
 
 #[test]
-fn the_freezes_of_the_cluster_follow_their_file() {
+fn freeze_apply_makes_cluster_match_file() {
     let shell = Shell::new();
     let file = recipe("jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
     let apply = |code, text: &str, flag: &str| {
@@ -190,7 +191,7 @@ fn the_freezes_of_the_cluster_follow_their_file() {
 }
 
 #[test]
-fn a_file_lifts_nothing_of_another_identity_with_the_same_name() {
+fn freeze_apply_ignores_same_name_of_other_identity() {
     let cluster = Cluster::start();
     let path = cluster.dir.path().join("freezes.toml");
     let by = |token: &Value, arguments: &str| {

@@ -1,11 +1,13 @@
-//! The first day of a cluster, as docs/install.md tells it. The test runs the commands of the page as they stand there,
-//! on machines with a network, addresses and files of their own.
+//! Runs the installation steps of docs/install.md verbatim, on simulated hosts. Each host has
+//! separate network, mount and PID namespaces.
 //!
 //! ```text
-//!  your own machine 10.0.0.254 ─ bridge ─ nodes 10.0.0.1 to 10.0.0.3, and 10.0.0.9 with Prometheus
+//! workstation 10.0.0.254 ─ bridge ─ nodes 10.0.0.1 to 10.0.0.3, and 10.0.0.9 with Prometheus
 //! ```
-//! The programs in `tests/it/docs/install/instead` stand in for apt-get, scp, ssh and systemctl, and print what they replace.
-//! `just systemd` types the same commands on hosts that have the real ones.
+//!
+//! The scripts in `tests/it/docs/install/instead` replace apt-get, scp, ssh and systemctl, and
+//! print each command that they replace. `just systemd` runs the same steps on hosts with the real
+//! tools.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -20,12 +22,12 @@ const OWN: &str = "10.0.0.254";
 const NODES: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 const KEEPER: &str = "10.0.0.9";
 
-/// A process in namespaces of its own, which end with it.
+/// A simulated host: a process in dedicated namespaces, which are destroyed when it exits.
 struct Machine {
     address: &'static str,
     folder: PathBuf,
     holder: Child,
-    /// The process in the namespaces.
+    /// The id of the process inside the namespaces, for `nsenter --target`.
     pid: String,
 }
 
@@ -51,21 +53,23 @@ impl Machine {
         Self { address, folder, holder, pid }
     }
 
-    /// Runs a program in the network of this machine.
+    /// Runs `ip` in the network namespace of this host.
     fn ip(&self, arguments: &str) {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.pid, "--net", "--", "ip"]).args(arguments.split(' '));
         assert!(command.status().expect("it runs").success(), "{}: ip {arguments}", self.address);
     }
 
-    /// Runs commands of a shell in the folder of this machine. Returns what they print.
+    /// Runs shell commands in the directory of this host. Returns standard output, or all output if
+    /// they fail.
     fn run(&self, commands: &str) -> Result<String, String> {
         let programs = Path::new(ROOT).join("tests/it/docs/install").display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut shell = Command::new("nsenter");
         shell.args(["--target", &self.pid, "--net", "--mount"]);
         if self.address != OWN {
-            // Your own machine sees the others, as its stand-ins of ssh and scp need.
+            // The workstation stays in the outer PID namespace, because the fake ssh and scp must
+            // reach the other hosts.
             shell.arg("--pid");
         }
         for (name, _) in std::env::vars_os() {
@@ -95,7 +99,7 @@ impl Drop for Machine {
     }
 }
 
-/// Machines on one network. Your own one is the first.
+/// Creates all hosts and connects them with a bridge. The workstation is the first element.
 fn machines(folder: &Path) -> Vec<Machine> {
     let addresses = [OWN].into_iter().chain(NODES).chain([KEEPER]);
     let machines: Vec<_> = addresses.map(|it| Machine::new(it, folder.join(it))).collect();
@@ -112,7 +116,7 @@ fn machines(folder: &Path) -> Vec<Machine> {
     machines
 }
 
-/// The commands of the page, each block with the addresses of the machines on which it runs.
+/// Returns the command blocks of docs/install.md, each with the addresses of the hosts that run it.
 fn blocks() -> Vec<(Vec<String>, String)> {
     let output = Command::new(Path::new(ROOT).join("tests/it/docs/install/blocks")).output();
     let output = output.expect("it runs");
@@ -125,14 +129,14 @@ fn blocks() -> Vec<(Vec<String>, String)> {
     blocks.collect()
 }
 
-/// The lines that later commands of the same shell depend on.
+/// Extracts the `export` and `umask` lines, which later blocks in the same shell depend on.
 fn kept(commands: &str) -> String {
     let is_kept = |line: &&str| line.starts_with("export ") || line.starts_with("umask ");
     commands.split_inclusive('\n').filter(is_kept).collect()
 }
 
 #[test]
-fn the_commands_of_the_first_day_make_a_cluster_that_a_pipeline_can_use() {
+fn documented_installation_creates_working_cluster() {
     if lacks(&[MACHINES, CURL]) {
         return;
     }

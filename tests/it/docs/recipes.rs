@@ -20,7 +20,7 @@ fn text(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// A machine with `oarlock` and with jobs that record their lock and token.
+/// A host with `oarlock` and with fake jobs that record their lock and fencing token.
 struct Machine {
     cluster: Shared,
 }
@@ -118,7 +118,7 @@ fn nightly_jobs_run_under_the_lock() {
 }
 
 #[test]
-fn the_units_of_the_nightly_job_are_valid() {
+fn nightly_systemd_units_are_valid() {
     if lacks(&[SYSTEMD]) {
         return;
     }

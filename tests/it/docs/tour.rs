@@ -1,7 +1,9 @@
-//! Types the `console` blocks of the README and of docs/tour.md, and compares what they show with the real output.
+//! Runs the `console` blocks of the README and docs/tour.md, and compares the documented output
+//! with the real output.
 //!
-//! The word after `console` names a terminal, which is one shell for the whole page. Lines that begin with `$ ` are
-//! typed, and all others are its output. A command may go on running while the page turns to another terminal.
+//! The word after `console` names a terminal. Each terminal is one shell that lives for the whole
+//! document. Lines that start with `$ ` are input, and all other lines are expected output. A
+//! command may keep running while the document continues in another terminal.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +21,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The first node of `oarlock dev`.
 const DEV_ADDRESS: &str = "127.0.0.1:7400";
 
-/// Where the reader of the tour works.
+/// The working directory as it appears in the tour.
 const TOUR_FOLDER: &str = "/tmp/tour";
 
 const UNITS: &[&str] = &["ms", "s", "m", "min", "h"];
@@ -28,7 +30,7 @@ struct Terminal {
     shell: Child,
     /// The file with standard output and standard error.
     screen: PathBuf,
-    /// The output that the page has shown so far.
+    /// The output that the document has shown for this terminal so far.
     shown: String,
 }
 
@@ -56,7 +58,7 @@ impl Terminal {
         writeln!(keys, "{command}").expect("type a command");
     }
 
-    /// Waits until the screen has what the page shows.
+    /// Waits until the real output matches the documented output.
     fn expect_shown(&self, page: &str) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -72,7 +74,7 @@ impl Terminal {
         }
     }
 
-    /// Checks that the last command ends, and prints no more than the page shows.
+    /// Asserts that the last command exits and prints nothing beyond the documented output.
     fn close(&mut self, page: &str) {
         self.enter("echo closed");
         self.shown.push_str("closed\n");
@@ -88,7 +90,8 @@ impl Drop for Terminal {
     }
 }
 
-/// The words of a text, with one `#` for each run of ids, numbers, times and spans such as `1 h 30 min`.
+/// Normalizes output for comparison. Splits it into words, and replaces each run of ids, numbers,
+/// times and durations, such as `1 h 30 min`, with one `#`.
 fn stable(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for word in text.split(|c: char| !c.is_alphanumeric() && c != '_') {
@@ -101,7 +104,7 @@ fn stable(text: &str) -> Vec<&str> {
     words
 }
 
-/// Returns the number of commands.
+/// Runs and checks all `console` blocks of a document. Returns the number of commands.
 fn type_page(cluster: &Cluster, page: &str) -> usize {
     let text = fs::read_to_string(Path::new(ROOT).join(page)).expect("read the page");
     let folder = tempfile::tempdir().expect("make a temporary directory");
@@ -129,7 +132,7 @@ fn type_page(cluster: &Cluster, page: &str) -> usize {
 }
 
 #[test]
-fn the_readme_and_the_tour_show_what_their_commands_print() {
+fn readme_and_tour_match_real_output() {
     if lacks(&[BASH, CURL, FLOCK]) {
         return;
     }
@@ -139,7 +142,7 @@ fn the_readme_and_the_tour_show_what_their_commands_print() {
 }
 
 #[test]
-fn outputs_may_differ_in_numbers_and_not_in_words() {
+fn normalization_ignores_numbers_but_not_words() {
     assert_eq!(stable("token 7, for 1 h"), stable("token 12, for 59 min 58 s"));
     assert_ne!(stable("token 7 holds"), stable("token 7 is stale"));
     assert_ne!(stable("token 7 holds"), stable("token holds"));

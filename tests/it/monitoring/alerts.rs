@@ -1,6 +1,8 @@
-//! Brings real nodes into the states of the alerts that no ordinary year shows. Series are written by hand where a state takes
-//! too long to reach: members with different states, a node of another build, an old certificate, a view that hangs, a log
-//! without snapshots, and limits of the whole cluster.
+//! Triggers the alerts that the soak test does not cover, and checks that every alert has a test.
+//!
+//! Most scenarios use metrics from real nodes. Synthetic series are used where a state takes too
+//! long to reach, for example diverged replicas, mixed releases, an old certificate, a hung state
+//! store, a log without snapshots, and cluster-wide limits.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,12 +19,13 @@ use crate::support::requires::{CC, MOUNTS, PROMTOOL, lacks};
 use crate::support::small_disks::SmallDisks;
 use crate::support::yaml;
 
-/// Leases of one session, the lowest of all limits (`limits::LEASES_PER_SESSION_MAX`).
+/// Equals `limits::LEASES_PER_SESSION_MAX`, which is the easiest limit to reach.
 const LEASES_PER_SESSION_MAX: usize = 1_000;
-/// Locks of one request.
+/// The number of locks per acquire request.
 const AT_ONCE: usize = 64;
 
-/// A disk whose syncs take as many milliseconds as a file says.
+/// C source of a preload library that delays each `fdatasync`. The file at `$SYNC_MS` holds the
+/// delay in milliseconds, and can be changed during a delay.
 const SLOW_DISK: &str = r#"
 #include <stdio.h>
 #include <stdlib.h>
@@ -39,7 +42,8 @@ int fdatasync(int file) {
 }
 "#;
 
-/// Compiles the slow disk. Returns the variables with which a program gets it.
+/// Compiles [`SLOW_DISK`] into `dir`, and returns the environment variables that load it. Write the
+/// delay to `dir/sync_ms`.
 pub(crate) fn slow_disk(dir: &Path) -> Vec<(String, String)> {
     let (source, library) = (dir.join("slow.c"), dir.join("slow.so"));
     fs::write(&source, SLOW_DISK).expect("written");
@@ -53,7 +57,7 @@ pub(crate) fn slow_disk(dir: &Path) -> Vec<(String, String)> {
     ]
 }
 
-/// Takes locks one after the other, each in a log entry of its own.
+/// Appends `count` log entries by acquiring new locks sequentially.
 fn write_entries(cluster: &Cluster, count: usize) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     for _ in 0..count {
@@ -63,7 +67,7 @@ fn write_entries(cluster: &Cluster, count: usize) {
     }
 }
 
-/// A session with as many leases as it may have. Returns its id.
+/// Opens a session with the maximum number of leases, and returns its id.
 fn full_session(cluster: &Cluster) -> String {
     let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"me","ttl_ms":600000}"#);
     let session = session.text("session_id");
@@ -77,14 +81,15 @@ fn full_session(cluster: &Cluster) -> String {
     session
 }
 
-/// The same moment, in which node 1 also shows this series.
+/// Returns a copy of `scrape` in which node 1 has the given series.
 fn with(scrape: &Scrape, name: &str, label: &str, value: f64) -> Scrape {
     let mut scrape = scrape.clone();
     scrape.insert(format!("{name}{{job=\"oarlock\",instance=\"node1\"{label}}}"), value);
     scrape
 }
 
-/// Lets a node answer clients and reach no other node: it alone speaks TLS to them.
+/// Isolates a node from its peers while it still serves clients, by enabling peer TLS on that node
+/// only.
 fn set_apart(cluster: &mut Cluster, id: u64) {
     let pki = cluster.dir.path().join("pki").display().to_string();
     for arguments in [&["pki", "init"][..], &["pki", "node", "3"]] {
@@ -112,14 +117,14 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
     let file = audits.join("audit.log").display().to_string();
     fs::write(cluster.config(1), format!("{config}audit_file = \"{file}\"\n")).expect("a config");
     cluster.inside = Some(disks.namespace());
-    // The disk of node 3 is as fast as any other until a file says otherwise.
+    // The disk of node 3 has no delay until the test writes `sync_ms`.
     cluster.variables = vec![(3, slow_disk(dir))];
     cluster.start_all();
     (cluster, disks)
 }
 
 #[test]
-fn every_alert_fires_in_its_state_and_no_other_does() {
+fn every_alert_fires_only_in_its_scenario() {
     if lacks(&[CC, MOUNTS, PROMTOOL]) {
         return;
     }
@@ -148,7 +153,7 @@ fn every_alert_fires_in_its_state_and_no_other_does() {
     let audits = dir.path().join("audits");
     disks.fill(&audits);
     record("the audit file cannot be written", &["OarlockAuditLacksLines"], 20, &|| {
-        // The last block of the file has room for some lines.
+        // The last allocated block of the file still has space for a few lines.
         write_entries(&cluster, 50);
         eventually("lines are missing", || {
             let missing = |(name, value): (&String, &f64)| {
@@ -209,7 +214,7 @@ fn every_alert_fires_in_its_state_and_no_other_does() {
     assert_eq!(fired, all.collect::<BTreeSet<_>>(), "each alert has a state");
 }
 
-/// States that differ from a healthy moment in a few series.
+/// Returns synthetic scenarios, each of which changes a few series of a healthy scrape.
 fn written_by_hand(now: &Scrape) -> Vec<State> {
     const DAY: f64 = 86_400.0;
     let certificate = |of: &str, left: f64, life: f64| {

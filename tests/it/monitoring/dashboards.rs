@@ -73,10 +73,10 @@ fn check(series: &BTreeMap<String, BTreeSet<String>>, expression: &str) -> usize
 }
 
 #[test]
-fn the_board_and_the_alerts_name_only_metrics_that_exist() {
+fn dashboard_and_alerts_reference_only_exported_metrics() {
     let cluster = Cluster::shared();
-    // Gives every family with labels a value: a grant, an end, a rejection, and a waiter that timed
-    // out.
+    // Populate the labelled metric families with a grant, a release, a rejection and a wait
+    // timeout.
     let lease = cluster.acquire("board", r#"{"owner":"me","ttl_ms":60000}"#);
     let waits = r#"{"owner":"you","ttl_ms":60000,"wait_ms":50}"#;
     assert_eq!(cluster.acquire("board", waits).status, 409);
@@ -93,7 +93,8 @@ fn the_board_and_the_alerts_name_only_metrics_that_exist() {
     // Only nodes with certificates export this one.
     // `certificate_expiry_metric_is_labelled_by_listener` tests it.
     series.insert("oarlock_certificate_left_seconds".to_owned(), BTreeSet::from(["of".to_owned()]));
-    // These begin with what they describe. The year and the tests of TLS bring real nodes there.
+    // These series exist only once their subject does. The soak test and the TLS tests produce them
+    // on real nodes.
     for (name, label) in [
         ("oarlock_certificate_life_seconds", "of"),
         ("oarlock_client_certificate_left_seconds", "name"),
@@ -102,7 +103,8 @@ fn the_board_and_the_alerts_name_only_metrics_that_exist() {
     ] {
         series.insert(name.to_owned(), BTreeSet::from([label.to_owned()]));
     }
-    // This one begins with the first Redis client. `redis_replies_are_counted_by_error_code` tests it.
+    // This series appears with the first Redis client. `redis_replies_are_counted_by_error_code`
+    // tests it.
     series.insert("oarlock_redis_replies_total".to_owned(), BTreeSet::from(["error".to_owned()]));
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/grafana.json");
@@ -143,7 +145,7 @@ fn the_board_and_the_alerts_name_only_metrics_that_exist() {
 }
 
 #[test]
-fn a_name_or_label_that_nobody_shows_is_found() {
+fn unknown_metric_or_label_is_detected() {
     let page = "# TYPE oarlock_a counter\noarlock_a_total{how=\"x\"} 1\n# TYPE oarlock_b gauge\n";
     let series = shown(page);
     check(

@@ -1,4 +1,4 @@
-//! Traces from real nodes to a test collector.
+//! Tests the export of OpenTelemetry traces from real nodes to a fake collector.
 
 mod collector;
 
@@ -36,7 +36,8 @@ fn has(span: &Span, expected: &[(&str, &str)]) {
     assert_eq!(span.attribute_count, span.attributes.len(), "told twice: {span:#?}");
 }
 
-/// Nodes that send their traces there. Further variables replace earlier ones.
+/// Starts `count` nodes that export traces to `collector`. Variables in `more` override the
+/// defaults.
 fn start(count: usize, collector: &str, more: &[(&str, &str)]) -> Cluster {
     let usual = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
@@ -77,7 +78,7 @@ fn ask(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16,
 }
 
 #[test]
-fn a_trace_goes_from_the_caller_through_a_follower_and_holds_no_secret() {
+fn trace_covers_forwarded_request_and_contains_no_secret() {
     let collector = Collector::start();
     let cluster = start(3, &collector.url, &[]);
     let leader = cluster.leader(None);
@@ -141,8 +142,8 @@ fn a_trace_goes_from_the_caller_through_a_follower_and_holds_no_secret() {
     }
 }
 
-/// Checks that the request's span is below the caller's, and that the forward to the leader is
-/// below the request's.
+/// Checks that the request span is a child of the caller's span, and that the forwarding span is a
+/// child of the request span.
 fn check_the_request(spans: &[Span], (leader, follower): (u64, u64)) {
     let (leader, follower) = (leader.to_string(), follower.to_string());
     let of = |span: &&&Span| span.attributes.get("oarlock.node_id") == Some(&follower);
@@ -191,7 +192,7 @@ fn check_the_wait(spans: &[Span], leader: u64) {
 }
 
 #[test]
-fn a_collector_that_is_away_or_hangs_harms_nothing_and_is_told_of_once() {
+fn unavailable_collector_is_harmless_and_logged_once() {
     // One port is closed. At the other one, connections open but get no reply.
     let closed =
         TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
@@ -232,7 +233,7 @@ fn a_collector_that_is_away_or_hangs_harms_nothing_and_is_told_of_once() {
 }
 
 #[test]
-fn what_is_queued_at_a_stop_is_sent() {
+fn queued_spans_are_flushed_on_shutdown() {
     let collector = Collector::start();
     let more = [("OTEL_BSP_SCHEDULE_DELAY", "600000"), ("OTEL_TRACES_SAMPLER", "always_on")];
     let cluster = start(1, &collector.url, &more);
@@ -243,7 +244,7 @@ fn what_is_queued_at_a_stop_is_sent() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_at_the_start() {
+fn unsupported_tracing_settings_are_rejected_at_startup() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("node.toml");
     std::fs::write(&config, format!("data_dir = {:?}\n", dir.path().join("data"))).expect("a file");
@@ -260,7 +261,7 @@ fn what_cannot_work_is_refused_at_the_start() {
     }
 }
 
-/// What `serve` prints when it refuses to start.
+/// Runs `serve` with an invalid variable, asserts exit code 2, and returns the error message.
 fn refusal(config: &Path, variable: (&str, &str)) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["serve", "--exit-with-stdin", "--config"])

@@ -1,4 +1,4 @@
-//! The page for browsers, in a real one. `tests/clients/page` drives it.
+//! Tests the web UI in Chromium. The test cases are in `tests/clients/page`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::protocols::compatibility::ALL;
 use crate::support::cluster::{Cluster, free_ports};
 use crate::support::requires::{CHROMIUM, PYTHON, SIGNALS, lacks};
 
-/// Runs one class of tests against a cluster of its own.
+/// Runs one Python test class against a dedicated cluster.
 fn passes(class: &str) {
     if !lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
         let cluster = Cluster::start();
@@ -32,27 +32,27 @@ fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_page_shows_locks_live_and_takes_them_from_their_holders() {
+fn web_ui_shows_live_locks_and_force_releases() {
     passes("test_page.Locks");
 }
 
 #[test]
-fn the_page_draws_who_held_and_who_waited() {
+fn web_ui_draws_timeline_of_holders_and_waiters() {
     passes("test_timeline.Timeline");
 }
 
 #[test]
-fn the_page_works_with_an_access_token() {
+fn web_ui_works_with_access_token() {
     passes("test_page.AccessTokens");
 }
 
 #[test]
-fn the_page_suits_screen_readers_weak_eyes_and_phones() {
+fn web_ui_is_accessible_and_responsive() {
     passes("test_looks.Looks");
 }
 
 #[test]
-fn the_page_says_that_nothing_is_granted_without_a_majority() {
+fn web_ui_reports_quorum_loss() {
     if lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
         return;
     }
@@ -64,7 +64,7 @@ fn the_page_says_that_nothing_is_granted_without_a_majority() {
 }
 
 #[test]
-fn a_page_of_another_site_reads_and_changes_nothing() {
+fn cross_site_page_cannot_read_or_write() {
     if lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
         return;
     }

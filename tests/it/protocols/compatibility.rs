@@ -1,5 +1,6 @@
-//! Clients of other lock systems against three nodes: real ones where they are installed, and exchanges as
-//! their libraries have them.
+//! Tests the compatibility protocols. Terraform and the Tracker scripts run as real clients where
+//! they are installed. This module also provides emulated clients, which send the same requests as
+//! the original libraries.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +15,8 @@ use crate::support::requires::{BASH, CURL, JQ, TERRAFORM, lacks};
 
 pub(crate) const ALL: &str = r#"surfaces = ["lockgate", "werf", "tracker", "terraform"]"#;
 
-/// A directory with a configuration whose state is in the cluster. An apply waits until the file `go` is there.
+/// Creates a Terraform project that stores its state in the cluster. An apply creates the file
+/// `began` and blocks until the file `go` exists.
 fn configuration(cluster: &Cluster, node: u64, name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let address = format!("http://{}/terraform/{name}", cluster.api(node));
@@ -48,7 +50,7 @@ resource "terraform_data" "one" {{
 fn terraform(dir: &Path, arguments: &[&str]) -> Command {
     let mut terraform = Command::new("terraform");
     terraform.args(arguments).current_dir(dir).stdin(Stdio::null());
-    // It would ask the network for its newest version.
+    // Disable Terraform's online version check.
     terraform.env("CHECKPOINT_DISABLE", "1").env("TF_IN_AUTOMATION", "1");
     terraform.stdout(Stdio::piped()).stderr(Stdio::piped());
     terraform
@@ -69,7 +71,7 @@ const APPLY: [&str; 5] =
     ["apply", "-auto-approve", "-no-color", "-input=false", "-var=input=first"];
 
 #[test]
-fn terraform_locks_its_state_in_the_cluster_and_reads_it_back() {
+fn terraform_locks_and_stores_state() {
     if lacks(&[TERRAFORM]) {
         return;
     }
@@ -97,7 +99,7 @@ fn terraform_locks_its_state_in_the_cluster_and_reads_it_back() {
 }
 
 #[test]
-fn terraform_cannot_write_a_state_once_its_lock_was_forced() {
+fn terraform_cannot_write_state_after_force_unlock() {
     if lacks(&[TERRAFORM]) {
         return;
     }
@@ -116,7 +118,7 @@ fn terraform_cannot_write_a_state_once_its_lock_was_forced() {
 }
 
 #[test]
-fn scripts_for_tracker_run_as_they_stand() {
+fn tracker_scripts_run_unmodified() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }
@@ -129,7 +131,7 @@ fn scripts_for_tracker_run_as_they_stand() {
 }
 
 #[test]
-fn closed_surfaces_do_not_exist() {
+fn disabled_protocols_return_404() {
     let cluster = Cluster::start();
     for path in ["/lockgate/a/acquire", "/werf/health", "/terraform/a", "/api/v1alpha1/locks/list"]
     {
@@ -140,13 +142,16 @@ fn closed_surfaces_do_not_exist() {
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A client of another lock system, as its library or guide works. Each call goes to one node and returns
-/// `None` if the client has to try again, perhaps at another one.
+/// An emulated client of another lock service, which follows that service's library or
+/// documentation.
+///
+/// `acquire` and `release` send one request to one node. They return `None` if the caller must
+/// retry, possibly at another node.
 pub(crate) trait Client: Sync {
-    /// The name of the lock for the native API.
+    /// Returns the name of the lock in the native API.
     fn lock(&self) -> &'static str;
 
-    /// Takes the lock. Returns what `release` needs.
+    /// Tries to acquire the lock, and returns the handle for `release`.
     fn acquire(&self, node: &str, me: &str) -> Option<String>;
 
     fn release(&self, node: &str, held: &str) -> Option<()>;
@@ -181,7 +186,8 @@ impl Client for Lockgate {
     fn release(&self, node: &str, held: &str) -> Option<()> {
         let handle = json!({ "lockHandle": { "uuid": held, "lockName": "shared" } });
         let err = Self::post(node, "release", &handle)?["err"].as_str()?.to_owned();
-        // A node that stops says so; no client may hear of a loss.
+        // A node that is shutting down may return an error, but never one that reports a lost
+        // lease.
         assert!(!err.contains("lease"), "{err}");
         err.is_empty().then_some(())
     }
@@ -190,7 +196,7 @@ impl Client for Lockgate {
 pub(crate) struct Terraform;
 
 impl Terraform {
-    /// Like the real client, repeats after every 5xx.
+    /// Returns `None` for any 5xx status, which the real client retries.
     fn send(node: &str, method: &str, id: &str) -> Option<Answer> {
         let info = json!({ "ID": id, "Who": id, "Created": "2026-12-01T10:00:00Z" }).to_string();
         let answer = ask(node, method, "/terraform/shared", &info, TIMEOUT).ok()?;
@@ -211,7 +217,8 @@ impl Client for Terraform {
 
     fn release(&self, node: &str, held: &str) -> Option<()> {
         let answer = Self::send(node, "UNLOCK", held)?;
-        // 423 follows an unlock whose answer was lost, if the next client has the lock by now.
+        // A retried unlock gets 423 if the first response was lost and another client has the lock
+        // by now.
         assert!(answer.status == 200 || answer.text("ID") != held, "{answer:?}");
         Some(())
     }
@@ -230,7 +237,7 @@ impl Client for Tracker {
         let existing = &answer.body["existingLock"];
         match (answer.status, answer.body["code"].as_u64()) {
             (200, None) => Some(answer.text("id")),
-            // The answer to an earlier try was lost.
+            // An earlier attempt succeeded, but its response was lost.
             (500, Some(2)) if existing["who"] == me => existing["id"].as_str().map(str::to_owned),
             (500, Some(2)) | (503, Some(14)) | (504, Some(4)) => None,
             _ => panic!("{answer:?}"),
@@ -240,7 +247,7 @@ impl Client for Tracker {
     fn release(&self, node: &str, held: &str) -> Option<()> {
         let path = format!("/api/v1alpha1/unlock/{held}");
         let answer = ask(node, "GET", &path, "", TIMEOUT).ok()?;
-        // An unknown id follows an unlock whose answer was lost.
+        // A retried unlock gets 500 for an unknown id if the first response was lost.
         matches!(answer.status, 200 | 500).then_some(())
     }
 }

@@ -1,4 +1,4 @@
-//! Leaders are killed, one after the other, while clients of other lock systems take turns.
+//! Tests mutual exclusion for lockgate, Terraform and Tracker clients while leaders are killed.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,13 +9,14 @@ use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::ask;
 use crate::support::stop_guard::Stop;
 
-/// The pace of the long form. The short one kills as soon as all clients work.
+/// Interval between kills when `OARLOCK_SURFACE_KILLS` requests a long run. The default run kills a
+/// leader as soon as all protocols make progress.
 const KILL_EVERY: Duration = Duration::from_secs(10);
-/// Clients of each system.
+/// The number of clients per protocol.
 const CLIENTS: usize = 16;
 
-/// What the clients of one system protect with their lock. It notices two holders at once, and a token that
-/// does not grow.
+/// The resource that the clients of one protocol protect with their lock. It panics on concurrent
+/// use, or if a fencing token does not increase.
 #[derive(Default)]
 struct Resource {
     is_used: AtomicBool,
@@ -36,7 +37,7 @@ impl Resource {
     }
 }
 
-/// Takes turns until it is told to stop.
+/// Acquires the lock, uses the resource and releases the lock, until `stop` is set.
 fn client(
     system: &dyn Client,
     nodes: &[String],
@@ -72,7 +73,7 @@ fn client(
 }
 
 #[test]
-fn clients_of_other_systems_stay_alone_while_leaders_are_killed() {
+fn compatibility_clients_exclude_each_other_during_failover() {
     let kills = std::env::var("OARLOCK_SURFACE_KILLS").ok().map(|it| it.parse().expect("a number"));
     let mut cluster = Cluster::with(ALL);
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();

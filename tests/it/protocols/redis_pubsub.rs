@@ -1,4 +1,5 @@
-//! Redis clients at different nodes: some take a lock by being the only one who follows its channel.
+//! Tests Redis pub/sub across nodes. Subscriber counts must cover the whole cluster, because some
+//! libraries consider a lock acquired when they are the only subscriber of its channel.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use crate::api::disconnects::cluster_of_all;
 use crate::support::cluster::eventually;
 
-/// A client of one node.
+/// A raw Redis connection to one node.
 struct Client(TcpStream);
 
 impl Client {
@@ -17,7 +18,7 @@ impl Client {
         Self(stream)
     }
 
-    /// Sends commands, and returns what comes until these bytes.
+    /// Sends `commands`, and returns the received data up to and including `end`.
     fn ask(&mut self, commands: &str, end: &str) -> String {
         self.0.write_all(commands.as_bytes()).expect("it is sent");
         let mut told = String::new();
@@ -29,35 +30,36 @@ impl Client {
         told
     }
 
-    /// The reply to a command.
+    /// Sends one command and returns its reply.
     fn reply(&mut self, command: &str) -> String {
         let end = "$3\r\nend\r\n";
         let told = self.ask(&format!("{command}\r\nPING end\r\n"), end);
         told.trim_end_matches(end).to_owned()
     }
 
-    /// Repeats a command until it has this reply. A count leaves out a node that is slow to answer.
+    /// Retries a command until it returns `reply`. A single count may omit a node that is slow to
+    /// respond.
     fn until(&mut self, command: &str, reply: &str) {
         eventually(command, || (self.reply(command) == reply).then_some(()));
     }
 }
 
 #[test]
-fn subscribers_of_all_nodes_are_counted() {
+fn subscriber_counts_cover_all_nodes() {
     let (cluster, nodes) = cluster_of_all();
     let mut clients: Vec<Client> = nodes.iter().map(|node| Client::of(&node.redis)).collect();
     clients[1].ask("SUBSCRIBE turn\r\n", ":1\r\n");
     clients[2].ask("PSUBSCRIBE tur*\r\n", ":1\r\n");
     let counted = "*2\r\n$4\r\nturn\r\n:1\r\n";
     clients[0].until("PUBSUB NUMSUB turn", counted);
-    // The pattern counts, too.
+    // `PUBLISH` also counts the pattern subscriber.
     clients[0].until("PUBLISH turn one", ":2\r\n");
     clients[1].ask("", "$3\r\none\r\n");
     let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
     cluster.signal(follower, "-STOP");
     let refused = clients[0].reply("PUBSUB NUMSUB turn");
     assert!(refused.starts_with('-'), "a node may have subscribers, and says nothing: {refused}");
-    // The message is sent nevertheless.
+    // Publishing still works while a node is unresponsive.
     clients[0].until("PUBLISH turn two", ":1\r\n");
     cluster.signal(follower, "-CONT");
     clients[0].until("PUBSUB NUMSUB turn", counted);

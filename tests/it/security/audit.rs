@@ -1,5 +1,6 @@
-//! The audit files of real nodes. All nodes record the same events, through kills and rotation. No
-//! secret is in them, nor in anything else that a node or command prints or stores outside the log.
+//! Tests the audit log. All nodes must record the same events, despite kills and file rotation.
+//! Secrets must not appear in the audit log, nor in any other output or file outside of the
+//! replicated state.
 
 use std::fs;
 use std::io::Write;
@@ -41,7 +42,7 @@ fn lines(path: &Path) -> Vec<Value> {
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
-/// The recorded events without the fields of one node's hash chain.
+/// Returns the audit events in a file, without the node-specific lines and hash chain fields.
 fn story(path: &Path) -> Vec<Value> {
     let mut all = lines(path);
     all.retain(|line| !matches!(line["action"].as_str(), Some("began" | "stopped" | "gap")));
@@ -59,7 +60,7 @@ fn has(story: &[Value], action: &str, lock: &str) -> bool {
 }
 
 #[test]
-fn every_node_writes_the_same_story_through_kills_and_rotation() {
+fn all_nodes_record_same_events_despite_kill_and_rotation() {
     let mut cluster = audited("");
     let lease = cluster.acquire("audit/a", r#"{"owner":"ann","ttl_ms":600000}"#);
     let refused = cluster.acquire("audit/a", r#"{"owner":"bob","ttl_ms":600000}"#);
@@ -133,7 +134,7 @@ fn every_node_writes_the_same_story_through_kills_and_rotation() {
 }
 
 #[test]
-fn the_node_that_was_asked_writes_whose_credential_it_was_and_who_was_denied() {
+fn gateway_node_records_caller_identity_and_denials() {
     let cluster = audited("");
     let secret = cluster.dir.path().join("secret");
     let at = |id: u64, token: &str, command: &[&str]| {
@@ -183,7 +184,7 @@ fn the_node_that_was_asked_writes_whose_credential_it_was_and_who_was_denied() {
     let granted = granted.expect("it is there");
     assert_eq!(granted["token"], lease["token"], "the token leads to what every node wrote");
     assert!(granted["wall_ms"].as_u64().is_some_and(|ms| ms > 0), "{granted}");
-    // Only the node that received a call records the identity of its caller.
+    // Only the node that received a request records the caller's identity.
     assert!(of_calls(3).iter().all(|line| line["identity"] != identity.as_str()));
     let create = format!("create-token {}: done", id_of(&ci));
     assert!(of_calls(1).iter().any(|line| line["detail"] == create.as_str()));
@@ -212,7 +213,7 @@ fn stored(dir: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn no_lease_id_and_no_secret_is_in_anything_that_a_run_prints_or_stores_beside_the_log() {
+fn secrets_appear_in_no_output_or_auxiliary_file() {
     let mut cluster = audited("log_level = \"debug\"\nreserve_bytes = 1048576");
     let mut secrets = Vec::new();
     let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"ann","ttl_ms":60000}"#);

@@ -1,5 +1,5 @@
-//! Identity and encryption across processes: certificates of a private authority, mutual TLS
-//! between peers, and tokens at every node.
+//! Tests TLS and authentication end to end: certificates from a private CA, mutual TLS between
+//! peers, and access tokens at every node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ fn oarlock(arguments: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// A private authority with certificates for three nodes.
+/// A private CA with certificates for three nodes.
 struct Pki(PathBuf);
 
 impl Pki {
@@ -123,7 +123,7 @@ impl Secured {
         secured
     }
 
-    /// Starts three nodes that have lists of revoked certificates.
+    /// Starts three nodes that use a certificate revocation list (CRL).
     fn start_with_lists() -> Self {
         let mut secured = Self::configured();
         secured.pki.make(&["revoke"]);
@@ -146,7 +146,7 @@ impl Secured {
 }
 
 #[test]
-fn certificates_are_asked_for_and_rotated_while_locks_are_held() {
+fn certificates_authenticate_and_rotate_while_locks_are_held() {
     let secured = Secured::start();
     let in_clear = secured.cluster.get(1, "/readyz").expect("a refusal in clear text");
     assert_eq!((in_clear.status, in_clear.text("type")), (400, "tls-required".to_owned()));
@@ -159,7 +159,7 @@ fn certificates_are_asked_for_and_rotated_while_locks_are_held() {
     let refused = secured.at(2, &[], &["inspect", "a"]).expect_err("nobody asks");
     assert!(refused.contains("--token-file"), "{refused}");
 
-    // A client certificate has the rights of its name, and no others.
+    // A client certificate has exactly the permissions that were granted to its name.
     secured.pki.make(&["client", "ci"]);
     let create = ["tokens", "create", "ci", "--certificate", "--right", "acquire:ci/"];
     secured.insist(3, &admin, &create);
@@ -188,7 +188,7 @@ fn certificates_are_asked_for_and_rotated_while_locks_are_held() {
         let examined = secured.at(2, &admin, &["doctor"]).ok()?;
         examined.contains("`ci` expires in 36").then_some(())
     });
-    // The configuration of a node names the addresses and the authority.
+    // `--config` takes the addresses and the CA from a node's configuration.
     let config = secured.cluster.config(1).display().to_string();
     eventually("status needs the configuration and a token alone", || {
         oarlock(&[&["status", "--config", &config], &admin[..]].concat()).ok()
@@ -201,7 +201,7 @@ fn certificates_are_asked_for_and_rotated_while_locks_are_held() {
 }
 
 #[test]
-fn a_revoked_certificate_is_refused_with_the_reason_and_its_connections_end() {
+fn revoked_certificate_is_rejected_and_disconnected() {
     let began = Instant::now();
     let secured = Secured::start_with_lists();
     let init = secured.insist(1, &[], &["tokens", "init"]);
@@ -230,7 +230,7 @@ fn a_revoked_certificate_is_refused_with_the_reason_and_its_connections_end() {
         (fs::metadata(secured.pki.file("seen")).ok()?.len() > 0).then_some(())
     });
 
-    // A damaged list changes nothing.
+    // A corrupt CRL is ignored, and the previous one stays in effect.
     let list = secured.pki.file("ca.crl");
     let good = fs::read(&list).expect("a list");
     fs::write(&list, "-----BEGIN X509 CRL-----\n????").expect("written");
@@ -253,7 +253,7 @@ fn a_revoked_certificate_is_refused_with_the_reason_and_its_connections_end() {
     (1..=3).for_each(|id| secured.cluster.signal(id, "-HUP"));
     secured.wait_log(1, "a client's certificate was revoked: its connection ends");
     assert!(!watch.wait().expect("it ended").success());
-    // One attempt is enough, and the log has a line a minute.
+    // The client fails at its first attempt, and the node logs at most one line per minute.
     let refused = look(&stolen).expect_err("it is revoked");
     assert!(refused.contains("the client certificate was revoked"), "{refused}");
     assert!((0..3).all(|_| look(&stolen).is_err()));
@@ -263,7 +263,7 @@ fn a_revoked_certificate_is_refused_with_the_reason_and_its_connections_end() {
         |line: &&str| line.contains("a client was refused") && line.contains("name=\"ci\"");
     let lines = log.lines().filter(of_client).count() as u64;
     assert!((1..=1 + began.elapsed().as_secs() / 60).contains(&lines), "{lines}: {log}");
-    // Even if the list is missing, the revoked client is not let in.
+    // The client is still rejected if the CRL file disappears.
     fs::remove_file(&list).expect("removed");
     secured.cluster.signal(1, "-HUP");
     assert!(look(&stolen).is_err());
@@ -293,7 +293,7 @@ fn a_revoked_certificate_is_refused_with_the_reason_and_its_connections_end() {
     });
 }
 
-/// Sets the validity of a certificate, in seconds from now.
+/// Sets the validity period of a certificate, in seconds relative to now.
 fn in_seconds(params: &mut CertificateParams, good: std::ops::Range<i64>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
     let at = |seconds: i64| {
@@ -302,8 +302,8 @@ fn in_seconds(params: &mut CertificateParams, good: std::ops::Range<i64>) {
     (params.not_before, params.not_after) = (at(good.start), at(good.end));
 }
 
-/// Makes a certificate signed by an authority with the name of the real one. With `own` it also has
-/// the real authority's key.
+/// Writes `file.crt` and `file.key`, with an issuer that has the same name as the cluster's CA. If
+/// `own` is set, the real CA key signs the certificate. Otherwise a random key does.
 fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file: &str) {
     let key = KeyPair::generate().expect("a key");
     let real = PathBuf::from(pki.file("ca.crt"));
@@ -331,7 +331,7 @@ fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file
 }
 
 #[test]
-fn a_peer_with_a_bad_certificate_is_refused_with_the_reason_and_nothing_is_merged() {
+fn peer_with_invalid_certificate_is_rejected_with_reason() {
     let mut secured = Secured::start();
     secured.cluster.kill(3);
     let pki = &secured.pki;
@@ -346,7 +346,7 @@ fn a_peer_with_a_bad_certificate_is_refused_with_the_reason_and_nothing_is_merge
         ("elsewhere", "names no node of this cluster"),
         ("node-2", "its certificate is of node 2"),
     ] {
-        // Only the other nodes judge this certificate. The test makes no request to this node.
+        // Only the peers validate this certificate, because the test sends no request to node 3.
         secured.set(3, &secured.pki.settings(certificate));
         secured.cluster.restart(3);
         eventually(&format!("somebody refuses {certificate}: {why}"), || {
@@ -365,7 +365,7 @@ fn a_peer_with_a_bad_certificate_is_refused_with_the_reason_and_nothing_is_merge
 }
 
 #[test]
-fn a_machine_that_lost_its_disk_joins_with_the_certificate_of_its_new_id() {
+fn host_rejoins_with_certificate_for_new_node_id() {
     let mut secured = Secured::start();
     // After the third loss no member has an id that the configurations list.
     for (machine, old, new) in [(2, 2, 4), (1, 1, 5), (3, 3, 6), (2, 4, 7)] {
@@ -389,7 +389,7 @@ fn a_machine_that_lost_its_disk_joins_with_the_certificate_of_its_new_id() {
 }
 
 #[test]
-fn a_client_of_another_authority_and_plain_text_are_refused_with_a_reason() {
+fn untrusted_certificates_and_plaintext_are_rejected() {
     let mut secured = Secured::configured();
     (1..=3).for_each(|id| secured.cluster.restart(id));
     secured.wait_ready();
@@ -409,7 +409,7 @@ fn a_client_of_another_authority_and_plain_text_are_refused_with_a_reason() {
 }
 
 #[test]
-fn a_command_does_not_run_with_a_certificate_that_is_over() {
+fn run_with_expired_certificate_does_not_start_command() {
     let secured = Secured::start();
     foreign(&secured.pki, -9 * DAY..-DAY, true, "oarlock:client/ci", "old");
     let mut run = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -424,7 +424,7 @@ fn a_command_does_not_run_with_a_certificate_that_is_over() {
 }
 
 #[test]
-fn a_connection_ends_with_the_certificate_of_its_client() {
+fn client_connection_closes_when_certificate_expires() {
     let secured = Secured::start();
     let init = secured.insist(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
@@ -451,7 +451,7 @@ fn a_connection_ends_with_the_certificate_of_its_client() {
 }
 
 #[test]
-fn a_connection_of_peers_ends_with_a_certificate_and_a_new_one_takes_its_place() {
+fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
     let mut secured = Secured::start();
     secured.cluster.kill(3);
     secured.set(3, &secured.pki.settings("short"));
@@ -488,7 +488,7 @@ fn a_connection_of_peers_ends_with_a_certificate_and_a_new_one_takes_its_place()
 }
 
 #[test]
-fn a_lost_administrator_gets_in_by_the_configuration_of_a_node_and_that_is_audited() {
+fn break_glass_token_restores_access_and_is_audited() {
     let cluster = Cluster::configured(0, "");
     let audit = cluster.dir.path().join("audit.log");
     let path = cluster.config(2);
@@ -535,7 +535,7 @@ fn a_lost_administrator_gets_in_by_the_configuration_of_a_node_and_that_is_audit
 }
 
 #[test]
-fn a_token_that_ran_out_opens_nothing_at_any_node_of_an_idle_cluster() {
+fn access_token_expires_at_every_node_of_idle_cluster() {
     let cluster = Cluster::start();
     let at = |id: u64, token: &str, command: &[&str]| {
         let file = cluster.dir.path().join(format!("token-{id}"));
@@ -550,8 +550,8 @@ fn a_token_that_ran_out_opens_nothing_at_any_node_of_an_idle_cluster() {
     let admin = secret(&admin);
     let create = ["tokens", "create", "short", "--right", "inspect", "--ttl", "3s"];
     let short = secret(&eventually("a short one", || at(1, &admin, &create).ok()));
-    // Each node answers stale reads from what it has applied. The cluster is idle, so the expiry
-    // has to reach all nodes by itself.
+    // Each node serves stale reads from its local state. The token must expire at every node
+    // although no client writes.
     for id in 1..=3 {
         eventually("it runs out", || {
             at(id, &short, &["inspect", "a", "--stale"]).err().filter(|it| it.contains("expired"))
@@ -560,7 +560,7 @@ fn a_token_that_ran_out_opens_nothing_at_any_node_of_an_idle_cluster() {
 }
 
 #[test]
-fn bench_and_prove_say_who_asks_and_speak_tls() {
+fn bench_and_prove_support_tls_and_tokens() {
     let secured = Secured::start();
     let init = secured.insist(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
@@ -574,7 +574,7 @@ fn bench_and_prove_say_who_asks_and_speak_tls() {
     let bench = ["bench", "--operations", "40", "-c", "4"];
     let refused = oarlock(&[&target[..], &bench].concat()).expect_err("nobody asks");
     assert!(refused.contains("--token-file"), "{refused}");
-    // After this, every node knows the token.
+    // Wait until every node has applied the new token.
     (1..=3).for_each(|id| drop(secured.insist(id, &token, &["tokens", "list"])));
     let report = oarlock(&[&target[..], &token, &bench].concat()).expect("measured");
     let report: Value = serde_json::from_str(&report).expect("JSON");
@@ -587,7 +587,7 @@ fn bench_and_prove_say_who_asks_and_speak_tls() {
 }
 
 #[test]
-fn administration_may_have_a_listener_of_its_own() {
+fn admin_api_can_use_dedicated_listener() {
     let mut cluster = Cluster::configured(0, "");
     let admin = format!("127.0.0.1:{}", free_ports(1)[0]);
     let path = cluster.config(1);
@@ -608,7 +608,7 @@ fn administration_may_have_a_listener_of_its_own() {
 }
 
 #[test]
-fn health_checks_and_pipelines_work_with_tls_and_tokens() {
+fn ready_and_deploy_script_support_tls_and_tokens() {
     if lacks(&[BASH, CURL, JQ]) {
         return;
     }

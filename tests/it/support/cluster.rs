@@ -1,4 +1,7 @@
-//! A cluster of real processes on free loopback ports. Dropping it kills them.
+//! A test fixture that runs a cluster of `oarlock serve` processes on free loopback ports.
+//!
+//! Dropping the cluster kills the nodes and deletes their data. If the test has failed, the end of
+//! each node's log is printed first.
 
 use std::fs;
 use std::io;
@@ -10,11 +13,12 @@ use oarlock_jepsen::machine::{self, Machine};
 
 use crate::support::http::{Answer, ask};
 
-/// Conditions come true within this time, even on slow machines.
+/// Timeout for conditions that a test waits for. It is generous enough for slow hosts, and only
+/// prevents a failing test from hanging.
 pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
 
-/// The setting for a reserve that is small. Each node writes it at its first start, which takes longer than all else with
-/// the default.
+/// Setting for a small disk reserve. Each node writes its reserve at first start, and the default
+/// size would dominate the startup time.
 pub(crate) const SMALL_RESERVE: &str = "reserve_bytes = 1048576";
 
 pub(crate) struct Node {
@@ -24,18 +28,19 @@ pub(crate) struct Node {
 }
 
 pub(crate) struct Cluster {
-    // Declared before `dir`, so that they are killed before it is deleted.
+    // Declared before `dir`, so that the nodes are killed before their directory is deleted.
     pub(crate) nodes: Vec<Node>,
     pub(crate) dir: tempfile::TempDir,
-    /// How many hours the clock of each node is ahead of the one before it.
+    /// The clock offset between consecutive nodes, in hours.
     hours_apart: u64,
-    /// The mount namespace of the nodes, if they have one of their own.
+    /// Path of a mount namespace to start the nodes in.
     pub(crate) inside: Option<String>,
-    /// More variables of single nodes.
+    /// Additional environment variables, by node id.
     pub(crate) variables: Vec<(u64, Vec<(String, String)>)>,
 }
 
-/// Waits until the condition holds.
+/// Polls `condition` until it returns a value. Panics after [`WAIT_TIMEOUT`], with `what` in the
+/// message.
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -82,7 +87,7 @@ impl Cluster {
         Self::of(3, hours_apart, settings)
     }
 
-    /// Configures this many nodes without starting them.
+    /// Configures `count` nodes without starting them.
     pub(crate) fn of(count: usize, hours_apart: u64, settings: &str) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let ports = free_ports(2 * count);
@@ -126,17 +131,18 @@ impl Cluster {
         self.dir.path().join(format!("node{id}"))
     }
 
-    /// Starts a node that does not run.
+    /// Starts a node that is not running. Does not wait until it is ready.
     pub(crate) fn restart(&mut self, id: u64) {
         self.restart_with(id, "");
     }
 
-    /// Starts a node with a join token; an empty one counts as none.
+    /// Starts a node with a join token. An empty string means no token.
     pub(crate) fn restart_with(&mut self, id: u64, token: &str) {
         self.start_node(id, token, false);
     }
 
-    /// With `is_new`, the first members need not listen for an older cluster.
+    /// With `is_new`, passes `--new-cluster`, so that the initial members do not wait for signs of
+    /// an older cluster.
     fn start_node(&mut self, id: u64, token: &str, is_new: bool) {
         let mut program = self.program(id);
         program.envs((!token.is_empty()).then_some(("OARLOCK_JOIN_TOKEN", token)));
@@ -150,8 +156,8 @@ impl Cluster {
         self.machine(id).start(program, new).expect("the node starts");
     }
 
-    /// Configures one more machine with an empty disk. Its file has this node id and the list of
-    /// members of node 1. Returns the number of the machine in this cluster.
+    /// Configures an additional host with an empty disk, the given `node_id`, and the member list
+    /// of node 1. Returns the host's number, which the other methods take as `id`.
     pub(crate) fn one_more(&mut self, node_id: u64) -> u64 {
         let id = self.nodes.len() as u64 + 1;
         let ports = free_ports(2);
@@ -182,7 +188,7 @@ impl Cluster {
         }
         let ahead_s = (self.hours_apart * 3600 * (id - 1)).to_string();
         let mut command = Command::new("unshare");
-        // The node is a child of `unshare` and ends with it.
+        // The node runs as a child of `unshare`, and is killed when `unshare` exits.
         command.args(["--time", "--monotonic", &ahead_s, "--boottime", &ahead_s]);
         command.args(["--fork", "--kill-child", "--", binary]);
         command
@@ -200,7 +206,7 @@ impl Cluster {
         self.nodes[id as usize - 1].machine.log_since(0)
     }
 
-    /// Prints the end of each log, for a test that fails.
+    /// Prints the last lines of each node's log, to help diagnose a failed test.
     pub(crate) fn show_logs(&self) {
         for id in self.nodes.iter().map(|node| node.id) {
             let log = self.log(id);
@@ -215,8 +221,8 @@ impl Cluster {
         });
     }
 
-    /// Sends a signal by name, such as `-9` or `-STOP`, to the node itself. With its own time
-    /// namespace, the node is a child of the started process.
+    /// Sends a signal, such as `-9` or `-STOP`, to the node process. With a time namespace, that is
+    /// the child of `unshare`, not the process that the fixture started.
     pub(crate) fn signal(&self, id: u64, signal: &str) {
         let process = self.nodes[id as usize - 1].machine.process().expect("it runs");
         let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
@@ -225,12 +231,12 @@ impl Cluster {
         machine::signal(node, signal).expect("it runs");
     }
 
-    /// Sends SIGKILL and waits until the process is gone.
+    /// Sends SIGKILL and waits until the process has exited.
     pub(crate) fn kill(&mut self, id: u64) {
         self.machine(id).kill().expect("it can be killed");
     }
 
-    /// Waits until a node has ended by itself, and returns its exit code.
+    /// Waits until a node exits on its own, and returns its exit code, or -1 if a signal killed it.
     pub(crate) fn wait_exit(&mut self, id: u64) -> i32 {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -247,7 +253,8 @@ impl Cluster {
         ask(self.api(id), "GET", path, "", Duration::from_secs(20))
     }
 
-    /// Asks one node after the other until one answers with a status other than 503 or 504.
+    /// Sends a request, retrying at the running nodes in rotation until the status is neither 503
+    /// nor 504.
     pub(crate) fn insist(&self, method: &str, path: &str, body: &str) -> Answer {
         let mut turn = 0;
         eventually(&format!("{method} {path} {body}"), || {
@@ -263,7 +270,8 @@ impl Cluster {
         self.insist("POST", &format!("/v1/locks/{name}"), body)
     }
 
-    /// The leader, according to a node other than `except`. Never returns `except`.
+    /// Waits until a node reports a leader, and returns its id. The node `except` is neither
+    /// queried nor accepted as the leader.
     pub(crate) fn leader(&self, except: Option<u64>) -> u64 {
         eventually("somebody leads", || {
             let runs = |node: &&Node| node.machine.process().is_some() && Some(node.id) != except;

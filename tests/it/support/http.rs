@@ -68,8 +68,8 @@ pub(crate) fn answer(stream: TcpStream, deadline: Duration) -> std::io::Result<A
     Ok(Answer { status, body: serde_json::from_str(body).unwrap_or(Value::Null) })
 }
 
-/// Sends a request, closes the sending side, and reads the response, as `nc -N` does. Also fails if
-/// the connection ends without a response.
+/// Sends a request, half-closes the connection as `nc -N` does, and reads the response. Also fails
+/// if the node closes the connection without responding.
 pub(crate) fn ask_and_hang_up(
     address: &str,
     method: &str,

@@ -1,5 +1,8 @@
-//! What Prometheus sees of real nodes in a state, and which alerts of `cluster/alerts.yml` fire if the
-//! state lasts. `promtool` of Prometheus evaluates the rules.
+//! Tests the alerting rules in `cluster/alerts.yml` against metrics from real nodes.
+//!
+//! Most alerts fire only after a condition has lasted for minutes or hours. A test therefore
+//! scrapes the nodes twice and describes the result as a [`Scenario`]. [`check`] extrapolates the
+//! two scrapes to the scenario's duration, and evaluates the rules with `promtool test rules`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,26 +16,26 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 
-/// A node that does not answer within this time counts as down.
+/// A node that does not respond within this time is treated as down.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The value that a node shows for a series without labels.
+/// Returns the current value of an unlabelled metric at one node, or zero if it is missing.
 pub(crate) fn value(cluster: &Cluster, id: u64, name: &str) -> f64 {
     let series = format!("{name}{{job=\"oarlock\",instance=\"node{id}\"}}");
     scrape(cluster).get(&series).copied().unwrap_or_default()
 }
 
-/// The series of all nodes at one moment, each with its value.
+/// The value of each series of all nodes at one point in time.
 pub(crate) type Scrape = BTreeMap<String, f64>;
 
-/// A state of a cluster: what its nodes show at the beginning, and what they show later.
+/// A cluster condition, given as two scrapes, and the alerts that must fire if it persists.
 pub(crate) struct State {
     pub(crate) name: &'static str,
     pub(crate) begins: Scrape,
     pub(crate) goes_on: Scrape,
-    /// How long it lasts, in minutes.
+    /// The simulated duration of the condition.
     pub(crate) minutes: u32,
-    /// The alerts that fire then.
+    /// The alerts that must be firing at the end. No other alert may fire.
     pub(crate) fires: &'static [&'static str],
 }
 
@@ -41,7 +44,7 @@ fn rules() -> String {
     fs::read_to_string(path).expect("the rules")
 }
 
-/// A page of metrics as Prometheus asks for it. `None` if Prometheus would count the target as down.
+/// Fetches `path` as Prometheus would. Returns `None` if Prometheus would mark the target as down.
 fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(SCRAPE_TIMEOUT)).ok()?;
@@ -58,12 +61,12 @@ fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
     (head.starts_with("HTTP/1.1 200 ") && page.ends_with("# EOF\n")).then(|| page.to_owned())
 }
 
-/// Reads the metrics of all nodes as Prometheus does, as far as an alert names them.
+/// Scrapes all nodes, and keeps the metrics that the alerting rules reference.
 pub(crate) fn scrape(cluster: &Cluster) -> Scrape {
     scrape_as(cluster, None)
 }
 
-/// Reads the metrics of all nodes with an access token.
+/// Like [`scrape`], with an optional access token.
 pub(crate) fn scrape_as(cluster: &Cluster, token: Option<&str>) -> Scrape {
     let rules = rules();
     let mut found = Scrape::new();
@@ -90,10 +93,12 @@ pub(crate) fn scrape_as(cluster: &Cluster, token: Option<&str>) -> Scrape {
 }
 
 impl State {
-    /// The state goes on for its minutes as it did between its two moments, which count as one minute.
+    /// Builds the input series for `promtool`. The two scrapes are treated as one minute apart, and
+    /// extrapolated linearly.
     fn series(&self) -> Vec<Value> {
         let minutes = self.minutes + 1;
-        // The disk of a busy machine is slow, too. Only a test that makes it so judges that.
+        // The disk of a busy host can be slow too. Include the fsync histogram only in scenarios
+        // that slow the disk on purpose.
         let judges_disk = self.fires.contains(&"OarlockSlowSync");
         let is_judged =
             |name: &&String| judges_disk || !name.starts_with("oarlock_fsync_seconds_bucket");
@@ -101,7 +106,7 @@ impl State {
         let names: BTreeSet<&String> = names.collect();
         let value = |name: &String| match (self.begins.get(name), self.goes_on.get(name)) {
             (Some(first), Some(next)) => format!("{first}{:+}x{minutes}", next - first),
-            // A counter with labels is there from its first event on.
+            // A labelled counter does not exist before its first increment.
             (None, Some(next)) => format!("_ {next}+{next}x{minutes}"),
             (_, None) => "_".to_owned(),
         };
@@ -125,14 +130,14 @@ impl State {
     }
 }
 
-/// Fails unless each state fires its alerts and no others. Returns the alerts that fired.
+/// Asserts that each scenario fires exactly its expected alerts. Returns all alerts that fired.
 pub(crate) fn check(states: &[State]) -> BTreeSet<&'static str> {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("alerts.yml"), rules()).expect("written");
     let tests: Vec<Value> = states.iter().map(State::test).collect();
     let file = dir.path().join("tests.yml");
     let text = json!({ "rule_files": ["alerts.yml"], "evaluation_interval": "5m", "tests": tests });
-    // Each JSON text is YAML as well.
+    // JSON is valid YAML.
     fs::write(&file, text.to_string()).expect("written");
     let output = Command::new("promtool").args(["test", "rules"]).arg(&file).output();
     let output = output.expect("promtool runs");

@@ -1,12 +1,14 @@
-//! Programs and rights that some tests need besides the toolchain. If one is missing, the test
-//! prints it and passes. CI sets [`COMPLETE`], which makes the test fail instead.
+//! Optional prerequisites of tests, such as external programs and privileges.
+//!
+//! If a prerequisite is missing, the test prints a message and passes without running. CI sets
+//! [`COMPLETE`], which makes the test fail instead.
 
 use std::process::{Command, Stdio};
 
-/// CI sets this variable, so that every test has to run.
+/// If this environment variable is set, a missing prerequisite fails the test.
 const COMPLETE: &str = "OARLOCK_TESTS_COMPLETE";
 
-/// A program, service or right, with a command that succeeds if it can be used.
+/// A program, service or privilege, with a probe command that succeeds if it is available.
 pub(crate) struct Part {
     name: &'static str,
     probe: &'static [&'static str],
@@ -80,8 +82,8 @@ pub(crate) const SCRIPT: Part =
     Part { name: "script(1) of util-linux", probe: &["script", "--version"] };
 pub(crate) const SQLITE3: Part =
     Part { name: "the program sqlite3", probe: &["sqlite3", "--version"] };
-/// A shell starts background jobs with SIGINT and SIGQUIT ignored, and `nohup` adds SIGHUP. Programs that the
-/// tests start inherit that, and keep to it.
+/// A shell starts background jobs with SIGINT and SIGQUIT ignored, and `nohup` also ignores SIGHUP.
+/// Child processes inherit this, so tests that send these signals would not work.
 pub(crate) const SIGNALS: Part = Part {
     name: "signals that are not ignored: start the tests in the foreground",
     probe: &[
@@ -112,8 +114,8 @@ impl Part {
     }
 }
 
-/// Whether this machine lacks one of these, in which case the calling test returns. Prints what is
-/// missing.
+/// Returns `true` if a prerequisite is missing, in which case the calling test must return. Prints
+/// the missing ones.
 #[must_use]
 pub(crate) fn lacks(parts: &[Part]) -> bool {
     let missing: Vec<_> = parts.iter().filter(|part| !part.works()).map(|part| part.name).collect();

@@ -1,8 +1,9 @@
-//! One running cluster for all tests that need no more than locks of their own: starting three nodes takes longer than
-//! most of these tests. It is started on first use, and it ends with the process of the tests.
+//! One cluster that many tests share, because starting three nodes takes longer than most tests do.
+//! It starts on first use and stops when the test process exits.
 //!
-//! A test may use it if it takes only locks with names that no other test uses, and asks only about them. A test that
-//! stops nodes, moves the leader, makes tokens, freezes everything or counts everything starts a cluster of its own.
+//! A test may use it if it only acquires and queries locks whose names no other test uses. A test
+//! that stops nodes, transfers leadership, creates access tokens, freezes all locks or checks
+//! cluster-wide counts needs a dedicated cluster.
 
 use std::io::ErrorKind;
 use std::ops::Deref;
@@ -13,19 +14,21 @@ use std::sync::OnceLock;
 use crate::protocols::compatibility::ALL;
 use crate::support::cluster::{Cluster, eventually};
 
-/// Waits for the end of the tests, however they end, and removes what they cannot remove themselves. The arguments
-/// are the directory of the cluster and the processes of its nodes.
+/// A script that waits for the test process to exit, then kills the nodes and deletes their
+/// directory. It is needed because the cluster is in a static, which is never dropped. Its
+/// arguments are the directory and the process ids of the nodes.
 const CLEAN_UP: &str = r#"read -r _; kill -KILL "$@"; rm -rf "$0" || rm -rf "$0""#;
 
-/// The shared cluster, as one test sees it.
+/// One test's handle to the shared cluster.
 pub(crate) struct Shared {
-    /// A directory for files of this test.
+    /// A temporary directory that is private to this test.
     pub(crate) dir: tempfile::TempDir,
     cluster: &'static Cluster,
 }
 
 impl Cluster {
-    /// The cluster that this test shares with others. Fails if an earlier test has damaged it.
+    /// Returns the shared cluster, once all its nodes are ready. Panics if a node has exited during
+    /// an earlier test.
     pub(crate) fn shared() -> Shared {
         static STARTED: OnceLock<(Cluster, Child)> = OnceLock::new();
         let (cluster, _) = STARTED.get_or_init(|| {
@@ -61,12 +64,14 @@ impl Drop for Shared {
     }
 }
 
-/// Starts the process that cleans up. It notices the end of this one by its standard input.
+/// Starts the cleanup process. Its standard input closes when the test process exits, whatever the
+/// cause.
 fn clean_up_after(cluster: &Cluster) -> Child {
     let mut cleaner = Command::new("sh");
     cleaner.args(["-c", CLEAN_UP]).arg(cluster.dir.path());
     cleaner.args(cluster.pids().iter().map(u32::to_string));
-    // Ctrl-C at a terminal goes to the process group of the tests.
+    // Use a separate process group, so that Ctrl-C in a terminal does not kill the cleanup process
+    // too.
     cleaner.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     cleaner.spawn().expect("a shell")
 }

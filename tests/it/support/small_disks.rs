@@ -1,5 +1,5 @@
-//! Small disks for the nodes of a test, which it can fill: file systems in memory or in a file, in a mount
-//! namespace that ends with the test.
+//! Small file systems that a test can fill up. They are tmpfs or loop-mounted btrfs, in a private
+//! mount namespace that is destroyed when the test ends.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -10,21 +10,21 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 use crate::support::cluster::eventually;
 
-/// Makes a file system of `$size` at `$dir`.
+/// Shell command that mounts a file system of `$size` at `$dir`.
 const IN_MEMORY: &str = "mount -t tmpfs -o size=$size,mode=700 none \"$dir\"";
 const BTRFS: &str = "truncate --size $size \"$dir.btrfs\" && mkfs.btrfs --quiet \"$dir.btrfs\" >/dev/null && \
                      mount -o loop \"$dir.btrfs\" \"$dir\"";
 
-/// The process that keeps the namespace.
+/// A set of small file systems. Owns the process that keeps their mount namespace alive.
 pub(crate) struct SmallDisks(Child);
 
 impl SmallDisks {
-    /// Mounts a disk of so many MiB on each of these directories.
+    /// Mounts a tmpfs of `mib` MiB on each directory.
     pub(crate) fn mount(dirs: &[PathBuf], mib: u32) -> Self {
         Self::made_by(IN_MEMORY, dirs, mib)
     }
 
-    /// Mounts one with btrfs on each.
+    /// Mounts a btrfs file system of `mib` MiB on each directory.
     pub(crate) fn btrfs(dirs: &[PathBuf], mib: u32) -> Self {
         Self::made_by(BTRFS, dirs, mib)
     }
@@ -33,7 +33,7 @@ impl SmallDisks {
         for dir in dirs {
             fs::create_dir_all(dir).expect("a directory");
         }
-        // Ends with its standard input, and the file systems with it.
+        // `cat` exits when its standard input closes, which unmounts the file systems.
         let keep =
             format!("size=$1; shift; for dir do {make} || exit; done; echo mounted; exec cat");
         let mut keeper = Command::new("unshare")
@@ -50,7 +50,7 @@ impl SmallDisks {
         Self(keeper)
     }
 
-    /// The mount namespace in which programs see the disks, for nsenter(1).
+    /// Returns the path of the mount namespace, for nsenter(1).
     pub(crate) fn namespace(&self) -> String {
         format!("/proc/{}/ns/mnt", self.0.id())
     }
@@ -60,8 +60,8 @@ impl SmallDisks {
         Path::new(&format!("/proc/{}/root", self.0.id())).join(inside)
     }
 
-    /// Takes all free space of this disk in one step. A program that goes on writing would also take what the node frees
-    /// for its log.
+    /// Allocates all free space in a single call. Writing until the disk is full would also consume
+    /// the reserve that the node then frees for its log.
     pub(crate) fn fill(&self, dir: &Path) {
         let file = fs::File::create(self.filling(dir)).expect("a file");
         eventually("the disk is filled", || {
@@ -70,7 +70,7 @@ impl SmallDisks {
         });
     }
 
-    /// Takes all space down to the last block, also what the node has just freed.
+    /// Writes until no block is left, which also consumes any space that the node has just freed.
     pub(crate) fn fill_up(&self, dir: &Path) {
         let mut options = fs::OpenOptions::new();
         let mut file = options.create(true).append(true).open(self.filling(dir)).expect("a file");
@@ -80,7 +80,7 @@ impl SmallDisks {
         let _the_disk_is_full = file.sync_all();
     }
 
-    /// Gives the room back.
+    /// Frees the space that `fill` or `fill_up` allocated.
     pub(crate) fn clear(&self, dir: &Path) {
         fs::remove_file(self.filling(dir)).expect("it was filled");
     }

@@ -1,8 +1,9 @@
-//! Ends the clients of a test also if the test fails, which would otherwise wait for their threads for ever.
+//! Stops the client threads of a test even if the test panics. Otherwise `thread::scope` would wait
+//! for them forever.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sets the flag when it is dropped.
+/// Sets a stop flag on drop.
 pub(crate) struct Stop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Stop<'_> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value};
 use yaml_rust2::{Yaml, YamlLoader};
 
-/// All documents of a file in this repository.
+/// Parses all YAML documents in a file. `path` is relative to the repository root.
 pub(crate) fn read(path: &str) -> Vec<Value> {
     let whole = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     let text = fs::read_to_string(whole).unwrap_or_else(|error| panic!("{path}: {error}"));

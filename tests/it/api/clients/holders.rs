@@ -1,8 +1,14 @@
-//! Programs that hold one lock in turn, behind links that fail. Each notes from when to when its client said that it
-//! holds the lock, and no two of these times may overlap. A program reads each moment before it asks its client, so the
-//! result does not depend on how quickly the machine lets it run.
+//! Checks mutual exclusion as the Rust and Python clients report it, over unreliable links.
 //!
-//! `just holders 300` runs it for so many seconds.
+//! A client must stop reporting a lock as held before the cluster can grant it to another client.
+//! To test this, 24 programs compete for one lock through proxies that delay, stall or drop
+//! connections. Each program records the intervals in which its client reported the lock as held,
+//! and no two intervals may overlap.
+//!
+//! A program reads the clock before it queries its client. If the scheduler delays the program, its
+//! recorded interval gets shorter, never longer, so a slow host cannot cause a false failure.
+//!
+//! `just holders 300` runs the test for 300 seconds.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -21,14 +27,14 @@ use crate::support::requires::{PYTHON, lacks};
 const HOLDERS_EACH: usize = 12;
 const LOCK: &str = "turns";
 const TTL: Duration = Duration::from_secs(3);
-/// How often a program asks whether it still holds the lock.
+/// Interval at which a program checks whether it still holds the lock.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A client that has lost a lock says so without being asked, long before this.
+/// Time limit for the client to signal the loss of a lock. The signal normally comes much earlier.
 const NEWS_MAX: Duration = Duration::from_secs(30);
-/// What `holder.py` does besides.
+/// The modes of `holder.py`. Each Python program uses one of them.
 const WAYS: [&str; 4] = ["threads", "asyncio", "signals", "forks"];
 
-/// A time in which a client said that its lock is held, in milliseconds since boot.
+/// An interval in which a client reported its lock as held, in milliseconds since boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Belief {
     begun_ms: u128,
@@ -37,7 +43,7 @@ struct Belief {
 }
 
 #[test]
-fn of_12_rust_and_12_python_programs_behind_bad_links_never_two_hold_a_lock() {
+fn rust_and_python_holders_never_overlap_on_faulty_links() {
     if lacks(&[PYTHON]) {
         return;
     }
@@ -46,8 +52,8 @@ fn of_12_rust_and_12_python_programs_behind_bad_links_never_two_hold_a_lock() {
     let cluster = Cluster::start();
     let runtime = Runtime::new().expect("a runtime");
     let (mut rust, mut python) = (Vec::new(), Vec::new());
-    // Programs in Python begin later, and queue behind those in Rust. On a slow machine their turn comes after the first
-    // round.
+    // Python programs start more slowly and queue behind the Rust programs. On a slow host they may
+    // not get the lock in the first round, so run longer rounds until both have held it.
     for round in 1.. {
         let (more_rust, more_python) = take_turns(&cluster, &runtime, round * seconds);
         rust.extend(more_rust);
@@ -70,7 +76,8 @@ fn of_12_rust_and_12_python_programs_behind_bad_links_never_two_hold_a_lock() {
     });
 }
 
-/// Runs all programs for so many seconds, and returns what those in Rust and those in Python believed.
+/// Runs all programs for `seconds`. Returns the hold intervals of the Rust programs and those of
+/// the Python programs.
 fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief>, Vec<Belief>) {
     let until = since_boot() + Duration::from_secs(seconds);
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
@@ -99,7 +106,7 @@ fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief
     (rust, python.into_iter().flat_map(|(child, path)| ended(child, &path)).collect())
 }
 
-/// Two programs at once are one too many. A later one has a greater token.
+/// Asserts that no two intervals overlap and that fencing tokens increase from one to the next.
 fn judge(mut beliefs: Vec<Belief>) {
     beliefs.sort();
     for pair in beliefs.windows(2) {
@@ -111,7 +118,7 @@ fn judge(mut beliefs: Vec<Belief>) {
     }
 }
 
-/// Lets the links of one program fail again and again.
+/// Injects random faults into the links of one program until the deadline.
 async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
     while since_boot() < until {
         sleep(Duration::from_millis(chance.below(20_000))).await;
@@ -125,8 +132,10 @@ async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
     }
 }
 
-/// Holds the lock with the Rust client. In every second program the runtime that renews the lock stands still, and the
-/// loss is awaited in another one.
+/// Repeatedly acquires the lock with the Rust client and returns the hold intervals.
+///
+/// Programs with an odd `number` do their work on the runtime `other`. This stalls the runtime that
+/// renews the lease, and the client must still signal the loss.
 fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<Belief> {
     let client = Client::new(Options { endpoints: endpoints.to_vec(), ..Options::default() });
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -137,7 +146,7 @@ fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) ->
         let Ok(lock) = own.block_on(client.lock(LOCK).ttl(TTL).wait(wait).acquire()) else {
             continue;
         };
-        // Mostly a moment, and sometimes longer than the TTL.
+        // Most holds are brief, but some last longer than the TTL.
         let longest_ms = 2 * TTL.as_millis() as u64;
         let span =
             Duration::from_millis(longest_ms * chance.below(1_000).pow(5) / 1_000_u64.pow(5));
@@ -150,7 +159,8 @@ fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) ->
     beliefs
 }
 
-/// Works for so long, or until the lock is lost. Returns nothing if the lock was lost before the work began.
+/// Simulates work for `span`, or until the lock is lost. Returns `None` if the lock was already
+/// lost at the first check.
 async fn believe(lock: &LockGuard, span: Duration) -> Option<Belief> {
     let (begun, lost) = (since_boot(), lock.lost());
     let mut ended = None;
@@ -194,7 +204,7 @@ fn start_python(
     (child.expect("python3 runs"), path)
 }
 
-/// What a Python program noted, once it has ended.
+/// Waits for a Python program to exit and parses the intervals that it recorded.
 fn ended(mut child: Child, path: &std::path::Path) -> Vec<Belief> {
     let status = child.wait().expect("it ends");
     let text = fs::read_to_string(path).expect("its notes");

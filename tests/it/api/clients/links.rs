@@ -1,4 +1,4 @@
-//! Proxies between one client and the nodes, which delay, silence or cut its connections.
+//! TCP proxies between one client and the nodes, which can delay, stall or drop its connections.
 
 use std::time::Duration;
 
@@ -7,19 +7,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// What happens to all connections of the client.
+/// A fault that applies to all connections of one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     None,
     Delay(Duration),
-    /// Nothing passes, and nothing is closed.
+    /// Connections stay open, but no data is forwarded.
     Silence,
-    /// Connections break, and new ones too.
+    /// Existing connections are closed, and new ones are closed immediately.
     Cut,
 }
 
 pub(super) struct Links {
-    /// Where the client finds the nodes.
+    /// The proxy addresses, one per node, for the client to connect to.
     pub(super) endpoints: Vec<String>,
     fault: watch::Sender<Fault>,
 }

@@ -1,4 +1,4 @@
-//! The guards of `clients/sql`, in real databases.
+//! Tests the fencing checks in `clients/sql` against real PostgreSQL and SQLite databases.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -14,13 +14,14 @@ use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, lacks};
 
 const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
 
-/// A server of its own, at a socket in a temporary directory.
+/// A dedicated PostgreSQL server that listens on a Unix socket in a temporary directory.
 struct Postgres {
     directory: tempfile::TempDir,
     server: Child,
 }
 
-/// Numbers of the user and group that run the server. It refuses to run as root.
+/// Returns the uid and gid of `postgres` if the tests run as root, because the server refuses to
+/// start as root.
 fn user() -> Option<(u32, u32)> {
     let number = |arguments: &[&str]| {
         let output = Command::new("id").args(arguments).output().expect("id runs");
@@ -32,7 +33,7 @@ fn user() -> Option<(u32, u32)> {
     number(&["-u", "postgres"]).zip(number(&["-g", "postgres"]))
 }
 
-/// Where Debian keeps the programs of the server, which are not for users.
+/// Returns the path of a server binary. Debian installs these outside of `PATH`.
 fn program(name: &str) -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let found = versions.map(|version| version.path().join("bin").join(name));
@@ -73,7 +74,7 @@ impl Postgres {
         postgres
     }
 
-    /// A command that runs these statements in one transaction.
+    /// Returns a `psql` command line that runs the statements in one transaction.
     fn line(&self, statements: &[&str]) -> Vec<String> {
         let directory = self.directory.path().display().to_string();
         let mut line = words(&["psql", "-XAtq1", "-h", &directory, "-U", "test", "-d", "postgres"]);
@@ -89,14 +90,15 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // The signal for a shutdown that waits for no client. After SIGKILL shared memory would stay.
+        // SIGINT requests a fast shutdown, which does not wait for clients. SIGKILL would leak
+        // shared memory.
         let _may_have_ended = machine::signal(self.server.id(), "INT");
         let _may_have_ended = self.server.wait();
     }
 }
 
 #[test]
-fn postgresql_refuses_a_holder_that_was_paused() {
+fn postgresql_rejects_paused_holder() {
     if lacks(&[POSTGRESQL]) {
         return;
     }
@@ -119,9 +121,9 @@ fn postgresql_refuses_a_holder_that_was_paused() {
     }
 }
 
-/// Two transactions cannot both pass the check and then write in the wrong order.
+/// Two transactions must not both pass the fencing check and then write in the wrong order.
 #[test]
-fn postgresql_lets_a_newer_holder_wait_for_the_transaction_of_the_former_one() {
+fn postgresql_newer_holder_waits_for_older_transaction() {
     if lacks(&[POSTGRESQL]) {
         return;
     }
@@ -144,9 +146,11 @@ fn postgresql_lets_a_newer_holder_wait_for_the_transaction_of_the_former_one() {
     assert_eq!(said(&database.ask("SELECT writer FROM ledger")), "2\n");
 }
 
-/// The newer holder is in the right, and must not stop.
+/// At these isolation levels, the newer holder's transaction fails after waiting for the older one.
+/// Its token is valid, so the error must be a retryable serialization failure (40001), not a stale
+/// token.
 #[test]
-fn postgresql_tells_a_newer_holder_to_repeat_where_it_cannot_wait() {
+fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
     if lacks(&[POSTGRESQL]) {
         return;
     }
@@ -175,7 +179,7 @@ fn postgresql_tells_a_newer_holder_to_repeat_where_it_cannot_wait() {
 }
 
 #[test]
-fn postgresql_uses_one_table_whatever_the_search_path_and_role_of_the_caller() {
+fn postgresql_fence_table_is_independent_of_search_path_and_role() {
     if lacks(&[POSTGRESQL]) {
         return;
     }
@@ -201,7 +205,8 @@ fn postgresql_uses_one_table_whatever_the_search_path_and_role_of_the_caller() {
     }
 }
 
-/// Runs the statements of its third argument with the values of the fourth, in one transaction.
+/// A Python script that runs SQL in one transaction. Its arguments are the database file, the
+/// statements, and their parameters as JSON.
 const SQLITE: &str = "\
 import json, sqlite3, sys
 with sqlite3.connect(sys.argv[1]) as database:
@@ -211,7 +216,7 @@ with sqlite3.connect(sys.argv[1]) as database:
 ";
 
 #[test]
-fn sqlite_refuses_a_holder_that_was_paused() {
+fn sqlite_rejects_paused_holder() {
     if lacks(&[PYTHON]) {
         return;
     }
@@ -240,9 +245,10 @@ fn sqlite_refuses_a_holder_that_was_paused() {
     }
 }
 
-/// A shell script writes its statements into the program, which goes on after an error unless it is told not to.
+/// The `sqlite3` shell continues after an error by default, so a script must pass `-bail` to
+/// prevent the write that follows a failed check.
 #[test]
-fn sqlite_refuses_the_whole_script_of_a_former_holder() {
+fn sqlite_shell_aborts_script_with_stale_token() {
     if lacks(&[SQLITE3]) {
         return;
     }

@@ -1,5 +1,7 @@
-//! A store of one object that knows conditional writes, in the way of Amazon S3 or of Google Cloud Storage, and the
-//! writers that use it.
+//! Tests `fenced-write` against a fake object store.
+//!
+//! The store holds one object and implements the conditional writes of either Amazon S3 or Google
+//! Cloud Storage.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,12 +24,13 @@ const GENERATION: &str = "x-goog-if-generation-match";
 
 #[derive(Default)]
 struct Store {
-    /// Whether it works as Google Cloud Storage does.
+    /// Emulate Google Cloud Storage instead of S3.
     is_google: bool,
     object: Mutex<Object>,
-    /// Whether the object is deleted right before the next write.
+    /// If set, the object is deleted just before the next write.
     deletes: Mutex<bool>,
-    /// Whether the next look is answered late, with what was there when it came.
+    /// If set, the next read captures the object, signals `read_started`, and delays its response
+    /// until `resume` is signalled.
     holds_a_look: Mutex<bool>,
     looked: Notify,
     go_on: Notify,
@@ -38,7 +41,7 @@ struct Object {
     text: String,
     token: Option<HeaderValue>,
     content_type: Option<HeaderValue>,
-    /// The number of writes. The tag of a version is made from it.
+    /// The number of writes, from which the ETag and the generation are derived.
     writes: u64,
 }
 
@@ -48,7 +51,7 @@ impl Object {
     }
 }
 
-/// Answers `GET`, and `HEAD` without the body.
+/// Handles `GET` and `HEAD`.
 async fn look(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String) {
     let mut headers = HeaderMap::new();
     let (status, text) = {
@@ -85,7 +88,8 @@ async fn write(State(store): State<Arc<Store>>, headers: HeaderMap, text: String
         *object = Object::default();
     }
     let condition = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    // Google ignores the conditions of S3 for writes, and refuses its headers beside its own.
+    // Google Cloud Storage ignores S3 write conditions, and rejects a request that mixes `x-amz-`
+    // headers with its own.
     let is_met = if store.is_google {
         if headers.keys().any(|name| name.as_str().starts_with("x-amz-")) {
             return StatusCode::BAD_REQUEST;
@@ -116,7 +120,7 @@ fn started(runtime: &Runtime, is_google: bool) -> (Arc<Store>, String) {
 }
 
 #[test]
-fn an_object_keeps_the_text_of_the_newest_holder() {
+fn object_store_rejects_paused_holder() {
     if lacks(&[BASH, CURL]) {
         return;
     }
@@ -129,9 +133,9 @@ fn an_object_keeps_the_text_of_the_newest_holder() {
     assert_eq!(store.object.lock().expect("no panic").text, format!("by {second}\n"));
 }
 
-/// The case that a check before the write misses.
+/// Checking the token before the write would miss this race. Only a conditional write catches it.
 #[test]
-fn a_holder_that_was_paused_between_its_look_and_its_write_is_refused() {
+fn object_store_rejects_holder_paused_between_read_and_write() {
     if lacks(&[BASH, CURL]) {
         return;
     }
@@ -158,7 +162,7 @@ fn refuses_between_look_and_write(runtime: &Runtime, store: &Store, url: &str) {
 }
 
 #[test]
-fn an_object_that_was_deleted_between_look_and_write_is_written_anew() {
+fn object_deleted_between_read_and_write_is_recreated() {
     if lacks(&[BASH, CURL]) {
         return;
     }
@@ -174,7 +178,7 @@ fn an_object_that_was_deleted_between_look_and_write_is_written_anew() {
 }
 
 #[test]
-fn a_claim_shows_the_token_and_keeps_the_object() {
+fn object_claim_records_token_and_keeps_content() {
     if lacks(&[BASH, CURL]) {
         return;
     }

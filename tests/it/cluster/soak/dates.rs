@@ -1,5 +1,6 @@
-//! The part of a year that needs a cluster with tokens and certificates: they run out and are renewed, the cluster is
-//! restored, and Prometheus loses its token.
+//! The part of the soak test that needs authentication and TLS. Access tokens and certificates
+//! approach their expiry and are renewed, the cluster is restored from a backup, and the token of
+//! Prometheus is revoked.
 
 use std::fs;
 
@@ -9,12 +10,12 @@ use super::oarlock;
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::prometheus::{State, scrape_as};
 
-/// Longer than every alert about a date waits.
+/// Simulated duration of each state. It exceeds the `for` duration of every expiry alert.
 const MINUTES: u32 = 90;
 
 struct Protected {
     cluster: Cluster,
-    /// The token of Prometheus.
+    /// The access token that Prometheus scrapes with.
     watcher: String,
     states: Vec<State>,
 }
@@ -59,7 +60,7 @@ impl Protected {
         assert!(said.contains("For your calendar: renew it on 2"), "{said}");
     }
 
-    /// Runs a command as the administrator, and returns its JSON.
+    /// Runs a command as the administrator and returns its JSON output.
     fn ask(&self, command: &[&str]) -> Value {
         let target = ["--endpoint", self.cluster.api(1), "--token-file", &self.file("admin.txt")];
         let output = oarlock(&[command, &target, &["--output", "json"]].concat());
@@ -76,7 +77,8 @@ impl Protected {
         made
     }
 
-    /// Waits until the doctor has this verdict of a check, with these words.
+    /// Waits until `oarlock doctor` reports `verdict` for `check`, with a message that contains
+    /// `words`.
     fn finds(&self, check: &str, verdict: &str, words: &str) {
         eventually(&format!("{check}: {verdict}, {words}"), || {
             let examined = self.ask(&["doctor"]);
@@ -87,7 +89,8 @@ impl Protected {
         });
     }
 
-    /// Records the state once all nodes have applied the same entries, and `up` of the six targets are up.
+    /// Records an alert scenario once all nodes are ready and have the same applied index, and
+    /// exactly `up` of the six scrape targets are up.
     fn record(&mut self, name: &'static str, fires: &'static [&'static str], up: usize) {
         let scrape = eventually(name, || {
             let scrape = scrape_as(&self.cluster, Some(&self.watcher));
@@ -141,7 +144,8 @@ impl Protected {
         }
     }
 
-    /// Loses all disks, and begins again with a backup. The tokens of the administrator and of Prometheus go on working.
+    /// Deletes all data directories and restores from a backup. The access tokens of the
+    /// administrator and of Prometheus must remain valid.
     fn restore(&mut self) {
         let backup = self.file("locks.backup");
         self.ask(&["backup", &backup]);
@@ -167,7 +171,7 @@ impl Protected {
     }
 }
 
-/// Lives through it all with a new cluster, and returns what Prometheus saw.
+/// Runs all steps on a new cluster and returns the recorded alert scenarios.
 pub(super) fn states() -> Vec<State> {
     let mut protected = Protected::begin();
     protected.tokens_run_out();

@@ -58,7 +58,7 @@ impl Collector {
     }
 }
 
-/// Reads one request and answers it with 200.
+/// Reads one export request and responds with 200.
 fn take(mut stream: TcpStream) -> Option<Export> {
     let mut bytes = Vec::new();
     let mut part = [0; 16 * 1024];
